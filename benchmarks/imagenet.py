@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from mlscale.core.data.image_transforms import sample_crop_box
 from mlscale.core.tasks.imagenet import IMAGENET_MEAN, IMAGENET_STD
+from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.tasks.registry import make_task
-from mlscale.core.training.loader import BatchLoader, BatchRequest
 from mlscale.decentral.algorithms.dsgd import AdaptThenCombine
 
 NUM_SOURCES, BATCH_SIZE, NUM_STEPS = 64, 32, 3

@@ -48,7 +48,7 @@ ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NU
 
 def search_with_mlscale(config: RunConfig) -> float:
     """Run a search with the loop of `mlscale qd run`, and return its QD-score."""
-    from mlscale.rl.qd.run import make_search_loop
+    from mlscale.rl.qd.driver import make_search_loop
 
     loop = make_search_loop(config, "cpu")
     while loop.step < config.evaluations:
@@ -122,7 +122,7 @@ def measure_here(library: str, workload: str, seed: int) -> dict[str, float]:
     """Run one workload in this process."""
     import torch
 
-    import mlscale.rl.qd.run  # noqa: F401
+    import mlscale.rl.qd.driver  # noqa: F401
 
     if library == "pyribs":
         import ribs  # noqa: F401
@@ -164,7 +164,7 @@ def compare(workload: str, num_rounds: int) -> None:
 
 def profile_quadruped_physics(generations: int) -> None:
     """Print the fraction of the quadruped task's CPU time that is spent in physics."""
-    from mlscale.rl.qd.run import make_search_loop
+    from mlscale.rl.qd.driver import make_search_loop
     from mlscale.rl.robots.physics import CpuPhysics
 
     physics_s = 0.0

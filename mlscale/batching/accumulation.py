@@ -19,7 +19,6 @@ from mlscale.batching.noise import (
     estimate_gradient_noise,
 )
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.training.foreach import foreach_add_, foreach_div_, foreach_mul_
 from mlscale.core.training.sharding import get_local, is_dtensor, make_like
 from mlscale.core.training.tensor_ops import GRAD_CLIP_EPS, clip_to_norm, compute_squared_grad_norm
 
@@ -153,7 +152,8 @@ class GradientAccumulator:
             else:
                 totals.append(total)
                 terms.append(grad)
-        foreach_add_(totals, terms, alpha=weight)
+        if totals:
+            torch._foreach_add_(totals, terms, alpha=weight)
 
     @torch.no_grad()
     def reduce(
@@ -210,7 +210,8 @@ class GradientAccumulator:
         norm = math.sqrt(squared_sum) / (weight or 1)
         fits = all(param.dtype in (torch.float32, torch.float64) for param in grads)
         clear_gradients(params)
-        foreach_div_(list(grads.values()), (weight or 1) * included_scale / scale)
+        if grads:
+            torch._foreach_div_(list(grads.values()), (weight or 1) * included_scale / scale)
         while grads:
             param, total = grads.popitem()
             dtype = getattr(param, "grad_dtype", None) or param.dtype
@@ -280,8 +281,8 @@ def clip_gradients(params: Sequence[Tensor], norm: float, max_norm: float) -> No
     grads = [get_local(param.grad) for param in params if param.grad is not None]
     if math.isnan(norm):
         clip_to_norm(grads, compute_squared_grad_norm(grads), max_norm)
-    elif norm + GRAD_CLIP_EPS > max_norm:
-        foreach_mul_(grads, max_norm / (norm + GRAD_CLIP_EPS))
+    elif grads and norm + GRAD_CLIP_EPS > max_norm:
+        torch._foreach_mul_(grads, max_norm / (norm + GRAD_CLIP_EPS))
 
 
 def clear_gradients(params: Iterable[Tensor]) -> None:

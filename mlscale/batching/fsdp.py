@@ -15,7 +15,6 @@ from torch import nn
 
 from mlscale.batching.ranks import PARAMETER_CHECKSUM, GradientReducer, compute_digest
 from mlscale.core.errors import UserError
-from mlscale.core.training.foreach import foreach_mul_
 from mlscale.core.training.sharding import get_local, is_dtensor
 from mlscale.core.training.tensor_ops import compute_squared_grad_norm
 
@@ -139,7 +138,8 @@ class FsdpReducer(GradientReducer):
         self._sharding.reshard()
         self._sharding.check_mean_reduction()
         shards = [grad for param, grad in grads.items() if is_dtensor(param)]
-        foreach_mul_(shards, self.world_size)
+        if shards:
+            torch._foreach_mul_(shards, self.world_size)
         values = [self._probe.read(), *values]
         num_modified, *totals = super().reduce(values, params, grads, shared)
         if num_modified:

@@ -41,7 +41,8 @@ from mlscale.batching.loss_terms import (
     count_labels,
     find_cross_entropy_denominators,
     find_mean_denominator,
-    is_causal_lm,
+    shifts_labels,
+    warn_if_denominators_are_unreadable,
 )
 from mlscale.batching.plan import BatchPlan, get_lr
 from mlscale.batching.validation import check_positive_int, parse_sample_count
@@ -196,7 +197,9 @@ class BatchingTrainer(Trainer):
         if ranks is not None:
             self._train_scope.callback(ranks.release)
         self._accumulator = GradientAccumulator(ranks)
-        self._shifts_labels = is_causal_lm(self.model_wrapped)
+        self._shifts_labels = shifts_labels(self.model_wrapped)
+        if type(self).count_loss_terms is BatchingTrainer.count_loss_terms:
+            warn_if_denominators_are_unreadable()
 
     def _get_params(self) -> list[Tensor]:
         """Return the optimizer and model parameters; the `Trainer` clips the model's gradients."""

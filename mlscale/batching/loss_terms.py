@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
+import torch.nn.functional as F
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from mlscale.core.errors import UserError
@@ -112,7 +114,25 @@ def _find_mean_denominator(loss: Tensor, *, is_masked: bool) -> float | None:
     return None
 
 
-def is_causal_lm(model: nn.Module) -> bool:
+def warn_if_denominators_are_unreadable() -> None:
+    """Warn if torch lacks the private autograd names that give a loss's denominator."""
+    with torch.enable_grad():
+        logits_BV = torch.zeros(3, 2, device="cpu", requires_grad=True)
+        labels_B = torch.tensor([0, 1, IGNORE_INDEX], device="cpu")
+        cross_entropy = 2 * F.cross_entropy(logits_BV, labels_B) + 1
+        means = (logits_BV.mean(), logits_BV.sum() / 6, F.mse_loss(logits_BV, logits_BV.detach()))
+    if find_cross_entropy_denominators(cross_entropy) != [2] or any(
+        find_mean_denominator(loss, is_masked=False) != logits_BV.numel() for loss in means
+    ):
+        warnings.warn(
+            f"cannot read loss denominators with torch {torch.__version__}, so micro-batches are "
+            "weighted by their number of labels; override BatchingTrainer.count_loss_terms() if "
+            "the loss uses class weights or its own mask",
+            stacklevel=2,
+        )
+
+
+def shifts_labels(model: nn.Module) -> bool:
     """Return whether a model, or the model inside its wrappers, shifts its labels."""
     names = set(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.values())
     for module in model.modules():

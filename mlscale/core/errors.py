@@ -1,4 +1,4 @@
-"""Exceptions that the CLI reports as one line and an exit code, and "did you mean" helpers."""
+"""Exceptions that the CLI reports as one line and an exit code, and helpers for messages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import difflib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from mlscale.core.runs.results import Result
 
@@ -69,6 +69,14 @@ def summarize_error(error: BaseException) -> str:
     """Summarize an unexpected exception as its type and the first line of its message."""
     first = next(iter(str(error).strip().splitlines()), "")
     return f"{type(error).__name__}: {first}" if first else type(error).__name__
+
+
+def format_truncated_list(items: Sequence[object], max_items: int, separator: str = ", ") -> str:
+    """Join the first `max_items` items and count the others, e.g. "a, b and 3 more"."""
+    listed = separator.join(map(str, items[:max_items]))
+    if len(items) <= max_items:
+        return listed
+    return f"{listed}{' ' if separator == ', ' else separator}and {len(items) - max_items:,} more"
 
 
 def find_closest_match(name: str, choices: Iterable[str]) -> str | None:

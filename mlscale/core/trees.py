@@ -1,11 +1,13 @@
-"""Traversal of an operator's nested arguments, in place of the private `torch.utils._pytree`."""
+"""Traversal of nested tuples, lists and dicts, in place of the private `torch.utils._pytree`."""
 
 from __future__ import annotations
 
 import copy
+from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
+from torch import Tensor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -13,25 +15,45 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def map_instances(kind: type[T], function: Callable[[T], Any], value: Any) -> Any:
-    """Apply a function to every instance of a type in nested tuples, lists and dicts."""
+def map_instances(
+    kind: type[T], function: Callable[[T], Any], value: Any, mapping_type: type[Any] = dict
+) -> Any:
+    """Apply a function to every instance of a type in nested tuples, lists and mappings.
+
+    Args:
+        kind: Type of the values to replace.
+        function: Returns the replacement of a value.
+        value: The nested structure, which is not modified.
+        mapping_type: Type of the mappings to traverse. They keep their class, e.g. `ModelOutput`,
+            unless this is `Mapping`: those may be immutable, so they become plain dicts.
+    """
     if isinstance(value, kind):
         return function(value)
-    if isinstance(value, dict):
-        mapped = copy.copy(value)  # keeps the class, e.g. of a `ModelOutput`
+    if isinstance(value, mapping_type):
+        mapped = {} if mapping_type is Mapping else copy.copy(value)
         for key, item in value.items():
-            mapped[key] = map_instances(kind, function, item)
+            mapped[key] = map_instances(kind, function, item, mapping_type)
         return mapped
     if isinstance(value, tuple | list) and not isinstance(value, torch.Size):
-        items = [map_instances(kind, function, item) for item in value]
+        items = [map_instances(kind, function, item, mapping_type) for item in value]
         return type(value)(*items) if hasattr(value, "_make") else type(value)(items)
     return value
 
 
-def iter_leaves(value: Any) -> Iterator[Any]:
-    """Yield the values in nested tuples, lists and dicts."""
-    if isinstance(value, dict | tuple | list):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from iter_leaves(item)
+def iter_leaves(value: Any, mapping_type: type[Any] = dict) -> Iterator[Any]:
+    """Yield the values in nested tuples, lists and mappings of the given type."""
+    if isinstance(value, (mapping_type, tuple, list)):
+        for item in value if isinstance(value, tuple | list) else value.values():
+            yield from iter_leaves(item, mapping_type)
     else:
         yield value
+
+
+def map_tensors(function: Callable[[Tensor], Any], value: Any, *, as_dicts: bool = False) -> Any:
+    """Apply a function to each tensor of a batch. With `as_dicts`, mappings become plain dicts."""
+    return map_instances(Tensor, function, value, Mapping if as_dicts else MutableMapping)
+
+
+def list_tensors(value: Any) -> list[Tensor]:
+    """Return the tensors in nested tuples, lists and mappings."""
+    return [leaf for leaf in iter_leaves(value, Mapping) if isinstance(leaf, Tensor)]

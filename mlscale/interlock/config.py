@@ -220,6 +220,11 @@ class TrainConfig(TrainingRecipe, SeededConfig):
                 f"{len(self.cut)}"
             )
 
+    @property
+    def timeout_s(self) -> float:
+        """The heartbeat timeout, stored as `silence_limit_s`."""
+        return self.silence_limit_s
+
     def get_reach(self, epoch: int) -> int:
         """Return the n of the n-wise strategy that trains a zero-based epoch."""
         is_finishing = epoch >= self.finish_at * self.epochs

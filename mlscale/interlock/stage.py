@@ -22,8 +22,8 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import RNG_KEY_PREFIX, derive_seed, get_rng_states, set_rng_states
-from mlscale.core.tasks.batch import map_tensors
 from mlscale.core.training.precision import autocast
+from mlscale.core.trees import map_tensors
 from mlscale.interlock.partition import get_hidden_state
 from mlscale.interlock.runtime.activations import ActivationMonitor
 from mlscale.interlock.runtime.gradients import GradientStash, LossScaler

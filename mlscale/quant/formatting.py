@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.errors import format_truncated_list
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -13,10 +15,7 @@ MAX_LISTED_NAMES = 5
 
 def format_name_list(names: Iterable[str], max_names: int = MAX_LISTED_NAMES) -> str:
     """Join the first `max_names` names with commas and append the number of omitted names."""
-    ordered = list(names)
-    num_omitted = len(ordered) - max_names
-    text = ", ".join(sanitize_for_display(name) for name in ordered[:max_names])
-    return f"{text} and {num_omitted:,} more" if num_omitted > 0 else text
+    return format_truncated_list([sanitize_for_display(name) for name in names], max_names)
 
 
 def sanitize_for_display(name: str, max_length: int = 120) -> str:

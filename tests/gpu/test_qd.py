@@ -6,7 +6,7 @@ import torch
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import make_cell_partition
 from mlscale.rl.qd.config import RunConfig
-from mlscale.rl.qd.run import make_search_loop
+from mlscale.rl.qd.driver import make_search_loop
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 

@@ -13,7 +13,6 @@ from torch import nn
 from mlscale.core.engine.ray_cluster import _redirect_cluster_errors
 from mlscale.core.engine.ray_isolation import isolate_ray
 from mlscale.core.errors import UserError
-from mlscale.core.training.foreach import foreach_copy_
 from mlscale.core.trees import iter_leaves, map_instances
 from mlscale.quant.linears import find_linears
 from mlscale.quant.runtime import fbgemm, packing
@@ -25,21 +24,18 @@ from mlscale.rl.dqn.learning.gradients import FusedAdam, clip_grad_norm
 
 def train_with_clipping():
     torch.manual_seed(0)
-    network, copy = nn.Linear(5, 3), nn.Linear(5, 3)
+    network = nn.Linear(5, 3)
     adam = FusedAdam(network, lr=0.1)
     for step in range(5):
         gradients = [torch.randn_like(parameter) * step for parameter in network.parameters()]
         clip_grad_norm(gradients, 6.0)
         adam.step(gradients, lr=0.05 if step == 3 else None)
-    with torch.no_grad():
-        foreach_copy_(list(copy.parameters()), list(network.parameters()))
-    return {**copy.state_dict(), **adam.state_dict("adam")}
+    return {**network.state_dict(), **adam.state_dict("adam")}
 
 
-def test_dqn_update_without_fused_and_foreach_functions(monkeypatch):
+def test_dqn_update_without_fused_adam(monkeypatch):
     expected = train_with_clipping()
-    for name in ("_fused_adam_", "_foreach_copy_", "_foreach_norm", "_foreach_mul_"):
-        monkeypatch.delattr(torch, name)
+    monkeypatch.delattr(torch, "_fused_adam_")
     torch.testing.assert_close(train_with_clipping(), expected)
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.batching.study.rows import METHOD_KEY, METHODS_TABLE
 from mlscale.batching.study.tradeoff import (
     compare_losses,
     compare_with_nearest_fixed,
@@ -50,7 +51,7 @@ def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
         *config.controllers,
     ]
     return SeedSweep(
-        axes={"lr": config.lrs, "contender": methods},
+        axes={"lr": config.lrs, METHOD_KEY: methods},
         seeds=get_seeds(config),
         format_key="{contender}, lr {lr:g}/{seed}".format,
     )
@@ -62,7 +63,7 @@ def compare_methods(
     """Compare fixed batch sizes and controllers over the completed runs in `run.records`."""
     sweep = make_batch_size_sweep(config)
     rows = []
-    for method in sweep.axes["contender"]:
+    for method in sweep.axes[METHOD_KEY]:
         row = select_best_lr(
             _build_row(method, lr, runs, metrics)
             for lr in config.lrs
@@ -76,8 +77,8 @@ def compare_methods(
                 f"{method}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
                 "excluding diverged seeds biases its mean"
             )
-    warn_if_lr_at_edge(run, {row["contender"]: row["lr"] for row in rows}, config.lrs)
-    fixed_rows = [row for row in rows if row["contender"].startswith(FIXED_BATCH_NAME_PREFIX)]
+    warn_if_lr_at_edge(run, {row[METHOD_KEY]: row["lr"] for row in rows}, config.lrs)
+    fixed_rows = [row for row in rows if row[METHOD_KEY].startswith(FIXED_BATCH_NAME_PREFIX)]
     findings: dict[str, str] = {}
     if fixed_rows:
         baseline = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
@@ -89,7 +90,7 @@ def compare_methods(
     return Result(
         study=run.study,
         metrics={
-            f"{row['contender']}/{name}": metric
+            f"{row[METHOD_KEY]}/{name}": metric
             for row in rows
             for name, metric in _make_metrics(row, metrics.loss_unit).items()
         },
@@ -103,7 +104,7 @@ def compare_methods(
             "interval": INTERVAL_METHOD,
         },
         tables={
-            "contenders": rows,
+            METHODS_TABLE: rows,
             "found": findings,
             "recommendation": recommend_method(rows, config.tolerance, config.seeds),
         },
@@ -128,7 +129,7 @@ def _build_row(
     outcomes = [runs[seed][-1] for seed in seeds]
     final_points = [curve[-1] for curve in curves]
     row: MethodSummaryRow = {
-        "contender": method,
+        METHOD_KEY: method,
         "lr": lr,
         "seeds": seeds,
         "test_loss": summarize_values(point["test_loss"] for point in final_points),
@@ -201,10 +202,10 @@ def describe_controller_findings(
 ) -> dict[str, str]:
     """Describe each controller's cost and final loss relative to the best fixed batch size."""
     loss = make_study_loss_column(rows).show(baseline["test_loss"]["mean"])
-    findings = {BASELINE_VERDICT: f"{baseline['contender']}, test loss {loss}"}
+    findings = {BASELINE_VERDICT: f"{baseline[METHOD_KEY]}, test loss {loss}"}
     baseline_steps, baseline_samples = baseline["steps_to_quality"], baseline["samples_to_quality"]
     for row in rows:
-        if row["contender"].startswith(FIXED_BATCH_NAME_PREFIX):
+        if row[METHOD_KEY].startswith(FIXED_BATCH_NAME_PREFIX):
             continue
         steps, samples = row["steps_to_quality"], row["samples_to_quality"]
         cost = "mean loss never reached the target"
@@ -215,5 +216,5 @@ def describe_controller_findings(
                 f"{format_fixed(samples / baseline_samples)}x the samples of the best fixed batch "
                 "size"
             )
-        findings[row["contender"]] = f"{cost}; final loss: {format_verdict(row['verdict'])}"
+        findings[row[METHOD_KEY]] = f"{cost}; final loss: {format_verdict(row['verdict'])}"
     return {**findings, "workers": SINGLE_WORKER_CAVEAT}

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Final, NotRequired, TypedDict
 
 from mlscale.core.sweeps.seed_sweep import LearningRateRow
 
 if TYPE_CHECKING:
     from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
+
+
+METHOD_KEY: Final = "contender"
+"""The stored key of a method's name, in records and rows."""
+METHODS_TABLE: Final = "contenders"
+"""The stored name of the table of `MethodSummaryRow`."""
 
 
 class TrainingCurve(TypedDict):

@@ -23,9 +23,9 @@ from mlscale.batching.training.buffers import collect_buffers, load_buffers
 from mlscale.core.errors import DivergenceError, WorkFailed
 from mlscale.core.seeding import derive_seed, get_rng_states, set_rng_states
 from mlscale.core.tasks.evaluation import iter_evaluation
+from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.tasks.objective import upcast
 from mlscale.core.training.divergence import CHECK_INTERVAL_STEPS
-from mlscale.core.training.loader import BatchLoader, BatchRequest
 from mlscale.core.training.optimizers import (
     collect_training_state,
     load_training_state,

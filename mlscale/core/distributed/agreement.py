@@ -7,7 +7,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.system.installation import describe_installation, find_installation_mismatch
 
 if TYPE_CHECKING:
@@ -88,14 +88,9 @@ def check_inputs(inputs: Sequence[Sequence[Sequence[str]]], names: Sequence[str]
         missing = _find_unmatched(inputs[0], rank_inputs)
         if unmatched or missing:
             listed = unmatched or [f"{input_name} (not read)" for input_name in missing]
-            more = (
-                f" and {len(listed) - MAX_LISTED_INPUTS:,} more"
-                if len(listed) > MAX_LISTED_INPUTS
-                else ""
-            )
             raise UserError(
                 f"the inputs of {name} differ from those of {names[0]}: "
-                f"{', '.join(listed[:MAX_LISTED_INPUTS])}{more}",
+                f"{format_truncated_list(listed, MAX_LISTED_INPUTS)}",
                 "copy the same files to every machine; their paths may differ",
             )
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine import preload
 from mlscale.core.engine.work import get_thread_env_vars, run_job
+from mlscale.core.system.environment import override_environment
 from mlscale.core.system.interrupts import (
     INTERRUPT_SIGNALS,
     NOTIFICATION_SIGNALS,
@@ -100,6 +101,34 @@ class WorkerProcess:
         return describe_exit(exitcode)
 
 
+class PipeWorker:
+    """A process that answers requests over a pipe, and exits when this process does.
+
+    It runs `serve(connection, argument)`. See `start_worker_process` for the other arguments.
+    """
+
+    def __init__(
+        self, serve: Callable[..., None], argument: Any, *, name: str, new_session: bool = False
+    ) -> None:
+        self.connection, worker_end = MULTIPROCESSING_CONTEXT.Pipe()
+        alive, self._lifeline = MULTIPROCESSING_CONTEXT.Pipe(duplex=False)
+        with worker_end, alive:
+            self.process = start_worker_process(
+                serve, (worker_end, argument), alive, name=name, new_session=new_session
+            )
+
+    def send_request(self, request: Any) -> None:
+        """Send a request. If the worker has died, reading the reply fails instead."""
+        with contextlib.suppress(OSError):
+            self.connection.send(request)
+
+    def close(self) -> None:
+        """End the process and wait for it."""
+        self.connection.close()
+        self._lifeline.close()
+        self.process.join()
+
+
 def describe_exit(exitcode: int | None) -> str:
     """Describe a process exit code, e.g. "was killed by SIGKILL"."""
     if exitcode is None or exitcode >= 0:
@@ -132,7 +161,7 @@ def prepare_fork_server(modules: Sequence[str], num_threads: int) -> None:
         # Keep a queue.py in the working directory from shadowing the stdlib.
         "PYTHONSAFEPATH": "1",
     }
-    with _override_environment(environment), _block_interrupts(True):
+    with override_environment(environment), _block_interrupts(True):
         forkserver.ensure_running()
 
 
@@ -198,20 +227,6 @@ def _send_job_messages(
 
 def _uses_fork_server() -> bool:
     return MULTIPROCESSING_CONTEXT.get_start_method() == "forkserver"
-
-
-@contextlib.contextmanager
-def _override_environment(variables: Mapping[str, str]) -> Iterator[None]:
-    before = {name: os.environ.get(name) for name in variables}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            if value is None:
-                del os.environ[name]
-            else:
-                os.environ[name] = value
 
 
 @contextlib.contextmanager

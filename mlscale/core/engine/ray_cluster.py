@@ -15,10 +15,10 @@ from mlscale.core.engine.ray_isolation import (
     find_attribute,
     isolate_ray,
     override_attribute,
-    override_environment,
 )
 from mlscale.core.engine.ray_resources import Resources, list_node_resources, select_cluster_device
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.system.environment import override_environment
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -18,8 +18,10 @@ import secrets
 import warnings
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.system.environment import override_environment
+
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
 
 @contextlib.contextmanager
@@ -72,21 +74,6 @@ def find_attribute(owner: object, path: str) -> Any:
     for name in path.split("."):
         owner = getattr(owner, name, None)
     return owner
-
-
-@contextlib.contextmanager
-def override_environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables for the duration of the context."""
-    previous = {name: os.environ.get(name) for name in variables}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name, value in previous.items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
 
 
 @contextlib.contextmanager

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import reprlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.results import is_finite_number
+from mlscale.core.runs.stored import flatten_config
 
 if TYPE_CHECKING:
     from mlscale.core.gates.declarations import ConditionSource, MetricSet
@@ -91,19 +91,6 @@ def _shorten(value: Any) -> str:
     short_repr = reprlib.Repr()
     short_repr.maxstring = short_repr.maxother = 80
     return "none" if value is None else short_repr.repr(value)
-
-
-def flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Flatten a nested config into dotted keys, as used by command-line flags."""
-    flat: dict[str, Any] = {}
-    for name, value in config.items():
-        if isinstance(value, dict) and name.endswith("_kwargs"):  # its keys differ between runs
-            flat[f"{prefix}{name}"] = json.dumps(value, sort_keys=True)
-        elif isinstance(value, dict):
-            flat |= flatten_config(value, f"{prefix}{name}.")
-        else:
-            flat[f"{prefix}{name}"] = value
-    return flat
 
 
 def list_differences(

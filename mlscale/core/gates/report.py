@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree as ET
 
+from mlscale.core.errors import format_truncated_list
 from mlscale.core.gates.thresholds import format_distinct, format_value
 from mlscale.core.report.numbers import format_count
 from mlscale.core.report.summary import StyledText, TextColumn, TextTable
@@ -73,10 +74,8 @@ def describe_failures(gates: Sequence[GateOutcome]) -> str:
     failures = [f"{gate['metric']}: {gate['reason']}" for gate in gates if not gate["passed"]]
     if not failures:
         return ""
-    listed = "; ".join(failures[:MAX_LISTED_FAILURES])
-    num_more = len(failures) - MAX_LISTED_FAILURES
-    more = f" (and {num_more} more)" if num_more > 0 else ""
-    return f"{len(failures)} of {format_count(len(gates), 'gate')} failed: {listed}{more}"
+    listed = format_truncated_list(failures, MAX_LISTED_FAILURES, "; ")
+    return f"{len(failures)} of {format_count(len(gates), 'gate')} failed: {listed}"
 
 
 def to_junit(suite_name: str, gates: Sequence[GateOutcome], error: str = "") -> bytes:

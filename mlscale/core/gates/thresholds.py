@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.errors import UserError, format_truncated_list, make_unknown_name_error
 from mlscale.core.report.numbers import format_count, format_headline, format_magnitude
 from mlscale.core.report.summary import to_plain_text
 from mlscale.core.runs.results import is_finite_number
@@ -162,6 +162,4 @@ def make_unknown_metric_error(name: str, valid_names: Iterable[str]) -> UserErro
 def format_metric_names(names: Sequence[str]) -> str:
     """List metric names in one line. Names that contain commas or spaces are quoted."""
     shown = [repr(name) if re.search(r"[,\s]", name) else name for name in names]
-    if len(shown) > MAX_LISTED_METRICS:
-        shown[MAX_LISTED_METRICS:] = [f"and {len(shown) - MAX_LISTED_METRICS} more"]
-    return f"metrics: {', '.join(shown) or 'none'}"
+    return f"metrics: {format_truncated_list(shown, MAX_LISTED_METRICS) or 'none'}"

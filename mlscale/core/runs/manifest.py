@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.errors import UserError, format_truncated_list, summarize_error
 from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
 from mlscale.core.inputs.recorder import CHANGED_INPUT_HINT
 from mlscale.core.system.files import from_json, to_json, write_atomic
@@ -101,10 +101,6 @@ def verify_inputs(run_path: Path, manifest: RunManifest, *, allow_missing: bool)
         elif change := describe_change(stored, current):
             changes.append(change)
     if changes:
-        named = "; ".join(changes[:MAX_LISTED_INPUT_CHANGES])
-        num_more = len(changes) - MAX_LISTED_INPUT_CHANGES
-        more = f" (and {num_more} more)" if num_more > 0 else ""
-        raise UserError(
-            f"cannot reuse the results in {run_path}: {named}{more}", CHANGED_INPUT_HINT
-        )
+        named = format_truncated_list(changes, MAX_LISTED_INPUT_CHANGES, "; ")
+        raise UserError(f"cannot reuse the results in {run_path}: {named}", CHANGED_INPUT_HINT)
     return missing

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.numbers import format_magnitude, format_percent
 
 if TYPE_CHECKING:
@@ -176,14 +177,13 @@ def warn_if_not_better(
     weak = [name for name, value in values.items() if not sign * (value - reference) > margin]
     if not weak:
         return False
-    listed = [f"{name} ({format_value(values[name])})" for name in weak[:MAX_LISTED_METHODS]]
-    if len(weak) > MAX_LISTED_METHODS:
-        listed.append(f"and {len(weak) - MAX_LISTED_METHODS} more")
+    listed = [f"{name} ({format_value(values[name])})" for name in weak]
+    methods = format_truncated_list(listed, MAX_LISTED_METHODS)
     consequence = (
         "; train longer before comparing the methods" if len(weak) == len(values) > 1 else ""
     )
     run.note(
         f"WARNING: the {metric} is not clearly better than that of {baseline_name} "
-        f"({format_value(reference)}) for {', '.join(listed)}{consequence}"
+        f"({format_value(reference)}) for {methods}{consequence}"
     )
     return True

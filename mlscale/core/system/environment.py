@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.metadata
 import os
@@ -9,11 +10,14 @@ import platform
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.core.system.safe_text import format_shell_command
 from mlscale.version import __version__
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
 
 RECORDED_PACKAGES = (
     "torch", "numpy", "gymnasium", "ale-py", "mujoco-core",
@@ -85,3 +89,18 @@ def get_default_num_workers(threads_per_worker: int) -> int:
 def get_cache_dir() -> Path:
     """Return the directory for files that mlscale can recreate."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "mlscale"
+
+
+@contextlib.contextmanager
+def override_environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables for the duration of the context."""
+    previous = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name, value in previous.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value

@@ -19,9 +19,9 @@ from mlscale.core.sweeps.baselines import (
     score_label_frequencies,
 )
 from mlscale.core.tasks.base import sample_subset_indices
-from mlscale.core.tasks.batch import list_tensors
 from mlscale.core.tasks.datasets import is_integer_tensor
 from mlscale.core.tasks.objective import IGNORE_INDEX
+from mlscale.core.trees import list_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +10,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError
+from mlscale.core.trees import list_tensors, map_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -78,30 +78,6 @@ def call_model(model: Callable[..., Any], inputs: Any, **kwargs: Any) -> Any:
     if isinstance(inputs, Mapping) and not isinstance(inputs, DictArgument):
         return model(**inputs, **kwargs)
     return model(inputs, **kwargs)
-
-
-def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
-    """Apply `function` to each tensor in nested tuples, lists and dicts."""
-    if isinstance(value, Tensor):
-        return function(value)
-    if isinstance(value, MutableMapping):
-        mapped = copy.copy(value)
-        for key, item in value.items():
-            mapped[key] = map_tensors(function, item)
-        return mapped
-    if isinstance(value, tuple | list):
-        items = [map_tensors(function, item) for item in value]
-        return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
-    return value
-
-
-def list_tensors(value: Any) -> list[Tensor]:
-    """Return the tensors in nested tuples, lists and dicts."""
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    if isinstance(value, tuple | list):
-        return [tensor for item in value for tensor in list_tensors(item)]
-    return [value] if isinstance(value, Tensor) else []
 
 
 def describe_shapes(value: Any) -> str:

@@ -17,10 +17,10 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.transformers_models import quiet_transformers_if_imported
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.seeding import seed_global_rngs
 from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
-from mlscale.core.tasks.batch import Batch, describe_shapes, list_tensors
+from mlscale.core.tasks.batch import Batch, describe_shapes
 from mlscale.core.tasks.datasets import CollatedDataset, InputFormat, collate_examples
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.model_factory import ModelFactory, list_eval_modules
@@ -41,6 +41,7 @@ from mlscale.core.tasks.validation import (
     verify_loss_weights,
 )
 from mlscale.core.training.modes import evaluation_mode
+from mlscale.core.trees import list_tensors
 from mlscale.core.user_code.loading import load_user_function, translate_user_errors
 
 if TYPE_CHECKING:
@@ -124,10 +125,8 @@ def _describe_modes(model: nn.Module, factory: ModelFactory) -> Iterator[str]:
             "to keep submodules in eval mode, call eval() on them only"
         )
     if names := list_eval_modules(model):
-        num_more = len(names) - MAX_LISTED_MODULES
-        more = f" and {num_more} more" if num_more > 0 else ""
-        listed = ", ".join(names[:MAX_LISTED_MODULES])
-        yield f"these modules stay in eval mode during training: {listed}{more}"
+        listed = format_truncated_list(names, MAX_LISTED_MODULES)
+        yield f"these modules stay in eval mode during training: {listed}"
 
 
 def _get_metrics(definition: Task) -> dict[str, Any]:

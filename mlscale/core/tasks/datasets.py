@@ -15,8 +15,9 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.tasks.batch import DictArgument, map_tensors
+from mlscale.core.tasks.batch import DictArgument
 from mlscale.core.tasks.objective import IGNORE_INDEX
+from mlscale.core.trees import map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 
 LABEL_KEYS = ("labels", "label", "targets", "target", "y")

@@ -21,7 +21,6 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
-from mlscale.core.tasks.batch import list_tensors, map_tensors
 from mlscale.core.tasks.datasets import is_integer_tensor
 from mlscale.core.tasks.objective import (
     CLASSES_LAST,
@@ -31,6 +30,7 @@ from mlscale.core.tasks.objective import (
     count_examples,
     count_values,
 )
+from mlscale.core.trees import list_tensors, map_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

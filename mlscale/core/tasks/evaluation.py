@@ -10,9 +10,9 @@ import torch
 
 from mlscale.core.errors import DivergenceError, UserError
 from mlscale.core.seeding import derive_seed
+from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.tasks.metric_accumulator import MAX_STORED_OUTPUTS, MetricAccumulator
 from mlscale.core.tasks.objective import IGNORE_INDEX, ScoredTargets, get_logits
-from mlscale.core.training.loader import BatchLoader, BatchRequest
 from mlscale.core.training.precision import autocast
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from mlscale.core.inputs import pause_file_tracking
 from mlscale.core.seeding import seed_global_rngs
-from mlscale.core.tasks.batch import list_tensors
 from mlscale.core.tasks.datasets import CollatedDataset
+from mlscale.core.trees import list_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,7 +12,7 @@ import torch
 
 from mlscale.core.resources.allocations import Allocation, in_workers
 from mlscale.core.seeding import seed_global_rngs
-from mlscale.core.tasks.batch import list_tensors
+from mlscale.core.trees import list_tensors
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

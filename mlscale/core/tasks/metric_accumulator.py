@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.batch import list_tensors
 from mlscale.core.tasks.datasets import is_integer_tensor
 from mlscale.core.tasks.objective import CLASSES_LAST, IGNORE_INDEX
 from mlscale.core.tasks.stored_outputs import (
@@ -25,6 +24,7 @@ from mlscale.core.tasks.user_metrics import (
     copy_stateful_metric,
     is_stateful_metric,
 )
+from mlscale.core.trees import list_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:

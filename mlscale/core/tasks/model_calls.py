@@ -7,9 +7,10 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.batch import call_model, describe_shapes, list_tensors
+from mlscale.core.tasks.batch import call_model, describe_shapes
 from mlscale.core.tasks.datasets import LABEL_KEYS, InputFormat
 from mlscale.core.tasks.denominator import CrossEntropyObserver, CrossEntropyOptions
+from mlscale.core.trees import list_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:

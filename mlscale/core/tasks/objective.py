@@ -15,7 +15,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.batch import Batch, call_model, list_tensors
+from mlscale.core.tasks.batch import Batch, call_model
+from mlscale.core.trees import list_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 
 IGNORE_INDEX = -100

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.batch import describe_shapes, list_tensors
+from mlscale.core.tasks.batch import describe_shapes
 from mlscale.core.tasks.datasets import check_label_range, is_integer_tensor
 from mlscale.core.tasks.denominator import CrossEntropyObserver, CrossEntropyOptions
 from mlscale.core.tasks.model_calls import find_model_call
@@ -31,6 +31,7 @@ from mlscale.core.tasks.objective import (
     get_model_loss,
     upcast,
 )
+from mlscale.core.trees import list_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:

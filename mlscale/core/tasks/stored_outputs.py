@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from mlscale.core.tasks.batch import list_tensors
 from mlscale.core.tasks.objective import upcast
+from mlscale.core.trees import list_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.training.optimizers import LR_RATIO_KEY, set_learning_rate
 from mlscale.core.training.step import list_optimized_parameters
 from mlscale.core.user_code.loading import translate_user_errors
@@ -74,8 +74,7 @@ def describe_user_optimizer(
         )
     optimized = set(list_optimized_parameters(optimizer))
     if omitted := [name for name, param in named_params if param not in optimized]:
-        more = f" and {len(omitted) - 1} more" if len(omitted) > 1 else ""
-        yield f"Task.optimizer omits {omitted[0]}{more}, which will not be trained"
+        yield f"Task.optimizer omits {format_truncated_list(omitted, 1)}, which will not be trained"
 
 
 def restrict_optimizer(

@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING, cast
 
 import torch
 
-from mlscale.core.training.foreach import foreach_mul_, foreach_norm
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -27,7 +25,7 @@ def compute_squared_grad_norm(gradients: Sequence[Tensor]) -> Tensor:
         groups[grad.device, grad.dtype].append(grad.coalesce().values() if grad.is_sparse else grad)
     total = None
     for (_, dtype), group in groups.items():
-        norms = foreach_norm(group, torch.promote_types(dtype, torch.float32))
+        norms = torch._foreach_norm(group, 2, dtype=torch.promote_types(dtype, torch.float32))
         squared = torch.stack(norms).square().sum()
         total = squared if total is None else total + squared.to(total.device)
     return cast("Tensor", total)
@@ -35,7 +33,10 @@ def compute_squared_grad_norm(gradients: Sequence[Tensor]) -> Tensor:
 
 def clip_to_norm(gradients: list[Tensor], squared_norm: Tensor, max_norm: float) -> None:
     """Clip gradients in place, given their squared global norm, without a host synchronization."""
-    foreach_mul_(gradients, (max_norm / (squared_norm.sqrt() + GRAD_CLIP_EPS)).clamp(max=1))
+    if gradients:
+        torch._foreach_mul_(
+            gradients, (max_norm / (squared_norm.sqrt() + GRAD_CLIP_EPS)).clamp(max=1)
+        )
 
 
 def get_version(tensor: Tensor) -> int | None:

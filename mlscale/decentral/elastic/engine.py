@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import DivergenceError, WorkFailed
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.system.interrupts import defer_interrupts
-from mlscale.core.training.loader import BatchLoader
+from mlscale.core.tasks.loader import BatchLoader
 from mlscale.decentral.elastic.addresses import parse_coordinator
 from mlscale.decentral.elastic.membership import PEER_TIMEOUT_FRACTION, Membership, host_coordinator
 from mlscale.decentral.elastic.peers import PeerGroup
@@ -60,7 +60,7 @@ class ElasticEngine:
         keep_freed_memory()
         replica.resume()
         self._num_reported_changes = len(self.membership_changes)
-        limit_s = PEER_TIMEOUT_FRACTION * self._setup.config.silence_limit_s
+        limit_s = PEER_TIMEOUT_FRACTION * self._setup.config.timeout_s
         self._run.reporter = watchdog = Watchdog(self._run.reporter, limit_s)
         with defer_interrupts() as interrupts:
 
@@ -87,7 +87,7 @@ class ElasticEngine:
 
     def _train_rounds(self, check_interrupt: Callable[[], None], watchdog: Watchdog) -> None:
         setup, run, replica = self._setup, self._run, self._replica
-        config, timeout_s = setup.config, setup.config.silence_limit_s
+        config, timeout_s = setup.config, setup.config.timeout_s
         coordinator, address = parse_coordinator(config.coordinator or ""), config.address or ""
         peers = PeerGroup(
             address, PEER_TIMEOUT_FRACTION * timeout_s, replica.traffic, check_interrupt

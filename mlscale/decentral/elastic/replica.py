@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs.run import Run
-    from mlscale.core.training.loader import BatchLoader
+    from mlscale.core.tasks.loader import BatchLoader
     from mlscale.decentral.training.observer import EpochEvaluator
     from mlscale.decentral.training.setup import TrainingSetup
 

@@ -72,7 +72,7 @@ class Synchronizer:
             UserError: This replica's versions, settings or inputs differ from those of the run.
             WorkFailed: The round could not be ended within the timeout.
         """
-        self._work, timeout_s = work, self._config.silence_limit_s
+        self._work, timeout_s = work, self._config.timeout_s
         self._buffer_update = (
             self._replica.state.buffers.encode_update() if work.num_batches else b""
         )

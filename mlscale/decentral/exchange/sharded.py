@@ -12,7 +12,6 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.errors import UserError
-from mlscale.core.training.foreach import foreach_copy_
 from mlscale.core.training.sharding import get_local, is_dtensor, make_like
 from mlscale.core.training.tensor_ops import clip_to_norm, compute_squared_grad_norm
 from mlscale.decentral.exchange.flat import FlatModel, get_trainable_parameters
@@ -64,12 +63,12 @@ class ShardedFlatModel(FlatModel):
 
     def read_parameters(self) -> None:
         """Copy the shards to `x`."""
-        foreach_copy_(self._views, [get_local(param) for param in self.parameters])
+        torch._foreach_copy_(self._views, [get_local(param) for param in self.parameters])
 
     def write_parameters(self) -> None:
         """Copy `x` to the shards."""
         self._sharding.reshard()
-        foreach_copy_([get_local(param) for param in self.parameters], self._views)
+        torch._foreach_copy_([get_local(param) for param in self.parameters], self._views)
 
     def get_current_parameters(self) -> Tensor:
         """Return a new flat copy of the shards, since `x` may be outdated or being sent."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -213,15 +213,11 @@ def check_connected(graph: Graph) -> None:
     ):
         return
     groups = find_strong_components(graph)
-    shown = "; ".join(format_rank_ranges(group) for group in groups[:MAX_LISTED_COMPONENTS])
-    more = (
-        f"; and {len(groups) - MAX_LISTED_COMPONENTS} more"
-        if len(groups) > MAX_LISTED_COMPONENTS
-        else ""
+    shown = format_truncated_list(
+        list(map(format_rank_ranges, groups)), MAX_LISTED_COMPONENTS, "; "
     )
     raise UserError(
-        f"graph {graph.name!r} is not strongly connected; it has {len(groups)} components: "
-        f"{shown}{more}",
+        f"graph {graph.name!r} is not strongly connected; it has {len(groups)} components: {shown}",
         "add edges so that every rank has a directed path to every other rank",
     )
 

@@ -289,6 +289,16 @@ class TrainConfig(TrainingRecipe):
         options = SyncOptions(self.sync_dtype, self.overlap_sync, self.round_seconds)
         return None if options.is_default and not self.elastic else options
 
+    @property
+    def timeout_s(self) -> float:
+        """The heartbeat timeout, stored as `silence_limit_s`."""
+        return self.silence_limit_s
+
+    @property
+    def max_evaluated_replicas(self) -> int:
+        """The maximum number of replicas to evaluate, stored as `judged`."""
+        return self.judged
+
     def _check_sync_options(self) -> None:
         used = {
             "--elastic": self.elastic,

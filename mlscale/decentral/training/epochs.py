@@ -13,7 +13,7 @@ import torch
 
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.evaluation import iter_evaluation
-from mlscale.core.training.loader import BatchLoader
+from mlscale.core.tasks.loader import BatchLoader
 from mlscale.decentral.training.randomness import seed_model_rngs
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import CHECKPOINT_TENSORS_FILE
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.tasks.evaluation import iter_evaluation
-from mlscale.core.training.loader import BatchLoader, BatchRequest
+from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.training.modes import BATCH_NORM_TYPES, TrainingModes
 from mlscale.core.training.precision import autocast
 from mlscale.decentral.exchange.flat import FlatModel, ParameterLayout, upcast_half

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 
 from mlscale.core.seeding import derive_seed
-from mlscale.core.training.loader import BatchRequest
+from mlscale.core.tasks.loader import BatchRequest
 from mlscale.core.training.sampler import EpochSampler
 from mlscale.decentral.algorithms.outer_sync import OuterSync
 from mlscale.decentral.exchange.timed_rounds import gather_values
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
-    from mlscale.core.training.loader import BatchLoader
+    from mlscale.core.tasks.loader import BatchLoader
     from mlscale.decentral.training.checkpoints import ReplicaCheckpoints, ResumePoint
     from mlscale.decentral.training.round_schedule import Assignment
     from mlscale.decentral.training.setup import TrainingSetup

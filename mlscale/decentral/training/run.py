@@ -156,10 +156,10 @@ def _generate_notes(config: TrainConfig, device: str) -> Iterator[str]:
             + _describe_unused_gpus(config)
         )
         yield InfoNote(note) if config.device == "cpu" else note
-    if config.judged < config.gpus:
+    if config.max_evaluated_replicas < config.gpus:
         yield (
-            f"per-replica accuracy is evaluated on {config.judged} evenly spaced replicas of "
-            f"{config.gpus:,}"
+            f"per-replica accuracy is evaluated on {config.max_evaluated_replicas} evenly spaced "
+            f"replicas of {config.gpus:,}"
         )
 
 

@@ -16,8 +16,8 @@ from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.tasks.base import TrainingTask
 from mlscale.core.tasks.batch import Batch
+from mlscale.core.tasks.loader import BatchRequest
 from mlscale.core.tasks.registry import apply_task_lr, load_task
-from mlscale.core.training.loader import BatchRequest
 from mlscale.core.training.schedules import compute_decay_factor
 from mlscale.core.user_code.trust import is_class_reference
 from mlscale.decentral.algorithms.compatibility import (
@@ -52,7 +52,7 @@ from mlscale.decentral.training.records import is_task_metric
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from mlscale.core.training.loader import BatchLoader
+    from mlscale.core.tasks.loader import BatchLoader
     from mlscale.decentral.graphs.mixing import MixingMatrix
 
 STEP_SCHEDULE_EPOCHS, STEP_SCHEDULE_MILESTONES = 90, (30, 60, 80)
@@ -139,7 +139,7 @@ class TrainingSetup:
         config = self.config
         if (epoch + 1) % config.judged_every_epochs and epoch + 1 < config.epochs:
             return []
-        return select_evenly_spaced_ranks(config.gpus, config.judged)
+        return select_evenly_spaced_ranks(config.gpus, config.max_evaluated_replicas)
 
     def iter_batch_requests(self, rank: int, first_step: int = 0) -> Iterator[BatchRequest]:
         """Yield a replica's batch requests from a global step until the end of training."""

@@ -17,7 +17,7 @@ from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
 
-from mlscale.core.tasks.batch import list_tensors, map_tensors
+from mlscale.core.trees import list_tensors, map_tensors
 from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
 from mlscale.interlock.schedule import TASK_PRIORITIES, StageTask, make_forward_task
 from mlscale.interlock.strategies import parse_method, parse_strategy_reach

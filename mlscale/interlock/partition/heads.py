@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.batch import map_tensors
 from mlscale.core.tasks.image_models import BasicBlock
 from mlscale.core.tasks.objective import upcast
+from mlscale.core.trees import map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.interlock.partition.head_modules import (
     HiddenStateHead,

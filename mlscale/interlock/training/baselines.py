@@ -15,8 +15,8 @@ from torch.distributed import pipelining
 
 from mlscale.core.distributed.monitor import is_transport_error
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.batch import list_tensors
 from mlscale.core.training.precision import autocast
+from mlscale.core.trees import list_tensors
 from mlscale.interlock.partition import get_hidden_state
 from mlscale.interlock.partition.inspection import clone_tensors
 from mlscale.interlock.runtime.runner import PipelineRunner

@@ -11,7 +11,7 @@ import torch
 
 from mlscale.core.distributed.checkpoint_timer import CheckpointDecision
 from mlscale.core.seeding import derive_seed
-from mlscale.core.training.loader import BatchLoader
+from mlscale.core.tasks.loader import BatchLoader
 from mlscale.interlock.runtime.reference import accumulate_pipeline_gradients
 from mlscale.interlock.runtime.runner import PipelineRunner
 from mlscale.interlock.strategies import BASELINE_STRATEGIES

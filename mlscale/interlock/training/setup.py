@@ -14,8 +14,8 @@ from mlscale.core.distributed.tensor_specs import (
 )
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed, seed_global_rngs
+from mlscale.core.tasks.loader import BatchRequest
 from mlscale.core.tasks.registry import apply_task_lr, load_task
-from mlscale.core.training.loader import BatchRequest
 from mlscale.core.training.sampler import EpochSampler
 from mlscale.interlock.local_loss import get_default_local_loss_weight
 from mlscale.interlock.partition import (

@@ -64,7 +64,7 @@ def join_stage_process_group(
         get_shared_settings(config),
         check_config=lambda: check_torchrun_config(config, world),
         device=config.device,
-        timeout_s=config.silence_limit_s,
+        timeout_s=config.timeout_s,
     )
 
 
@@ -156,7 +156,7 @@ def train_torchrun_stage(
                     reports = gather_reports(event.reports[0], world)
                     _gather_weights(learner, observer, world)
                     evaluation = () if world.rank else observer.iter_log_epoch(event.epoch, reports)
-                    run_until_all_finish(evaluation, world, config.silence_limit_s)
+                    run_until_all_finish(evaluation, world, config.timeout_s)
         if world.local_size == world.size:  # the stages' timestamps come from one clock
             for rank, trace in enumerate(session.all_gather(runner.trace)):
                 write_trace(observer.traces, rank, trace)

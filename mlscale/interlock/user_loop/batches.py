@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.batch import Batch, describe_shapes, list_tensors, map_tensors
+from mlscale.core.tasks.batch import Batch, describe_shapes
 from mlscale.core.tasks.datasets import (
     InputFormat,
     check_label_range,
@@ -27,6 +27,7 @@ from mlscale.core.tasks.denominator import (
 from mlscale.core.tasks.objective import IGNORE_INDEX, Objective, get_logits, upcast
 from mlscale.core.tasks.objective_detection import check_labels, detect_model_objective
 from mlscale.core.training.modes import evaluation_mode
+from mlscale.core.trees import list_tensors, map_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable

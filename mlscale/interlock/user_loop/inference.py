@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.tasks.batch import map_tensors
 from mlscale.core.tasks.evaluation import LossAccumulator
 from mlscale.core.training.modes import evaluation_mode
 from mlscale.core.training.precision import autocast
+from mlscale.core.trees import map_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

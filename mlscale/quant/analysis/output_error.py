@@ -14,6 +14,7 @@ from torch.nn import functional as F
 
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.forward import LazyLogitsOutput
+from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
     SqnrAccumulator,
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 
 OUTPUT_METRIC_NAMES = (
     "kl", "kl_ci95", "top1", "perplexity", "exact_perplexity", "perplexity_change",
-    "hidden_sqnr_db", "hidden_cosine", "score_error", "score_spread", "box_error", "damage",
+    "hidden_sqnr_db", "hidden_cosine", "score_error", "score_spread", "box_error", ERROR_KEY,
 )  # fmt: skip
 
 
@@ -184,7 +185,7 @@ class LogitsComparison(KLDivergenceAccumulator):
             "kl": self.quantization_error,
             "kl_ci95": mean_confidence_interval(self._kl, log_scale=True),
             "top1": float(torch.cat(self._agrees).double().mean()),
-            "damage": self.quantization_error,
+            ERROR_KEY: self.quantization_error,
         }
         if sum(map(len, self._nll)):
             change = perplexity_change(self._reference_nll, self._nll)
@@ -234,7 +235,7 @@ class HiddenStateComparison:
         return _make_empty_metrics() | {
             "hidden_sqnr_db": self._sqnr.db,
             "hidden_cosine": float(torch.cat(self._cosines).double().mean()),
-            "damage": self.quantization_error,
+            ERROR_KEY: self.quantization_error,
         }
 
 
@@ -272,7 +273,7 @@ class ScoreComparison:
         return _make_empty_metrics() | {
             "score_error": float(self.quantization_error**0.5),
             "score_spread": None if spread is None else float(spread),
-            "damage": self.quantization_error,
+            ERROR_KEY: self.quantization_error,
         }
 
 

@@ -6,7 +6,10 @@ replaces every non-finite number with None, such as the infinite SQNR of a lossl
 
 from __future__ import annotations
 
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, Final, Literal, NotRequired, TypedDict
+
+ERROR_KEY: Final = "damage"
+"""The stored key of the scalar quantization error, in records and rows."""
 
 Remedy = Literal["none", "smoothquant", "llm-int8", "keep"]
 """The advice for a layer. Only `--min-sqnr-db` recommends other schemes for single layers."""

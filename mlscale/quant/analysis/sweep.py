@@ -21,6 +21,7 @@ from mlscale.quant.analysis.block_replay import (
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
+from mlscale.quant.analysis.rows import ERROR_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -55,7 +56,7 @@ def run_sensitivity_sweep(
     """
     # Load earlier measurements and prepare the batches.
     error_by_layer = {
-        record["linear"]: record["damage"] for record in run.records if "linear" in record
+        record["linear"]: record[ERROR_KEY] for record in run.records if "linear" in record
     }
     subset, _ = prober.examples.split(num_sequences)
     runners = [
@@ -75,7 +76,7 @@ def run_sensitivity_sweep(
         name = row["name"]
         if name not in error_by_layer:
             error_by_layer[name] = measure_error([prober.linears[name]])
-            run.log({"linear": name, "damage": error_by_layer[name]})
+            run.log({"linear": name, ERROR_KEY: error_by_layer[name]})
         run.reporter.progress(number, len(rows), f"sweep: {name}")
         row["kl"] = error_by_layer[name]
     joint_error = measure_error(prober.coverage.linears)

@@ -18,11 +18,12 @@ from torch import Tensor
 
 from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.errors import UserError
+from mlscale.core.trees import list_tensors, map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from torch import nn
 
@@ -47,9 +48,7 @@ class ForwardArguments:
     @property
     def tensors(self) -> list[Tensor]:
         """All tensors among the arguments, at any depth."""
-        tensors: list[Tensor] = []
-        map_tensors((self.args, self.kwargs), tensors.append)
-        return tensors
+        return list_tensors((self.args, self.kwargs))
 
     @property
     def size(self) -> int:
@@ -123,7 +122,8 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
         raise UserError(f"{label} returned no batches")
     notes: list[str] = []
     calls = [
-        to_forward_arguments(map_tensors(item, to_cpu_float32), model, notes) for item in items
+        to_forward_arguments(map_tensors(to_cpu_float32, item, as_dicts=True), model, notes)
+        for item in items
     ]
     if not all(call.tensors and call.size for call in calls):
         raise UserError(f"a batch of {label} is empty or contains no tensor")
@@ -164,18 +164,6 @@ def describe_tensors(tensors: Iterable[Tensor], name: str, origin: str) -> DataS
         sha256=hash_arrays(tensor.numpy() for tensor in tensors),
         hashed="type, shape and bytes of the tensors",
     )
-
-
-def map_tensors(value: Any, function: Callable[[Tensor], Any]) -> Any:
-    """Apply a function to every tensor in nested tuples, lists and mappings."""
-    if isinstance(value, Tensor):
-        return function(value)
-    if isinstance(value, Mapping):
-        return {key: map_tensors(item, function) for key, item in value.items()}
-    if isinstance(value, tuple | list):
-        items = [map_tensors(item, function) for item in value]
-        return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
-    return value
 
 
 def to_cpu_float32(tensor: Tensor) -> Tensor:

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.trees import map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.custom.batches import map_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -56,7 +56,7 @@ def make_custom_forward(
     def call(inputs: ModelInputs) -> Any:
         batch = examples.get_call(inputs)
         # The module may modify its inputs in place, or sample noise even in evaluation mode.
-        args, kwargs = map_tensors((batch.args, batch.kwargs), copy_input)
+        args, kwargs = map_tensors(copy_input, (batch.args, batch.kwargs), as_dicts=True)
         with (
             torch.random.fork_rng(devices=[]),
             translate_user_errors(f"the forward pass of {name}"),

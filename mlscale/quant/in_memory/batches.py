@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from mlscale.core.errors import UserError
+from mlscale.core.trees import map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.custom.batches import (
     MAX_GRADIENT_BATCHES,
@@ -29,7 +30,6 @@ from mlscale.quant.custom.batches import (
     ForwardArguments,
     is_batch_iterable,
     make_user_batches,
-    map_tensors,
     to_cpu_float32,
     to_forward_arguments,
 )
@@ -82,7 +82,7 @@ def take_batches(batches: Any, max_batches: int) -> tuple[list[Any], list[str]]:
 
 def copy_batch(batch: Any) -> Any:
     """Copy the tensors of a batch to the CPU, with floating-point values in float32."""
-    return map_tensors(batch, lambda tensor: to_cpu_float32(tensor).clone())
+    return map_tensors(lambda tensor: to_cpu_float32(tensor).clone(), batch, as_dicts=True)
 
 
 @contextlib.contextmanager
@@ -192,7 +192,7 @@ def _remove_padding(call: ForwardArguments, mask_BN: Tensor | None) -> list[Forw
                 return tensor[index, mask_BN[index]][None]
             return tensor[index : index + 1] if tensor.shape[:1] == mask_BN.shape[:1] else tensor
 
-        return ForwardArguments(*map_tensors((call.args, call.kwargs), trim))
+        return ForwardArguments(*map_tensors(trim, (call.args, call.kwargs), as_dicts=True))
 
     return [select(index) for index in range(len(mask_BN)) if mask_BN[index].any()]
 
@@ -200,7 +200,7 @@ def _remove_padding(call: ForwardArguments, mask_BN: Tensor | None) -> list[Forw
 def _accepts_shortest(model: nn.Module, calls: Sequence[ForwardArguments]) -> bool:
     """Return whether the model runs on the shortest example; it may need a fixed length."""
     call = min(calls, key=lambda call: sum(tensor.numel() for tensor in call.tensors))
-    args, kwargs = map_tensors((call.args, call.kwargs), make_input_copier(model))
+    args, kwargs = map_tensors(make_input_copier(model), (call.args, call.kwargs), as_dicts=True)
     try:
         model(*args, **kwargs)
     except (AssertionError, IndexError, RuntimeError, ValueError):

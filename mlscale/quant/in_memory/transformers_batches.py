@@ -238,7 +238,7 @@ def _shift_labels_right(labels_N: Tensor, model: Any) -> Tensor:
     return F.pad(labels_N[:-1].clamp_min(0), (1, 0), value=get_decoder_start_token_id(model))
 
 
-def is_causal_lm(model: Any) -> bool:
+def _predicts_next_token(model: Any) -> bool:
     """Return whether a Transformers model predicts the next token of its input."""
     is_generative = bool(model.can_generate()) and not type(model).__name__.endswith("ForMaskedLM")
     return is_generative and not is_encoder_decoder(model)
@@ -251,7 +251,7 @@ def _build_targets(
     key = DECODER_INPUT_IDS_KEY if is_encoder_decoder(model) else INPUT_IDS_KEY
     if key not in pairs[0][0]:
         return ()
-    if is_causal_lm(model):
+    if _predicts_next_token(model):
         labels = [example[key] if given is None else given for example, given in pairs]
         if all(
             torch.equal(labels_N[1:], example[key][1:])

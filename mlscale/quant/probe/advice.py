@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.system.files import to_json
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
+from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.fused import expand_to_fused_groups, split_into_fused_units
 from mlscale.quant.schemes.hadamard import RotatedW8A8
@@ -86,7 +87,7 @@ def write_quantization_advice(
         keep, selection = _search_for_target(
             target, prober, calibration, [row["name"] for row in by_rank], run
         )
-        advice["damage"] = selection.error
+        advice[ERROR_KEY] = selection.error
         advice["is_below"] = selection.error < target
         advice["num_measured"] = selection.num_measured
     kept_names = set(keep)

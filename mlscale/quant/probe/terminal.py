@@ -19,6 +19,7 @@ from mlscale.core.report.summary import (
     to_plain_text,
 )
 from mlscale.core.system.safe_text import escape_control_chars
+from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.layers import build_sensitive_layers_table
 from mlscale.quant.probe.report.recommendation import (
@@ -150,7 +151,7 @@ def _summarize_advice(document: Document) -> Iterator[SummaryBlock]:
         yield (
             f"keeping {format_count(len(keep), 'layer')} in 16-bit {verb} the error below "
             f"{advice['target']:g}: "
-            f"measured {_format_number(advice['damage'])}"
+            f"measured {_format_number(advice[ERROR_KEY])}"
         )
     elif keep and "recommendation" not in document["tables"]:  # older results
         yield f"keep in 16-bit precision: {format_name_list(keep, MAX_LISTED_NAMES)}"

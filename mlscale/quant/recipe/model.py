@@ -23,7 +23,6 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from mlscale.core.resources.devices import detect_cpu_features
 from mlscale.core.seeding import derive_seed
-from mlscale.core.training.foreach import foreach_copy_
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -134,7 +133,9 @@ class MasterWeights:
     def sync_model(self) -> None:
         """Copy the master weights into the 16-bit model."""
         if self._copies:
-            foreach_copy_(self._copies, [param.detach() for param in self.parameters.values()])
+            torch._foreach_copy_(
+                self._copies, [param.detach() for param in self.parameters.values()]
+            )
 
 
 class Float32MatmulMode(TorchFunctionMode):

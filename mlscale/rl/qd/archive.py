@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+import torch
 
 from mlscale.rl.qd.dtypes import move_to_device
 
@@ -40,8 +41,6 @@ class Archive:
     def __init__(
         self, cells: CellPartition, num_genes: int, num_descriptors: int, device: str = "cpu"
     ) -> None:
-        import torch
-
         self.cells, num_cells = cells, cells.num_cells
         self.fitness_C = torch.full((num_cells,), EMPTY_FITNESS, device=device)
         # Short genomes are gene-major, so that operations on a batch run on long contiguous rows.
@@ -78,8 +77,6 @@ class Archive:
         return cell_B, previous_B
 
     def _find_filled_cells(self) -> Tensor:
-        import torch
-
         if self.fitness_C.device.type == "cpu":  # NumPy is several times faster here.
             return torch.from_numpy((self.fitness_C.numpy() > EMPTY_FITNESS).nonzero()[0])
         return (self.fitness_C > EMPTY_FITNESS).nonzero()[:, 0]
@@ -127,8 +124,6 @@ class Archive:
 
     def sample_cells(self, num: int, generator: Generator) -> Tensor:
         """Sample (num,) occupied cells uniformly, with replacement."""
-        import torch
-
         size, device = len(self.filled_F), self.filled_F.device
         return self.filled_F.index_select(
             0, torch.randint(size, (num,), generator=generator, device=device)

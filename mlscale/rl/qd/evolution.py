@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from mlscale.core.errors import UserError
 from mlscale.rl.qd.search import QdSearch
 from mlscale.rl.qd.search_config import SearchSettings
@@ -114,8 +116,6 @@ class QdSearchLoop:
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the search from a checkpoint."""
-        import torch
-
         self.task.check_resume(state.get("task_protocol", {}))
         counters = {name: torch.tensor(state[name]) for name in COUNTER_NAMES}
         self.search.load_state_dict(tensors | counters)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 
 from mlscale.core.errors import UserError, summarize_error
 
@@ -47,8 +48,6 @@ class InitialPopulation:
 
     def sample(self, num: int, generator: Generator) -> Tensor:
         """Return the next (num, D) genomes, without removing them from the queue."""
-        import torch
-
         if self.queue_ND is None:
             if self._start == "uniform":
                 return self._problem.sample(num, generator)
@@ -71,8 +70,6 @@ def convert_genomes(genomes: Any, num_genes: int, device: str, argument: str) ->
     Raises:
         UserError: The genomes are not finite numbers of the expected shape.
     """
-    import torch
-
     try:
         if not isinstance(genomes, torch.Tensor):
             genomes = torch.from_numpy(np.array(genomes, dtype=np.float64, order="C"))

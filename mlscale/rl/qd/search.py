@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import resolve_device
@@ -123,8 +124,6 @@ class QdSearch:
         array_type: Literal["numpy", "torch"] = "numpy",
         warn: bool = True,
     ) -> None:
-        import torch
-
         if array_type not in ("numpy", "torch"):
             raise UserError(f"array_type must be 'numpy' or 'torch', got {array_type!r}")
         config = parse_search_arguments(
@@ -310,8 +309,6 @@ class QdSearch:
         return EliteArrays(*arrays, self._export(cells_F, copy=True))  # type: ignore[call-arg]
 
     def _export(self, tensor: Tensor, *, copy: bool) -> Any:
-        import torch
-
         if copy:
             tensor = tensor.clone(memory_format=torch.contiguous_format)
         return tensor if self._array_type == "torch" else tensor.cpu().numpy()

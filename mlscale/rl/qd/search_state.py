@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import torch
+
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import restore_rng_state
 from mlscale.rl.qd.dtypes import move_to_device
 
 if TYPE_CHECKING:
-    import torch
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.archive import Archive
@@ -99,8 +100,6 @@ def save_search_state(state: SearchState, structure: Mapping[str, Any]) -> dict[
         state: The state to save.
         structure: JSON values that a search must also have in order to load the state.
     """
-    import torch
-
     shared = {EMITTER_PREFIX + name: value for name, value in state.emitter.state_dict().items()}
     if state.pending is not None:
         shared["pending/genomes"] = state.pending.genomes_BD

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+import torch
+
 if TYPE_CHECKING:
     from torch import Tensor
 
@@ -58,8 +60,6 @@ def scan_heights(
     The points are given in the base's yaw frame, which is level with respect to gravity. A slope
     simulated by tilting gravity therefore gives the same scan as a real one.
     """
-    import torch
-
     w_N1, x_N1, y_N1, z_N1 = states.quaternion_N4[:, :, None].unbind(dim=1)
     sin_slope_N1, cos_slope_N1 = -gravity_N3[:, :1], -gravity_N3[:, 2:]
     # The body's x axis, projected onto the plane perpendicular to gravity

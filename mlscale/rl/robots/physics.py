@@ -14,6 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
+import torch
 
 from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.rl.robots.robot import NUM_FEET
@@ -50,8 +51,6 @@ class RobotStates(NamedTuple):
 
     def qpos(self) -> Tensor:
         """Return the (N, 19) generalized positions in MuJoCo's `qpos` layout."""
-        import torch
-
         return torch.cat([self.position_N3, self.quaternion_N4, self.joints_N12], dim=1)
 
 
@@ -130,8 +129,6 @@ class CpuPhysics:
 
     def step(self, targets_N12: Tensor) -> Tensor:
         """Advance one control step and return the (N,) mask of diverged robots."""
-        import torch
-
         self._targets[:] = targets_N12.numpy()
         self._batch.step(nstep=self._robot.substeps)
         self.states = self._read_states(self._forces > CONTACT_FORCE_THRESHOLD_N)
@@ -175,8 +172,6 @@ class CpuPhysics:
 
     def read_sensors(self) -> Tensor:
         """Return the sensor readings of the last physics substep."""
-        import torch
-
         return torch.from_numpy(self._sensors.astype(np.float32))
 
     def has_overflowed(self) -> bool:
@@ -185,8 +180,6 @@ class CpuPhysics:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the simulation state, including the solver warm start and per-robot fields."""
-        import torch
-
         fields = {name: self._batch.expanded(name) for name in PER_ROBOT_FIELDS}
         arrays = {name: array for name, array in fields.items() if array is not None}
         arrays |= {"state": self._batch.state, "touches": self.states.contacts_N4.numpy()}
@@ -208,8 +201,6 @@ class CpuPhysics:
 
     def _read_states(self, contacts_N4: NDArray[np.bool_]) -> RobotStates:
         """Copy the current robot states, so that later steps do not modify them."""
-        import torch
-
         qpos_N19, qvel_N18 = (torch.from_numpy(x).float() for x in (self._qpos, self._qvel))
         return RobotStates(
             position_N3=qpos_N19[:, :3],

@@ -11,6 +11,7 @@ import math
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
+import torch
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -111,8 +112,6 @@ class Terrain:
         rng: np.random.Generator,
         device: str = "cpu",
     ) -> None:
-        import torch
-
         self.types, self.shape = tuple(types), shape
         distinct_types = sorted(set(types))
         layouts = [
@@ -131,8 +130,6 @@ class Terrain:
         self, ids_K: NDArray[np.int64], layout_ids_K: NDArray[np.int64], step_heights_K: Floats
     ) -> None:
         """Give the selected robots a new layout and step height."""
-        import torch
-
         device = self.step_heights_N.device
         index_K = torch.from_numpy(ids_K).to(device)
         self.layout_ids_N[index_K] = torch.from_numpy(layout_ids_K).to(device)

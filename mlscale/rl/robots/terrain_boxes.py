@@ -19,6 +19,7 @@ import math
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+import torch
 
 from mlscale.rl.robots.robot import CONTROL_STEP_S, NUM_FEET
 
@@ -78,8 +79,6 @@ class TerrainBoxes:
 
     def compute_positions(self, base_N2: Tensor, feet_N42: Tensor) -> Tensor:
         """Return the (N, B, 3) box centers, given the (x, y) positions of the base and feet."""
-        import torch
-
         cell_size = self._terrain.shape.cell_size
         first_cell_N2 = (base_N2 / cell_size - self._window_center).round_()
         centers_NB2 = (first_cell_N2[:, None] + self._window_B2).mul_(cell_size)

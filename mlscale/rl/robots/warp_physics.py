@@ -11,6 +11,7 @@ import itertools
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.robots.physics import (
@@ -56,7 +57,6 @@ class WarpPhysics:
     ) -> None:
         import mujoco
         import mujoco_warp
-        import torch
         import warp
 
         warp.config.log_level = warp.LOG_WARNING  # suppresses the startup banner
@@ -111,13 +111,9 @@ class WarpPhysics:
         return self._warp.ScopedDevice(self._warp_device)
 
     def _tensor(self, values: ArrayLike) -> Tensor:
-        import torch
-
         return torch.as_tensor(np.asarray(values, np.float32)).to(self._device)
 
     def _ids(self, ids_K: NDArray[np.int64]) -> Tensor:
-        import torch
-
         return torch.from_numpy(np.asarray(ids_K, np.int64)).to(self._device)
 
     def step(self, targets_N12: Tensor) -> Tensor:
@@ -162,8 +158,6 @@ class WarpPhysics:
 
         This stays on the device, to avoid a host synchronization.
         """
-        import torch
-
         is_bad = int(self._engine.OverflowType.BADQACC)
         in_bounds_N = self._qvel.abs().amax(dim=1) < MAX_VELOCITY  # also False for NaN
         diverged_N: Tensor = (self._overflow & is_bad).bool() | ~in_bounds_N

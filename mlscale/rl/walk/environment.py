@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+import torch
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed, make_rng, restore_rng_state
@@ -75,8 +76,6 @@ class LocomotionEnv:
         threads: int | None = None,
         device: str = "cpu",
     ) -> None:
-        import torch
-
         num = config.robots
         self._config, self._randomized = config, set(config.randomise)
         self._speed_scale = get_speed_scale(config)
@@ -106,8 +105,6 @@ class LocomotionEnv:
 
     def step(self, actions_N12: Tensor) -> LocomotionStepResult:
         """Advance one control step and reset the robots that fell or reached the time limit."""
-        import torch
-
         robots = self.robots
         speeds_N12 = robots.physics.states.joint_velocities_N12.clone()
         previous_actions_N12 = robots.actions_N12
@@ -232,8 +229,6 @@ class LocomotionEnv:
 
     def _resample_commands(self, ids_K: NDArray[np.int64]) -> None:
         """Sample new velocity commands for the given robots."""
-        import torch
-
         if not len(ids_K):
             return
         commands_K3 = np.zeros((len(ids_K), 3))
@@ -272,8 +267,6 @@ class LocomotionEnv:
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the tensors and RNG state needed to resume the environment exactly."""
-        import torch
-
         robots = self.robots
         tensors = {
             f"physics/{name}": tensor for name, tensor in robots.physics.state_dict().items()

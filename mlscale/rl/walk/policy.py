@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
+import torch
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -42,7 +44,6 @@ def make_actor_critic(
     learn: PpoConfig, layout: ObservationLayout, seed: int, device: str = "cpu"
 ) -> ActorCritic:
     """Initialize the actor and critic; a seed gives the same weights on every device."""
-    import torch
     from torch import nn
 
     with torch.random.fork_rng(devices=[]):

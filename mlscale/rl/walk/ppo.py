@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
+import torch
+
 if TYPE_CHECKING:
     from torch import Tensor
 
@@ -101,8 +103,6 @@ def compute_policy_loss(
     batch: RolloutBatch, means_BA: Tensor, log_std_A: Tensor, learn: PpoConfig
 ) -> Tensor:
     """Compute the actor's loss: clipped surrogate loss - entropy bonus."""
-    import torch
-
     ratio_B = (
         gaussian_log_prob(means_BA, log_std_A, batch.actions_BA) - batch.log_probabilities_B
     ).exp()
@@ -113,8 +113,6 @@ def compute_policy_loss(
 
 def compute_value_loss(batch: RolloutBatch, values_B: Tensor, learn: PpoConfig) -> Tensor:
     """Compute the critic's clipped value loss."""
-    import torch
-
     clipped_values_B = batch.values_B + (values_B - batch.values_B).clamp(-learn.clip, learn.clip)
     value_loss_B = torch.max(
         (values_B - batch.returns_B).square(), (clipped_values_B - batch.returns_B).square()

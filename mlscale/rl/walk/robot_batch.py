@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 
 from mlscale.rl.robots.backends import make_physics
 from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen, scan_heights
@@ -27,7 +28,6 @@ from mlscale.rl.walk.observations import (
 from mlscale.rl.walk.terrains import MAX_START_OFFSET_M
 
 if TYPE_CHECKING:
-    import torch
     from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
 
@@ -69,8 +69,6 @@ class RobotBatch:
         layout: ObservationLayout = FLAT_LAYOUT,
         terrain: Terrain | None = None,
     ) -> None:
-        import torch
-
         self.robot, self.device, self.layout, self.terrain = robot, device, layout, terrain
         simulated_robot = build_simulated_robot(robot, terrain.shape if terrain else None)
         self.physics = make_physics(simulated_robot, num_robots, device, threads)
@@ -102,8 +100,6 @@ class RobotBatch:
         self.refresh()
 
     def _to_tensor(self, values: ArrayLike) -> Tensor:
-        import torch
-
         return torch.from_numpy(np.array(values, np.float32)).to(self.device)
 
     def refresh(self) -> None:
@@ -164,8 +160,6 @@ class RobotBatch:
 
     def observe_all(self, noise_generator: torch.Generator | None = None) -> Tensor:
         """Build all scaled (N, D) observations, adding sensor noise if a generator is given."""
-        import torch
-
         states, body = self.physics.states, self.body_frame
         terms = [
             body.velocity_N3,
@@ -230,16 +224,12 @@ class RobotBatch:
 
     def set_slopes(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
         """Put the given robots on slopes, in radians, uphill along x."""
-        import torch
-
         self.physics.set_slopes(ids_K, slopes_K)
         gravity_K3 = torch.from_numpy(compute_gravity_direction(slopes_K)).float()
         self.gravity_N3[self.to_index_tensor(ids_K)] = gravity_K3.to(self.device)
 
     def to_index_tensor(self, ids_K: NDArray[np.int64]) -> Tensor:
         """Convert NumPy robot indices to an index tensor on the simulation device."""
-        import torch
-
         return torch.from_numpy(ids_K).to(self.device)
 
 

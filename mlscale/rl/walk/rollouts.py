@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 
 from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.walk.gait import GaitMetrics, GaitRecorder
@@ -54,8 +55,6 @@ def follow_commands(
     robots: RobotBatch, policy: Policy, commands: Sequence[VelocityCommand]
 ) -> Iterator[VelocityCommand]:
     """Step the policy through the commands, yielding the active one; falls are not reset."""
-    import torch
-
     for command in commands:
         robots.commands_N3[:] = torch.tensor(command.velocity_3)
         for _ in range(command.steps):

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+import torch
 
 from mlscale.rl.robots.robot import NUM_JOINTS
 from mlscale.rl.walk.observations import HEIGHT_SCAN_NAME
@@ -91,8 +92,6 @@ class SymmetryConstraint:
     def __init__(
         self, networks: ActorCritic, layout: ObservationLayout, joints: Reflection
     ) -> None:
-        import torch
-
         actor_inputs, critic_inputs = (
             build_observation_reflection(terms, layout, joints)
             for terms in (layout.actor_terms, layout.terms)
@@ -109,8 +108,6 @@ class SymmetryConstraint:
 
     def initialize_weights(self) -> None:
         """Tie each pair of weights to its first member, which preserves their variance."""
-        import torch
-
         for param, indices, signs in self._reflections:
             positions = torch.arange(param.numel(), device=param.device).view_as(param)
             tied = param.data.where(positions < indices, param.data.take(indices) * signs)

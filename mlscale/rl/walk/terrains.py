@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 
 from mlscale.core.seeding import make_rng
 from mlscale.rl.robots.terrain import Terrain, TerrainShape
@@ -55,8 +56,6 @@ def make_eval_terrain(
 
     The layouts come from a separate random stream, and the stairs have no landings.
     """
-    import torch
-
     shape = _make_shape(config, robot, max(step_heights))
     terrain = Terrain(types, shape, make_rng(seed, "evaluation terrain"))
     terrain.step_heights_N[:] = torch.tensor(step_heights)

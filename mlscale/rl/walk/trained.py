@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+import torch
+
 from mlscale.core.config import fill_missing_defaults, from_dict
 from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
@@ -52,8 +54,6 @@ def load_trained_policy(path: Path, *, keep_symmetry: bool = False) -> TrainedPo
     Raises:
         UserError: The directory is not a `walk train` run, has no checkpoint, or is corrupt.
     """
-    import torch
-
     stored = read_run(path)
     if stored.study != "walk.train":
         raise UserError(

@@ -10,6 +10,8 @@ import time
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.core.seeding import derive_seed, restore_rng_state
@@ -49,8 +51,6 @@ class PpoTrainer:
         threads: int | None = None,
         device: str = "cpu",
     ) -> None:
-        import torch
-
         self.step, self._robot = 0, robot
         self._config, self._log, self._lr = config, log, config.learn.lr
         self.environment = LocomotionEnv(config, robot, threads, device)
@@ -98,8 +98,6 @@ class PpoTrainer:
 
     def _collect_rollout(self) -> tuple[ppo.RolloutBatch, list[LocomotionStepResult]]:
         """Step all environments for one rollout and compute advantages and returns."""
-        import torch
-
         learn, environment, networks = self._config.learn, self.environment, self.networks
         results, transitions, rewards, values = [], [], [], []
         with torch.no_grad():
@@ -150,8 +148,6 @@ class PpoTrainer:
 
     def _update(self, batch: ppo.RolloutBatch) -> None:
         """Run the PPO epochs over a rollout batch, with one optimizer step per minibatch."""
-        import torch
-
         learn = self._config.learn
         old_log_std_A = self.networks.log_std_12.detach().clone()
         with ThreadPoolExecutor(max_workers=1) as executor:
@@ -170,8 +166,6 @@ class PpoTrainer:
         The actor and critic share no parameters, so computing their gradients on two threads gives
         the same result as on one. Splitting each matrix product between threads would not.
         """
-        import torch
-
         learn = self._config.learn
         self._optimizer.zero_grad()
         critic_future = None
@@ -214,8 +208,6 @@ class PpoTrainer:
 
     def _build_record(self, results: list[LocomotionStepResult]) -> Record:
         """Build the log record of one update: tracking, fall rate and weighted reward terms."""
-        import torch
-
         num = len(results)
         rewards = torch.stack([result.rewards_N.mean() for result in results]).tolist()
         means = {

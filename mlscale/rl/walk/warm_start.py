@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+import torch
+
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
 from mlscale.core.training.loop import CHECKPOINTS_DIR
@@ -61,8 +63,6 @@ def copy_networks(source: TrainedPolicy, networks: ActorCritic, config: Locomoti
     Inputs that the source lacks get zero weights, so the policy initially ignores them. Inputs that
     only the source has are dropped.
     """
-    import torch
-
     layout = ObservationLayout.from_config(config)
     with torch.no_grad():
         _copy_mlp(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from mlscale.decentral.overlap import OverlappedGossip
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
 X = torch.randn(4, 6, 3, generator=torch.Generator().manual_seed(0))
 
@@ -60,8 +62,6 @@ def test_training_is_unchanged_without_private_torch_names(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = train(kind)
-    for name in ("add_", "mul_", "div_", "copy_", "norm"):
-        monkeypatch.delattr(torch, f"_foreach_{name}")
     for name in ("_version", "_base"):  # reading a property without a getter raises AttributeError
         monkeypatch.setattr(torch.Tensor, name, property(), raising=False)
     assert not hasattr(X, "_version")
@@ -119,3 +119,26 @@ def test_loss_denominators_are_unknown_without_saved_autograd_values() -> None:
         loss: Any = SimpleNamespace(grad_fn=node)
         assert find_cross_entropy_denominators(loss) == []
         assert find_mean_denominator(loss, is_masked=False) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", ["NLL", "LINEAR", "ELEMENTWISE_LOSS"])
+def test_batching_trainer_warns_if_autograd_nodes_are_renamed(
+    nodes: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
+
+    from mlscale.batching import BatchingTrainer
+
+    def count_warnings() -> int:
+        model = GPT2LMHeadModel(GPT2Config(vocab_size=4, n_embd=4, n_layer=1, n_head=1))
+        args = TrainingArguments(str(tmp_path), max_steps=2, use_cpu=True, save_strategy="no")
+        examples = [{"input_ids": [1, 2, 3], "labels": [1, 2, 3]}] * 32
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            BatchingTrainer(model, args, train_dataset=examples).train()
+        return sum("count_loss_terms" in str(warning.message) for warning in caught)
+
+    assert count_warnings() == 0
+    monkeypatch.setattr(f"mlscale.batching.loss_terms.{nodes}_AUTOGRAD_NODES", ("Renamed",))
+    assert count_warnings() == 1

@@ -10,6 +10,7 @@ import itertools
 import math
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.figures import FIGURE_WIDTH_IN
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.rl.atari.games import get_benchmark_games
@@ -100,12 +101,8 @@ def format_name_list(
     names: Sequence[str], separator: str = ", ", max_length: int = MAX_LABEL_LENGTH
 ) -> str:
     """Join names for use in a message, abbreviating long lists with "and N more"."""
-    shown = separator.join(truncate_name(name, max_length) for name in names[:MAX_LISTED_NAMES])
-    return (
-        shown
-        if len(names) <= MAX_LISTED_NAMES
-        else f"{shown} and {len(names) - MAX_LISTED_NAMES} more"
-    )
+    shown = [truncate_name(name, max_length) for name in names]
+    return format_truncated_list(shown, MAX_LISTED_NAMES, separator)
 
 
 def format_origin(origin: str) -> str:

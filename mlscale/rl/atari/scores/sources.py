@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
-from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.errors import UserError, format_truncated_list, summarize_error
 from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.episode_notes import build_episode_notes
 from mlscale.rl.atari.games import is_benchmark_game
@@ -110,8 +110,8 @@ def find_score_sources(path: Path, score_column: str, notes: list[str]) -> list[
         return [source]
     skipped: dict[str, list[Path]] = {}
     sources = sorted(_walk(path, path, score_column, skipped), key=lambda source: source.files[0])
-    for reason, (first, *others) in skipped.items():
-        notes.append(f"{first}{f' and {len(others)} more' if others else ''}: skipped, {reason}")
+    for reason, paths in skipped.items():
+        notes.append(f"{format_truncated_list(paths, 1)}: skipped, {reason}")
     if not sources:
         formats = "expected .csv, .tsv, .json, .parquet, .xlsx or TensorBoard event files"
         raise UserError(f"{path} contains no score tables", notes[-1] if skipped else formats)

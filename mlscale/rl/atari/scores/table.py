@@ -16,7 +16,7 @@ import numpy as np
 
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import TextFile, detect_text_file
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.metrics.curves import LearningCurve, get_final_scores
 from mlscale.rl.atari.metrics.scoring import AgentRuns
@@ -144,8 +144,8 @@ def read_scores(
         for flag, value in options.items()
         if value is not None and flag not in used
     ]
-    for note, (first, *others) in files_by_note.items():
-        notes.append(f"{first}{f' and {len(others)} more' if others else ''}: {note}")
+    for note, noted_files in files_by_note.items():
+        notes.append(f"{format_truncated_list(noted_files, 1)}: {note}")
     groups = group_runs(runs, ignore_columns, notes)
     agents = tuple(_build_agent_runs(agent, games, name) for agent, games in groups.items())
     if skipped:
@@ -199,8 +199,7 @@ def _open_source(
 
 
 def _format_first_names(names: list[str]) -> str:
-    more = f" and {len(names) - 10} more" if len(names) > 10 else ""
-    return ", ".join(names[:10]) + more
+    return format_truncated_list(names, 10)
 
 
 def _read_runs(

@@ -10,12 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from threadpoolctl import threadpool_limits
 
-from mlscale.core.engine.process import (
-    MULTIPROCESSING_CONTEXT,
-    describe_exit,
-    prepare_fork_server,
-    start_worker_process,
-)
+from mlscale.core.engine.process import PipeWorker, describe_exit, prepare_fork_server
 from mlscale.core.errors import MlscaleError, WorkFailed
 from mlscale.core.system.interrupts import INTERRUPT_SIGNALS, ignore_signals
 from mlscale.rl.dqn.atari.emulator_shard import EmulatorShard
@@ -44,22 +39,16 @@ class LocalShard:
         """Do nothing: the emulators are released with this object."""
 
 
-class WorkerShard:
+class WorkerShard(PipeWorker):
     """A shard in a worker process, which exits when this object is closed or its process dies."""
 
     def __init__(self, *arguments: Any) -> None:
         prepare_fork_server([__name__], 1)
-        self._connection, worker_end = MULTIPROCESSING_CONTEXT.Pipe()
-        alive, self._lifeline = MULTIPROCESSING_CONTEXT.Pipe(duplex=False)
-        with worker_end, alive:
-            self._process = start_worker_process(
-                _serve, (worker_end, arguments), alive, name="emulators"
-            )
+        super().__init__(_serve, arguments, name="emulators")
 
     def send(self, method: str, *arguments: Any) -> None:
         """Start a method call in the worker."""
-        with contextlib.suppress(OSError):  # `receive` reports a dead worker
-            self._connection.send((method, arguments))
+        self.send_request((method, arguments))
 
     def receive(self) -> Any:
         """Wait for the result of the call.
@@ -68,22 +57,16 @@ class WorkerShard:
             WorkFailed: The call failed, or the worker died.
         """
         try:
-            result, error = self._connection.recv()
+            result, error = self.connection.recv()
         except (EOFError, OSError):
-            self._process.join()
+            self.process.join()
             raise WorkFailed(
-                f"an emulator process {describe_exit(self._process.exitcode)}",
+                f"an emulator process {describe_exit(self.process.exitcode)}",
                 "resume from the last checkpoint with `mlscale runs resume`",
             ) from None
         if error:
             raise WorkFailed(*error)
         return result
-
-    def close(self) -> None:
-        """End the worker."""
-        self._connection.close()
-        self._lifeline.close()
-        self._process.join()
 
 
 def _serve(connection: Connection, arguments: tuple[Any, ...]) -> None:

@@ -197,7 +197,5 @@ def clip_grad_norm(gradients: list[Tensor], max_norm: float) -> None:
     """
     import torch
 
-    from mlscale.core.training.foreach import foreach_mul_, foreach_norm
-
-    norm = torch.stack(foreach_norm(gradients)).norm()
-    foreach_mul_(gradients, norm.reciprocal_().mul_(max_norm).clamp_(max=1.0))
+    norm = torch.stack(torch._foreach_norm(gradients)).norm()
+    torch._foreach_mul_(gradients, norm.reciprocal_().mul_(max_norm).clamp_(max=1.0))

@@ -188,10 +188,8 @@ class DqnLearner:
         """Copy the online network's weights to the target network."""
         import torch
 
-        from mlscale.core.training.foreach import foreach_copy_
-
         with torch.no_grad():
-            foreach_copy_(list(self.target.parameters()), list(self.online.parameters()))
+            torch._foreach_copy_(list(self.target.parameters()), list(self.online.parameters()))
         self._is_target_synced = True
 
     def state_dict(self) -> dict[str, Tensor]:

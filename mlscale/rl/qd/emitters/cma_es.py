@@ -12,6 +12,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
+import torch
+
 if TYPE_CHECKING:
     from torch import Generator, Tensor
 
@@ -94,8 +96,6 @@ class BatchedCmaEs:
         rank_one_update: bool = True,
         device: str = "cpu",
     ) -> None:
-        import torch
-
         self.num_parents, self._initial_sigma, self._separable = num_parents, sigma, separable
         self.parameters = compute_cma_parameters(
             num_genes, num_parents, separable=separable, rank_one_update=rank_one_update
@@ -130,8 +130,6 @@ class BatchedCmaEs:
 
     def sample(self, num_offspring: int, generator: Generator) -> Tensor:
         """Sample (P, E, D) offspring."""
-        import torch
-
         shape = (num_offspring, *self.mean_ED.shape)
         noise_PED = torch.randn(shape, generator=generator, device=generator.device)
         sigma_E1 = self.sigma_E[:, None]
@@ -187,8 +185,6 @@ class BatchedCmaEs:
 
     def _whiten(self, step_ED: Tensor) -> Tensor:
         """Map steps to the standard normal samples that would have produced them."""
-        import torch
-
         if self._separable:
             return step_ED / self.factor
         whitened_ED1: Tensor = torch.linalg.solve_triangular(
@@ -198,8 +194,6 @@ class BatchedCmaEs:
 
     def _update_covariance(self, steps_EMD: Tensor, lost_variance_E1: Tensor) -> None:
         """Apply the rank-one and rank-mu updates. This overwrites `steps_EMD`."""
-        import torch
-
         rank_one_rate, rank_mu_rate = self.parameters.rank_one_rate, self.parameters.rank_mu_rate
         decay_E1 = lost_variance_E1 + (1 - rank_one_rate - rank_mu_rate)
         if self._separable:
@@ -220,8 +214,6 @@ class BatchedCmaEs:
 
     def _factorize(self) -> Tensor:
         """Recompute the Cholesky factors, and return an (E,) mask of the singular matrices."""
-        import torch
-
         if self._separable:
             self.factor = self.covariance.sqrt()
             return self.factor.amin(dim=1) <= 0
@@ -235,8 +227,6 @@ class BatchedCmaEs:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the distributions and evolution paths of all instances."""
-        import torch
-
         tensors = {name: getattr(self, name) for name in STATE_NAMES}
         return tensors | {"num_updates": torch.tensor(self._num_updates)}
 

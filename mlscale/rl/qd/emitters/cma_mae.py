@@ -8,6 +8,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+import torch
+
 from mlscale.rl.qd.archive import EMPTY_FITNESS
 from mlscale.rl.qd.dtypes import get_widest_float_dtype
 from mlscale.rl.qd.emitters.base import Emitter
@@ -68,8 +70,6 @@ class CmaMaeEmitter(Emitter):
         min_threshold: float | None,
         device: str = "cpu",
     ) -> None:
-        import torch
-
         self._space, self._num_cells, self._learning_rate = space, num_cells, settings.archive_lr
         self.num_emitters = count_emitters(batch_size, settings.emitter_batch_size)
         self._min_offspring = batch_size // self.num_emitters
@@ -109,8 +109,6 @@ class CmaMaeEmitter(Emitter):
 
     def tell(self, feedback: Feedback) -> None:
         """Update the thresholds, and each emitter's distribution if its population is complete."""
-        import torch
-
         fitness_B, num_emitters = feedback.fitness_B, self.num_emitters
         improvement_B = self._update_thresholds(feedback)
         if float(fitness_B.min()) <= self.min_threshold:
@@ -145,8 +143,6 @@ class CmaMaeEmitter(Emitter):
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the thresholds, distributions and pending restarts for a checkpoint."""
-        import torch
-
         tensors = self._strategies.state_dict() | {
             "needs_restart": self._needs_restart_E,
             "min_threshold": torch.tensor(self.min_threshold, dtype=torch.float64),

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+import torch
+
 from mlscale.rl.qd.archive import EMPTY_FITNESS
 from mlscale.rl.qd.emitters.base import Emitter
 
@@ -59,8 +61,6 @@ class CmaMeEmitter(Emitter):
 
     def ask(self, archive: Archive, num: int, generator: Generator) -> Tensor:
         """Sample (num, D) offspring, grouped by strategy."""
-        import torch
-
         self._restart(archive, generator)
         state = self._state
         assert state is not None  # noqa: S101 - restarted above
@@ -74,8 +74,6 @@ class CmaMeEmitter(Emitter):
 
     def _restart(self, archive: Archive, generator: Generator) -> None:
         """Reinitialize new and terminated strategies at randomly chosen elites."""
-        import torch
-
         device, num = generator.device, self._num_strategies
         elites_ED = self._space.to_isotropic(archive.sample_genomes(num, generator)).contiguous()
         fresh = CmaState(
@@ -126,8 +124,6 @@ class CmaMeEmitter(Emitter):
 
 def _decompose(covariance_EDD: Tensor) -> tuple[Tensor, Tensor]:
     """Return the eigenvalues (E, D) and eigenvectors (E, D, D) of covariance matrices."""
-    import torch
-
     device = covariance_EDD.device
     if device.type == "mps":  # MPS has no kernel for `eigh`.
         covariance_EDD = covariance_EDD.cpu()
@@ -137,8 +133,6 @@ def _decompose(covariance_EDD: Tensor) -> tuple[Tensor, Tensor]:
 
 def _pad(values_B: Tensor, num: int, fill_value: float) -> Tensor:
     """Pad a tensor to `num` rows with `fill_value`."""
-    import torch
-
     missing = values_B.new_full((num - len(values_B), *values_B.shape[1:]), fill_value)
     return torch.cat([values_B, missing])
 
@@ -154,8 +148,6 @@ def update_cma_state(
         fitness_EP: Fitness of the offspring.
         gain_EP: Improvement over each cell's previous fitness, or +inf if the cell was empty.
     """
-    import torch
-
     num_genes = genomes_EPD.shape[2]
     # Rank offspring in empty cells first, by fitness, then the rest by improvement.
     order_EP = fitness_EP.nan_to_num(nan=EMPTY_FITNESS).argsort(dim=1, descending=True, stable=True)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import torch
+
 from mlscale.rl.qd.emitters.base import Emitter
 
 if TYPE_CHECKING:
@@ -30,8 +32,6 @@ class IsoLineEmitter(Emitter):
 
     def ask(self, archive: Archive, num: int, generator: Generator) -> Tensor:
         """Sample (num, D) offspring from random pairs of elites."""
-        import torch
-
         device, space = generator.device, self._space
         first_B, second_B = archive.sample_cells(2 * num, generator).view(2, num)
         parents_BD = archive.get_genomes(first_B)

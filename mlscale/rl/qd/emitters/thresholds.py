@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import torch
+
 if TYPE_CHECKING:
     from torch import Tensor
 
@@ -24,8 +26,6 @@ def update_thresholds_(
 
     Source: Fontaine and Nikolaidis 2023, "Covariance Matrix Adaptation MAP-Annealing".
     """
-    import torch
-
     previous_B = thresholds_C.index_select(0, cell_B)
     improvement_B = fitness_B.to(thresholds_C.dtype) - previous_B
     accepted_A = (improvement_B > 0).nonzero()[:, 0]

@@ -13,7 +13,10 @@ import time
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING
 
-from mlscale.core.engine.process import MULTIPROCESSING_CONTEXT, describe_exit, start_worker_process
+from mlscale.core.engine.process import (
+    PipeWorker,
+    describe_exit,
+)
 from mlscale.core.engine.work import JobFailureMessage
 from mlscale.core.errors import WorkFailed, summarize_error
 from mlscale.rl.qd.evaluation.worker import (
@@ -80,28 +83,22 @@ class LocalPool:
                 worker.kill()
 
 
-class _WorkerHandle:
+class _WorkerHandle(PipeWorker):
     """The main process's handle to one worker process."""
 
     def __init__(self, spec: WorkerSpec) -> None:
+        super().__init__(_serve, spec, name="qd-evaluation", new_session=True)
         self.is_busy = True
-        self._connection, worker_end = MULTIPROCESSING_CONTEXT.Pipe()
-        alive, self._lifeline = MULTIPROCESSING_CONTEXT.Pipe(duplex=False)
-        with worker_end, alive:
-            self.process = start_worker_process(
-                _serve, (worker_end, spec), alive, name="qd-evaluation", new_session=True
-            )
-        self.handles: tuple[Connection, int] = (self._connection, self.process.sentinel)
+        self.handles: tuple[Connection, int] = (self.connection, self.process.sentinel)
 
     def send(self, request: tuple[FloatArray, int] | None) -> None:
         self.is_busy = True
-        with contextlib.suppress(OSError):  # `receive` reports a dead worker.
-            self._connection.send(request)
+        self.send_request(request)
 
     def receive(self) -> WorkerReply:
         with contextlib.suppress(EOFError, OSError):
-            if self._connection.poll():
-                reply: WorkerReply = self._connection.recv()
+            if self.connection.poll():
+                reply: WorkerReply = self.connection.recv()
                 self.is_busy = False
                 return reply
         self.process.join(CLOSE_TIMEOUT_S)
@@ -114,11 +111,9 @@ class _WorkerHandle:
         if sys.platform == "linux" and self.process.pid:  # Include the task's own processes.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.process.pid, signal.SIGKILL)
-        self._lifeline.close()
         self.process.kill()
-        self.process.join()
+        self.close()
         self.process.close()
-        self._connection.close()
 
 
 def _serve(connection: Connection, spec: WorkerSpec) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import from_dict
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
-from mlscale.rl.qd.run import make_search_loop
+from mlscale.rl.qd.driver import make_search_loop
 from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.study.config import CHEAP_TASKS, uses_cpu_time
 from mlscale.rl.qd.tasks.quadruped import QuadrupedTask

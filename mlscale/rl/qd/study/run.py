@@ -12,8 +12,8 @@ from mlscale.core.engine.jobs import JobWorkspace
 from mlscale.core.resources.devices import list_job_devices
 from mlscale.core.resources.size_checks import fit_sweep, override
 from mlscale.core.sweeps.seed_sweep import run_sweep
+from mlscale.rl.qd.driver import make_search_loop
 from mlscale.rl.qd.memory import estimate_search
-from mlscale.rl.qd.run import make_search_loop
 from mlscale.rl.qd.study.report import write_report
 from mlscale.rl.qd.study.results import compare_batch_sizes, make_sweep
 from mlscale.rl.qd.tasks.devices import resolve_task_device

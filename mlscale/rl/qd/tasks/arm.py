@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+import torch
+
 from mlscale.core.report.assets import read_asset
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, EliteVisualization, QdTask, TaskEvaluation
 
@@ -38,8 +40,6 @@ class ArmTask(QdTask):
 
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
         """Compute fitness (negative standard deviation of the genes) and end-effector position."""
-        import torch
-
         fitness_B = genomes_BD.new_empty(len(genomes_BD))
         hands_B2 = genomes_BD.new_empty(len(genomes_BD), 2)
         for start in range(0, len(genomes_BD), EVAL_CHUNK_SIZE):

@@ -7,6 +7,8 @@ import math
 from abc import abstractmethod
 from typing import TYPE_CHECKING
 
+import torch
+
 from mlscale.core.errors import UserError
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, QdTask, TaskEvaluation
 
@@ -52,15 +54,11 @@ class LinearProjectionTask(QdTask):
     @functools.cached_property
     def _cost_scale(self) -> float:
         """Loss of fitness per unit of cost."""
-        import torch
-
         worst_offset_11 = torch.tensor([[-DOMAIN_LIMIT - OPTIMUM]], dtype=torch.float64)
         return MAX_FITNESS / (self.num_genes * float(self.compute_cost(worst_offset_11)))
 
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
         """Compute the normalized fitness and the two descriptors."""
-        import torch
-
         genomes_BD = genomes_BD.contiguous()  # The rounding of the sums depends on the layout.
         cost_B = self.compute_cost(genomes_BD - OPTIMUM).sum(dim=1)
         # With L = 5.12, this is x / L inside the domain and 1 / x outside. `where` is much slower.

@@ -11,6 +11,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+import torch
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.resources.allocations import FLOAT32_BYTES
@@ -130,8 +131,6 @@ class QuadrupedTask(QdTask):
 
     def sample(self, num: int, generator: Generator) -> Tensor:
         """Sample controllers with weight variance 1 / fan_in and zero biases."""
-        import torch
-
         layers = []
         for num_in, num_out in CONTROLLER_LAYER_SHAPES:
             weights_Bw = torch.randn(
@@ -142,8 +141,6 @@ class QuadrupedTask(QdTask):
 
     def warm_up(self, num: int, device: str) -> None:
         """Allocate `num` robots and take one control step, which compiles MuJoCo Warp's kernels."""
-        import torch
-
         next(self._rollout(_to_sim_device(torch.zeros(num, self.num_genes, device=device))))
 
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
@@ -161,8 +158,6 @@ class QuadrupedTask(QdTask):
 
     def _run_episode(self, genomes_BD: Tensor) -> Iterator[EpisodeStep]:
         """Yield every control step of an episode. The next step may overwrite its tensors."""
-        import torch
-
         num, zeros = len(genomes_BD), genomes_BD.new_zeros
         is_up_B, down_B3 = genomes_BD.new_ones(num, dtype=torch.bool), zeros(num, 3)
         down_B3[:, 2].fill_(-1.0)
@@ -178,8 +173,6 @@ class QuadrupedTask(QdTask):
 
     def _rollout(self, genomes_BD: Tensor) -> Iterator[tuple[RobotStates, Tensor, Tensor]]:
         """Yield the states, actions (B, 12) and divergence flags (B,) after each control step."""
-        import torch
-
         num = len(genomes_BD)
         physics = self._prepare_physics(num, str(genomes_BD.device))
         physics.reset(np.arange(self._capacity), self._robot.home_19, np.zeros(18))
@@ -233,8 +226,6 @@ class QuadrupedTask(QdTask):
         self, genomes_BD: Tensor, stored: TaskEvaluation, stride: int
     ) -> list[dict[str, Any]]:
         """Record each controller's episode, with a caption if it falls or differs from `stored`."""
-        import torch
-
         genomes_BD = _to_sim_device(genomes_BD)
         num = len(genomes_BD)
         poses = [torch.from_numpy(self._robot.home_19).to(genomes_BD).expand(num, -1)]
@@ -305,8 +296,6 @@ def _build_captions(is_up_T: NDArray[np.bool_], *, matches: bool) -> dict[int, s
 
 def unpack_controller_layers(genomes_BD: Tensor) -> list[tuple[Tensor, Tensor]]:
     """Split genomes into the weights (B, I, O) and biases (B, 1, O) of each layer."""
-    import torch
-
     layers, start = [], 0
     for num_in, num_out in CONTROLLER_LAYER_SHAPES:
         middle, end = start + num_in * num_out, start + (num_in + 1) * num_out
@@ -320,8 +309,6 @@ def unpack_controller_layers(genomes_BD: Tensor) -> list[tuple[Tensor, Tensor]]:
 
 def build_observations(states: RobotStates, clock: float) -> Tensor:
     """Build the (B, 36) controller observations from the robot states and the clock signal."""
-    import torch
-
     speeds = (states.velocity_N3, states.angular_velocity_N3, states.joint_velocities_N12)
     return torch.cat(
         [
@@ -337,8 +324,6 @@ def build_observations(states: RobotStates, clock: float) -> Tensor:
 
 def compute_actions(layers: list[tuple[Tensor, Tensor]], inputs_BI: Tensor) -> Tensor:
     """Run each controller on its own observation; return (B, O) actions in [-1, 1]."""
-    import torch
-
     if len(inputs_BI) == 1:  # With MKL_CBWR, a single matmul rounds differently than a batch.
         pair = [(weights.expand(2, -1, -1), bias.expand(2, -1, -1)) for weights, bias in layers]
         return compute_actions(pair, inputs_BI.expand(2, -1))[:1]

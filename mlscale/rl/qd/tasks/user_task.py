@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from mlscale.core.engine.ray_isolation import override_environment
 from mlscale.core.engine.work import get_thread_env_vars
 from mlscale.core.errors import MlscaleError, UserError, summarize_error
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.seeding import derive_seed
+from mlscale.core.system.environment import override_environment
 from mlscale.core.user_code.loading import locate_user_error
 from mlscale.rl.qd.dtypes import move_to_device
 from mlscale.rl.qd.tasks.base import QdTask, TaskEvaluation

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.inputs import track_inputs
 from mlscale.rl.robots.importer.files import list_mesh_files, locate_meshes, read_spec
 
@@ -74,9 +74,8 @@ class SourceModel:
 def format_names(names: Iterable[str]) -> str:
     """Join the first few distinct names, and count the rest."""
     distinct = list(dict.fromkeys(names))
-    if len(distinct) <= MAX_LISTED_NAMES:
-        return ", ".join(distinct)
-    return f"{', '.join(distinct[: MAX_LISTED_NAMES - 1])} and {len(distinct) - 2} more"
+    fits = len(distinct) <= MAX_LISTED_NAMES
+    return format_truncated_list(distinct, MAX_LISTED_NAMES if fits else MAX_LISTED_NAMES - 1)
 
 
 def load_source(path: Path, feet: tuple[str, ...] = ()) -> SourceModel:

@@ -10,8 +10,8 @@ from imagenet_reference import OUTPUTS_FILE, SEEDS, SIZES, summarize, write_imag
 from mlscale.core.config import from_dict
 from mlscale.core.config.legacy import fill_missing_defaults
 from mlscale.core.tasks.image_models import Bottleneck
+from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.tasks.registry import load_task, make_task
-from mlscale.core.training.loader import BatchLoader, BatchRequest
 from mlscale.decentral.training.config import TrainConfig
 
 EXPECTED = json.loads(OUTPUTS_FILE.read_text())

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.core.training.loader import BatchLoader
+from mlscale.core.tasks.loader import BatchLoader
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.setup import (
     TrainingSetup,

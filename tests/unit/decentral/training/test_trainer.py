@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from mlscale.core.errors import DivergenceError
 from mlscale.core.runs.checkpoints import load_checkpoint, save_checkpoint
-from mlscale.core.training.loader import BatchLoader
+from mlscale.core.tasks.loader import BatchLoader
 from mlscale.decentral.algorithms.registry import ALGORITHMS
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.training import factory

@@ -162,11 +162,17 @@ def test_finetuner_lr_has_linear_warmup_and_decay(
     assert lrs == pytest.approx([1 / 2, 1, 6 / 7, 5 / 7, 4 / 7, 3 / 7, 2 / 7, 1 / 7])
 
 
-def test_finetuner_supports_modernbert_with_boundary_embeddings(
+def test_finetuner_trains_boundary_embeddings_of_modernbert(
     make_encoder: Callable[..., LoadedEncoder],
 ) -> None:
     finetuner = make_finetuner(make_encoder("binary", "modernbert"), make_synthetic_task("classes"))
-    assert finetuner.advance() > 0
+    weight = finetuner.model.boundary_embeddings.weight
+    plain = make_finetuner(make_encoder("none", "modernbert"), make_synthetic_task("classes"))
+    plain.model.load_state_dict(finetuner.model.state_dict(), strict=False)
+    assert not weight.any()
+    assert finetuner.advance() == pytest.approx(plain.advance())
+    assert weight.any()
+    assert finetuner.advance() != pytest.approx(plain.advance())
 
 
 def test_random_start_baseline_discards_pretrained_weights(

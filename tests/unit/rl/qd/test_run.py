@@ -17,6 +17,7 @@ from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import GridCells
 from mlscale.rl.qd.config import RunConfig
+from mlscale.rl.qd.driver import make_search_loop
 from mlscale.rl.qd.emitters.map_elites import IsoLineEmitter
 from mlscale.rl.qd.evolution import QdSearchLoop
 from mlscale.rl.qd.space import GenomeSpace
@@ -90,7 +91,7 @@ def test_arm_coverage_and_qd_score_match_pyribs_and_qdax(
 ) -> None:
     # Reference coverage and QD-score: pyribs 0.806 and 3188-3193, QDax 0.804-0.809 and 3187-3206.
     settings = make_config(search=search, batch=batch, evaluations=8 * 131_072, cells="64,64")
-    evolution = runs.make_search_loop(settings, "cpu")
+    evolution = make_search_loop(settings, "cpu")
     while evolution.step < settings.evaluations:
         evolution.advance()
     assert evolution.archive.coverage == pytest.approx(coverage, abs=0.01)
@@ -144,7 +145,7 @@ def test_resumed_qd_run_matches_uninterrupted_run(
 
 
 def test_qd_point_initialization_clusters_population_near_center() -> None:
-    evolution = runs.make_search_loop(make_config(batch=100, evaluations=150, start="point"), "cpu")
+    evolution = make_search_loop(make_config(batch=100, evaluations=150, start="point"), "cpu")
     evolution.advance()
     assert (evolution.archive.elites().genomes_FD - 0.5).abs().max() < 0.06
     evolution.advance()

@@ -65,7 +65,7 @@ def test_sync_env_continues_identically_from_state_dict_in_two_processes() -> No
 
 def test_sync_env_worker_survives_sigterm_and_reports_failures() -> None:
     envs = SyncAtariVectorEnv("pong", SABER, 2, 0, num_processes=4)
-    (worker,) = (shard._process for shard in envs._shards[1:])
+    (worker,) = (shard.process for shard in envs._shards[1:])
     worker.terminate()
     tensors, state = envs.state_dict()
     tensors["emulator/1"] = tensors["emulator/1"][:100]

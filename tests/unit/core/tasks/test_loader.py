@@ -12,8 +12,8 @@ from torch import nn
 import mlscale
 from mlscale.core.errors import DivergenceError, UserError
 from mlscale.core.tasks.custom import prepare_task
+from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.training.divergence import LossMonitor
-from mlscale.core.training.loader import BatchLoader, BatchRequest
 
 CORRUPT_INDEX = 1
 
