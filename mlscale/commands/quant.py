@@ -45,7 +45,9 @@ def _select_variant(invocation: Invocation[RecipeConfig]) -> Invocation[RecipeCo
 def _label_quantize_run(config: QuantizeConfig) -> str:
     """Name a run after the option that selects its precision."""
     targets = {"mb": config.target_mb, "bpw": config.target_bpw, "kl": config.target_kl}
-    target = next((f"{value:g}{unit}" for unit, value in targets.items() if value), None)
+    target = next(
+        (f"{value:g}{unit}" for unit, value in targets.items() if value), config.gguf_size
+    )
     suffix = "-gguf" if config.format == "gguf" else ""
     return f"{config.ckpt.name}-{target or config.gguf_type or config.scheme}{suffix}"
 
@@ -96,7 +98,7 @@ QUANTIZE_METRICS = MetricSet(
     lower=(
         *("bytes", "kl", "perplexity_change", "score_error", "box_error"),
         *("task_perplexity", "task_perplexity_change", "output_bytes", "size_ratio"),
-        *("bits_per_weight", "unreached_experts"),
+        *("bits_per_weight", "bytes_per_token", "unreached_experts", "borrowing_experts"),
     ),
     neither=("bytes_before", "input_bytes"),
     conditions={

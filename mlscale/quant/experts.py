@@ -8,7 +8,7 @@ layers. A router is a gating module next to the experts.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from mlscale.core.report.numbers import format_count
 from mlscale.quant.formatting import format_name_list
@@ -34,12 +34,14 @@ class ExpertsTable(TypedDict):
 
     `num_experts` counts the routed experts that were analyzed or quantized, over all layers.
     `unreached` lists those to which no calibration token was routed, as the name of the experts
-    module and an index. It is None if no calibration data was used.
+    module and an index. It is None if no calibration data was used. In a GGUF run, `borrowed`
+    lists those that had too few tokens, and were also calibrated on other tokens of their layer.
     """
 
     num_experts: int
     unreached: list[str] | None
     routers: list[str]
+    borrowed: NotRequired[list[str]]
 
 
 def has_fused_experts(module: nn.Module) -> bool:
@@ -75,6 +77,11 @@ def describe_unreached_experts(table: ExpertsTable) -> str:
     unreached, total = table["unreached"], format_count(table["num_experts"], "expert")
     if unreached is None or not table["num_experts"]:
         return ""
+    if (borrowed := table.get("borrowed")) is not None:
+        return (
+            f"{len(borrowed):,} of {total} received few calibration tokens and borrowed from "
+            f"their layer; {len(unreached):,} received none"
+        )
     if not unreached:
         return f"calibration reached all {total}"
     return (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -77,7 +78,18 @@ def select_weights_file(directory: Path) -> WeightsFileChoice:
         and not AUXILIARY_FILE_PATTERN.fullmatch(entry.name)
     ]
     candidates += [entry for entry in entries if entry.name.endswith(".index.json")]
+    candidates = [entry for entry in candidates if not _is_gguf_alias(entry)]
     return _select_single_candidate(directory, _drop_indexed_shards(candidates), entries)
+
+
+def _is_gguf_alias(path: Path) -> bool:
+    """Return whether a file is a link to the `model.gguf` next to it, or became a copy of it."""
+    original = path.with_name("model.gguf")
+    try:
+        is_other = path.suffix == ".gguf" and path != original
+        return is_other and (path.samefile(original) or filecmp.cmp(path, original, shallow=False))
+    except OSError:
+        return False
 
 
 def _detect_unsupported_directory(names: Iterable[str]) -> UnsupportedFormat | None:

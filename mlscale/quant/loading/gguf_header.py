@@ -51,7 +51,7 @@ class GgufHeader:
         arrays: Array values by key.
         tensors: Tensors by name, with offsets from the start of the file.
         rope_factors: Contents of the `ROPE_FACTORS_TENSOR` tensor; empty if there is none.
-        config_entries: The serialized metadata entries, except for the tokenizer's arrays.
+        entries: The serialized metadata entries by key.
     """
 
     architecture: str
@@ -61,28 +61,39 @@ class GgufHeader:
     arrays: dict[str, list[Any]] = field(default_factory=dict)
     tensors: dict[str, GgufTensorInfo] = field(default_factory=dict)
     rope_factors: tuple[float, ...] = ()
-    config_entries: tuple[bytes, ...] = ()
+    entries: dict[str, bytes] = field(default_factory=dict)
+
+    def get_number(self, key: str) -> float:
+        """Return a numerical setting of the architecture, e.g. "block_count", or 0 without one."""
+        value = self.metadata.get(f"{self.architecture}.{key}")
+        return value if isinstance(value, int | float) else 0
 
     def serialize_config_only(self) -> bytes:
         """Return a GGUF file with the same settings, no vocabulary and one value per tensor."""
-        counts = struct.pack("<IQQ", 3, len(self.tensors), len(self.config_entries))
+        entries = [
+            data
+            for key, data in self.entries.items()
+            if key != "general.alignment"
+            and not (key in self.arrays and key.startswith("tokenizer."))
+        ]
+        counts = struct.pack("<IQQ", 3, len(self.tensors), len(entries))
         tensor_index = [
             struct.pack(f"<Q{len(name)}sIQIQ", len(name), name, 1, 1, F32_TENSOR_TYPE, 0)
             for name in map(str.encode, self.tensors)
         ]
         padding_and_data = bytes(2 * DEFAULT_GGUF_ALIGNMENT)
-        return b"".join([b"GGUF", counts, *self.config_entries, *tensor_index, padding_and_data])
+        return b"".join([b"GGUF", counts, *entries, *tensor_index, padding_and_data])
 
 
-def read_gguf_header(path: Path) -> GgufHeader:
-    """Read the header of a GGUF file.
+def read_gguf_header(path: Path, *, allow_part: bool = False) -> GgufHeader:
+    """Read the header of a GGUF file, or with `allow_part` also of one part of a split file.
 
     Raises:
         UserError: The file is truncated, corrupt, or of an unsupported version.
     """
     try:
         with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as raw:
-            return _Reader(raw, path).read_header()
+            return _Reader(raw, path).read_header(allow_part=allow_part)
     except OSError as error:
         raise make_read_error(path, error) from None
     except (struct.error, ValueError, OverflowError, IndexError, RecursionError):
@@ -96,7 +107,7 @@ class _Reader:
     def __init__(self, raw: mmap.mmap, path: Path) -> None:
         self.raw, self.path, self.position = raw, path, 4
 
-    def read_header(self) -> GgufHeader:
+    def read_header(self, *, allow_part: bool) -> GgufHeader:
         version = self.read_scalar("I")
         if version not in SUPPORTED_GGUF_VERSIONS:
             raise UserError(
@@ -106,19 +117,18 @@ class _Reader:
         num_tensors, num_values = self.read_scalar("Q"), self.read_scalar("Q")
         metadata: dict[str, Any] = {}
         arrays: dict[str, list[Any]] = {}
-        config_entries = []
+        entries = {}
         for _ in range(num_values):
             start = self.position
             key = self.read_string()
             value = self.read_value(self.read_scalar("I"))
             (arrays if isinstance(value, list) else metadata)[key] = value
-            is_vocabulary = isinstance(value, list) and key.startswith("tokenizer.")
-            if not is_vocabulary and key != "general.alignment":
-                config_entries.append(self.raw[start : self.position])
+            entries[key] = self.raw[start : self.position]
         tensors = [self.read_tensor_info() for _ in range(num_tensors)]
-        self.reject_split_file(metadata)
-        architecture = metadata.get("general.architecture")
-        if not isinstance(architecture, str) or not tensors:
+        if not allow_part:
+            self.reject_split_file(metadata)
+        architecture = metadata.get("general.architecture", "")
+        if not isinstance(architecture, str) or not (allow_part or (architecture and tensors)):
             raise UserError(
                 f"{self.path} is a GGUF file without a model: it has only a vocabulary or metadata"
             )
@@ -146,7 +156,7 @@ class _Reader:
             arrays,
             {info.name: info for info in tensors},
             rope_factors,
-            tuple(config_entries),
+            entries,
         )
 
     def reject_split_file(self, metadata: dict[str, Any]) -> None:

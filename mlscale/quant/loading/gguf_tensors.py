@@ -64,7 +64,7 @@ def read_gguf_tensors_lazily(
     for name, gguf_name in get_gguf_names(header.architecture, config, names).items():
         if gguf_name not in header.tensors:
             continue
-        tensor = _open_tensor(file, header.tensors[gguf_name])
+        tensor = open_gguf_tensor(file, header.tensors[gguf_name])
         if num_heads := count_rotary_heads(header.architecture, config, gguf_name):
             tensor = _separate_rotary_halves(tensor, num_heads)
         if tensor.dim() < 2:
@@ -104,7 +104,8 @@ def count_gguf_bytes(numel: int, tensor_type: Any) -> int:
     return int(numel // block_numel * block_bytes)
 
 
-def _open_tensor(file: WeightsReader, info: GgufTensorInfo) -> Tensor:
+def open_gguf_tensor(file: WeightsReader, info: GgufTensorInfo) -> Tensor:
+    """Return the lazy float32 values of a tensor. See `read_gguf_tensors_lazily` for errors."""
     import gguf
 
     tensor_type = gguf.GGMLQuantizationType(info.tensor_type)

@@ -15,6 +15,7 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.quant.formatting import format_bytes
+from mlscale.quant.quantize.config import GGUF_SIZES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -112,10 +113,11 @@ def _find_frontier(sizes: NDArray[np.int64], errors: NDArray[np.float64]) -> NDA
 
 
 def get_size_budget(config: QuantizeConfig, num_weights: int) -> int | None:
-    """Return the bytes that `--target-mb` or `--target-bpw` allows; None without either."""
+    """Return the bytes that a size target allows; None without one."""
     if config.target_mb:
         return math.floor(round(1e6 * config.target_mb, 3))
-    return math.floor(config.target_bpw * num_weights / 8) if config.target_bpw else None
+    bits = GGUF_SIZES[config.gguf_size] if config.gguf_size else config.target_bpw
+    return math.floor(bits * num_weights / 8) if bits else None
 
 
 def check_size_budget(
@@ -135,7 +137,12 @@ def check_size_budget(
     else:
         flag, value, minimum = "--target-bpw", config.target_bpw or 0, 8 * min_bytes / num_weights
         size += f" ({minimum:.2f} bits per weight)"
+    given, hint = f"{flag} {value:g}", f"{flag} {math.floor(100 * minimum + 1) / 100:.2f}"
+    if config.gguf_size:
+        given = f"--gguf-size {config.gguf_size} ({GGUF_SIZES[config.gguf_size]} bits per weight)"
+        larger = (f"--gguf-size {name}" for name, bits in GGUF_SIZES.items() if bits > minimum)
+        hint = next(larger, hint)
     raise UserError(
-        f"{flag} {value:g} is too small: {config.ckpt} takes {size} {description}",
-        f"use at least {flag} {math.floor(100 * minimum + 1) / 100:.2f}",
+        f"{given} is too small: {config.ckpt} takes {size} {description}",
+        f"use at least {hint}",
     )

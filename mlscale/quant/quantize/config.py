@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import opt, validate_fields
+from mlscale.core.config import format_flag, opt, validate_fields
 from mlscale.core.config.options import report_option
 from mlscale.core.errors import UserError
 from mlscale.quant.options import CalibrationOptions, CheckpointConfig, num_sequences_option
@@ -18,6 +18,16 @@ GgufTypeName = Literal[
     "Q2_K", "Q3_K", "Q4_K", "Q5_K", "Q6_K", "IQ4_NL", "IQ4_XS", "Q4_0", "Q4_1", "Q5_0", "Q5_1",
     "Q8_0", "F16", "BF16",
 ]  # fmt: skip
+GgufSizeName = Literal[
+    "Q2_K", "Q3_K_S", "IQ3_M", "Q3_K_M", "Q3_K_L", "IQ4_XS", "Q4_K_S", "Q4_K_M", "Q5_K_S", "Q5_K_M",
+    "Q6_K", "Q8_0",
+]  # fmt: skip
+GGUF_SIZES = {
+    "Q2_K": 3.16, "Q3_K_S": 3.64, "IQ3_M": 3.76, "Q3_K_M": 4.0, "Q3_K_L": 4.3, "IQ4_XS": 4.46,
+    "Q4_K_S": 4.67, "Q4_K_M": 4.89, "Q5_K_S": 5.57, "Q5_K_M": 5.7, "Q6_K": 6.56, "Q8_0": 8.5,
+}  # fmt: skip
+"""Bits per weight of llama.cpp's mixtures on Llama 3.1 8B, from its `tools/quantize/README.md`."""
+DEFAULT_NUM_SEQUENCES = 16
 DEFAULT_SHARD_GB = 4.0
 
 
@@ -34,6 +44,16 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
             "Export format. auto uses compressed-tensors if it supports the model, and mlscale "
             "otherwise."
         ),
+        section="Export",
+    )
+    gguf_template: str = opt(
+        "",
+        help=(
+            "F32, F16 or BF16 GGUF file of the same model, which supplies the layout and metadata: "
+            "a path or hf:OWNER/REPOSITORY:FILE.gguf. Required except for Llama, Mistral, Qwen2, "
+            "Qwen3 and GPT-2."
+        ),
+        metavar="FILE",
         section="Export",
     )
     target_mb: float | None = opt(
@@ -59,6 +79,15 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
         ),
         gt=0,
         metavar="NATS",
+        section="Quantization",
+    )
+    gguf_size: GgufSizeName | None = opt(
+        None,
+        help=(
+            "Maximum size of a GGUF file, as the name of a llama.cpp mixture. Bits per weight: "
+            f"{', '.join(f'{name} {bits}' for name, bits in GGUF_SIZES.items())}."
+        ),
+        metavar="NAME",
         section="Quantization",
     )
     gguf_type: GgufTypeName | None = opt(
@@ -106,7 +135,14 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
         legacy="absmax",
         flag=False,
     )
-    sequences: int = num_sequences_option(16)
+    sequences: int | None = num_sequences_option(
+        None,
+        help=(
+            f"Number of calibration sequences. Default: {DEFAULT_NUM_SEQUENCES}; for GGUF, more if "
+            "the model is wide or has experts, or as many as the run in --reuse-errors."
+        ),
+        legacy=DEFAULT_NUM_SEQUENCES,
+    )
     task: Path | None = opt(
         None,
         help=(
@@ -142,7 +178,7 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
         """Validate the fields and reject conflicting options."""
         validate_fields(self)
         self.check_execution_options()
-        selectors = ("target_mb", "target_bpw", "target_kl", "gguf_type")
+        selectors = ("target_mb", "target_bpw", "target_kl", "gguf_size", "gguf_type")
         flags = [f"--{name.replace('_', '-')}" for name in selectors if getattr(self, name)]
         if len(flags) > 1:
             raise UserError(
@@ -162,12 +198,18 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
             )
 
     def _check_gguf_options(self) -> None:
-        if self.gguf_type and self.format != "gguf":
-            raise UserError("--gguf-type requires --format gguf", "add --format gguf")
+        for name in ("gguf_type", "gguf_size", "gguf_template"):
+            if getattr(self, name) and self.format != "gguf":
+                raise UserError(f"{format_flag(name)} requires --format gguf", "add --format gguf")
+        if self.gguf_template and self.images:
+            raise UserError(
+                "--images does not apply to a GGUF file, which has only the language model",
+                "remove --images",
+            )
         if self.reuse_errors and not (self.format == "gguf" and self.has_target):
             raise UserError(
                 "--reuse-errors requires --format gguf and a target",
-                "add --format gguf and --target-mb, --target-bpw or --target-kl",
+                "add --format gguf and --gguf-size, --target-mb, --target-bpw or --target-kl",
             )
         if self.format == "gguf" and self.scheme not in ("w8a8", "w4-group", "gptq"):
             raise UserError(
@@ -182,7 +224,7 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
     @property
     def has_size_target(self) -> bool:
         """Whether the size of the model is limited."""
-        return bool(self.target_mb or self.target_bpw)
+        return bool(self.target_mb or self.target_bpw or self.gguf_size)
 
     @property
     def has_target(self) -> bool:
@@ -196,8 +238,10 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
 
     @property
     def selects_gguf_types(self) -> bool:
-        """Whether mlscale's GGUF encoders run, which also quantize the embeddings and the head."""
-        return self.format == "gguf" and (self.uses_gptq or self.gguf_type is not None)
+        """Whether mlscale's GGUF encoders run, instead of those of the `gguf` package."""
+        return self.format == "gguf" and bool(
+            self.uses_gptq or self.gguf_type or self.gguf_template
+        )
 
 
 def make_tiny_config() -> QuantizeConfig:

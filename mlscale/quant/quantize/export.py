@@ -17,6 +17,13 @@ from mlscale.quant.quantize.auxiliary_files import (
 )
 from mlscale.quant.quantize.consumers import find_vllm_incompatibility
 from mlscale.quant.quantize.gguf import verify_gguf, write_gguf
+from mlscale.quant.quantize.gguf.naming import (
+    get_size_label,
+    get_type_label,
+    link_conventional_name,
+    remove_links,
+)
+from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME, count_file_bytes, write_tensors
 from mlscale.quant.quantize.results import get_scheme_name
 from mlscale.quant.quantize.verify import OUTPUT_TOLERANCE, verify_export
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
@@ -39,6 +46,7 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.gguf.template.verify import TemplateVerifier
     from mlscale.quant.quantize.results import QuantizationSummary
     from mlscale.quant.quantize.rows import VerificationTable
 
@@ -55,6 +63,7 @@ def export_model(
     summary: QuantizationSummary,
     inputs: ModelInputs,
     on_progress: Callable[[str], None],
+    verifier: TemplateVerifier | None = None,
 ) -> VerificationTable | None:
     """Save and verify the quantized model, and return the verification record.
 
@@ -65,6 +74,7 @@ def export_model(
         summary: Summary of the quantization.
         inputs: A batch for comparing the reloaded model with the in-memory model.
         on_progress: Progress callback.
+        verifier: Verifies a GGUF file that has a template.
 
     Raises:
         WorkFailed: The disk is full or verification failed. No model is left behind.
@@ -78,19 +88,24 @@ def export_model(
         _write_export(staging, config, checkpoint, summary, run)
         try:
             verification = _verify_staged_export(
-                staging, run, checkpoint, summary, inputs, on_progress
+                staging, run, checkpoint, summary, inputs, on_progress, verifier
             )
         except WorkFailed as error:
             raise _make_verification_failure(error, run, summary.export_format) from error
         names = _publish(staging, directory)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+    if summary.export_format == "gguf":
+        if link := link_conventional_name(directory / GGUF_FILE_NAME, str(config.ckpt)):
+            names.append(link)
+        else:
+            run.note(f"{GGUF_FILE_NAME} could not also be linked as MODEL-LABEL.gguf")
     if checkpoint.ignores_custom_code:
         run.note(
             "WARNING: the export omits the checkpoint's custom code (auto_map), and computes what "
             f"{type(checkpoint.model).__name__} from Transformers does"
         )
-    if checkpoint.unused_tensors:
+    if checkpoint.unused_tensors and verifier is None:  # a template may have them
         run.note(
             f"WARNING: the export lacks the tensors that {type(checkpoint.model).__name__} does "
             f"not use: {format_name_list(checkpoint.unused_tensors)}"
@@ -108,17 +123,7 @@ def _write_export(
 ) -> None:
     model, tokenizer = checkpoint.model, checkpoint.tokenizer
     if summary.export_format == "gguf":
-        quantized = [layer.name for layer in summary.replaced]
-        write_gguf(
-            directory,
-            model,
-            tokenizer,
-            config.scheme,
-            quantized,
-            name=str(config.ckpt),
-            matrices=summary.gguf_matrices,
-            on_progress=run.reporter.progress,
-        )
+        _write_gguf_export(directory, config, checkpoint, summary, run)
         return
     description = {
         "scheme": get_scheme_name(config),
@@ -144,6 +149,32 @@ def _write_export(
     align_auto_tokenizer(directory)
 
 
+def _write_gguf_export(
+    directory: Path,
+    config: QuantizeConfig,
+    checkpoint: Checkpoint,
+    summary: QuantizationSummary,
+    run: Run,
+) -> None:
+    if summary.gguf_file is None:
+        write_gguf(
+            directory,
+            checkpoint.model,
+            checkpoint.tokenizer,
+            config.scheme,
+            [layer.name for layer in summary.replaced],
+            name=str(config.ckpt),
+            on_progress=run.reporter.progress,
+        )
+        return
+    contents, tensors = summary.gguf_file.contents, summary.gguf_file.list_tensors()
+    label = get_type_label(tensors)
+    if config.has_target:
+        bits_per_weight = 8 * count_file_bytes(contents.metadata, tensors) / contents.num_weights
+        label = config.gguf_size or get_size_label(bits_per_weight)
+    write_tensors(directory, contents.metadata, tensors, label, run.reporter.progress)
+
+
 def _verify_staged_export(
     directory: Path,
     run: Run,
@@ -151,11 +182,15 @@ def _verify_staged_export(
     summary: QuantizationSummary,
     inputs: ModelInputs,
     on_progress: Callable[[str], None],
+    verifier: TemplateVerifier | None,
 ) -> VerificationTable:
     model = checkpoint.model
     assert model is not None  # noqa: S101 - it was quantized
     if summary.export_format == "gguf":
-        gguf = verify_gguf(directory, model, checkpoint.tokenizer, run.reporter.progress)
+        if verifier is not None:
+            gguf = verifier.verify(directory / GGUF_FILE_NAME, run.reporter.progress)
+        else:
+            gguf = verify_gguf(directory, model, checkpoint.tokenizer, run.reporter.progress)
         for note in gguf.notes:
             run.note(note)
         return {
@@ -197,6 +232,7 @@ def _remove_earlier_export(directory: Path) -> None:
     """Delete the model files of an earlier run, which may differ in format or sharding."""
     weights = [f"{stem}*.safetensors*" for stem in WEIGHT_FILE_STEMS.values()]
     with translate_write_errors(directory):
+        remove_links(directory / GGUF_FILE_NAME)
         for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *EXPORT_MARKER_FILES):
             for path in directory.glob(pattern):
                 path.unlink()

@@ -158,7 +158,7 @@ def check_export_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run
     Raises:
         UserError: GGUF does not support the model, the tokenizer or the options.
     """
-    if config.format != "gguf":
+    if config.format != "gguf" or config.gguf_template:
         return
     for note in check_gguf_support(checkpoint.model, config.scheme, checkpoint.tokenizer):
         run.note(note)

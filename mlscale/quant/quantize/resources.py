@@ -12,7 +12,8 @@ from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.quantize.allocation import get_size_budget
 from mlscale.quant.quantize.config import DEFAULT_SHARD_GB
 from mlscale.quant.quantize.formats import FOUR_BIT_SCHEMES
-from mlscale.quant.quantize.gguf import compute_gguf_bytes
+from mlscale.quant.quantize.gguf import GGUF_FILE_NAME, compute_gguf_bytes
+from mlscale.quant.quantize.gguf.tensors import GGUF_TENSOR_TYPES
 from mlscale.quant.quantize.mixed_precision import INT4_SCHEME, INT8_SCHEME, compute_layer_bytes
 from mlscale.quant.quantize.task import EVAL_BATCH_TOKENS
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
@@ -83,8 +84,8 @@ def check_disk_space(
         block_bytes, export_bytes = 0, _estimate_gguf_bytes(config, model)
     earlier_export = [
         path
-        for suffix in ("safetensors", "gguf")
-        for path in run_path.glob(f"{MODEL_SUBDIR}/*.{suffix}")
+        for pattern in ("*.safetensors", GGUF_FILE_NAME)
+        for path in run_path.glob(f"{MODEL_SUBDIR}/{pattern}")
     ]
     earlier_bytes = sum(path.stat().st_size for path in earlier_export if path.is_file())
     needed = block_bytes + max(0, export_bytes - earlier_bytes) - reusable_bytes
@@ -119,5 +120,7 @@ def _estimate_gguf_bytes(config: QuantizeConfig, model: nn.Module) -> int:
     half_bytes = HALF_PRECISION_BYTES * num_weights
     if (budget := get_size_budget(config, num_weights)) is not None:
         return min(budget, half_bytes)
-    block_type = BLOCK_TYPES.get(config.gguf_type or "Q4_0")
+    block_type = BLOCK_TYPES.get(
+        config.gguf_type or ("Q4_0" if config.uses_gptq else GGUF_TENSOR_TYPES[config.scheme])
+    )
     return int(num_weights * block_type.bits_per_weight / 8) if block_type else half_bytes

@@ -16,11 +16,15 @@ from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.experts import ExpertsTable
 from mlscale.quant.loading.contents import locate_weights
-from mlscale.quant.quantize.gguf.tensors import StoredMatrix
+from mlscale.quant.loading.gguf_header import read_gguf_header
+from mlscale.quant.quantize.gguf.activity import count_bytes_per_token
+from mlscale.quant.quantize.gguf.contents import EncodedFile
+from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
 from mlscale.quant.quantize.rows import GgufTable
 from mlscale.quant.quantize.task import build_task_metrics
 from mlscale.quant.quantize.transforms import SkippedLayer
 from mlscale.quant.runtime.convert import QuantizedLayerInfo, get_half_precision_params
+from mlscale.quant.runtime.restore import MODEL_SUBDIR
 
 if TYPE_CHECKING:
     from torch import nn
@@ -40,7 +44,7 @@ METRIC_DEFINITIONS = {
     "size_ratio": "output_bytes / input_bytes",
     "bits_per_weight": "8 * bytes / number of parameters, with output_bytes for GGUF",
 }
-WEIGHT_FILE_SUFFIXES = (".safetensors", ".gguf")
+WEIGHT_FILE_SUFFIXES = (".safetensors", f"/{GGUF_FILE_NAME}")
 MIXED_PRECISION_SCHEME = "bits by matrix"
 """Scheme name stored in results when a target selects the bit width of each layer."""
 
@@ -59,7 +63,7 @@ class QuantizationSummary:
         rtn_baseline: Metrics of the round-to-nearest baseline; None without GPTQ.
         skipped: Layers that failed a numerical check of a transform.
         experts: The experts and routers of a mixture-of-experts model; None for other models.
-        gguf_matrices: The encoded matrices by GGUF name, if mlscale's encoders ran.
+        gguf_file: The encoded matrices, if mlscale's encoders ran.
         gguf: Their types and predicted errors.
     """
 
@@ -72,7 +76,7 @@ class QuantizationSummary:
     rtn_baseline: OutputMetrics | None
     skipped: Sequence[SkippedLayer]
     experts: ExpertsTable | None = None
-    gguf_matrices: Mapping[str, StoredMatrix] | None = None
+    gguf_file: EncodedFile | None = None
     gguf: GgufTable | None = None
 
     def describe_calibration(self) -> dict[str, Any] | None:
@@ -139,6 +143,14 @@ def build_result(
         "size_ratio": Metric(num_output_bytes / num_input_bytes, "fraction of the input size", 1),
     }
     limited_bytes = num_output_bytes if summary.export_format == "gguf" else num_bytes
+    if summary.gguf_file is not None:  # a template omits the vision tower, and may untie the head
+        num_weights = summary.gguf_file.contents.num_weights
+    if summary.export_format == "gguf" and run.path is not None:
+        header = read_gguf_header(run.path / MODEL_SUBDIR / GGUF_FILE_NAME)
+        metrics["bytes_per_token"] = Metric(count_bytes_per_token(header), "bytes", 1)
+    if summary.experts and "borrowed" in summary.experts:
+        num_borrowed, num_experts = len(summary.experts["borrowed"]), summary.experts["num_experts"]
+        metrics["borrowing_experts"] = Metric(num_borrowed, "experts", num_experts)
     metrics["bits_per_weight"] = Metric(8 * limited_bytes / num_weights, "bits", 1)
     if summary.experts and (unreached := summary.experts["unreached"]) is not None:
         metrics["unreached_experts"] = Metric(

@@ -34,12 +34,17 @@ class GgufTensorRow(TypedDict):
 
 
 class GgufTable(TypedDict):
-    """The "gguf" table. `curve` has pairs of a file size and its predicted KL divergence."""
+    """The "gguf" table. `curve` has pairs of a file size and its predicted KL divergence.
+
+    `unquantized` and `uncalibrated` give the reason for each such tensor, by tensor name.
+    """
 
     method: Literal["gptq", "round-to-nearest"]
     predicted_kl: float | None
     tensors: list[GgufTensorRow]
     curve: list[tuple[int, float]]
+    unquantized: dict[str, str]
+    uncalibrated: dict[str, str]
 
 
 class LoaderVerificationRow(TypedDict):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocator import return_freed_memory
@@ -15,12 +15,13 @@ from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.planning.placement import Placement, move_model
 from mlscale.quant.planning.workload import MAX_VERIFICATION_TOKENS
 from mlscale.quant.quantize.blocks import BlockStore, fingerprint_inputs
+from mlscale.quant.quantize.config import DEFAULT_NUM_SEQUENCES
 from mlscale.quant.quantize.evaluation import Comparison, Evaluator
 from mlscale.quant.quantize.export import export_model
 from mlscale.quant.quantize.formats import check_export_format
 from mlscale.quant.quantize.gguf import check_gguf_installed
 from mlscale.quant.quantize.gguf.encoder import GgufEncoder
-from mlscale.quant.quantize.gguf.layout import plan_gguf_layout
+from mlscale.quant.quantize.gguf.plan import GgufPlan, plan_gguf_export
 from mlscale.quant.quantize.gguf.quantize import GgufQuantizer
 from mlscale.quant.quantize.layers import CALIBRATED_SCHEMES
 from mlscale.quant.quantize.plan import apply_plan, plan_quantization
@@ -58,14 +59,18 @@ def run(config: QuantizeConfig, run: Run) -> Result:
 def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement) -> Result:
     # Load the checkpoint and the data
     checkpoint, model = _load_model(config, run, placement)
-    gguf_layout = plan_gguf_layout(config, checkpoint) if config.selects_gguf_types else None
+    gguf = plan_gguf_export(config, checkpoint, run) if config.selects_gguf_types else None
+    config = gguf.select_calibration_size(config) if gguf else config
     task = read_eval_task(config.task, checkpoint, config.length) if config.task else None
     for note in task.examples.notes if task else ():
         run.note(note)
     placement.load_if_fits(model, describe_workload(config, task))
     eval_examples, calibration = _load_examples(config, checkpoint, run)
     placement.move_to_device(model, describe_workload(config, task, (eval_examples, calibration)))
-    store, fingerprint = _open_block_store(config, checkpoint, calibration, run, placement)
+    store, fingerprint = _open_block_store(config, checkpoint, calibration, run, placement, gguf)
+    verifier = gguf.verifier if gguf else None
+    for note in verifier.check_template() if verifier else ():
+        run.note(note)
     progress = ProgressCounter(run)
     input_size = measure_input_size(checkpoint)
     unfused = unfuse_experts(model)
@@ -83,12 +88,12 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     with progress.track_blocks(model, prober.wiring.blocks):
         evaluator = Evaluator(prober, eval_examples, task, config.batch_tokens)
     held_out = evaluator.batches, evaluator.reference_outputs
-    if gguf_layout is None:
+    if gguf is None:
         with progress.track_blocks(model, prober.wiring.blocks):
             plan = plan_quantization(config, prober, unfused, progress, run, *held_out)
         summary = apply_plan(config, prober, plan, progress, run, store)
     else:
-        encoder = GgufEncoder(config, prober, gguf_layout, store, progress, run)
+        encoder = GgufEncoder(config, prober, gguf.layout, store, progress, run)
         summary = GgufQuantizer(encoder).quantize(fingerprint, *held_out)
     with progress.track_blocks(model, prober.wiring.blocks):
         comparison = evaluator.compare()
@@ -98,7 +103,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     move_model(model, "cpu")
     return_freed_memory()
     inputs = to_truncated_batch(evaluator.sample.inputs[0], MAX_VERIFICATION_TOKENS)
-    verification = export_model(config, run, checkpoint, summary, inputs, progress)
+    verification = export_model(config, run, checkpoint, summary, inputs, progress, verifier)
     result = build_result(
         run,
         config,
@@ -139,10 +144,13 @@ def _load_examples(
     config: QuantizeConfig, checkpoint: Checkpoint, run: Run
 ) -> tuple[CalibrationData, CalibrationData]:
     """Load the examples and split them into held-out evaluation data and calibration data."""
-    num_sequences = max(config.sequences, config.eval_offset) + config.check_sequences
-    examples = load_calibration_data(
-        dataclasses.replace(config, sequences=num_sequences), checkpoint, run.reporter
-    )
+    num_sequences = config.sequences or DEFAULT_NUM_SEQUENCES
+
+    def load(count: int, *, mixed: bool = False) -> CalibrationData:
+        settings: Any = dataclasses.replace(config, sequences=count)
+        return load_calibration_data(settings, checkpoint, run.reporter, mixed=mixed)
+
+    examples = load(max(num_sequences, config.eval_offset) + config.check_sequences)
     for note in examples.notes:
         if not isinstance(note, ShortfallNote):  # its count is the sum over both stages
             run.note(note)
@@ -155,17 +163,17 @@ def _load_examples(
         )
     held_out = indices[config.eval_offset :][: config.check_sequences]
     evaluation = examples.select(held_out)
-    calibration = examples.select([i for i in indices if i not in held_out][: config.sequences])
+    calibration = examples.select([i for i in indices if i not in held_out][:num_sequences])
     is_calibrated = config.uses_gptq or config.scheme in CALIBRATED_SCHEMES
     if config.uses_gptq and not config.text and examples.kind == "text":
         # GPTQ fits its calibration domain, so text from the same source would understate its error
-        calibration = load_calibration_data(config, checkpoint, run.reporter, mixed=True)
+        calibration = load(num_sequences, mixed=True)
     elif not calibration.inputs:
         calibration = examples
         if is_calibrated:
             run.note("the text is too short to hold out evaluation data, so calibration reuses it")
     if is_calibrated:
-        run.note(_describe_stage("calibration", calibration, config.sequences))
+        run.note(_describe_stage("calibration", calibration, num_sequences))
     if evaluation.num_examples < config.check_sequences:
         run.note(_describe_stage("evaluation", evaluation, config.check_sequences))
     return evaluation, calibration
@@ -184,19 +192,22 @@ def _open_block_store(
     calibration: CalibrationData,
     run: Run,
     placement: Placement,
+    gguf: GgufPlan | None,
 ) -> tuple[BlockStore | None, str]:
     """Check the free disk space, and return the run's block store and the inputs' fingerprint.
 
     A run without a directory has no store, and needs a fingerprint only for `--reuse-errors`.
     """
-    if run.path is None or checkpoint.model is None:
-        return None, fingerprint_inputs(
-            config, checkpoint, calibration
-        ) if config.reuse_errors else ""
-    store = BlockStore(run.path, is_lazy=placement.is_streaming)
-    check_disk_space(config, checkpoint.model, run.path, store.count_bytes())
+    store = None
+    if run.path is not None and checkpoint.model is not None:
+        store = BlockStore(run.path, is_lazy=placement.is_streaming)
+        check_disk_space(config, checkpoint.model, run.path, store.count_bytes())
+    elif not config.reuse_errors:
+        return None, ""
     fingerprint = fingerprint_inputs(config, checkpoint, calibration)
-    store.add_to_key(fingerprint)
+    fingerprint = gguf.extend_fingerprint(fingerprint) if gguf else fingerprint
+    if store is not None:
+        store.add_to_key(fingerprint)
     return store, fingerprint
 
 

@@ -22,7 +22,7 @@ from mlscale.quant.linears import LinearRef, is_expert
 from mlscale.quant.planning.workload import FLOAT32_BYTES, MAX_PART_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from torch import Tensor
 
@@ -108,9 +108,16 @@ class _HessianAccumulator:
     Args:
         leaders: For each layer, the first layer with the same input. They share one Hessian.
         expected_calls: Number of calls after which the forward pass ends; None if it varies.
+        get_rows: Returns the inputs (T, I) that a call adds.
     """
 
-    def __init__(self, leaders: dict[str, str], expected_calls: int | None) -> None:
+    def __init__(
+        self,
+        leaders: dict[str, str],
+        expected_calls: int | None,
+        get_rows: Callable[[MatmulCall], Tensor],
+    ) -> None:
+        self._get_rows = get_rows
         self._leaders, self._expected_calls = leaders, expected_calls
         self._num_calls = 0
         self._hessians: dict[str, Tensor] = {}
@@ -122,7 +129,7 @@ class _HessianAccumulator:
     def __call__(self, product: MatmulCall) -> Tensor:
         """Add a layer's inputs to its Hessian, and stop the forward pass after the last layer."""
         name = product.linear.name
-        if self._leaders[name] == name and len(x_TI := product.rows):
+        if self._leaders[name] == name and len(x_TI := self._get_rows(product)):
             if name not in self._hessians:
                 self._hessians[name] = x_TI.new_zeros(x_TI.shape[1], x_TI.shape[1])
             _add_upper_triangle_(self._hessians[name], x_TI)
@@ -172,7 +179,12 @@ class SequentialCalibrator:
         self._num_final_blocks = 0
 
     def compute_hessians(
-        self, block_name: str, linears: Sequence[LinearRef], *, finishes_block: bool = False
+        self,
+        block_name: str,
+        linears: Sequence[LinearRef],
+        *,
+        finishes_block: bool = False,
+        get_rows: Callable[[MatmulCall], Tensor] = lambda product: product.rows,
     ) -> dict[str, Tensor]:
         """Return the Hessian (I, I) of each given layer of a block that received any input.
 
@@ -181,13 +193,14 @@ class SequentialCalibrator:
             linears: Layers of the block.
             finishes_block: Whether to keep the block's output from the same pass, which requires
                 that its weights do not change afterward.
+            get_rows: Returns the inputs (T, I) that a call adds, possibly weighted.
         """
         prober, runner, index = self._prober, self._runner, self._find_block(block_name)
         runner.finish_blocks(self._num_final_blocks if index is None else index, self._run)
         runs_whole_block = finishes_block or any(map(is_expert, linears))
         num_calls = sum(prober.wiring.calls[linear.name] for linear in linears)
         accumulator = _HessianAccumulator(
-            _find_group_leaders(prober, linears), None if runs_whole_block else num_calls
+            _find_group_leaders(prober, linears), None if runs_whole_block else num_calls, get_rows
         )
 
         def accumulate(batch: CalibrationBatch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
@@ -39,6 +40,8 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
         return
     scheme = SCHEME_LABELS.get(protocol["scheme"], protocol["scheme"])
     yield f"{protocol['model']}, {scheme}: {_describe_size(metrics)}"
+    if "bytes_per_token" in metrics:
+        yield f"{format_bytes(metrics['bytes_per_token']['value'])} read per generated token"
     yield from summarize_identification(protocol)
     unquantized = [*tables["kept"], *tables["heads"]]
     if gguf := tables.get("gguf"):
@@ -74,6 +77,8 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     if document["artifacts"]:
         yield ""
         yield from _summarize_export(protocol.get("format", "mlscale"), tables.get("verification"))
+        links = fnmatch.filter(document["artifacts"], "model/*-*.gguf")
+        yield from (f"also linked as {name}" for name in links)
     if protocol.get("ignores_custom_code"):
         yield StyledText(
             f"WARNING: NOT verified against the checkpoint's custom code (auto_map). The export "

@@ -140,17 +140,19 @@ def run_experts(experts: Any, *args: Tensor, **kwargs: Tensor) -> Tensor:
         is_routed_ET = x_TH.ne(0).any(dim=-1).view(len(experts.down_proj), -1)
         for index in is_routed_ET.any(dim=1).nonzero().flatten().tolist():
             token_R = is_routed_ET[index].nonzero().flatten() + index * is_routed_ET.shape[1]
-            y_TH.index_add_(0, token_R, _run_expert(experts, index, x_TH[token_R]).to(y_TH.dtype))
+            y_TH.index_add_(0, token_R, run_expert(experts, index, x_TH[token_R]).to(y_TH.dtype))
         return y_TH
     _, index_TK, weight_TK = args
     for index in index_TK.unique().tolist():  # type: ignore[no-untyped-call]
         token_R, slot_R = torch.where(index_TK == index)
-        y_RH = _run_expert(experts, index, x_TH[token_R]) * weight_TK[token_R, slot_R, None]
+        y_RH = run_expert(experts, index, x_TH[token_R]) * weight_TK[token_R, slot_R, None]
         y_TH.index_add_(0, token_R, y_RH.to(y_TH.dtype))
     return y_TH
 
 
-def _run_expert(experts: Any, index: int, x_RH: Tensor) -> Tensor:
+def run_expert(experts: Any, index: int, x_RH: Tensor) -> Tensor:
+    """Compute the output (R, H) of one expert, without its routing weights."""
+
     def project(name: str, x: Tensor) -> Any:
         y, biases = getattr(experts, name)[index](x), getattr(experts, f"{name}_bias", None)
         return y if biases is None else y + biases[index]

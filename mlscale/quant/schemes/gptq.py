@@ -73,6 +73,16 @@ class HessianFactor:
         """
         return self.pivots_I.sqrt() * self.diagonal_I.sqrt()
 
+    def permute(self, columns_I: Tensor) -> HessianFactor:
+        """Return the factor for the weight `w_OI[:, columns_I]`."""
+        columns_I = columns_I.to(self.order_I.device)
+        return HessianFactor(
+            columns_I.argsort()[self.order_I],
+            self.feedback_II,
+            self.pivots_I[columns_I],
+            self.diagonal_I[columns_I],
+        )
+
 
 def compute_relative_damping(diagonal_I: Tensor) -> Tensor:
     """Return the amount (I,) to add to the diagonal of a Hessian. See `RELATIVE_DAMPING`."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError
+from mlscale.quant.calibration.sampling import is_causal_lm
 from mlscale.quant.loading.gguf_config import compute_yarn_attention_factor
 
 if TYPE_CHECKING:
@@ -47,6 +48,19 @@ MIN_CONTEXT_LENGTH = 1024
 """The smallest sliding window that is exported by limiting the context length to the window."""
 
 
+def check_causal_lm(model: Any) -> None:
+    """Reject a model that not even a template allows to export.
+
+    Raises:
+        UserError: The model is not a causal language model.
+    """
+    if not is_causal_lm(model) or model.get_output_embeddings() is None:
+        raise UserError(
+            f"GGUF export does not support {type(model).__name__}",
+            "it supports causal language models; omit --format gguf for other models",
+        )
+
+
 def check_architecture(model: Any) -> list[str]:
     """Check that llama.cpp computes the same function as the model, and return notes.
 
@@ -54,11 +68,13 @@ def check_architecture(model: Any) -> list[str]:
         UserError: The architecture or one of its settings is not supported.
     """
     config = model.config
-    if config.model_type not in GGUF_ARCHITECTURES or model.get_output_embeddings() is None:
+    check_causal_lm(model)
+    if config.model_type not in GGUF_ARCHITECTURES:
         raise UserError(
-            f"GGUF export does not support {type(model).__name__}",
-            f"it supports causal language models of these types: {', '.join(GGUF_ARCHITECTURES)}; "
-            "omit --format gguf for other models",
+            f"GGUF export does not support {type(model).__name__} without --gguf-template",
+            "write a template with llama.cpp's `convert_hf_to_gguf.py MODEL_DIR --outtype bf16 "
+            "--outfile template.gguf`, or pass a published 16-bit file of this model as "
+            f"hf:OWNER/REPOSITORY:FILE.gguf; only {', '.join(GGUF_ARCHITECTURES)} need none",
         )
     if getattr(config, "is_causal", True) is False:
         raise _unsupported_setting_error("is_causal=False")

@@ -9,14 +9,21 @@ import torch
 
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.examples import describe_sequences
+from mlscale.quant.quantize.gguf.matrices import Piece, count_pieces, group_by_weight
 from mlscale.quant.quantize.gguf.statistics import (
+    CalibrationInputs,
     GradientStatistics,
+    WeightHessian,
     compute_gradient_statistics,
     iter_hessian_factors,
     select_gradient_batches,
 )
 from mlscale.quant.quantize.gguf.steps import ERRORS_STEP, GRADIENTS_STEP, StepStore
-from mlscale.quant.quantize.gguf.tensor_errors import TensorErrors, predict_matrix_errors
+from mlscale.quant.quantize.gguf.tensor_errors import (
+    TensorErrors,
+    predict_piece_errors,
+    select_factor,
+)
 from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 from mlscale.quant.schemes.ggml.encode import encode_matrix
 from mlscale.quant.streaming.chunked import split_rows
@@ -34,6 +41,7 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.gguf.layout import GgufLayout
     from mlscale.quant.quantize.gguf.matrices import Matrix
+    from mlscale.quant.quantize.gguf.weights import Weight
     from mlscale.quant.schemes.gptq import HessianFactor
 
 ENCODING_CHUNK_NUMEL = 1 << 24
@@ -52,6 +60,9 @@ class GgufEncoder:
         store: Receives each finished step, and supplies those of an interrupted run.
         progress: Progress counter.
         run: Receives notes and the file of the errors.
+
+    Attributes:
+        inputs: The inputs from which each encoded piece has its Hessian.
     """
 
     def __init__(
@@ -67,8 +78,9 @@ class GgufEncoder:
         self.progress, self.run = progress, run
         self._steps = StepStore(store, layout.matrices, run)
         self._gradients: GradientStatistics | None = None
+        self.inputs: dict[Piece, CalibrationInputs] = {}
 
-    def get_errors(self, fingerprint: str) -> dict[str, dict[str, float]]:
+    def get_errors(self, fingerprint: str) -> dict[Matrix, dict[str, float]]:
         """Load or compute the predicted KL divergence by matrix and type, and save it in the run.
 
         Raises:
@@ -86,30 +98,49 @@ class GgufEncoder:
         else:
             self.run.note("reusing the per-tensor errors of an earlier run")
         self._gradients = errors.gradients
-        errors.save(self.run, fingerprint)
-        return errors.by_name
+        errors.save(self.run, fingerprint, self.config)
+        return {
+            matrix: errors.by_name.get(matrix.gguf_name) or errors.by_name[matrix.name]
+            for matrix in self.layout.quantizable
+        }
 
-    def encode(self, types: Mapping[Matrix, str]) -> dict[Matrix, Tensor]:
-        """Return the stored rows of each matrix that has a quantized type. They may be lazy.
+    def encode(self, types: Mapping[Matrix, str]) -> dict[Piece, Tensor]:
+        """Return the stored rows of each piece that has a quantized type. They may be lazy.
 
-        The total of the progress counter must include one step per given matrix.
+        The total of the progress counter must include one step per piece of the given matrices.
 
         Raises:
             WorkFailed: The statistics are not finite, or the disk is full.
         """
-        steps = [(matrix, name) for matrix, name in types.items() if name in BLOCK_TYPES]
-        pending = [matrix for matrix, name in steps if (matrix, name) not in self._steps]
-        self.progress.total -= len(types) - len(pending)
-        factors: Iterable[tuple[Matrix, HessianFactor | None]] = ((item, None) for item in pending)
+        quantized = {matrix: name for matrix, name in types.items() if name in BLOCK_TYPES}
+        pending = self._find_pending(quantized)
+        self.progress.total -= count_pieces(types) - sum(map(len, pending.values()))
+        hessians: Iterable[WeightHessian] = (WeightHessian(item, None, "none") for item in pending)
         if pending and self.config.uses_gptq:
             batches = list(self.prober.examples.batches(self.config.batch_tokens))
-            factors = iter_hessian_factors(self.prober, pending, batches, self._get_gradients())
-        for matrix, factor in factors:
-            rows = _encode_rows(matrix.weight, types[matrix], factor)
-            self._steps.save((matrix, types[matrix]), {"rows": rows})
-            self.progress(f"encoding {matrix.gguf_name}")
-            del factor, rows
-        return {step[0]: self._steps.load(step)[0]["rows"] for step in steps}
+            gradients = self._get_gradients()
+            hessians = iter_hessian_factors(self.prober, list(pending), batches, gradients)
+        for weight, factor, inputs in hessians:
+            for piece, type_name in pending[weight]:
+                rows = _encode_rows(piece.values, type_name, select_factor(piece, factor))
+                self._steps.save((piece, type_name), {"rows": rows}, inputs)
+                self.progress(f"encoding {weight.name}")
+                del rows
+            del factor
+        packed = {}
+        for matrix, type_name in quantized.items():
+            for piece in matrix.pieces:
+                tensors, inputs = self._steps.load((piece, type_name))
+                packed[piece], self.inputs[piece] = tensors["rows"], inputs or "own"
+        return packed
+
+    def _find_pending(self, names: Mapping[Matrix, str]) -> dict[Weight, list[tuple[Piece, str]]]:
+        """Return the unfinished steps by weight, given the name of one step for each matrix."""
+        return {
+            weight: pending
+            for weight, steps in group_by_weight(names).items()
+            if (pending := [step for step in steps.items() if step not in self._steps])
+        }
 
     def _get_gradients(self) -> GradientStatistics:
         step, prober = (None, GRADIENTS_STEP), self.prober
@@ -120,28 +151,34 @@ class GgufEncoder:
             inputs = select_gradient_batches(prober.examples)
             self.progress.total += len(inputs)
             self.run.note(f"the gradients use {describe_sequences(inputs)}")
+            weights = list(group_by_weight(dict.fromkeys(self.layout.matrices, GRADIENTS_STEP)))
             self._gradients = compute_gradient_statistics(
-                prober, self.layout.matrices, self.run.path, self.progress
+                prober, weights, self.run.path, self.progress
             )
             self._steps.save(step, self._gradients.state_dict())
         return self._gradients
 
     def _predict_errors(self) -> dict[str, dict[str, float]]:
         matrices = self.layout.quantizable
-        pending = [matrix for matrix in matrices if (matrix, ERRORS_STEP) not in self._steps]
-        self.progress.total += len(pending)
+        pending = self._find_pending(dict.fromkeys(matrices, ERRORS_STEP))
+        self.progress.total += sum(map(len, pending.values()))
         gradients, examples = self._get_gradients(), self.prober.examples
         num_examples = -(-PREDICTION_TOKENS * examples.num_examples // examples.num_positions)
         examples = examples.split(num_examples)[0]
         self.run.note(f"the prediction of the errors uses {describe_sequences(examples.inputs)}")
         batches = self.prober.list_batches(examples)
-        for matrix, factor in iter_hessian_factors(self.prober, pending, batches, gradients):
-            row_weights_O = gradients.row_weights[matrix.name]
-            errors = predict_matrix_errors(matrix.weight, row_weights_O, factor)
-            self._steps.save((matrix, ERRORS_STEP), {}, errors)
-            self.progress(f"predicting the errors of {matrix.gguf_name}")
+        for weight, factor, _ in iter_hessian_factors(
+            self.prober, list(pending), batches, gradients
+        ):
+            for step in pending[weight]:
+                self._steps.save(step, {}, predict_piece_errors(step[0], gradients, factor))
+                self.progress(f"predicting the errors of {weight.name}")
             del factor
-        return {matrix.name: self._steps.load((matrix, ERRORS_STEP))[1] for matrix in matrices}
+        return {matrix.gguf_name: self._sum_errors(matrix) for matrix in matrices}
+
+    def _sum_errors(self, matrix: Matrix) -> dict[str, float]:
+        parts = [self._steps.load((piece, ERRORS_STEP))[1] for piece in matrix.pieces]
+        return {name: sum(part[name] for part in parts) for name in min(parts, key=len)}
 
 
 @torch.inference_mode()

@@ -1,134 +1,166 @@
-"""The matrices of a model that a GGUF file stores, their sizes, and their replacement in the model.
+"""The matrices of a GGUF file, each assembled from pieces of the model's weights.
 
-Shape letters: O output features or vocabulary entries; I input or hidden features.
+Converters split, fuse, stack, permute and scale weights. GGML encodes each row on its own, so a
+piece is encoded with the statistics of its weight, and its rows are then put in their places.
+
+Shape letters: R rows of a piece; I columns; O rows of a weight.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Mapping
+import math
+import os
+from collections import defaultdict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING
 
-import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from mlscale.quant.loading.gguf_header import DEFAULT_GGUF_ALIGNMENT
 from mlscale.quant.loading.gguf_tensors import GgufSource, count_gguf_bytes
-from mlscale.quant.metrics.outputs import SqnrAccumulator
-from mlscale.quant.quantize.gguf.tensors import get_tensor_type, map_tensor_names
+from mlscale.quant.quantize.gguf.tensors import GgufTensor, get_tensor_type
+from mlscale.quant.quantize.gguf.weights import Weight
 from mlscale.quant.runtime.convert import to_half_precision
-from mlscale.quant.streaming.pairs import iter_chunk_pairs
+from mlscale.quant.streaming.rows import Rows, compute_rows_lazily, read_rows, scatter_rows
 from mlscale.quant.streaming.tensor import LazyTensor, materialize, to_lazy
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-MatrixRole = Literal["linear", "embedding", "head", "tied embedding", "position embedding"]
+    from collections.abc import Iterable, Mapping
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Matrix:
-    """A two-dimensional parameter of a model.
+class Piece:
+    """The rows of a matrix that come from one weight.
 
     Args:
-        gguf_name: Tensor name in the file.
-        role: How the model uses it.
-        modules: The modules that own it, by name: two for a tied embedding, and otherwise one.
+        weight: The weight.
+        rows: The rows of the weight.
+        positions: Where the rows of `values` are in the matrix, with experts or heads end to end.
+        columns_I: The weight's column for each column of the matrix; None if they are in order.
+        scale_R1: The factor that the converter applied to each row; None if there is none.
+        num_transposed: Number of equal groups of `rows`, each of which is stored transposed, as in
+            latent attention; 0 if the rows are stored as rows.
     """
 
-    gguf_name: str
-    role: MatrixRole
-    modules: Mapping[str, nn.Module]
+    weight: Weight
+    rows: Rows
+    positions: Rows
+    columns_I: Tensor | None = None
+    scale_R1: Tensor | None = None
+    num_transposed: int = 0
 
     @property
-    def name(self) -> str:
-        """Name of the first module that owns the matrix."""
-        return next(iter(self.modules))
+    def values(self) -> Tensor:
+        """The current values (R, I) as the file arranges them, which may be lazy."""
+        w_OI, rows = self.weight.values, self.rows
+        if self.num_transposed:
+            return self._transpose(read_rows(w_OI, rows)).to(w_OI.device)
+        if self._is_copy and isinstance(rows, range) and rows.step == 1:
+            return w_OI[rows.start : rows.stop]
 
-    @property
-    def is_transposed(self) -> bool:
-        """Whether the module stores the weight as (I, O)."""
-        return type(self.modules[self.name]).__name__ == "Conv1D"
+        def compute(start: int, stop: int) -> Tensor:
+            w_RI = read_rows(w_OI, rows[start:stop])
+            w_RI = w_RI if self.columns_I is None else w_RI[:, self.columns_I]
+            return w_RI if self.scale_R1 is None else w_RI * self.scale_R1[start:stop]
 
-    @property
-    def weight(self) -> Tensor:
-        """A view (O, I) of the current weight, which may be lazy."""
-        weight = self.modules[self.name].get_parameter("weight").detach()
-        return weight.T if self.is_transposed else weight
-
-    def count_bytes(self, type_name: str) -> int:
-        """Return the space that the matrix takes in the file, including its padding."""
-        num_bytes = count_gguf_bytes(self.weight.numel(), get_tensor_type(type_name))
-        return num_bytes + -num_bytes % DEFAULT_GGUF_ALIGNMENT
+        return compute_rows_lazily(compute, len(rows), w_OI)
 
     def decode(self, type_name: str, packed: Tensor | None) -> Tensor:
-        """Return the values (O, I) that the file stores, which may be lazy.
+        """Return the values that the file stores for the weight's `rows`, which may be lazy.
 
         Args:
             type_name: The tensor type.
             packed: The encoded rows; None for a 16-bit type.
         """
-        weight = self.weight
+        values_RI = self.values
         if packed is not None:
             source = GgufSource(to_lazy(packed).lazy_storage.source, get_tensor_type(type_name))
-            return LazyTensor.from_source(source, weight.shape).to(weight.device)
-        stored = weight.T if self.is_transposed else weight
-        rounded = stored.bfloat16() if type_name == "BF16" else to_half_precision(stored)
-        return rounded.float().T if self.is_transposed else rounded.float()
-
-    def set_weight(self, values_OI: Tensor) -> None:
-        """Give the modules a new parameter, leaving the old one unchanged."""
-        stored = values_OI.T if self.is_transposed else values_OI
-        parameter = nn.Parameter(stored, requires_grad=False)
-        for module in self.modules.values():
-            module.weight = parameter
-
-    def overwrite(self, values_OI: Tensor) -> float:
-        """Replace the weight for good, and return the SQNR of the new values in dB."""
-        weight, sqnr = self.weight, SqnrAccumulator()
-        is_lazy = isinstance(weight, LazyTensor)
-        values_OI = values_OI if is_lazy else materialize(values_OI)
-        for before, after in iter_chunk_pairs(weight, values_OI, str(weight.device)):
-            sqnr.add(before, after)
-        if is_lazy:
-            self.set_weight(values_OI)
+            values_RI = LazyTensor.from_source(source, values_RI.shape).to(values_RI.device)
+        elif type_name == "BF16":
+            values_RI = values_RI.bfloat16().float()
         else:
-            with torch.no_grad():
-                weight.copy_(values_OI)
-        return sqnr.db
+            values_RI = to_half_precision(values_RI).float()
+        if self._is_copy:
+            return values_RI
+
+        def compute(start: int, stop: int) -> Tensor:
+            if self.num_transposed:
+                return self._transpose(materialize(values_RI).cpu())[start:stop]
+            w_RI = read_rows(values_RI, range(start, stop))
+            w_RI = w_RI if self.columns_I is None else w_RI[:, self.columns_I.argsort()]
+            return w_RI if self.scale_R1 is None else w_RI / self.scale_R1[start:stop]
+
+        return compute_rows_lazily(compute, len(self.rows), self.weight.values)
+
+    @property
+    def _is_copy(self) -> bool:
+        return self.columns_I is None and self.scale_R1 is None and not self.num_transposed
+
+    def _transpose(self, values: Tensor) -> Tensor:
+        return values.reshape(self.num_transposed, -1, values.shape[1]).mT.flatten(0, 1)
 
 
-def list_matrices(model: Any) -> list[Matrix]:
-    """Return the matrices of a model that GGUF export supports, in the order of the file."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
-    head_name = next(name for name, module in model.named_modules() if module is head)
-    matrices = []
-    for name, gguf_name in map_tensor_names(model).items():
-        if model.get_parameter(name).dim() != 2:
-            continue
-        module_name = name.rpartition(".")[0]
-        module = model.get_submodule(module_name)
-        modules = {module_name: module}
-        role: MatrixRole = "position embedding" if isinstance(module, nn.Embedding) else "linear"
-        if module is embedding and head.weight is embedding.weight:
-            role, modules = "tied embedding", modules | {head_name: head}
-        elif module in (embedding, head):
-            role = "embedding" if module is embedding else "head"
-        matrices.append(Matrix(gguf_name, role, modules))
-    return matrices
+@dataclass(frozen=True, slots=True, eq=False)
+class Matrix:
+    """A tensor of a GGUF file that consists of weights. Rows outside its pieces are zero.
+
+    Args:
+        gguf_name: Tensor name in the file.
+        shape: (rows, columns), or (experts or heads, rows, columns).
+        pieces: Its pieces, at most one per weight.
+    """
+
+    gguf_name: str
+    shape: tuple[int, ...]
+    pieces: tuple[Piece, ...]
+
+    @property
+    def name(self) -> str:
+        """Name of the module that owns the weight, or that contains all the weights."""
+        paths = [piece.weight.name.split(".") for piece in self.pieces]
+        return ".".join(os.path.commonprefix(paths))  # noqa: RUF071 - lists of name components
+
+    @property
+    def module_names(self) -> list[str]:
+        """Names of all modules that own one of the weights."""
+        return [name for piece in self.pieces for name in piece.weight.modules]
+
+    @property
+    def numel(self) -> int:
+        """Number of values."""
+        return math.prod(self.shape)
+
+    def count_bytes(self, type_name: str) -> int:
+        """Return the space that the matrix takes in the file, including its padding."""
+        num_bytes = count_gguf_bytes(self.numel, get_tensor_type(type_name))
+        return num_bytes + -num_bytes % DEFAULT_GGUF_ALIGNMENT
+
+    def to_tensor(self, type_name: str, packed: Mapping[Piece, Tensor]) -> GgufTensor:
+        """Assemble the current values, and the encoded rows if the type is a quantized one."""
+        num_rows, rows = math.prod(self.shape[:-1]), None
+        values = scatter_rows([(piece.positions, piece.values) for piece in self.pieces], num_rows)
+        if self.pieces[0] in packed:
+            rows = scatter_rows([(item.positions, packed[item]) for item in self.pieces], num_rows)
+        return GgufTensor(self.gguf_name, values.reshape(self.shape), type_name, packed=rows)
 
 
-@contextlib.contextmanager
-def use_weights(weights: Mapping[Matrix, Tensor]) -> Iterator[None]:
-    """Temporarily run a model with other values (O, I) for some of its matrices."""
-    originals = [
-        (module, module.weight) for matrix in weights for module in matrix.modules.values()
-    ]
-    try:
-        for matrix, values_OI in weights.items():
-            matrix.set_weight(values_OI)
-        yield
-    finally:
-        for module, weight in originals:
-            module.weight = weight
+def count_pieces(matrices: Iterable[Matrix]) -> int:
+    """Return the number of pieces, each of which is one step of work."""
+    return sum(len(matrix.pieces) for matrix in matrices)
+
+
+def group_by_weight(types: Mapping[Matrix, str]) -> dict[Weight, dict[Piece, str]]:
+    """Return the pieces of each weight with their types."""
+    groups: dict[Weight, dict[Piece, str]] = defaultdict(dict)
+    for matrix, type_name in types.items():
+        for piece in matrix.pieces:
+            groups[piece.weight][piece] = type_name
+    return groups
+
+
+def decode_weight(
+    weight: Weight, types: Mapping[Piece, str], packed: Mapping[Piece, Tensor]
+) -> Tensor:
+    """Return the values (O, I) that the file stores for a weight, which may be lazy."""
+    parts = [(piece.rows, piece.decode(name, packed.get(piece))) for piece, name in types.items()]
+    return scatter_rows(parts, len(weight.values), weight.values)

@@ -1,4 +1,4 @@
-"""Quantize a model for GGUF with `--gguf-type`, `--scheme gptq` or a size or KL target."""
+"""Quantize a model for GGUF with `--gguf-type`, `--scheme gptq`, a target or a template."""
 
 from __future__ import annotations
 
@@ -10,13 +10,26 @@ import numpy as np
 from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.quant.analysis.output_error import KLDivergenceAccumulator
 from mlscale.quant.quantize.allocation import SizeErrorFrontier
-from mlscale.quant.quantize.gguf.matrices import Matrix, use_weights
+from mlscale.quant.quantize.gguf.accounting import (
+    describe_accounting,
+    find_uncalibrated,
+    tabulate_experts,
+)
+from mlscale.quant.quantize.gguf.contents import EncodedFile
+from mlscale.quant.quantize.gguf.matrices import (
+    Matrix,
+    Piece,
+    count_pieces,
+    decode_weight,
+    group_by_weight,
+)
 from mlscale.quant.quantize.gguf.selection import (
     list_candidates,
     search_for_kl,
     select_uniform_types,
 )
-from mlscale.quant.quantize.gguf.tensors import GgufTensor, StoredMatrix
+from mlscale.quant.quantize.gguf.tensors import GGUF_TENSOR_TYPES
+from mlscale.quant.quantize.gguf.weights import use_weights
 from mlscale.quant.quantize.results import QuantizationSummary
 from mlscale.quant.quantize.transforms import ReferenceOutput
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
@@ -25,9 +38,12 @@ from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from torch import Tensor
+
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.calibration.examples import CalibrationBatch
     from mlscale.quant.quantize.gguf.encoder import GgufEncoder
+    from mlscale.quant.quantize.gguf.statistics import CalibrationInputs
     from mlscale.quant.quantize.rows import GgufTable, GgufTensorRow
 
 DEFAULT_GPTQ_TYPE = "Q4_0"
@@ -69,35 +85,49 @@ class GgufQuantizer:
         run.reporter.note(describe_compute_setup(config.dtype, run.device))
         if config.uses_gptq:
             run.note(prober.examples.source.format_summary())
-        self._progress.total += len(self._layout.matrices)
+        self._progress.total += count_pieces(self._layout.matrices)
         errors, frontier = {}, None
         if config.has_target:
             errors = self._encoder.get_errors(fingerprint)
-            candidates = [
-                list_candidates(item, errors[item.name]) for item in self._layout.selected
-            ]
+            candidates = [list_candidates(item, errors[item]) for item in self._layout.selected]
             frontier = SizeErrorFrontier(candidates, self._layout.fixed_bytes)
             types = self._select_for_target(frontier, batches, reference_outputs)
         else:
-            type_name = config.gguf_type or DEFAULT_GPTQ_TYPE
+            type_name = config.gguf_type or GGUF_TENSOR_TYPES.get(config.scheme, DEFAULT_GPTQ_TYPE)
             types = select_uniform_types(self._layout.selected, type_name, run)
         half_type = "BF16" if config.gguf_type == "BF16" else "F16"
         types = dict.fromkeys(self._layout.matrices, half_type) | types
-        stored, records = self._overwrite_weights(types)
-        types = {matrix: stored[matrix.gguf_name].type_name for matrix in types}
+        packed = self._encoder.encode(types)
+        records = self._overwrite_weights(types, packed)
+        types = {
+            matrix: matrix.to_tensor(name, packed).with_exact_half_type().type_name
+            for matrix, name in types.items()
+        }
+        inputs = (
+            {piece: self._encoder.inputs[piece] for piece in packed} if config.uses_gptq else None
+        )
+        table = self._build_table(types, errors, frontier, inputs or {})
+        for note in describe_accounting(table, self._layout):
+            run.note(note)
         if config.gguf_type == "F16" and (count := Counter(types.values())["BF16"]):
             run.note(f"{count} of {len(types)} matrices use BF16, because they do not fit float16")
         return QuantizationSummary(
             export_format="gguf",
-            schemes={matrix.name: type_name for matrix, type_name in types.items()},
+            schemes={
+                weight.name: "+".join(dict.fromkeys(names.values()))
+                for weight, names in group_by_weight(types).items()
+            },
             replaced=records,
-            kept=[matrix.name for matrix, name in types.items() if name not in BLOCK_TYPES],
+            kept=list(
+                {matrix.name: None for matrix, name in types.items() if name not in BLOCK_TYPES}
+            ),
             heads=(),
             calibration=prober.examples if config.uses_gptq else None,
             rtn_baseline=None,
             skipped=(),
-            gguf_matrices=stored,
-            gguf=self._build_table(types, errors, frontier),
+            experts=tabulate_experts(prober.coverage, packed, inputs),
+            gguf_file=EncodedFile(self._layout.contents, types, packed),
+            gguf=table,
         )
 
     def _select_for_target(
@@ -113,9 +143,12 @@ class GgufQuantizer:
 
         def measure_kl(index: int) -> float:
             types = dict.fromkeys(self._layout.matrices, "F16") | get_types(index)
-            self._progress.total += len(types)
+            self._progress.total += count_pieces(types)
             packed, kl = self._encoder.encode(types), KLDivergenceAccumulator()
-            weights = {item: item.decode(name, packed.get(item)) for item, name in types.items()}
+            weights = {
+                weight: decode_weight(weight, pieces, packed)
+                for weight, pieces in group_by_weight(types).items()
+            }
             with use_weights(weights):
                 self._prober.accumulate_error(kl, batches, reference_outputs)
             self._run.reporter.note(
@@ -130,46 +163,44 @@ class GgufQuantizer:
         return dict(zip(self._layout.selected, names, strict=True))
 
     def _overwrite_weights(
-        self, types: Mapping[Matrix, str]
-    ) -> tuple[dict[str, StoredMatrix], list[QuantizedLayerInfo]]:
+        self, types: Mapping[Matrix, str], packed: Mapping[Piece, Tensor]
+    ) -> list[QuantizedLayerInfo]:
         """Give the model the values of the file, so that its metrics describe the file."""
-        packed = self._encoder.encode(types)
-        stored, records = {}, []
-        for matrix, type_name in types.items():
-            sqnr_db = matrix.overwrite(matrix.decode(type_name, packed.get(matrix)))
-            tensor = GgufTensor(matrix.gguf_name, matrix.weight, type_name).with_exact_half_type()
-            stored[matrix.gguf_name] = StoredMatrix(tensor.type_name, packed.get(matrix))
-            if matrix in packed:
-                num_out, num_in = matrix.weight.shape
+        records = []
+        for weight, pieces in group_by_weight(types).items():
+            sqnr_db = weight.overwrite(decode_weight(weight, pieces, packed))
+            if encoded := [piece for piece in pieces if piece in packed]:
+                num_out, num_in = weight.values.shape
                 records.append(
                     QuantizedLayerInfo(
-                        name=matrix.name,
+                        name=weight.name,
                         features_in=num_in,
                         features_out=num_out,
-                        is_transposed=matrix.is_transposed,
+                        is_transposed=weight.is_transposed,
                         weight_sqnr_db=sqnr_db,
-                        num_bytes=tensor.num_bytes,
-                        num_bytes_before=4 * num_out * num_in,
+                        num_bytes=sum(packed[piece].numel() for piece in encoded),
+                        num_bytes_before=4 * num_in * sum(len(piece.rows) for piece in encoded),
                     )
                 )
-            self._progress.report_status(f"decoding {matrix.gguf_name}")
-        return stored, records
+            self._progress.report_status(f"decoding {weight.name}")
+        return records
 
     def _build_table(
         self,
         types: Mapping[Matrix, str],
-        errors: Mapping[str, dict[str, float]],
+        errors: Mapping[Matrix, dict[str, float]],
         frontier: SizeErrorFrontier | None,
+        inputs: Mapping[Piece, CalibrationInputs],
     ) -> GgufTable:
         rows: list[GgufTensorRow] = [
             {
                 "name": matrix.name,
                 "tensor": matrix.gguf_name,
                 "type": type_name,
-                "num_weights": matrix.weight.numel(),
+                "num_weights": matrix.numel,
                 "num_bytes": matrix.count_bytes(type_name),
-                "predicted_kl": errors.get(matrix.name, {}).get(type_name),
-                "candidates": errors.get(matrix.name, {}),
+                "predicted_kl": errors.get(matrix, {}).get(type_name),
+                "candidates": errors.get(matrix, {}),
             }
             for matrix, type_name in types.items()
         ]
@@ -182,4 +213,6 @@ class GgufQuantizer:
             "predicted_kl": sum(row["predicted_kl"] or 0.0 for row in rows) if curve else None,
             "tensors": rows,
             "curve": curve,
+            "unquantized": {**self._layout.contents.copied, **self._layout.kept},
+            "uncalibrated": find_uncalibrated(types, inputs),
         }

@@ -8,6 +8,7 @@ from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Sectio
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import format_interval, format_magnitude
+from mlscale.quant.experts import describe_unreached_experts
 from mlscale.quant.formatting import format_bytes
 
 if TYPE_CHECKING:
@@ -46,10 +47,13 @@ def _describe_file(result: Result) -> dict[str, str]:
     metrics, row = result.metrics, result.tables["model"]
     values = {
         "Size": format_bytes(int(metrics["output_bytes"].value or 0)),
+        "Read per generated token": format_bytes(int(metrics["bytes_per_token"].value or 0)),
         "Bits per weight": f"{metrics['bits_per_weight'].value:.2f}",
     }
     if (predicted := result.tables["gguf"]["predicted_kl"]) is not None:
         values["Predicted KL divergence"] = f"{format_magnitude(predicted, 2)} nats"
+    if (experts := result.tables["experts"]) and (text := describe_unreached_experts(experts)):
+        values["Experts"] = text
     if row is not None:
         text = f"{format_magnitude(row['kl'], 2)} nats"
         if row["kl_ci95"]:

@@ -28,7 +28,7 @@ def select_uniform_types(matrices: Sequence[Matrix], type_name: str, run: Run) -
         return dict.fromkeys(matrices, type_name)
     requested, types = BLOCK_TYPES[type_name], {}
     for matrix in matrices:
-        fitting = list_block_types(matrix.weight.shape[1])
+        fitting = list_block_types(matrix.shape[-1])
         larger = [item for item in fitting if item.bits_per_weight >= requested.bits_per_weight]
         types[matrix] = type_name if requested in fitting else larger[0].name
     if others := [matrix for matrix in matrices if types[matrix] != type_name]:

@@ -4,7 +4,8 @@ An error e in row o of a matrix adds about G_o e H e^T / 2 to the KL divergence.
 x x^T over the matrix's inputs, and G_o is the mean squared gradient of output o in the backward
 pass of `GradientPass`. For an embedding, the roles are exchanged: G_o is the frequency of token o,
 and H is the covariance of the gradients. A tied embedding has the error of both an embedding and a
-head. Their row weights are both close to the token frequencies, so their Hessians are added.
+head. Their row weights are both close to the token frequencies, so their Hessians are added. Other
+embedding tables can be very wide, so their H is taken to be a multiple of the identity.
 
 All statistics describe the unquantized model, so each matrix can be encoded independently.
 
@@ -15,18 +16,20 @@ Source: Martens and Grosse 2015, for the Kronecker factorization of the Fisher i
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN, GradientPass, watch_gradient
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
-from mlscale.quant.linears import LinearRef
+from mlscale.quant.linears import LinearRef, is_expert
+from mlscale.quant.quantize.gguf.experts import ExpertInputs
 from mlscale.quant.quantize.sequential import SequentialCalibrator, split_into_blocks
 from mlscale.quant.schemes.gptq import (
     HessianError,
@@ -42,10 +45,11 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData, ModelInputs
-    from mlscale.quant.quantize.gguf.matrices import Matrix
+    from mlscale.quant.quantize.gguf.weights import Weight
 
 GRADIENT_TOKENS = 2048
 EMBEDDING_HESSIAN_KEY = "embedding_hessian"
+CalibrationInputs = Literal["own", "partly borrowed", "borrowed", "none"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +57,7 @@ class GradientStatistics:
     """The statistics that need a backward pass.
 
     Args:
-        row_weights: G (O,) by matrix name.
+        row_weights: G (O,) by weight name.
         embedding_hessian_II: Covariance of the gradients of the embeddings.
     """
 
@@ -71,6 +75,14 @@ class GradientStatistics:
         return cls(tensors, tensors.pop(EMBEDDING_HESSIAN_KEY))
 
 
+class WeightHessian(NamedTuple):
+    """The factored Hessian of a weight, or None if it has none, and the inputs that it is from."""
+
+    weight: Weight
+    factor: HessianFactor | None
+    inputs: CalibrationInputs = "own"
+
+
 def select_gradient_batches(examples: CalibrationData) -> list[ModelInputs]:
     """Return the inputs of the backward passes."""
     return examples.select_single_batches(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKENS)
@@ -78,7 +90,7 @@ def select_gradient_batches(examples: CalibrationData) -> list[ModelInputs]:
 
 def compute_gradient_statistics(
     prober: Prober,
-    matrices: Sequence[Matrix],
+    weights: Sequence[Weight],
     scratch_dir: Path | None,
     on_progress: Callable[[str], None],
 ) -> GradientStatistics:
@@ -88,11 +100,11 @@ def compute_gradient_statistics(
         WorkFailed: A gradient is not finite.
     """
     model: Any = prober.model
-    embedding = next(item for item in matrices if item.role in ("embedding", "tied embedding"))
-    head = next(item for item in matrices if item.role in ("head", "tied embedding"))
+    embedding = next(item for item in weights if item.role in ("embedding", "tied embedding"))
+    head = next(item for item in weights if item.role in ("head", "tied embedding"))
     head_linear = LinearRef(head.name, "linear", head.name, model.get_output_embeddings(), "weight")
-    sums = {item.name: torch.zeros(len(item.weight), device=prober.device) for item in matrices}
-    hidden_size = embedding.weight.shape[1]
+    sums = {item.name: torch.zeros(len(item.values), device=prober.device) for item in weights}
+    hidden_size = embedding.values.shape[1]
     hessian_II = torch.zeros(hidden_size, hidden_size, device=prober.device)
 
     def add_squares(name: str, gradient: Tensor) -> None:
@@ -101,76 +113,120 @@ def compute_gradient_statistics(
     def watch_layer(product: MatmulCall) -> Tensor:
         return watch_gradient(product.exact(), functools.partial(add_squares, product.linear.name))
 
-    def add_covariance(gradient: Tensor) -> None:
-        hessian_II.addmm_(gradient.flatten(0, -2).T, gradient.flatten(0, -2))
+    def watch_table(table: Weight, _: nn.Module, inputs: tuple[Tensor, ...], y: Tensor) -> Tensor:
+        ids_T = inputs[0].flatten()
+        scale = _measure_lookup_scale(table, ids_T, y)
 
-    linears = [*prober.coverage.linears, head_linear]
+        def accumulate(gradient: Tensor) -> None:
+            gradient_TI = scale * gradient.reshape(len(ids_T), -1)
+            if table is embedding:
+                hessian_II.addmm_(gradient_TI.T, gradient_TI)
+            else:
+                sums[table.name].index_add_(0, ids_T, gradient_TI.square().mean(1))
+
+        return watch_gradient(y, accumulate)
+
+    linears = [*(item for item in prober.coverage.linears if item.name in sums), head_linear]
     gradients = GradientPass(model, linears, prober.exact_forward, scratch_dir=scratch_dir)
     batches, num_tokens = select_gradient_batches(prober.examples), 0
-    with (
-        prober.memory.cache_weights(batches),
-        model.get_input_embeddings().register_forward_hook(
-            lambda module, inputs, output: watch_gradient(output, add_covariance)
-        ),
-    ):
+    with prober.memory.cache_weights(batches), contextlib.ExitStack() as hooks:
+        for table in (item for item in weights if item is embedding or item.role == "table"):
+            hook = functools.partial(watch_table, table)
+            hooks.enter_context(table.modules[table.name].register_forward_hook(hook))
         for inputs in batches:
             gradients.backpropagate(inputs, watch_layer)
             ids_T = inputs[INPUT_IDS_KEY].flatten().to(prober.device)
             if embedding is not head:
-                sums[embedding.name] += ids_T.bincount(minlength=len(embedding.weight))
+                sums[embedding.name] += ids_T.bincount(minlength=len(embedding.values))
             num_tokens += len(ids_T)
             return_freed_memory()
             on_progress("gradients")
+    _check_finite(sums)
+    row_weights = {name: values / num_tokens for name, values in sums.items()}
+    return GradientStatistics(row_weights, hessian_II / num_tokens)
+
+
+def _check_finite(sums: dict[str, Tensor]) -> None:
     for name, values in reversed(sums.items()):
         if not bool(values.isfinite().all()):
             raise WorkFailed(
                 f"the gradient of {name} is NaN or infinite",
                 "check the checkpoint for divergence, or use --gguf-type without --scheme gptq",
             )
-    row_weights = {name: values / num_tokens for name, values in sums.items()}
-    return GradientStatistics(row_weights, hessian_II / num_tokens)
+
+
+def _measure_lookup_scale(table: Weight, ids_T: Tensor, y: Tensor) -> float:
+    """Return the factor that an embedding module applies to its rows, as Gemma's does."""
+    if type(table.modules[table.name]) is nn.Embedding:
+        return 1.0
+    norm = float(nn.functional.embedding(ids_T, table.values).norm())
+    return float(y.detach().norm()) / norm if norm else 1.0
 
 
 def iter_hessian_factors(
     prober: Prober,
-    matrices: Sequence[Matrix],
+    weights: Sequence[Weight],
     batches: Sequence[CalibrationBatch],
     gradients: GradientStatistics,
-) -> Iterator[tuple[Matrix, HessianFactor]]:
-    """Yield the factored Hessian of each matrix, holding those of at most one block.
+) -> Iterator[WeightHessian]:
+    """Yield the factored Hessian of each weight, holding those of at most one block.
 
     Raises:
         WorkFailed: A Hessian is not finite.
     """
-    if not matrices:
+    if not weights:
         return
     num_tokens = sum(batch.inputs[INPUT_IDS_KEY].numel() for batch in batches)
-    by_name = {matrix.name: matrix for matrix in matrices}
-    linears = [linear for linear in prober.coverage.linears if linear.name in by_name]
+    pending = {weight.name: weight for weight in weights}
+    linears = [linear for linear in prober.coverage.linears if linear.name in pending]
     calibrator = SequentialCalibrator(prober, batches)
     for block in split_into_blocks(prober, linears, uses_hessians=True):
         for part in block.parts:
-            is_last = part is block.parts[-1]
-            hessians = calibrator.compute_hessians(block.name, part, finishes_block=is_last)
-            while hessians:
-                first = next(iter(hessians))
-                names = [name for name, value in hessians.items() if value is hessians[first]]
-                factor = _factor(first, hessians[first] / num_tokens)
-                for name in names:
-                    del hessians[name]
-                    yield by_name[name], factor
-                del factor
-                return_freed_memory()
+            experts, is_last = ExpertInputs(prober.model, part, num_tokens), part is block.parts[-1]
+            with experts.record():
+                hessians = calibrator.compute_hessians(
+                    block.name, part, finishes_block=is_last, get_rows=experts.weigh_rows
+                )
+            for linear in filter(is_expert, part):
+                yield _factor_expert(pending.pop(linear.name), linear, hessians, experts)
+            yield from _factor_shared(hessians, pending, num_tokens)
     model: Any = prober.model
-    for matrix in matrices:
-        if matrix.role == "embedding":
-            yield matrix, _factor(matrix.name, gradients.embedding_hessian_II)
-        elif matrix.role in ("head", "tied embedding"):
+    for weight in pending.values():
+        if weight.role == "embedding":
+            yield WeightHessian(weight, _factor(weight.name, gradients.embedding_hessian_II))
+        elif weight.role in ("head", "tied embedding"):
             hessian_II = calibrator.compute_head_hessian(model.get_output_embeddings()) / num_tokens
-            if matrix.role == "tied embedding":
-                total_weight = gradients.row_weights[matrix.name].sum().clamp_min(1e-6)
+            if weight.role == "tied embedding":
+                total_weight = gradients.row_weights[weight.name].sum().clamp_min(1e-6)
                 hessian_II += gradients.embedding_hessian_II / total_weight
-            yield matrix, _factor(matrix.name, hessian_II)
+            yield WeightHessian(weight, _factor(weight.name, hessian_II))
+        else:
+            yield WeightHessian(weight, None, "none")
+
+
+def _factor_shared(
+    hessians: dict[str, Tensor], pending: dict[str, Weight], num_tokens: int
+) -> Iterator[WeightHessian]:
+    """Factor each distinct Hessian once, and remove its layers from both mappings."""
+    while hessians:
+        first = next(iter(hessians))
+        names = [name for name, value in hessians.items() if value is hessians[first]]
+        factor = _factor(first, hessians[first] / num_tokens)
+        for name in names:
+            del hessians[name]
+            yield WeightHessian(pending.pop(name), factor)
+        del factor
+        return_freed_memory()
+
+
+def _factor_expert(
+    weight: Weight, linear: LinearRef, hessians: dict[str, Tensor], experts: ExpertInputs
+) -> WeightHessian:
+    mean_II, has_borrowed = experts.compute_mean(linear, hessians.pop(linear.name, None))
+    if mean_II is None:
+        return WeightHessian(weight, None, "none")
+    borrowed: CalibrationInputs = "partly borrowed" if experts.counts[linear.name] else "borrowed"
+    return WeightHessian(weight, _factor(weight.name, mean_II), borrowed if has_borrowed else "own")
 
 
 def _factor(name: str, hessian_II: Tensor) -> HessianFactor:

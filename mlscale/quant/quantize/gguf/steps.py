@@ -13,15 +13,15 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.run import Run
     from mlscale.quant.quantize.blocks import BlockStore
-    from mlscale.quant.quantize.gguf.matrices import Matrix
+    from mlscale.quant.quantize.gguf.matrices import Matrix, Piece
 
 GRADIENTS_STEP, ERRORS_STEP = "gradients", "errors"
-Step = tuple["Matrix | None", str]
-"""A matrix and either a type name or `ERRORS_STEP`, or None and `GRADIENTS_STEP`."""
+Step = tuple["Piece | None", str]
+"""A piece and either a type name or `ERRORS_STEP`, or None and `GRADIENTS_STEP`."""
 
 
 class StepStore:
-    """Holds the result of each step. No result depends on the target or on another matrix.
+    """Holds the result of each step. No result depends on the target or on another piece.
 
     Args:
         store: The run's block store; None keeps the results in memory.
@@ -31,7 +31,8 @@ class StepStore:
 
     def __init__(self, store: BlockStore | None, matrices: Sequence[Matrix], run: Run) -> None:
         steps: list[Step] = [(None, GRADIENTS_STEP)]
-        steps += [(matrix, name) for matrix in matrices for name in (ERRORS_STEP, *BLOCK_TYPES)]
+        pieces = [piece for matrix in matrices for piece in matrix.pieces]
+        steps += [(piece, name) for piece in pieces for name in (ERRORS_STEP, *BLOCK_TYPES)]
         self._store, self._indices = store, {step: index for index, step in enumerate(steps)}
         self._results: dict[Step, tuple[dict[str, Tensor], Any]] = {}
         if store is not None and store.begin(["gguf", *BLOCK_TYPES]):

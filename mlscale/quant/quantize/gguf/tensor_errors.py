@@ -13,21 +13,32 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.stored import read_run
 from mlscale.quant.quantize.gguf.statistics import GradientStatistics
 from mlscale.quant.schemes.ggml.block_types import list_block_types
 from mlscale.quant.schemes.ggml.encode import predict_row_errors
-from mlscale.quant.streaming.files import iter_chunks, read_safetensors_lazily, write_safetensors
+from mlscale.quant.streaming.files import (
+    READ_CHUNK_NUMEL,
+    iter_chunks,
+    read_safetensors_lazily,
+    write_safetensors,
+)
+from mlscale.quant.streaming.rows import to_index
 from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.runs.run import Run
+    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.gguf.matrices import Piece
     from mlscale.quant.schemes.gptq import HessianFactor
 
 TENSOR_ERRORS_FILE = "tensor_errors.bin"
 """A safetensors file. Its suffix keeps it from being taken for the weights of a model."""
-NUM_SAMPLED_ROWS = 64
+NUM_SAMPLED_ROWS, NUM_SAMPLED_EXPERT_ROWS = 64, 16
+UNMEASURED_TYPE = "Q8_0"
+"""The only quantized type for a layer whose effect on the output is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,21 +46,23 @@ class TensorErrors:
     """The result of the calibration, which holds for every target.
 
     Args:
-        by_name: Predicted KL divergence by matrix name and type name.
+        by_name: Predicted KL divergence by tensor name and type name. Files of 0.2.0 have module
+            names instead.
         gradients: The statistics that GPTQ needs for the embedding.
     """
 
     by_name: dict[str, dict[str, float]]
     gradients: GradientStatistics
 
-    def save(self, run: Run, fingerprint: str) -> None:
-        """Write the errors to the run directory, if there is one.
+    def save(self, run: Run, fingerprint: str, config: QuantizeConfig) -> None:
+        """Write the errors and the calibration size to the run directory, if there is one.
 
         Raises:
             WorkFailed: The disk is full.
         """
         if run.path is not None:
             metadata = {"fingerprint": fingerprint, "errors": json.dumps(self.by_name)}
+            metadata["size"] = json.dumps({"sequences": config.sequences, "length": config.length})
             write_safetensors(run.path / TENSOR_ERRORS_FILE, self.gradients.state_dict(), metadata)
             run.add_artifacts([TENSOR_ERRORS_FILE])
 
@@ -74,15 +87,54 @@ class TensorErrors:
             raise UserError(f"cannot read {path}", "remove --reuse-errors") from None
         if not is_same:
             raise UserError(
-                f"the errors in {directory} belong to another model, calibration data, --dtype or "
-                "--batch-tokens",
+                f"the errors in {directory} belong to another model, calibration data, template, "
+                "--dtype or --batch-tokens",
                 "repeat the options of that run, or remove --reuse-errors",
             )
         return cls(errors, gradients)
 
 
+def read_calibration_size(directory: Path) -> tuple[int, int] | None:
+    """Return the number and length of an earlier run's calibration sequences, if readable."""
+    try:
+        _, metadata = read_safetensors_lazily(directory / TENSOR_ERRORS_FILE)
+        size = json.loads(metadata["size"]) if "size" in metadata else read_run(directory).config
+        return int(size["sequences"]), int(size["length"])
+    except (AttributeError, LookupError, OSError, TypeError, UserError, ValueError):
+        return None
+
+
+def select_factor(piece: Piece, factor: HessianFactor | None) -> HessianFactor | None:
+    """Return the factor of a weight for the columns of one of its pieces, if they are inputs."""
+    if factor is None or piece.num_transposed:
+        return None
+    return factor if piece.columns_I is None else factor.permute(piece.columns_I)
+
+
+def predict_piece_errors(
+    piece: Piece, gradients: GradientStatistics, factor: HessianFactor | None
+) -> dict[str, float]:
+    """Predict the KL divergence that a piece adds in each type, given its weight's Hessian."""
+    weight = piece.weight
+    if factor is None and weight.role == "linear" and weight.expert_index is None:
+        return {UNMEASURED_TYPE: 0.0}
+    row_weights_R = gradients.row_weights[weight.name].cpu()[to_index(piece.rows)]
+    if piece.scale_R1 is not None:
+        row_weights_R = row_weights_R / piece.scale_R1[:, 0].square()
+    if piece.num_transposed and factor is not None:
+        means = row_weights_R.view(piece.num_transposed, -1).mean(1)
+        row_weights_R = means.outer(factor.diagonal_I.cpu()).flatten()
+    num_rows = NUM_SAMPLED_ROWS if weight.expert_index is None else NUM_SAMPLED_EXPERT_ROWS
+    return predict_matrix_errors(
+        piece.values, row_weights_R, select_factor(piece, factor), num_rows
+    )
+
+
 def predict_matrix_errors(
-    w_OI: Tensor, row_weights_O: Tensor, factor: HessianFactor
+    w_OI: Tensor,
+    row_weights_O: Tensor,
+    factor: HessianFactor | None,
+    num_rows: int = NUM_SAMPLED_ROWS,
 ) -> dict[str, float]:
     """Predict the KL divergence that GPTQ causes in each type that fits a matrix.
 
@@ -92,15 +144,17 @@ def predict_matrix_errors(
     Args:
         w_OI: (O, I) weight, which may be lazy.
         row_weights_O: (O,) `GradientStatistics.row_weights`.
-        factor: The factored Hessian.
+        factor: The factored Hessian; None for the identity.
+        num_rows: Number of rows to sample.
     """
-    w_OI = w_OI if w_OI.is_contiguous() else materialize(w_OI)
+    is_large = w_OI.is_contiguous() and w_OI.numel() > READ_CHUNK_NUMEL
+    w_OI = w_OI if is_large else materialize(w_OI)
     energy_O = torch.cat([chunk.square().sum(1) for chunk in iter_chunks(w_OI)]).cpu().double()
     cumulative_O = (energy_O * row_weights_O.cpu()).cumsum(0)
     block_types, total = list_block_types(w_OI.shape[1]), float(cumulative_O[-1])
     if not total > 0:
         return {block_type.name: 0.0 for block_type in block_types}
-    quantiles_R = (torch.arange(NUM_SAMPLED_ROWS, dtype=torch.float64) + 0.5) / NUM_SAMPLED_ROWS
+    quantiles_R = (torch.arange(num_rows, dtype=torch.float64) + 0.5) / num_rows
     rows_R = torch.searchsorted(cumulative_O, total * quantiles_R)
     w_RI = torch.stack([materialize(w_OI[row]) for row in rows_R.tolist()])
     errors = {}

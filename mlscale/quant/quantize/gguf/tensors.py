@@ -79,7 +79,7 @@ class GgufTensor:
         if self.type_name != "F16":
             return self
         signal = float16_error = bfloat16_error = 0.0
-        for chunk in iter_chunks(self.values):
+        for chunk in iter_chunks(_as_rows(self.values)):
             signal += sum_of_squares(chunk)
             float16_error += sum_of_squares(chunk - chunk.half())
             bfloat16_error += sum_of_squares(chunk - chunk.bfloat16())
@@ -93,11 +93,15 @@ class GgufTensor:
         values = self.values if self.packed is None else self.packed
         if self.num_rotary_heads:
             values = interleave_rotary_halves(materialize(values), self.num_rotary_heads)
-        for chunk in iter_chunks(values):
+        for chunk in iter_chunks(_as_rows(values)):
             array = chunk.cpu().contiguous().numpy()
             if self.packed is None:
                 array = gguf.quants.quantize(array, get_tensor_type(self.type_name))
             yield array.tobytes()
+
+
+def _as_rows(values: Tensor) -> Tensor:
+    return values.flatten(0, -2) if values.dim() > 2 else values
 
 
 def get_tensor_type(type_name: str) -> Any:

@@ -9,31 +9,37 @@ Shape letters: T tokens, V vocabulary.
 from __future__ import annotations
 
 import dataclasses
-import functools
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import UserError
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.gguf import GGUF_REQUIRED_PACKAGES, read_gguf
 from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.loading.gguf_vocabulary import read_vocabulary
 from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.architecture import (
-    USE_OTHER_FORMAT_HINT,
     get_context_length,
     uses_exact_gelu,
 )
-from mlscale.quant.quantize.gguf.matrices import list_matrices
+from mlscale.quant.quantize.gguf.contents import convert_model
+from mlscale.quant.quantize.gguf.logits import (
+    ACTIVATION_NOISE_MARGIN,
+    APPROXIMATE_LOGIT_TOLERANCE,
+    compare_logits,
+    compute_logits,
+    compute_relative_error,
+    make_verification_error,
+    round_activations,
+)
 from mlscale.quant.quantize.gguf.source_tokenizer import (
     TOKENIZER_TEST_PROSE,
     describe_token_mismatch,
 )
 from mlscale.quant.quantize.gguf.vocabulary import ConvertedTokenizer, convert_tokenizer
 from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
-from mlscale.quant.schemes.gptq import invert_scales
 from mlscale.quant.streaming.pairs import iter_chunk_pairs
 from mlscale.quant.streaming.tensor import has_lazy_tensors
 
@@ -41,17 +47,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from torch import Tensor, nn
+    from torch import Tensor
 
     from mlscale.quant.quantize.rows import LoaderVerificationRow
 
 NUM_VERIFICATION_TOKENS = 64
 TRANSFORMERS_LOGIT_TOLERANCE = 1e-3
 """Relative error of the logits. The weights are equal, so only float32 rounding remains."""
-APPROXIMATE_LOGIT_TOLERANCE = 1e-2
-"""Relative logit error allowed with float16 intermediates or the tanh approximation of GELU."""
-ACTIVATION_NOISE_MARGIN = 3.0
-"""llama.cpp may deviate by this multiple of the error that int8 activations cause in PyTorch."""
 FLOAT16_RELATIVE_ERROR, FLOAT16_ABSOLUTE_ERROR = 2**-11, 2**-24
 """Rounding error of normal and subnormal float16 values. Quantized tensors are stored exactly."""
 STREAMING_SKIP_REASON = "it loads the whole model, and the weights are streamed from disk"
@@ -63,7 +65,8 @@ class GgufVerification:
 
     Args:
         loaders: The libraries that reloaded the file.
-        skipped_loaders: The libraries that were not run because the model is streamed.
+        skipped_loaders: The libraries that were not run.
+        skip_reason: Why they were not.
         checks: The comparisons that passed, e.g. "token IDs in llama.cpp".
         relative_error: Relative L2 error of the reloaded model's logits; None if not compared.
         llama_cpp_relative_error: Relative L2 error of the logits in llama.cpp, which also quantizes
@@ -73,6 +76,7 @@ class GgufVerification:
 
     loaders: tuple[str, ...]
     skipped_loaders: tuple[str, ...] = ()
+    skip_reason: str = STREAMING_SKIP_REASON
     checks: tuple[str, ...]
     relative_error: float | None
     llama_cpp_relative_error: float | None = None
@@ -85,14 +89,14 @@ class GgufVerification:
                 "loader": name,
                 "status": "passed" if name in self.loaders else "skipped",
                 "output_error": None,
-                "reason": None if name in self.loaders else STREAMING_SKIP_REASON,
+                "reason": None if name in self.loaders else self.skip_reason,
             }
             for name in (*self.loaders, *self.skipped_loaders)
         ]
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields as a JSON object."""
-        fields = dataclasses.asdict(self).items()
+        fields = (item for item in dataclasses.asdict(self).items() if item[0] != "skip_reason")
         return {name: list(value) if isinstance(value, tuple) else value for name, value in fields}
 
 
@@ -150,7 +154,7 @@ def verify_gguf(
         try:
             reloaded = read_gguf(path, max_eager_bytes=0 if is_streamed else None)
         except UserError as error:
-            raise _mismatch_error(error.message) from None
+            raise make_verification_error(error.message) from None
         if is_streamed:
             _compare_parameters(model, reloaded.model, on_progress)
             checks.append("stored tensors")
@@ -172,22 +176,18 @@ def verify_gguf(
     )
 
 
-def _mismatch_error(detail: str) -> WorkFailed:
-    return WorkFailed(f"the GGUF file does not match its source: {detail}", USE_OTHER_FORMAT_HINT)
-
-
 def _compare_stored_vocabulary(path: Path, converted: ConvertedTokenizer) -> None:
     try:
         stored = read_vocabulary(read_gguf_header(path))
     except UserError as error:
-        raise _mismatch_error(error.message) from None
+        raise make_verification_error(error.message) from None
     if stored is None:
-        raise _mismatch_error("it has no readable vocabulary")
+        raise make_verification_error("it has no readable vocabulary")
     if difference := converted.find_difference(stored):
-        raise _mismatch_error(f"token IDs differ: {difference}")
+        raise make_verification_error(f"token IDs differ: {difference}")
     for field in dataclasses.fields(stored):
         if getattr(stored, field.name) != getattr(converted.vocabulary, field.name):
-            raise _mismatch_error(f"the stored vocabulary differs in {field.name}")
+            raise make_verification_error(f"the stored vocabulary differs in {field.name}")
 
 
 def _compare_llama_cpp_tokens(path: Path, converted: ConvertedTokenizer) -> None:
@@ -199,7 +199,7 @@ def _compare_llama_cpp_tokens(path: Path, converted: ConvertedTokenizer) -> None
             continue
         if actual != expected:
             difference = describe_token_mismatch(converted.source, expected, actual)
-            raise _mismatch_error(f"token IDs differ in llama.cpp: {difference}")
+            raise make_verification_error(f"token IDs differ in llama.cpp: {difference}")
 
 
 def _compare_llama_cpp_logits(path: Path, model: Any, converted: ConvertedTokenizer) -> float:
@@ -208,25 +208,11 @@ def _compare_llama_cpp_logits(path: Path, model: Any, converted: ConvertedTokeni
     while len(text) > 1 and len(converted.source.encode(text).ids) > max_tokens:
         text = text[: len(text) * 3 // 4]
     token_ids_T, actual_TV = llama_cpp.compute_logits(path, text)
-    expected_TV = _compute_logits(model, token_ids_T)
-    # llama.cpp multiplies quantized weights with activations rounded to 8 bits. The resulting error
-    # depends on the model's outliers, so it is measured rather than assumed.
-    header = read_gguf_header(path)
-    hooks = [
-        module.register_forward_pre_hook(
-            functools.partial(_round_activations, header.tensors[matrix.gguf_name].tensor_type)
-        )
-        for matrix in list_matrices(model)
-        for module in matrix.modules.values()
-        if not isinstance(module, torch.nn.Embedding)
-    ]
-    try:
-        noise = _compute_relative_error(expected_TV, _compute_logits(model, token_ids_T))
-    finally:
-        for hook in hooks:
-            hook.remove()
+    expected_TV = compute_logits(model, token_ids_T)
+    with round_activations(path, convert_model(model, None).matrices):
+        noise = compute_relative_error(expected_TV, compute_logits(model, token_ids_T))
     tolerance = max(ACTIVATION_NOISE_MARGIN * noise, APPROXIMATE_LOGIT_TOLERANCE)
-    return _compare_logits("llama.cpp", expected_TV, actual_TV, tolerance)
+    return compare_logits("llama.cpp", expected_TV, actual_TV, tolerance)
 
 
 def _compare_parameters(
@@ -235,15 +221,24 @@ def _compare_parameters(
     """Compare each parameter with the file's, holding at most one layer of either in memory."""
     params, stored_params = dict(model.named_parameters()), dict(reloaded.named_parameters())
     for index, (name, param) in enumerate(params.items()):
-        stored = stored_params.get(name)
-        if stored is None or stored.shape != param.shape:
-            raise _mismatch_error(f"{name} is missing or has another shape")
-        chunks = iter_chunk_pairs(stored, param, "cpu")
-        if not all(
-            torch.allclose(*pair, FLOAT16_RELATIVE_ERROR, FLOAT16_ABSOLUTE_ERROR) for pair in chunks
-        ):
-            raise _mismatch_error(f"the stored values of {name} differ")
+        compare_stored_values(name, stored_params.get(name), param)
         on_progress(index + 1, len(params), f"verifying {name}")
+
+
+def compare_stored_values(name: str, stored: Tensor | None, expected: Tensor) -> None:
+    """Compare a tensor of the file with the model's, one chunk at a time.
+
+    Raises:
+        WorkFailed: They differ by more than float16 rounding.
+    """
+    if stored is None or stored.shape != expected.shape:
+        raise make_verification_error(f"{name} is missing or has another shape")
+    for pair in iter_chunk_pairs(stored, expected, "cpu"):
+        if not (
+            torch.equal(*pair)
+            or torch.allclose(*pair, FLOAT16_RELATIVE_ERROR, FLOAT16_ABSOLUTE_ERROR)
+        ):
+            raise make_verification_error(f"the stored values of {name} differ")
 
 
 def _compare_reloaded_logits(loader: str, model: Any, reloaded: Any) -> float:
@@ -255,51 +250,13 @@ def _compare_reloaded_logits(loader: str, model: Any, reloaded: Any) -> float:
             for item in (model, reloaded)
         )
         if expected.shape != actual.shape or not actual.allclose(expected, rtol=1e-4, atol=0):
-            raise _mismatch_error("the RoPE frequencies differ")
+            raise make_verification_error("the RoPE frequencies differ")
     num_tokens = min(NUM_VERIFICATION_TOKENS, get_context_length(config))
     generator = torch.Generator().manual_seed(0)
     token_ids_T = torch.randint(config.vocab_size, (num_tokens,), generator=generator)
-    expected_TV = _compute_logits(model, token_ids_T)
-    actual_TV = _compute_logits(reloaded, token_ids_T)
+    expected_TV = compute_logits(model, token_ids_T)
+    actual_TV = compute_logits(reloaded, token_ids_T)
     tolerance = (
         APPROXIMATE_LOGIT_TOLERANCE if uses_exact_gelu(config) else TRANSFORMERS_LOGIT_TOLERANCE
     )
-    return _compare_logits(loader, expected_TV, actual_TV, tolerance)
-
-
-def _round_activations(tensor_type: int, _: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:
-    """Round a layer's input to int8, with one scale per block of the weight's type."""
-    import gguf
-
-    block_size = gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType(tensor_type)][0]
-    if block_size == 1:
-        return inputs[0]
-    blocks = torch.unflatten(inputs[0], -1, (-1, block_size))
-    scale = blocks.abs().amax(-1, keepdim=True) / 127
-    return (blocks * invert_scales(scale)).round_().mul_(scale).flatten(-2)
-
-
-@torch.inference_mode()
-def _compute_logits(model: Any, token_ids_T: Tensor) -> Tensor:
-    logits_TV: Tensor = model(
-        input_ids=token_ids_T[None].to(model.device), use_cache=False, return_dict=True
-    ).logits[0]
-    return logits_TV.cpu()
-
-
-def _compute_relative_error(expected_TV: Tensor, actual_TV: Tensor) -> float:
-    """Compute the relative L2 error of centered logits: GPT-2's large offset would hide errors."""
-    expected_TV, actual_TV = (x - x.mean(dim=-1, keepdim=True) for x in (expected_TV, actual_TV))
-    return float((actual_TV - expected_TV).norm() / expected_TV.norm().clamp_min(1e-30))
-
-
-def _compare_logits(loader: str, expected_TV: Tensor, actual_TV: Tensor, tolerance: float) -> float:
-    if actual_TV.shape != expected_TV.shape:
-        raise _mismatch_error(f"{loader} computes logits of shape {tuple(actual_TV.shape)}")
-    error = _compute_relative_error(expected_TV, actual_TV)
-    if not error <= tolerance:  # also catches NaN
-        raise _mismatch_error(
-            f"the logits in {loader} have a relative error of {error:.2g} "
-            f"(tolerance: {tolerance:.2g})"
-        )
-    return error
+    return compare_logits(loader, expected_TV, actual_TV, tolerance)

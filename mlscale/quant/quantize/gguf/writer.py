@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import io
 import re
-from collections import Counter
+import struct
 from importlib.util import find_spec
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.core.system.files import replace_atomically, translate_write_errors
-from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.gguf_defaults import write_inference_defaults
 from mlscale.quant.loading.gguf_header import DEFAULT_GGUF_ALIGNMENT
 from mlscale.quant.quantize.gguf.architecture import (
@@ -24,6 +22,7 @@ from mlscale.quant.quantize.gguf.architecture import (
     check_architecture,
     write_hyperparameters,
 )
+from mlscale.quant.quantize.gguf.naming import get_model_name, get_type_label
 from mlscale.quant.quantize.gguf.tensors import (
     GGUF_TENSOR_TYPES,
     GgufTensor,
@@ -40,9 +39,18 @@ from mlscale.quant.quantize.gguf.vocabulary import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
+    from pathlib import Path
 
 GGUF_FILE_NAME = "model.gguf"
-WEIGHT_FILE_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors", ".gguf")
+COUNTS_FORMAT = "<4sIQQ"
+"""The start of a file: the magic number, the version, and the numbers of tensors and entries."""
+
+
+class GgufMetadata(NamedTuple):
+    """The number of metadata entries, and their bytes in the file."""
+
+    num_entries: int
+    data: bytes
 
 
 def check_gguf_installed() -> None:
@@ -90,7 +98,12 @@ def compute_gguf_bytes(
     No weight is read, so the model need not be quantized yet.
     """
     tensors = list_gguf_tensors(model, scheme, quantized)
-    header = _serialize_header(model, tokenizer, tensors, name)
+    return count_file_bytes(serialize_metadata(model, tokenizer, name), tensors)
+
+
+def count_file_bytes(metadata: GgufMetadata, tensors: Sequence[GgufTensor]) -> int:
+    """Return the size of the file that `write_tensors` writes, without reading any tensor."""
+    header = _serialize_header(metadata, tensors, "F16")
     sizes = [len(header), *(tensor.num_bytes for tensor in tensors)]
     return sum(size + len(_get_padding(size)) for size in sizes)
 
@@ -127,7 +140,24 @@ def write_gguf(
         tensor.with_exact_half_type()
         for tensor in list_gguf_tensors(model, scheme, quantized, matrices)
     ]
-    header = _serialize_header(model, tokenizer, tensors, name)
+    metadata = serialize_metadata(model, tokenizer, name)
+    write_tensors(directory, metadata, tensors, get_type_label(tensors), on_progress)
+    return [GGUF_FILE_NAME]
+
+
+def write_tensors(
+    directory: Path,
+    metadata: GgufMetadata,
+    tensors: Sequence[GgufTensor],
+    label: str,
+    on_progress: Callable[[int, int, str], None],
+) -> None:
+    """Write a GGUF file atomically, with a label such as "Q4_K_M" as its file type.
+
+    Raises:
+        WorkFailed: The disk is full.
+    """
+    header = _serialize_header(metadata, tensors, label)
     num_written, total = 0, sum(tensor.num_bytes for tensor in tensors)
     path = directory / GGUF_FILE_NAME
     with translate_write_errors(path):
@@ -139,62 +169,65 @@ def write_gguf(
             file.write(_get_padding(tensor.num_bytes))
             num_written += tensor.num_bytes
             on_progress(num_written, total, f"writing {tensor.name}")
-    return [GGUF_FILE_NAME]
 
 
 def _get_padding(num_bytes: int) -> bytes:
     return bytes(-num_bytes % DEFAULT_GGUF_ALIGNMENT)
 
 
-def _serialize_header(
-    model: Any, tokenizer: Any | None, tensors: Sequence[GgufTensor], name: str | None
-) -> bytes:
-    """Return the metadata and the tensor index, which precede the tensor data."""
+def serialize_metadata(model: Any, tokenizer: Any | None, name: str | None) -> GgufMetadata:
+    """Return the metadata of a built-in architecture, except for that on the tensor types."""
     import gguf
 
     config = model.config
     writer = gguf.GGUFWriter(None, GGUF_ARCHITECTURES[config.model_type])
     writer.add_string("general.type", "model")
     writer.add_name(_get_model_name(name or config.name_or_path, config.model_type))
-    writer.add_file_type(gguf.LlamaFileType[_get_file_type(tensors)])
-    writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     write_hyperparameters(writer, model)
     write_inference_defaults(writer, model)
     if tokenizer is None:
         writer.add_tokenizer_model("no_vocab")
     else:
         write_vocabulary(writer, convert_tokenizer(tokenizer, model).vocabulary)
+    _, entries = _serialize(writer)
+    return entries
+
+
+def _serialize_header(metadata: GgufMetadata, tensors: Sequence[GgufTensor], label: str) -> bytes:
+    """Return the metadata and the tensor index, which precede the tensor data."""
+    import gguf
+
+    writer = gguf.GGUFWriter(None, "")  # an empty architecture adds no entry
+    writer.add_file_type(gguf.LlamaFileType[f"MOSTLY_{label}"])
+    writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     for tensor in tensors:
         shape, tensor_type = tuple(tensor.values.shape), get_tensor_type(tensor.type_name)
         writer.add_tensor_info(
             tensor.name, shape, np.dtype(np.float32), tensor.num_bytes, tensor_type
         )
+    start, rest = _serialize(writer)
+    counts = struct.pack(COUNTS_FORMAT, *start, metadata.num_entries + rest.num_entries)
+    return counts + metadata.data + rest.data
+
+
+def _serialize(writer: Any) -> tuple[list[Any], GgufMetadata]:
+    """Return the fields before the number of entries, and everything from that number on."""
+    import gguf
+
     # The writer only takes paths, so the buffer takes the place of the file that it would open.
     buffer: Any = io.BytesIO()
     writer.fout, writer.state = [buffer], gguf.WriterState.EMPTY
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_ti_data_to_file()
-    return bytes(buffer.getvalue())
-
-
-def _get_file_type(tensors: Sequence[GgufTensor]) -> str:
-    """Name the file after the quantized type with the most weights, or else the 16-bit type."""
-    weights: Counter[str] = Counter()
-    for tensor in tensors:
-        if tensor.type_name != "F32":
-            weights[tensor.type_name] += tensor.values.numel()
-    name = max(weights, key=lambda name: (name not in ("F16", "BF16"), weights[name]))
-    return f"MOSTLY_{name}_M" if name in ("Q3_K", "Q4_K", "Q5_K") else f"MOSTLY_{name}"
+    data = buffer.getvalue()
+    *start, num_entries = struct.unpack_from(COUNTS_FORMAT, data)
+    return start, GgufMetadata(num_entries, data[struct.calcsize(COUNTS_FORMAT) :])
 
 
 def _get_model_name(source: str | None, default: str) -> str:
-    """Return `general.name` for a Hub ID or path, without revealing the directories above it."""
-    path = Path(source or "")
-    name = path.stem if path.suffix in WEIGHT_FILE_SUFFIXES else path.name
-    if path.parent.name == "snapshots":  # the Hub cache: models--OWNER--NAME/snapshots/COMMIT
-        name = path.parent.parent.name.rpartition("--")[2]
-    name = sanitize_for_display(name.strip(".")) or default
+    """Return `general.name` for a Hub ID or path."""
+    name = get_model_name(source, default)
     # Some names change how a file is read: llama.cpp strips whitespace next to special tokens for
     # Phi-3 and ModernBERT, and transformers adds a sliding window if the name is "mistral".
     name = re.sub(r"(?i)(phi)-?(?=3)|(modern)-(?=bert)", r"\1\2 ", name)

@@ -40,16 +40,17 @@ def encode_matrix(w_OI: Tensor, block_type: BlockType, factor: HessianFactor | N
     return pack_blocks(block_type.to_codes(levels_IO), scales, block_type)
 
 
-def predict_row_errors(w_OI: Tensor, block_type: BlockType, factor: HessianFactor) -> Tensor:
+def predict_row_errors(w_OI: Tensor, block_type: BlockType, factor: HessianFactor | None) -> Tensor:
     """Predict the squared output error (O,) of each row under GPTQ, without running GPTQ.
 
     Args:
         w_OI: (O, I) finite float32 weight, with I a multiple of the block size.
         block_type: The tensor type.
-        factor: The factored Hessian.
+        factor: The factored Hessian; None for the identity.
     """
     w_IO = w_OI.T.contiguous()
-    scales = search_scales(w_IO, factor.compute_importance(), block_type)
+    importance_I = w_IO.new_ones(len(w_IO)) if factor is None else factor.compute_importance()
+    scales = search_scales(w_IO, importance_I, block_type)
     w_GSO = torch.unflatten(w_IO, 0, (-1, block_type.group_size))
     errors_IO = compute_rounding_errors(w_GSO, scales, block_type).flatten(0, 1)
-    return torch.mv(errors_IO.square_().T, factor.pivots_I)
+    return torch.mv(errors_IO.square_().T, importance_I if factor is None else factor.pivots_I)

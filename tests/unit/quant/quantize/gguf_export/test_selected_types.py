@@ -218,7 +218,7 @@ def test_run_resumes_after_a_full_disk_without_repeating_steps(
 def test_another_size_reuses_the_errors(make_config, tmp_path, monkeypatch) -> None:
     run_config(make_config(target_bpw=6.0), tmp_path / "first")
     run_config(make_config(target_bpw=7.0), tmp_path / "fresh")
-    for name in ("compute_gradient_statistics", "predict_matrix_errors"):
+    for name in ("compute_gradient_statistics", "predict_piece_errors"):
         monkeypatch.setattr(encoder, name, lambda *_: pytest.fail("the calibration was repeated"))
     config = make_config(target_bpw=7.0, reuse_errors=tmp_path / "first")
     run_config(config, tmp_path / "second")

@@ -1,0 +1,179 @@
+"""Account for every tensor of a template and every parameter of its model, block by block."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from mlscale.core.errors import UserError
+from mlscale.quant.experts import has_fused_experts
+from mlscale.quant.formatting import format_name_list
+from mlscale.quant.loading.gguf_header import BLOCK_NAME_PATTERN
+from mlscale.quant.multimodal import find_vision_prefixes
+from mlscale.quant.quantize.gguf.activity import is_multi_token_prediction
+from mlscale.quant.quantize.gguf.architecture import USE_OTHER_FORMAT_HINT
+from mlscale.quant.quantize.gguf.contents import GgufContents
+from mlscale.quant.quantize.gguf.template.files import TEMPLATE_DTYPES, make_mismatch_error
+from mlscale.quant.quantize.gguf.template.matrices import MatrixMatcher
+from mlscale.quant.quantize.gguf.template.metadata import copy_metadata
+from mlscale.quant.quantize.gguf.template.parameters import list_scale_factors, match_parameters
+from mlscale.quant.quantize.gguf.tensors import GgufTensor
+from mlscale.quant.quantize.gguf.weights import list_weights
+from mlscale.quant.quantize.unfuse import unfuse_experts
+from mlscale.quant.streaming.files import iter_chunks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from mlscale.quant.quantize.gguf.matrices import Matrix
+    from mlscale.quant.quantize.gguf.template.files import Template
+    from mlscale.quant.quantize.gguf.weights import Weight
+
+T = TypeVar("T")
+
+LAYER_NAME_PATTERN = re.compile(r"(?:.*?\.)?(?:layers?|h|blocks?)\.(\d+)\.")
+UNQUANTIZED_PATTERN = re.compile(
+    r"_norm\.|ffn_gate_inp|ffn_router|position_embd|token_types|conv1d|[._]conv\.|altup|laurel"
+    r"|per_layer_model_proj|indexer|(^|\.)hc_|attn_rel_b"
+)
+"""Matrices that llama.cpp leaves unquantized, because they are small or need a float type."""
+MAX_COPIED_NUMEL = 1 << 26
+TABLE_ROLES = {"token_embd.weight": ("embedding", "tied embedding"), "output.weight": ("head",)}
+UNQUANTIZED_REASON = "never quantized by llama.cpp"
+NOT_LINEAR_REASON = "not the weight of a linear layer"
+ROPE_REASON = "computed from the config by the converter"
+PREDICTION_REASON = "not verified, since Transformers omits multi-token prediction"
+
+
+def match_template(
+    template: Template, model: Any, on_progress: Callable[[int, int, str], None]
+) -> GgufContents:
+    """Find each tensor of a template in a model on the CPU, reading one chunk at a time.
+
+    The model's experts are unfused, and its head is tied or untied as it is in the template.
+
+    Raises:
+        UserError: A tensor or a parameter has no counterpart with the same values.
+    """
+    _prepare_model(model, has_head="output.weight" in template.tensors)
+    copied = _find_foreign_tensors(template)
+    shared = {name: tensor for name, tensor in template.tensors.items() if name not in copied}
+    stored = _group_by_block(shared, BLOCK_NAME_PATTERN)
+    weights = _group_by_block(list_weights(model), LAYER_NAME_PATTERN)
+    vision = find_vision_prefixes(model)
+    state = {key: value for key, value in model.state_dict().items() if not key.startswith(vision)}
+    parameters = _group_by_block(state, LAYER_NAME_PATTERN)
+    if stored.keys() != parameters.keys():
+        raise make_mismatch_error(
+            f"it has {len(stored) - 1} blocks, and the checkpoint has {len(parameters) - 1}"
+        )
+    factors_F = _list_folded_factors(template, model)
+    matrices: dict[str, Matrix] = {}
+    for number, block in enumerate(sorted(stored)):
+        on_progress(number, len(stored), "matching the template")
+        matcher = MatrixMatcher(list(weights[block].values()), factors_F)
+        for name, tensor in stored[block].items():
+            if not _may_be_quantized(name, tensor):
+                copied[name] = UNQUANTIZED_REASON
+            elif matrix := _match_matrix(matcher, name, tensor):
+                matrices[name] = matrix
+            elif tensor.numel() > MAX_COPIED_NUMEL or name in TABLE_ROLES:
+                raise make_mismatch_error(f"the values of {name} are not in the checkpoint")
+            else:
+                copied[name] = NOT_LINEAR_REASON
+        others = {name: tensor for name, tensor in stored[block].items() if name in copied}
+        _verify_others(model, others, parameters[block], matcher, factors_F)
+    type_names = {dtype: name for name, dtype in TEMPLATE_DTYPES.items()}
+    return GgufContents(
+        metadata=copy_metadata(template.header),
+        tensors=[
+            matrices.get(name) or GgufTensor(name, tensor.float(), type_names[tensor.dtype])
+            for name, tensor in template.tensors.items()
+        ],
+        num_weights=sum(tensor.numel() for tensor in template.tensors.values()),
+        copied=copied,
+    )
+
+
+def _prepare_model(model: Any, *, has_head: bool) -> None:
+    unfuse_experts(model)
+    vision = find_vision_prefixes(model)
+    for name, module in model.named_modules():
+        if "expert" in name and has_fused_experts(module) and not name.startswith(vision):
+            raise UserError(
+                f"GGUF export cannot separate the experts of {type(module).__name__}",
+                USE_OTHER_FORMAT_HINT,
+            )
+    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    if has_head and head.weight is embedding.weight:
+        head.weight = copy.deepcopy(embedding.weight)
+    elif not has_head and head.weight is not embedding.weight:
+        if not torch.equal(head.weight, embedding.weight):
+            raise make_mismatch_error("its head is tied to the embedding, unlike the checkpoint's")
+        head.weight = embedding.weight
+
+
+def _list_folded_factors(template: Template, model: Any) -> Tensor:
+    """Return the factors that rows may have. Multipliers in the metadata are not in the rows."""
+    is_in_metadata = bool(template.header.get_number("embedding_scale"))
+    return torch.ones(1) if is_in_metadata else list_scale_factors(model.config)
+
+
+def _find_foreign_tensors(template: Template) -> dict[str, str]:
+    """Return the tensors that no Transformers model has, each with the reason to copy it."""
+    reasons = {}
+    for name in template.tensors:
+        if name.startswith("rope_"):
+            reasons[name] = ROPE_REASON
+        elif is_multi_token_prediction(template.header, name):
+            reasons[name] = PREDICTION_REASON
+    return reasons
+
+
+def _group_by_block(items: Mapping[str, T], pattern: re.Pattern[str]) -> dict[int, dict[str, T]]:
+    """Group by the block index in each name, with -1 for the names outside the blocks."""
+    groups: dict[int, dict[str, T]] = defaultdict(dict)
+    for name, item in items.items():
+        groups[int(match[1]) if (match := pattern.match(name)) else -1][name] = item
+    return groups
+
+
+def _may_be_quantized(name: str, tensor: Tensor) -> bool:
+    return tensor.dim() > 1 and name.endswith(".weight") and not UNQUANTIZED_PATTERN.search(name)
+
+
+def _match_matrix(matcher: MatrixMatcher, name: str, tensor: Tensor) -> Matrix | None:
+    for weight, is_free in matcher.is_free.items():
+        is_candidate = weight.role in TABLE_ROLES.get(name, ("table",)) and is_free.all()
+        if is_candidate and (matrix := matcher.match_table(name, tensor, weight)):
+            return matrix
+    return None if name in TABLE_ROLES else matcher.match(name, tensor)
+
+
+def _verify_others(
+    model: Any,
+    stored: Mapping[str, Tensor],
+    parameters: Mapping[str, Tensor],
+    matcher: MatrixMatcher,
+    factors_F: Tensor,
+) -> None:
+    """Check that the copied tensors of a block are exactly its remaining parameters."""
+    assigned: list[Weight] = [item for item, free in matcher.is_free.items() if not free.any()]
+    done = {f"{name}.weight" for weight in assigned for name in weight.modules}
+    remaining = {name: tensor for name, tensor in parameters.items() if name not in done}
+    extra, missing = match_parameters(model, stored, remaining, factors_F)
+    if extra:
+        raise make_mismatch_error(
+            f"the values of {format_name_list(extra)} are not in the checkpoint"
+        )
+    if missing := [name for name in missing if not _is_zero_bias(name, remaining[name])]:
+        raise make_mismatch_error(f"it lacks {format_name_list(missing)}")
+
+
+def _is_zero_bias(name: str, tensor: Tensor) -> bool:
+    return name.endswith("bias") and not any(chunk.any() for chunk in iter_chunks(tensor))
