@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from mlscale.commands.option_names import get_options_by_name
 from mlscale.commands.resolution import get_tuple_item_type, parse_count
 from mlscale.core.config import (
     REQUIRED,
@@ -69,14 +70,9 @@ def build_parameters(command: Command[Any]) -> list[inspect.Parameter]:
 def find_config_only_key(config_type: type, flag: str) -> str | None:
     """Return the config key that an unknown flag spells, if only `--config` can set that key."""
     key = flag.lstrip("-").replace("-", "_")
-    has_flag = True
-    for name in key.split("."):
-        fields = getattr(config_type, "__dataclass_fields__", {})
-        if name not in fields:
-            return None
-        has_flag = has_flag and fields[name].metadata.get("flag", True)
-        config_type = get_field_types(config_type)[name]
-    return None if has_flag else key
+    is_command = dataclasses.is_dataclass(config_type)  # a group has no config
+    option = get_options_by_name(config_type).get(key) if is_command else None
+    return None if option is None or option.has_flag else key
 
 
 def _build_config_parameters(

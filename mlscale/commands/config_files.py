@@ -8,20 +8,25 @@ import json
 import re
 from typing import TYPE_CHECKING, Any
 
+from mlscale.commands.option_names import Option, get_options_by_name
 from mlscale.commands.yaml_config import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH, BooleanWord, parse_yaml
 from mlscale.core.config import get_field_types, is_dict_option, unwrap_optional
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, find_closest_match
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
 FORMATS_BY_SUFFIX = {".yaml": "YAML", ".yml": "YAML", ".toml": "TOML"}
+COMMAND_LINE_OPTIONS = ("preset", "config", "out", "overwrite", "json", "quiet", "debug")
 # The time and memory that tomllib needs are quadratic in the number of parts of a key.
 _LONG_DOTTED_KEY = re.compile(rf"""(?:\.[ \t]*[\w"'-]+[ \t]*){{{MAX_CONFIG_DEPTH}}}""")
 
 
 def read_config_file(path: Path, config_type: type) -> dict[str, Any]:
-    """Return a config file's settings as JSON values. The suffix selects the format.
+    """Return a config file's settings by config key. The suffix selects the format.
+
+    The file may use the names of flags, with dashes or underscores, and dotted keys.
 
     Raises:
         UserError: The file is unreadable, too large or malformed, or is not a mapping.
@@ -35,7 +40,10 @@ def read_config_file(path: Path, config_type: type) -> dict[str, Any]:
         raise UserError(f"{path} exceeds the config file limit of {MAX_CONFIG_BYTES >> 20} MiB")
     file_format = FORMATS_BY_SUFFIX.get(path.suffix.lower(), "JSON")
     try:
-        values = _to_json_values(_parse(content, file_format), config_type)
+        values = _parse(content, file_format)
+        if isinstance(values, dict):
+            values = _rename_to_keys(values, get_options_by_name(config_type), path)
+        values = _to_json_values(values, config_type)
     except ValueError as error:
         is_guess = file_format == "JSON" and path.suffix.lower() != ".json"
         hint = "the name of a YAML or TOML file must end in .yaml, .yml or .toml"
@@ -61,6 +69,50 @@ def _parse(content: bytes, file_format: str) -> Any:
     if _LONG_DOTTED_KEY.search(text):
         raise RecursionError
     return tomllib.loads(text)
+
+
+def _rename_to_keys(
+    values: Mapping[Any, Any], options: Mapping[str, Option], path: Path
+) -> dict[Any, Any]:
+    """Return the settings nested by config key."""
+    renamed: dict[Any, Any] = {}
+    names: dict[tuple[Any, ...], str] = {}
+    for name, keys, value in _iter_settings(values, options, path):
+        for other_keys, other in names.items():
+            if keys[: len(other_keys)] == other_keys[: len(keys)]:
+                raise UserError(f"{path}: {other} and {name} set the same option")
+        names[keys] = name
+        target = renamed
+        for parent in keys[:-1]:
+            target = target.setdefault(parent, {})
+        target[keys[-1]] = value
+    return renamed
+
+
+def _iter_settings(
+    values: Mapping[Any, Any], options: Mapping[str, Option], path: Path, prefix: str = ""
+) -> Iterator[tuple[str, tuple[str, ...], Any]]:
+    """Yield each setting's name in the file, the parts of its config key, and its value."""
+    names = {
+        name.removeprefix(prefix): option
+        for name, option in options.items()
+        if option.key.startswith(prefix)
+    }
+    for name, value in values.items():
+        spelling = str(name).replace("-", "_")
+        option = names.get(spelling)
+        if not prefix and name == "require":
+            yield name, (name,), value
+        elif option is None:
+            close = find_closest_match(spelling, names)
+            hint = f"did you mean {close!r}?" if close else f"keys: {', '.join(names)}"
+            if spelling in COMMAND_LINE_OPTIONS:
+                hint = f"pass --{spelling} on the command line"
+            raise UserError(f"{path}: {prefix.replace('.', ': ')}unknown key {name!r}", hint)
+        elif option.is_group and isinstance(value, dict) and value:
+            yield from _iter_settings(value, options, path, f"{option.key}.")
+        else:
+            yield f"{prefix}{name}", tuple(option.key.split(".")), value
 
 
 def _to_json_values(value: Any, annotation: Any, depth: int = 0) -> Any:

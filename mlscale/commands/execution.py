@@ -162,13 +162,31 @@ class _ResultRecorder:
         return replace(error.partial or Result(study=study, status=status), error=error.message)
 
 
+class _LoaderReporter:
+    """Reports each note once, although a model or a tokenizer may be loaded several times."""
+
+    def __init__(self, reporter: Reporter) -> None:
+        self._reporter = reporter
+        self._notes: set[str] = set()
+
+    def note(self, text: str) -> None:
+        """Forward a new note."""
+        if text not in self._notes:
+            self._notes.add(text)
+            self._reporter.note(text)
+
+    def progress(self, done: float, total: float | None, text: str) -> None:
+        """Forward the progress update."""
+        self._reporter.progress(done, total, text)
+
+
 def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultRecorder) -> None:
     command = invocation.command
     input_recording = record_inputs(run.inputs) if run.inputs else contextlib.nullcontext()
     try:
         with (
             input_recording,
-            use_reporter(run.reporter),
+            use_reporter(_LoaderReporter(run.reporter)),
             _explain_out_of_memory(command, run.config),
             _unmask_keyboard_interrupt(),
             _reject_early_exit(),

@@ -5,20 +5,15 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
+from mlscale.commands.option_names import get_options_by_name
 from mlscale.commands.resolution import get_tuple_item_type, parse_count
-from mlscale.core.config import get_field_types, is_dict_option, to_dict, unwrap_optional
+from mlscale.core.config import is_dict_option, to_dict, unwrap_optional
 from mlscale.core.errors import UserError, make_unknown_name_error
 
 if TYPE_CHECKING:
     from mlscale.commands.base import Command
-
-
-class _Option(NamedTuple):
-    key: str
-    annotation: Any
-    keeps_commas: bool
 
 
 def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
@@ -29,15 +24,16 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
     Raises:
         UserError: If a keyword is unknown, or if two keywords set the same option.
     """
-    known_options = dict(_iter_options(command.config_type))
+    known_options = get_options_by_name(command.config_type)
     options: dict[str, Any] = {}
     keyword_by_key: dict[str, str] = {}
-    dict_keywords = {name for name, (_, hint, _) in known_options.items() if is_dict_option(hint)}
+    dict_keywords = {name for name, (_, hint, *_) in known_options.items() if is_dict_option(hint)}
     for keyword, value in _flatten(keywords, dict_keywords):
         if keyword not in known_options:
             listing = f"see `mlscale {command.name.replace('.', ' ')} --help`"
             raise make_unknown_name_error("option", keyword, known_options, listing=listing)
-        key, annotation, keeps_commas = known_options[keyword]
+        key, annotation, field, _ = known_options[keyword]
+        keeps_commas = field.metadata.get("argument") or field.metadata.get("repeatable")
         if key in options:
             raise UserError(f"{keyword_by_key[key]} and {keyword} set the same option")
         if dataclasses.is_dataclass(annotation):
@@ -47,19 +43,6 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
         keyword_by_key[key] = keyword
         options[key] = _convert_value(value, annotation, keyword)
     return options
-
-
-def _iter_options(config_type: Any, prefix: str = "") -> Iterator[tuple[str, _Option]]:
-    """Yield each accepted keyword with the option that it sets."""
-    for field in dataclasses.fields(config_type):
-        key, annotation = prefix + field.name, get_field_types(config_type)[field.name]
-        if dataclasses.is_dataclass(unwrap_optional(annotation)):
-            yield from _iter_options(unwrap_optional(annotation), f"{key}.")
-        keeps_commas = field.metadata.get("argument") or field.metadata.get("repeatable")
-        option = _Option(key, annotation, bool(keeps_commas))
-        yield key, option
-        if cli_name := field.metadata.get("cli_name"):
-            yield cli_name.replace("-", "_"), option
 
 
 def _flatten(

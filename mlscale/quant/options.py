@@ -9,7 +9,12 @@ from pathlib import Path
 from typing import Literal, Protocol
 
 from mlscale.core.config import SeededConfig, opt
-from mlscale.core.config.options import device_option
+from mlscale.core.config.options import (
+    columns_version_option,
+    device_option,
+    label_column_option,
+    text_column_option,
+)
 from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
@@ -129,6 +134,12 @@ class TextCalibrationOptions:
         metavar="TEXT",
         section=DATA_HELP_SECTION,
     )
+    text_column: str | None = text_column_option(section=DATA_HELP_SECTION)
+    label_column: str | None = label_column_option(
+        help="Column with the labels or target texts, if they are read. Default: detected.",
+        section=DATA_HELP_SECTION,
+    )
+    columns_version: int = columns_version_option()
     length: int = opt(
         256,
         help="Length of each calibration sequence, in tokens.",
@@ -174,6 +185,18 @@ class CalibrationSettings(Protocol):
     @property
     def text(self) -> str:
         """The source of the calibration text."""
+
+    @property
+    def text_column(self) -> str | None:
+        """The text column of a table."""
+
+    @property
+    def label_column(self) -> str | None:
+        """The column with the labels or the target texts."""
+
+    @property
+    def columns_version(self) -> int:
+        """The version of the rules for detecting columns."""
 
     @property
     def images(self) -> Path | None:

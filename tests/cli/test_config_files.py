@@ -1,11 +1,14 @@
 """YAML and TOML config files give the same settings and errors as JSON."""
 
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from mlscale.commands.registry import get_command
+from mlscale.cli.options import build_parameters
+from mlscale.commands.config_files import read_config_file
+from mlscale.commands.registry import get_all_commands, get_command
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.errors import UserError
 
@@ -74,3 +77,30 @@ def test_invalid_config_file_is_user_error(
 ) -> None:
     with pytest.raises(UserError, match=message):
         load(tmp_path / name, text)
+
+
+def test_config_file_accepts_the_name_of_every_flag(tmp_path: Path) -> None:
+    for command in get_all_commands():
+        settings, expected = {}, {}
+        for index, parameter in enumerate(build_parameters(command)):
+            *parents, key = parameter.name.split("__")
+            flag = parameter.annotation.__metadata__[0].default
+            if (
+                isinstance(flag, str)
+                and [*parents, key][0] in command.config_type.__dataclass_fields__
+            ):
+                settings[flag.partition("/")[0].removeprefix("--")] = index
+                group = expected
+                for parent in parents:
+                    group = group.setdefault(parent, {})
+                group[key] = index
+        assert "seed" in settings
+        for separator in "-_":
+            (tmp_path / "c.json").write_text(json.dumps(settings).replace("-", separator))
+            assert read_config_file(tmp_path / "c.json", command.config_type) == expected
+
+
+@pytest.mark.parametrize("text", ["lanes: 2\nnum_envs: 4", "learn.lr: 1\nlearn: {lr: 2}"])
+def test_config_file_rejects_two_names_of_one_option(text: str, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="set the same option"):
+        load(tmp_path / "c.yaml", text)

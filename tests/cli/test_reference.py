@@ -17,4 +17,7 @@ def test_cli_reference_has_section_per_command() -> None:
     text = reference()
     for path in ("mlscale", "mlscale doctor", "mlscale atari eval", "mlscale runs resume"):
         assert f"\n## {path}\n\n```\nUsage: {path} " in text
-    assert max(map(len, text.split("\n## mlscale\n")[1].splitlines())) <= 80
+    assert max(map(len, "".join(text.split("```")[1::2]).splitlines())) <= 80
+    finetune = text.split("## mlscale pretrain finetune")[1].split("\n## ")[0]
+    assert "| `weight_decay` | `0.1` | AdamW" in finetune
+    assert "| `epochs` |" not in finetune

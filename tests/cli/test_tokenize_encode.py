@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import jsonschema
 import pyarrow.parquet as pq
 import pytest
+from tokenizers import Tokenizer
 
 from mlscale.cli import main
 from mlscale.core.errors import UserError
@@ -155,3 +156,16 @@ def test_encode_append_eos_ends_every_document(
     for index in range(len(plain.begin_D)):
         assert ids.document(index).ids_W.tolist() == [*plain.document(index).ids_W, eos_id]
         assert ids.document(index).word_W.tolist() == [*plain.document(index).word_W, -1]
+
+
+def test_encode_turns_off_bpe_dropout_and_detects_the_column(
+    directory: Path, capsys: Capture
+) -> None:
+    (directory / "rows.jsonl").write_text(f"{json.dumps({'title': 'a', 'body': TEXT})}\n" * 5)
+    backend = Tokenizer.from_file("bpe/tokenizer.json")
+    for name, dropout, flags in (("plain", None, ["--column", "body"]), ("random", 0.5, [])):
+        backend.model.dropout = dropout
+        backend.save(f"{name}.json")
+        assert run_encode("rows.jsonl", "--tokenizer", f"{name}.json", "--out", name, *flags) == 0
+    assert capsys.readouterr().err.count("dropout of 0.5") == 1
+    assert (directory / "plain/ids.bin").read_bytes() == (directory / "random/ids.bin").read_bytes()

@@ -99,6 +99,7 @@ class Client:
 
     def __init__(self, env: dict[str, str], channel: socket.socket | None = None) -> None:
         self._env = env
+        self._package_roots = _find_package_roots(env)
         self._channel = channel
         self._is_nested = channel is not None
         self._server: subprocess.Popen[bytes] | None = None
@@ -112,6 +113,7 @@ class Client:
             and args[0] == sys.executable
             and _split_args(args) is not None
             and _startup_variables(env) == _startup_variables(self._env)
+            and _find_package_roots(env) == self._package_roots
             and not any(
                 (path / "sitecustomize.py").exists() and path != DEVICE_EMULATION_HOOK
                 for path in _python_path(env)
@@ -159,7 +161,7 @@ class Client:
         with server_channel:
             self._server = subprocess.Popen(
                 [sys.executable, "-u", __file__, str(server_channel.fileno())],
-                env={name: value for name, value in self._env.items() if name != "PYTHONPATH"},
+                env=self._env | {"PYTHONPATH": os.pathsep.join(map(str, self._package_roots))},
                 pass_fds=[server_channel.fileno()],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -231,6 +233,16 @@ def _startup_variables(env: dict[str, str]) -> dict[str, str]:
 def _python_path(env: dict[str, str]) -> list[Path]:
     entries = env.get("PYTHONPATH", "").split(os.pathsep)
     return [Path(entry).absolute() for entry in entries if entry]
+
+
+def _find_package_roots(env: dict[str, str]) -> list[Path]:
+    """Return the entries of PYTHONPATH that provide a preloaded package, e.g. another checkout."""
+    packages = {name.partition(".")[0] for name in (*PRELOADED_MODULES, "mlscale")}
+    return [
+        path
+        for path in dict.fromkeys(_python_path(env))
+        if any((path / name / "__init__.py").is_file() for name in packages)
+    ]
 
 
 def _split_args(args: list[str]) -> tuple[list[str], list[str]] | None:
@@ -411,6 +423,7 @@ def main() -> NoReturn:
     for name in (*PRELOADED_MODULES, *PRELOADED_MLSCALE_MODULES):
         importlib.import_module(name)
     del sys.modules["mlscale.core.engine.preload"]  # It does its work when it is imported.
+    del sys.path[: len(_python_path(dict(os.environ)))]  # each request has its own PYTHONPATH
     gc.freeze()  # a collection in a forked process would copy every page
     gc.set_threshold(20_000)  # as in tests/conftest.py
     gc.enable()

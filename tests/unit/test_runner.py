@@ -39,7 +39,8 @@ def require_fork_server(request: pytest.FixtureRequest) -> None:
 @pytest.mark.parametrize("program", [("-c", DESCRIBE), ("-m", "describe"), ("-u", "describe.py")])
 def test_run_python_sets_up_process_like_fresh_interpreter(program, unbuffered, tmp_path) -> None:
     (tmp_path / "describe.py").write_text(DESCRIBE)
-    env = {"RUNNER_TEST": "é", "PYTHONPATH": "/extra", "PYTHONUNBUFFERED": unbuffered}
+    paths = os.pathsep.join(filter(None, ["/extra", os.environ.get("PYTHONPATH")]))
+    env = {"RUNNER_TEST": "é", "PYTHONPATH": paths, "PYTHONUNBUFFERED": unbuffered}
     forked, fresh = (
         run_python(*program, "a b", "-c", cwd=tmp_path, env=env, fresh=fresh)
         for fresh in (False, True)
@@ -108,3 +109,11 @@ def test_torchrun_ranks_are_forked_children_of_the_agent(tmp_path: Path) -> None
     agent = start_python(*torchrun, "rank.py", cwd=tmp_path, stderr=subprocess.DEVNULL)
     stdout, _ = agent.communicate(timeout=runner.TIMEOUT_S)
     assert sorted(stdout.splitlines()) == [f"{rank} {agent.pid} True" for rank in range(2)]
+
+
+def test_run_python_imports_mlscale_from_pythonpath(tmp_path) -> None:
+    (tmp_path / "other" / "mlscale").mkdir(parents=True)
+    (tmp_path / "other" / "mlscale" / "__init__.py").touch()
+    (tmp_path / "other" / "mlscale" / "__main__.py").write_text("print('other')")
+    env = {"PYTHONPATH": str(tmp_path / "other")}
+    assert run_python("-m", "mlscale", cwd=tmp_path, env=env).stdout == "other\n"

@@ -19,6 +19,29 @@ report_option = partial(opt, default=True, help="Write report.html and its figur
 resamples_option = partial(
     opt, default=10_000, help="Number of bootstrap resamples for 95% confidence intervals.", ge=100
 )
+text_column_option = partial(
+    opt,
+    default=None,
+    help="Column with the text, or two comma-separated columns for pairs. Default: detected.",
+    metavar="NAME",
+    cli_name="text-column",
+)
+label_column_option = partial(
+    opt,
+    default=None,
+    help="Column with the label, or comma-separated 0/1 columns. Default: detected.",
+    metavar="NAME",
+    cli_name="label-column",
+)
+columns_version_option = partial(
+    opt,
+    default=2,
+    help="Version of the rules for detecting columns. Version 1 ignores the length of their texts.",
+    ge=1,
+    le=2,
+    legacy=1,
+    flag=False,
+)
 
 
 def seeds_option(

@@ -100,7 +100,7 @@ def load_records(data: str, *, held_out: bool = False) -> RecordDataset:
                     rows = ((f"{table.unit} {line:,}", cells) for line, cells in table.rows())
                     dataset.add_rows(split, table.name, table.names, rows)
                     dataset.notes += table.notes
-                    dataset.is_columnar |= table.text is None and shard.suffix != ".xlsx"
+                    dataset.is_columnar |= table.is_columnar
     if "train" not in dataset.records:
         raise UserError(f"{data} has no record with a completion", NO_RECORDS_HINT)
     if unused := [name for name, role in dataset.columns.items() if role == "unused"]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import re
 import sys
 from dataclasses import dataclass
@@ -11,11 +12,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.data.images import LabeledImages
+from mlscale.core.data.labeled.cells import take_sample
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 
 DATA_DIR_HINT = "pass a local copy of the dataset with --data-dir DIR"
@@ -169,3 +171,24 @@ def decode_split_images(rows: Iterable[Mapping[str, Any]], image: str, label: st
         pixels.append(pixels_HWx.reshape(*pixels_HWx.shape[:2], -1).transpose(2, 0, 1))
         labels.append(row[label])
     return LabeledImages(np.stack(pixels), np.array(labels, np.int64))
+
+
+def sample_hub_rows(spec: str) -> tuple[list[str], list[Sequence[Any]]]:
+    """Stream the column names and the first rows of `hf:ID`, or raise `UserError`."""
+    import datasets
+
+    dataset = parse_dataset_spec(spec)
+    split = re.split(r"[\[+]", dataset.split or "train")[0]  # slices cannot be streamed
+    with translate_hub_errors(dataset.repository, "pass a local file or directory instead"):
+        return sample_records(
+            datasets.load_dataset(dataset.repository, dataset.config, split=split, streaming=True)
+        )
+
+
+def sample_records(records: Iterable[Mapping[str, Any]]) -> tuple[list[str], list[Sequence[Any]]]:
+    """Return the keys of the first record, and the first records as rows."""
+    remaining = iter(records)
+    first = list(itertools.islice(remaining, 1))
+    names = list(first[0]) if first else []
+    rows = ([record.get(name) for name in names] for record in itertools.chain(first, remaining))
+    return names, take_sample(rows)

@@ -23,7 +23,8 @@ NumberedRecord = tuple[int, JsonRecord]
 RecordFlattener = Callable[[JsonRecord], list[JsonRecord] | None]
 """Converts a non-tabular JSON object into records, or returns None if it cannot."""
 
-JSON_SUFFIXES = frozenset({".json", ".jsonl", ".ndjson"})
+JSON_LINES_SUFFIXES = frozenset({".jsonl", ".ndjson"})
+JSON_SUFFIXES = JSON_LINES_SUFFIXES | {".json"}
 _JSON_START = re.compile(r'\s*(\[\s*[{\]]|\{\s*["}])')
 _LINE_END = re.compile(r"\r\n?|\n")
 JSON_CHUNK_CHARS = 1 << 20
@@ -203,7 +204,13 @@ def _read_document_records(file: TextFile, flatten: RecordFlattener | None) -> l
     document = _parse_json(text, file.name)
     if not isinstance(document, dict):
         raise UserError(f"{file.name} is not a JSON table", "expected an array of objects")
-    records = (flatten(document) if flatten else None) or _columns_to_records(document)
+    records = flatten(document) if flatten else None
+    suffixes = {suffix.lower() for suffix in Path(file.name).suffixes[-2:]}
+    if not records and _is_one_record(
+        document, is_named_lines=bool(suffixes & JSON_LINES_SUFFIXES)
+    ):
+        return [document]
+    records = records or _columns_to_records(document)
     if records is None and "\n" not in text.strip():
         return [document]  # A JSON Lines file with a single record.
     if records is None:
@@ -213,6 +220,19 @@ def _read_document_records(file: TextFile, flatten: RecordFlattener | None) -> l
             "expected an array of objects, or one object per line (JSON Lines)",
         )
     return records
+
+
+def _is_one_record(document: JsonRecord, *, is_named_lines: bool) -> bool:
+    """Return whether an object's lists are the cells of one record, rather than columns.
+
+    Outside a JSON Lines file, only the turns of a conversation show this.
+    """
+    lists = [value for value in document.values() if isinstance(value, list) and value]
+    if not lists or isinstance(document.get("data"), list):
+        return False
+    return is_named_lines or any(
+        isinstance(items[0], dict) and not {"role", "from"}.isdisjoint(items[0]) for items in lists
+    )
 
 
 def _columns_to_records(document: JsonRecord) -> list[JsonRecord] | None:

@@ -100,6 +100,11 @@ class InputTable:
             stem = stem.with_suffix("")
         return stem.name
 
+    @property
+    def is_columnar(self) -> bool:
+        """Whether this is Parquet or Arrow data, whose nested objects all have the same keys."""
+        return self.text is None and not self.first_line
+
     def rows(
         self,
         column_indices: Sequence[int] | None = None,

@@ -16,6 +16,7 @@ from tokenizers import Tokenizer
 
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.runs.reporter import get_active_reporter
 from mlscale.core.system.files import to_json, write_atomic
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ _PIPELINE_KEYS = (
 
 
 def read_tokenizer_json(file: Path) -> Tokenizer:
-    """Load a `tokenizer.json` as written, except for its stored truncation and padding.
+    """Load a `tokenizer.json` as written, except for its stored truncation, padding and dropout.
 
     Raises:
         UserError: The file cannot be read or is not a valid tokenizer.
@@ -73,7 +74,17 @@ def read_tokenizer_json(file: Path) -> Tokenizer:
         raise UserError(f"{file} is not a tokenizer: {summarize_error(error)}") from error
     backend.no_truncation()
     backend.no_padding()
+    disable_dropout(backend)
     return backend
+
+
+def disable_dropout(backend: Tokenizer | None) -> None:
+    """Turn off BPE dropout, whose random numbers cannot be seeded, and say so."""
+    if backend is not None and (dropout := getattr(backend.model, "dropout", None)):
+        backend.model.dropout = None
+        get_active_reporter().note(
+            f"the tokenizer's BPE dropout of {dropout:.3g} is turned off, for repeatable token IDs"
+        )
 
 
 def load_auto_tokenizer(directory: Path, **kwargs: Any) -> Any:
@@ -87,6 +98,7 @@ def load_auto_tokenizer(directory: Path, **kwargs: Any) -> Any:
     if (backend := get_backend(tokenizer)) is not None:
         backend.no_truncation()
         backend.no_padding()
+        disable_dropout(backend)
     return tokenizer
 
 

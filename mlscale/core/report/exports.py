@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT
-from mlscale.core.system.safe_text import escape_control_chars, escape_csv_cell
+from mlscale.core.system.safe_text import escape_control_chars, format_csv_row
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -112,11 +110,7 @@ def export_table(table: SortableTable) -> dict[str, str]:
 
 def to_csv(table: ExportTable) -> str:
     """Format a table as CSV, with unrounded floats, blank missing values and escaped formulas."""
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    for row in (table.columns, *table.rows, *table.footer):
-        writer.writerow([escape_csv_cell(_join_lines(c) if isinstance(c, str) else c) for c in row])
-    return text.getvalue()
+    return "".join(map(format_csv_row, (table.columns, *table.rows, *table.footer)))
 
 
 def to_markdown(table: ExportTable, *, num_digits: int = 2) -> str:

@@ -6,6 +6,8 @@ a text file must pass them through these functions.
 
 from __future__ import annotations
 
+import csv
+import io
 import re
 import shlex
 from pathlib import PurePath
@@ -24,6 +26,7 @@ _NON_ASCII_CONTROLS = (
 _CONTROL_CHARS = re.compile(f"[\x00-\x1f\x7f{_NON_ASCII_CONTROLS}]")
 _JSON_CONTROL_CHARS = re.compile(f"[\x7f{_NON_ASCII_CONTROLS}]")
 _FORMULA_PREFIXES = tuple("=+-@＝＋－＠")  # noqa: RUF001 - East Asian spreadsheets accept full-width forms
+_CSV_WHITESPACE = "\t\n\r\x85\u2028\u2029"
 
 
 def escape_control_chars(text: str, *, keep: str = "") -> str:
@@ -58,12 +61,21 @@ def escape_csv_cell(value: object) -> object:
     """Escape a value for `csv.writer` so that spreadsheets do not evaluate it as a formula.
 
     A non-numeric string that starts like a formula is prefixed with an apostrophe, and control
-    characters are escaped. Values other than strings are returned unchanged.
+    characters other than line breaks and tabs are escaped. Other types are returned unchanged.
     """
     if not isinstance(value, str):
         return value
     begins_like_formula = value.lstrip().startswith(_FORMULA_PREFIXES) and not _is_number(value)
-    return f"'{escape_control_chars(value)}" if begins_like_formula else escape_control_chars(value)
+    return "'" * begins_like_formula + escape_control_chars(value, keep=_CSV_WHITESPACE)
+
+
+def format_csv_row(cells: Iterable[object]) -> str:
+    """Format cells as a CSV row that ends with a newline, escaped by `escape_csv_cell`."""
+    # `csv.writer` quotes the cells that contain a character of the line terminator. A spreadsheet
+    # could split at an unquoted tab or carriage return, and evaluate what follows.
+    row = io.StringIO()
+    csv.writer(row, lineterminator=_CSV_WHITESPACE).writerow(map(escape_csv_cell, cells))
+    return row.getvalue().removesuffix(_CSV_WHITESPACE) + "\n"
 
 
 def _is_number(text: str) -> bool:

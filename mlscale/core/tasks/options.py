@@ -10,6 +10,11 @@ from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import get_display_name, opt
+from mlscale.core.config.options import (
+    columns_version_option,
+    label_column_option,
+    text_column_option,
+)
 from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
@@ -95,18 +100,9 @@ class TaskOptions:
         metavar="NAME",
         section=PRETRAINED_SECTION,
     )
-    text_column: str | None = opt(
-        None,
-        help="Column with the text, or two comma-separated columns for pairs. Default: detected.",
-        metavar="NAME",
-        section=PRETRAINED_SECTION,
-    )
-    label_column: str | None = opt(
-        None,
-        help="Column with the class label. Default: detected.",
-        metavar="NAME",
-        section=PRETRAINED_SECTION,
-    )
+    text_column: str | None = text_column_option(section=PRETRAINED_SECTION)
+    label_column: str | None = label_column_option(section=PRETRAINED_SECTION)
+    columns_version: int = columns_version_option()
     seq_len: int | None = opt(
         None,
         help="Maximum sequence length in tokens. Default: 128, or 1024 for conversations.",

@@ -98,9 +98,11 @@ def read_validation_text(config: RunConfig, run: Run) -> Holdout:
     Raises:
         UserError: The text cannot be read or is empty.
     """
+    is_detected = config.corpus and not config.column
+    preferred = open_configured_corpus(config, run).column if is_detected else ""
     try:
         corpus = open_configured_corpus(
-            dataclasses.replace(config, corpus=config.validation), run, "held_out"
+            dataclasses.replace(config, corpus=config.validation), run, "held_out", preferred
         )
     except UserError as error:
         raise UserError(

@@ -7,7 +7,13 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
-from mlscale.core.config.options import checkpoint_interval_option, report_option
+from mlscale.core.config.options import (
+    checkpoint_interval_option,
+    columns_version_option,
+    label_column_option,
+    report_option,
+    text_column_option,
+)
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
@@ -43,26 +49,19 @@ class FinetuneConfig(SeededConfig, JobSettings):
         metavar="PATH",
         section="Task",
     )
-    text: str | None = opt(
-        None,
-        help="Name of the text column. Default: detected from the header.",
-        metavar="COLUMN",
-        section="Task",
-    )
+    text: str | None = text_column_option(section="Task")
     pair: str | None = opt(
         None,
         help="Name of the second text column, for text-pair tasks.",
         metavar="COLUMN",
         section="Task",
     )
-    label: str | None = opt(
-        None,
-        help=(
-            "Name of the label column, or comma-separated names of 0/1 indicator columns for a "
-            "multi-label task."
-        ),
-        metavar="COLUMN",
-        section="Task",
+    label: str | None = label_column_option(section="Task")
+    columns_version: int = columns_version_option()
+    optional_columns: bool = opt(
+        False,
+        help="Detect a named column that the table lacks, as `pretrain study` does.",
+        flag=False,
     )
     kind: TaskTypeName | None = opt(
         None,

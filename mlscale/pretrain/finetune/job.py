@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict
-from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.columns import ColumnSelection, get_text_columns
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
 from mlscale.core.data.labeled.stratify import sample_stratified, stratify_dataset
 from mlscale.core.data.model_names import HUB_PREFIX as HUB
@@ -106,10 +106,11 @@ def _serialize_best_model(
     """Return the files of the best epoch's model."""
     tuner.restore_best_weights()
     metadata = {"task": task.name, "kind": task.kind, "score": task.primary_metric}
+    columns = {"text_columns": list(get_text_columns(task.columns))}
     selection = {"seed": outcome["seed"], "epoch": outcome["best_epoch"], "dev": outcome["dev"]}
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(temporary, "model")
-        tuner.save_model(directory, metadata | selection)
+        tuner.save_model(directory, metadata | columns | selection)
         return read_directory(directory)
 
 
@@ -119,7 +120,13 @@ def load_configured_task(config: FinetuneConfig) -> LabeledDataset:
     Raises:
         UserError: The task cannot be read, or its training split has only one class.
     """
-    columns = ColumnSelection(config.text, config.pair, config.label)
+    columns = ColumnSelection(
+        config.text,
+        config.pair,
+        config.label,
+        version=config.columns_version,
+        is_optional=config.optional_columns,
+    )
     task = load_labeled_dataset(config.task, config.data, columns, kind=config.kind)
     if config.stratify:
         task = stratify_dataset(task)

@@ -6,7 +6,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.config.options import device_option
+from mlscale.core.config.options import (
+    device_option,
+    text_column_option,
+)
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 
@@ -41,8 +44,8 @@ class PredictConfig(SeededConfig):
         help="Second text of a pair, or the name of the column that contains the second texts.",
         metavar="TEXT|COLUMN",
     )
-    text: str | None = opt(
-        None, help="Name of the text column. Default: detected from the header.", metavar="COLUMN"
+    text: str | None = text_column_option(
+        help="Text column, or two comma-separated ones. Default: as in fine-tuning, or detected."
     )
     batch: int = opt(32, help="Maximum number of texts per batch.", cli_name="batch-size", ge=1)
     device: str = device_option(may_change=False)

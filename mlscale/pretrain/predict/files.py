@@ -7,10 +7,9 @@ after a first pass that counts their rows.
 from __future__ import annotations
 
 import contextlib
-import csv
 import json
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,19 +17,22 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.binary_tables import is_parquet, is_workbook
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.json_records import is_json
-from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, TEXT_COLUMNS, TEXT_PAIR_COLUMNS
+from mlscale.core.data.labeled.column_tables import ColumnTable, open_column_table
+from mlscale.core.data.labeled.columns import (
+    KNOWN_COLUMN_NAMES,
+    ColumnSelection,
+)
 from mlscale.core.data.saved_datasets import is_saved_dataset
-from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
+from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES, detect_text_file, ensure_regular_file
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.runs.results import to_jsonable
 from mlscale.core.system.files import replace_atomically, to_json
-from mlscale.core.system.safe_text import escape_csv_cell
+from mlscale.core.system.safe_text import format_csv_row
 
 if TYPE_CHECKING:
     from typing import TextIO
 
-    from mlscale.core.data.tables import InputTable
     from mlscale.pretrain.predict.config import PredictConfig
     from mlscale.pretrain.predict.predictor import Prediction
 
@@ -70,13 +72,21 @@ class PredictionInputs:
 
 
 @contextlib.contextmanager
-def open_prediction_inputs(config: PredictConfig) -> Iterator[PredictionInputs]:
+def open_prediction_inputs(
+    config: PredictConfig, training: Mapping[str, Any] | None = None
+) -> Iterator[PredictionInputs]:
     """Open the input named on the command line: a literal text, a text file or a table.
+
+    `training` is the metadata that `pretrain finetune` saved. Its text columns are preferred.
 
     Raises:
         UserError: The file is missing or unreadable, or lacks the requested column.
     """
     if not _is_file(config.texts):
+        if config.text is not None:
+            raise UserError(
+                f"--text-column requires a table, but {config.texts[:40]!r} is not a file"
+            )
         pair = () if config.pair is None else (config.pair,)
         row = InputRow((config.texts, *pair), (config.texts, *pair))
         yield PredictionInputs(("text", "pair")[: len(row.texts)], 1, lambda: iter([row]))
@@ -85,8 +95,14 @@ def open_prediction_inputs(config: PredictConfig) -> Iterator[PredictionInputs]:
         if _has_one_text_per_line(path, name, config):
             yield _read_lines(path, name)
             return
-        with open_table(path, known=KNOWN_COLUMN_NAMES) as table:
-            yield _read_table_column(table, config)
+        columns = ColumnSelection(
+            config.text,
+            config.pair,
+            preferred=tuple((training or {}).get("text_columns", ())),
+            version=1 if training and "text_columns" not in training else 2,
+        )
+        with open_column_table(path, columns) as opened:
+            yield _read_table_column(opened)
 
 
 def _is_file(text: str) -> bool:
@@ -153,9 +169,10 @@ def _read_lines(path: Path, name: str) -> PredictionInputs:
     return PredictionInputs(("text",), total, rows, text_file.notes)
 
 
-def _read_table_column(table: InputTable, config: PredictConfig) -> PredictionInputs:
+def _read_table_column(opened: ColumnTable) -> PredictionInputs:
     """Read the text column of a table, and its pair column if there is one."""
-    indices = _find_text_columns(table, config)
+    table, columns = opened.table, opened.resolve_texts()
+    indices = list(map(table.names.index, columns))
 
     def rows() -> Iterator[InputRow]:
         for _, cells in table.rows():
@@ -165,35 +182,8 @@ def _read_table_column(table: InputTable, config: PredictConfig) -> PredictionIn
     total = sum(1 for _ in table.rows())
     if not total:
         raise table.error("the table has a header but no rows")
-    return PredictionInputs(table.names, total, rows, table.notes)
-
-
-def _find_text_columns(table: InputTable, config: PredictConfig) -> list[int]:
-    """Return the index of the text column, followed by that of the pair column if there is one."""
-    named = [column for column in (config.text, config.pair) if column is not None]
-    for name in named:
-        if name not in table.names:
-            close = find_closest_match(name, table.names)
-            raise table.error(
-                f"column {name!r} not found",
-                f"did you mean {close!r}?" if close else f"columns: {', '.join(table.names)}",
-            )
-    if config.text is not None:
-        return [table.names.index(column) for column in named]
-    if config.pair is None:
-        for pair in TEXT_PAIR_COLUMNS:
-            both = table.find_columns({name: (name,) for name in pair})
-            if len(both) == 2:
-                return [both[name] for name in pair]
-    others = {name: (name,) for name in TEXT_COLUMNS if name != config.pair}
-    candidates = list(table.find_columns(others).values())
-    if not candidates and len(table.names) == 1 + len(named):
-        candidates = [index for index, name in enumerate(table.names) if name != config.pair]
-    if not candidates:
-        raise table.error(
-            "cannot detect the text column", f"choose one with --text: {', '.join(table.names)}"
-        )
-    return [candidates[0], *(table.names.index(column) for column in named)]
+    notes = opened.selection.describe_texts(columns, table.names)
+    return PredictionInputs(table.names, total, rows, (*table.notes, *notes))
 
 
 @contextlib.contextmanager
@@ -224,18 +214,10 @@ def open_prediction_writer(
 def _make_csv_writer(
     file: TextIO, columns: Sequence[str], keys: Sequence[str]
 ) -> Callable[[Sequence[Any], Prediction], None]:
-    writer = csv.writer(file, lineterminator="\n")
-    writer.writerow(
-        [escape_csv_cell(cell) for cell in (*columns, *deduplicate_field_names(keys, columns))]
-    )
+    file.write(format_csv_row((*columns, *deduplicate_field_names(keys, columns))))
 
     def write(cells: Sequence[Any], prediction: Prediction) -> None:
-        writer.writerow(
-            [
-                escape_csv_cell(_flatten_cell(cell))
-                for cell in (*cells, *(prediction[key] for key in keys))
-            ]
-        )
+        file.write(format_csv_row(map(_flatten_cell, (*cells, *(prediction[key] for key in keys)))))
 
     return write
 

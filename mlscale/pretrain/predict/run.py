@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.resources.devices import resolve_device
 from mlscale.core.runs.results import Metric, Result
+from mlscale.pretrain.finetune.model import FINETUNE_METADATA_KEY
 from mlscale.pretrain.predict.files import open_prediction_inputs, open_prediction_writer
 from mlscale.pretrain.predict.predictor import Predictor
 from mlscale.pretrain.runs import resolve_model_path
@@ -44,8 +45,9 @@ def run(config: PredictConfig, run: Run) -> Result:
     """
     run.device = resolve_device(config.device)
     path = resolve_model_path(config.model, "pretrain.finetune", run, hint=FINETUNED_MODEL_HINT)
-    with open_prediction_inputs(config) as texts, contextlib.ExitStack() as stack:
-        tuned = load_tuned(path)
+    tuned = load_tuned(path)
+    training = getattr(tuned.model.config, FINETUNE_METADATA_KEY, None)
+    with open_prediction_inputs(config, training) as texts, contextlib.ExitStack() as stack:
         model = Predictor(tuned, device=run.device, batch=config.batch)
         for note in (*tuned.notes, *texts.notes):
             run.note(note)

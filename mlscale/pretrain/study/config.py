@@ -7,7 +7,13 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import InvalidOptionError, opt, validate_fields
-from mlscale.core.config.options import checkpoint_interval_option, report_option, seeds_option
+from mlscale.core.config.options import (
+    checkpoint_interval_option,
+    columns_version_option,
+    label_column_option,
+    report_option,
+    seeds_option,
+)
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.resources.devices import check_device_name
@@ -93,7 +99,11 @@ class StudyConfig(CorpusConfig, JobSettings):
     kind: TaskTypeName | None = opt(
         None,
         help="Task type of all fine-tuning tasks. Default: inferred from each task's labels.",
-        flag=False,
+        metavar="KIND",
+        section="Grid",
+    )
+    label_column: str | None = label_column_option(
+        help="Column with the label, in the tasks that have it. Default: detected.", section="Grid"
     )
     train_texts: int | None = opt(
         None, help="Maximum number of training examples per fine-tuning task.", ge=2, flag=False
@@ -107,6 +117,7 @@ class StudyConfig(CorpusConfig, JobSettings):
     checkpoint_every_s: float = checkpoint_interval_option(300.0, ge=0, flag=False)
     report: bool = report_option()
     log_to: TrackerNames = log_to_option()
+    columns_version: int = columns_version_option()
 
     def __post_init__(self) -> None:
         """Validate the grid and the pretraining config of each model size."""
@@ -160,6 +171,10 @@ class StudyConfig(CorpusConfig, JobSettings):
             task=name,
             data=data,
             kind=self.kind,
+            text=self.column or None if self.columns_version > 1 else None,
+            label=self.label_column,
+            optional_columns=self.columns_version > 1,
+            columns_version=self.columns_version,
             stratify=self.stratify,
             seed=seed,
             seeds=1,

@@ -11,10 +11,10 @@ and its baselines are specific to mlscale.
 from __future__ import annotations
 
 import functools
-import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.reader_flags import replace_flags_in_errors
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.errors import UserError
 from mlscale.core.resources.size_checks import fit_sweep, override
@@ -50,6 +50,8 @@ if TYPE_CHECKING:
 
 GRID_CELL_JOB_FUNCTION = "mlscale.pretrain.study.jobs:run_cell_job"
 PRELOADED_MODULES = ("torch._dynamo", "sklearn.metrics")
+
+READER_FLAG_REPLACEMENTS = {r"--task\b": "--tasks", "--data ": "--tasks NAME="}
 
 
 def run(config: StudyConfig, run: Run) -> Result:
@@ -129,27 +131,17 @@ def load_study_tasks(config: StudyConfig, run: Run) -> dict[str, LabeledDataset]
     """
     tasks: dict[str, LabeledDataset] = {}
     for spec in config.tasks:
-        try:
+        with replace_flags_in_errors(READER_FLAG_REPLACEMENTS):
             task = load_configured_task(config.tuning(spec, seed=config.seed, ckpt=Path()))
-        except UserError as error:
-            raise UserError(error.message, error.hint and _adapt_kind_advice(error.hint)) from error
         if task.name in {other.name for other in tasks.values()}:
             raise UserError(f"--tasks has two tasks named {task.name}", "rename one of the files")
         check_dataset_unchanged(
             task, [record for record in run.records if record.get("task") == task.name]
         )
         for note in (task.source.format_summary(), *task.notes):
-            run.note(_adapt_kind_advice(note))
+            run.note(note)
         tasks[spec] = task
     return tasks
-
-
-def _adapt_kind_advice(advice: str) -> str:
-    """Rewrite advice about `--kind`, which this command accepts only in a `--config` file."""
-    value = re.fullmatch(r"use --kind (\w+)", advice)
-    if value:
-        return f'set "kind": "{value[1]}" in a --config file'
-    return advice.replace("--kind", '"kind" in a --config file')
 
 
 def _remove_job_checkpoints(job: Job) -> None:

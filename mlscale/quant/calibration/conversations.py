@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.conversations import Completion, find_record_columns, parse_record
+from mlscale.core.data.conversations import Completion, parse_record, remove_nulls
 from mlscale.core.tasks.pretrained.chat_encoding import render_messages
 
 if TYPE_CHECKING:
@@ -14,16 +14,10 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.dataset_reader import DatasetReader
 
 
-def find_conversation_columns(names: Sequence[str], first_row: Sequence[Any]) -> dict[str, int]:
-    """Return the column index of each role if a table has fine-tuning records, otherwise {}."""
-    columns = {role: names.index(name) for role, name in find_record_columns(names).items()}
-    cell = first_row[columns["messages"]] if "messages" in columns and first_row else None
-    is_transcript = isinstance(cell, str) and not cell.lstrip().startswith("[")
-    return {} if is_transcript else columns
-
-
-def render_record(cells: Mapping[str, Any], tokenizer: Any) -> str:
+def render_record(cells: Mapping[str, Any], tokenizer: Any, *, drops_nulls: bool) -> str:
     """Return a record as the model sees it, without the BOS token that the tokenizer adds.
+
+    With `drops_nulls`, the nulls that a columnar format adds to tool calls are removed.
 
     Raises:
         UserError: The record is malformed, or the chat template rejects it.
@@ -31,6 +25,7 @@ def render_record(cells: Mapping[str, Any], tokenizer: Any) -> str:
     record = parse_record(cells)
     if record is None:
         return ""
+    record = remove_nulls(record) if drops_nulls else record
     if isinstance(record, Completion):
         return record.prompt + record.completion
     if not getattr(tokenizer, "chat_template", None):
@@ -41,23 +36,24 @@ def render_record(cells: Mapping[str, Any], tokenizer: Any) -> str:
 
 
 def iter_rendered_records(
-    table: InputTable, columns: Mapping[str, int], reader: DatasetReader, tokenizer: Any
+    table: InputTable, columns: Mapping[str, str], reader: DatasetReader, tokenizer: Any
 ) -> Iterator[str]:
     """Yield the text of each record of a table."""
     required = [role for role in ("messages", "completion", "response") if role in columns]
+    drops_nulls = table.is_columnar and reader.columns.version > 1
     for line, cells in reader.iter_rows(table, columns, required):
         with table.errors_at(line):
-            text = render_record(cells, tokenizer)
+            text = render_record(cells, tokenizer, drops_nulls=drops_nulls)
         if text:
             yield text
 
 
-def describe_rendering(columns: Mapping[str, int], names: Sequence[str], tokenizer: Any) -> str:
+def describe_rendering(columns: Mapping[str, str], names: Sequence[str], tokenizer: Any) -> str:
     """Return the note that says which columns are read, and how."""
     method = (
         "conversations are rendered with the chat template"
         if getattr(tokenizer, "chat_template", None)
         else "conversations are read as plain text, because the tokenizer has no chat template"
     )
-    used = ", ".join(repr(names[index]) for index in sorted(columns.values()))
+    used = ", ".join(repr(name) for name in names if name in columns.values())
     return f"reading records from {used}; {method}"

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from mlscale.core.data.labeled.column_tables import MAX_SAMPLE_BYTES, ColumnTable, open_column_table
+from mlscale.core.data.labeled.columns import ColumnSelection, get_text_columns
 from mlscale.core.data.resolve import resolve_dataset
 from mlscale.core.data.source import DataSource, describe_usage
 from mlscale.core.data.splits import DatasetFiles
 from mlscale.core.data.text_files import MAX_CHAR_BYTES
+from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest
 from mlscale.core.report.numbers import format_count
+from mlscale.quant.calibration.columns import (
+    restore_legacy_columns,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -50,9 +57,11 @@ class DatasetReader:
 
     Attributes:
         shards: The files to read, in order.
+        columns: The columns that the user named, and those of the shards that were read.
     """
 
-    def __init__(self, path: Path, *, held_out: bool = False) -> None:
+    def __init__(self, path: Path, columns: ColumnSelection, *, held_out: bool = False) -> None:
+        self.columns = _prefer_training_columns(path, columns) if held_out else columns
         self._path, self._split = path, "test" if held_out else "train"
         self._notes: list[str] = []
         self._roles: dict[str, str] = {}
@@ -64,15 +73,28 @@ class DatasetReader:
             unused = [*(file for split in files.shards.values() for file in split), *files.unused]
         self._files = DatasetFiles({"test" if held_out else "train": self.shards}, unused)
 
+    @contextlib.contextmanager
+    def open(self, shard: Path, *, reads_all: bool = False) -> Iterator[ColumnTable]:
+        """Open a shard as a table. Unless `reads_all`, only its beginning is scanned."""
+        limit = None if reads_all else MAX_SCANNED_BYTES
+        with open_column_table(shard, self.columns, max_scanned_bytes=limit) as opened:
+            selection = restore_legacy_columns(opened.selection, opened.table.names, opened.sample)
+            yield opened._replace(selection=selection)
+
     def iter_rows(
-        self, table: InputTable, columns: Mapping[str, int], required: Sequence[str]
+        self, table: InputTable, columns: Mapping[str, str], required: Sequence[str]
     ) -> Iterator[tuple[int, dict[str, Any]]]:
-        """Yield the line number and the cells by role of each row that has all required cells."""
+        """Yield the line number and the cells by role of each row that has all required cells.
+
+        Several columns of one role are numbered, as in "label 1".
+        """
         self._notes += table.notes
-        roles = {index: role for role, index in columns.items()}
-        self._roles |= {name: roles.get(i, "unused") for i, name in enumerate(table.names) if name}
+        roles = {name: role.partition(" ")[0] for role, name in columns.items()}
+        self._roles |= {name: roles.get(name, "unused") for name in table.names if name}
+        self.columns = replace(self.columns, preferred=get_text_columns(roles))
+        indices = {role: table.names.index(name) for role, name in columns.items()}
         for line, row in table.rows():
-            cells = {role: row[index] for role, index in columns.items()}
+            cells = {role: row[index] for role, index in indices.items()}
             is_complete = all(
                 cells[role] is not None and str(cells[role]).strip() for role in required
             )
@@ -126,3 +148,18 @@ class DatasetReader:
             hashed=hashed,
             usage=describe_usage(self._files, self._roles, self._counts if self._roles else {}),
         )
+
+
+def name_text_roles(texts: Sequence[str]) -> dict[str, str]:
+    """Return the "text" column, and the "pair" column if there are two."""
+    return dict(zip(("text", "pair"), texts, strict=False))
+
+
+def _prefer_training_columns(path: Path, columns: ColumnSelection) -> ColumnSelection:
+    """Make the held-out split of a directory use the text columns of its training split."""
+    if path.is_dir():
+        with contextlib.suppress(UserError):  # there may be no training split
+            train = resolve_dataset(path).shards["train"][0]
+            with open_column_table(train, columns, max_scanned_bytes=MAX_SAMPLE_BYTES) as opened:
+                return replace(columns, preferred=opened.resolve_texts())
+    return columns

@@ -22,6 +22,10 @@ from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.calibration.columns import (
+    LEGACY_TEXT_NAMES,
+    select_columns,
+)
 from mlscale.quant.calibration.examples import (
     IGNORE_INDEX,
     INPUT_IDS_KEY,
@@ -36,7 +40,7 @@ from mlscale.quant.calibration.images import (
 )
 from mlscale.quant.calibration.sampling import sample_responses
 from mlscale.quant.calibration.sequences import get_max_length, load_sequences
-from mlscale.quant.calibration.text import TEXT_COLUMN_NAMES, get_special_token_ids, is_table_file
+from mlscale.quant.calibration.text import get_special_token_ids, is_table_file
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.checkpoint import get_vocab_size
 from mlscale.quant.loading.tokenizers import has_processor
@@ -57,7 +61,7 @@ INSTRUCTION = "Describe this image."
 MAX_IMAGE_SIDE = 896
 """Larger images are downscaled, because some processors produce tokens in proportion to area."""
 FILE_COLUMN_NAMES = ("file_name", "filename", "image", "image_path", "file", "path")
-CAPTION_COLUMN_NAMES = ("caption", *TEXT_COLUMN_NAMES, "description")
+CAPTION_COLUMN_NAMES = ("caption", *LEGACY_TEXT_NAMES, "description")
 PROCESSOR_HINT = (
     "pass --base-model HUB_ID_OR_DIR with the model's processor files, or omit --images to use "
     "only the language model"
@@ -77,7 +81,7 @@ def load_image_text_examples(
     """
     model: Any = checkpoint.model
     processor = _load_processor(checkpoint)
-    captioned = _read_captions(config.text, directory, config.sequences)
+    captioned = _read_captions(config.text, config.text_column, directory, config.sequences)
     paths = [path for path, _ in captioned] or find_media_files(directory, IMAGE_SUFFIXES, "images")
     notes = describe_too_few_examples(len(paths), config.sequences, "image")
     if getattr(processor.image_processor, "do_image_splitting", False):
@@ -109,7 +113,7 @@ def load_image_text_examples(
         responses = [torch.tensor(ids[:length]) for ids in encoded["input_ids"]]
         notes.append(f"each image is followed by its caption in {config.text}")
     elif config.text:
-        responses = _read_passages(config.text, checkpoint, length, len(prompts))
+        responses = _read_passages(config, checkpoint, length, len(prompts))
         notes.append(
             f"each image is followed by a passage of {config.text}; text that is unrelated to the "
             "images understates the vision tower's error"
@@ -239,14 +243,17 @@ def _append_response(prompt: ModelInputs, response_N: Tensor, model: Any) -> Mod
     return example
 
 
-def _read_captions(text: str, directory: Path, num_examples: int) -> list[tuple[Path, str]]:
+def _read_captions(
+    text: str, column: str | None, directory: Path, num_examples: int
+) -> list[tuple[Path, str]]:
     """Return (image, caption) pairs if `--text` is a table with both columns, or else []."""
     path = Path(text)
     if not text or not is_table_file(path) or not path.is_file():
         return []
     pairs: list[tuple[Path, str]] = []
-    with open_table(path, known=(*FILE_COLUMN_NAMES, *CAPTION_COLUMN_NAMES)) as table:
-        columns = table.find_columns({"image": FILE_COLUMN_NAMES, "text": CAPTION_COLUMN_NAMES})
+    caption_names = (column,) if column else CAPTION_COLUMN_NAMES
+    with open_table(path, known=(*FILE_COLUMN_NAMES, *caption_names)) as table:
+        columns = table.find_columns({"image": FILE_COLUMN_NAMES, "text": caption_names})
         if len(columns) < 2:
             return []
         for line, row in table.rows():
@@ -267,9 +274,11 @@ def _read_captions(text: str, directory: Path, num_examples: int) -> list[tuple[
     return pairs
 
 
-def _read_passages(text: str, checkpoint: Checkpoint, length: int, count: int) -> list[Tensor]:
+def _read_passages(
+    config: CalibrationSettings, checkpoint: Checkpoint, length: int, count: int
+) -> list[Tensor]:
     """Return `count` token sequences (N,) of `--text`, which repeat if the text is too short."""
-    tokenizer = checkpoint.tokenizer
+    text, tokenizer = config.text, checkpoint.tokenizer
     prefix, suffix = ([], []) if text.endswith(".npy") else get_special_token_ids(tokenizer)
     passages = load_sequences(
         text,
@@ -277,6 +286,7 @@ def _read_passages(text: str, checkpoint: Checkpoint, length: int, count: int) -
         vocabulary=get_vocab_size(checkpoint),
         length=length + len(prefix) + len(suffix),
         num_sequences=count,
+        columns=select_columns(config),
         pad_id=getattr(tokenizer, "pad_token_id", None),
     ).ids
     stripped = [ids_N[len(prefix) : len(ids_N) - len(suffix)] for ids_N in passages]

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.audio import load_calibration_audio
+from mlscale.quant.calibration.columns import (
+    select_columns,
+)
 from mlscale.quant.calibration.decoder_targets import add_generated_targets, is_encoder_decoder
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
 from mlscale.quant.calibration.image_text import load_image_text_examples
 from mlscale.quant.calibration.images import load_calibration_images
 from mlscale.quant.calibration.pairs import load_sentence_pairs, load_text_pairs
 from mlscale.quant.calibration.sequences import load_text_calibration_data
+from mlscale.quant.calibration.text import is_table_file
 from mlscale.quant.multimodal import is_vision_language_model
 
 if TYPE_CHECKING:
@@ -50,7 +55,24 @@ def load_calibration_data(
     Raises:
         UserError: The data is invalid, or its modality does not match the model.
     """
-    model = checkpoint.model
+    has_task = bool(getattr(config, "task", None))
+    named = {"--text-column": config.text_column, "--label-column": config.label_column}
+    flags = [flag for flag, value in named.items() if value and not has_task]
+    if flags and not config.text:
+        raise UserError(f"{flags[0]} requires a table", "pass one with --text FILE")
+    examples = _load_for_modality(config, checkpoint, reporter, mixed=mixed)
+    path = Path(config.text)
+    has_columns = (examples.source.usage or {}).get("columns") or config.text.startswith("hf:")
+    if flags and not has_columns and not is_table_file(path):
+        notes = (f"{flag} is not used, because {path} is not a table" for flag in flags)
+        return replace(examples, notes=(*examples.notes, *notes))
+    return examples
+
+
+def _load_for_modality(
+    config: CalibrationSettings, checkpoint: Checkpoint, reporter: Reporter | None, *, mixed: bool
+) -> CalibrationData:
+    model, columns = checkpoint.model, select_columns(config)
     assert model is not None  # noqa: S101 - checked by the caller
     modality = MODALITY_BY_INPUT_NAME[str(getattr(model, "main_input_name", INPUT_IDS_KEY))]
     is_multimodal = is_vision_language_model(model)
@@ -75,11 +97,13 @@ def load_calibration_data(
             config.audio, checkpoint, config.sequences, seed=config.seed
         )
     elif needs_targets and (
-        pairs := load_text_pairs(config.text, checkpoint, config.length, config.sequences)
+        pairs := load_text_pairs(config.text, checkpoint, config.length, config.sequences, columns)
     ):
         return pairs
     elif type(model).__name__.endswith("ForSequenceClassification") and (
-        pairs := load_sentence_pairs(config.text, checkpoint, config.length, config.sequences)
+        pairs := load_sentence_pairs(
+            config.text, checkpoint, config.length, config.sequences, columns
+        )
     ):
         examples = pairs
     else:

@@ -5,30 +5,37 @@ Shape letters: N tokens.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
 
+from mlscale.core.data.labeled.columns import (
+    TEXT_COLUMNS,
+    ColumnSelection,
+    match_column,
+)
 from mlscale.core.data.source import hash_texts
-from mlscale.quant.calibration.dataset_reader import DatasetReader
+from mlscale.quant.calibration.columns import (
+    DETECTED_COLUMNS,
+    LEGACY_TEXT_NAMES,
+)
+from mlscale.quant.calibration.dataset_reader import DatasetReader, name_text_roles
 from mlscale.quant.calibration.decoder_targets import attach_decoder_targets
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.calibration.images import describe_too_few_examples
 from mlscale.quant.calibration.sequences import get_max_length, ids_to_inputs
 from mlscale.quant.calibration.text import (
-    KNOWN_COLUMN_NAMES,
-    TEXT_COLUMN_NAMES,
-    find_text_columns,
     is_table_file,
-    open_corpus_table,
 )
 
 if TYPE_CHECKING:
+    from mlscale.core.data.labeled.column_tables import ColumnTable
     from mlscale.quant.loading.checkpoint import Checkpoint
 
-SOURCE_COLUMN_NAMES = (*TEXT_COLUMN_NAMES, "source", "input", "question", "prompt", "src")
+SOURCE_COLUMN_NAMES = (*LEGACY_TEXT_NAMES, "source", "input", "question", "prompt", "src")
 TARGET_COLUMN_NAMES = (
     "target",
     "answer",
@@ -43,7 +50,13 @@ TARGET_COLUMN_NAMES = (
 
 
 def load_text_pairs(
-    text: str, checkpoint: Checkpoint, length: int, num_examples: int, *, held_out: bool = False
+    text: str,
+    checkpoint: Checkpoint,
+    length: int,
+    num_examples: int,
+    selection: ColumnSelection,
+    *,
+    held_out: bool = False,
 ) -> CalibrationData | None:
     """Load source and target pairs, or return None if `text` is not a table with both columns.
 
@@ -52,6 +65,7 @@ def load_text_pairs(
         checkpoint: Checkpoint of an encoder-decoder model.
         length: Maximum number of tokens in a source or a target.
         num_examples: Number of pairs to load.
+        selection: The source column as the text, and the target column as the label.
         held_out: Read the validation or test split of a directory.
 
     Raises:
@@ -60,14 +74,14 @@ def load_text_pairs(
     path, tokenizer = Path(text), checkpoint.tokenizer
     if tokenizer is None or not text or not path.exists():
         return None
-    reader = DatasetReader(path, held_out=held_out)
+    reader = DatasetReader(path, selection, held_out=held_out)
     pairs: list[tuple[str, str]] = []
     for shard in reader.shards:
         if not is_table_file(shard):
             return None
-        with open_corpus_table(shard, (*SOURCE_COLUMN_NAMES, *TARGET_COLUMN_NAMES)) as table:
-            names = {"text": SOURCE_COLUMN_NAMES, "answer": TARGET_COLUMN_NAMES}
-            if len(columns := table.find_columns(names)) < 2:
+        with reader.open(shard) as opened:
+            table = opened.table
+            if not (columns := _find_source_and_target(opened, reader.columns)):
                 return None
             rows = islice(
                 reader.iter_rows(table, columns, list(columns)), num_examples - len(pairs)
@@ -91,8 +105,27 @@ def load_text_pairs(
     return attach_decoder_targets(examples, targets, checkpoint.model)
 
 
+def _find_source_and_target(opened: ColumnTable, selection: ColumnSelection) -> dict[str, str]:
+    """Return the "text" and "answer" columns of a table, or {} if it lacks either."""
+    names, where = opened.table.names, opened.table.name
+    selection, _ = selection.drop_missing(names, where)
+    candidates = [name for name in names if not match_column([selection.text or ""], [name])]
+    target = match_column([selection.label] if selection.label else TARGET_COLUMN_NAMES, candidates)
+    others = [name for name in names if name != target]
+    source = match_column(SOURCE_COLUMN_NAMES, others)
+    is_conventional = selection.version > 1 and match_column(TEXT_COLUMNS, others)
+    if selection.text or is_conventional or (selection.label and not source):
+        texts = replace(selection, label=target).find_texts(names, where, opened.sample)
+        source = next(iter(texts), None)
+    return {"text": source, "answer": target} if source and target else {}
+
+
 def load_sentence_pairs(
-    text: str, checkpoint: Checkpoint, length: int, num_examples: int
+    text: str,
+    checkpoint: Checkpoint,
+    length: int,
+    num_examples: int,
+    selection: ColumnSelection = DETECTED_COLUMNS,
 ) -> CalibrationData | None:
     """Load one example per sentence pair, or return None if `text` is not a table of pairs.
 
@@ -102,13 +135,14 @@ def load_sentence_pairs(
     path, tokenizer = Path(text), checkpoint.tokenizer
     if tokenizer is None or not text or not path.exists():
         return None
-    reader = DatasetReader(path)
+    reader = DatasetReader(path, selection)
     pairs: list[tuple[str, str]] = []
     for shard in reader.shards:
         if not is_table_file(shard):
             return None
-        with open_corpus_table(shard, KNOWN_COLUMN_NAMES) as table:
-            if len(columns := find_text_columns(table)) < 2:
+        with reader.open(shard) as opened:
+            table = opened.table
+            if len(columns := name_text_roles(opened.find_texts())) < 2:
                 return None
             rows = islice(
                 reader.iter_rows(table, columns, list(columns)), num_examples - len(pairs)

@@ -24,6 +24,10 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocations import Allocation
 from mlscale.core.resources.size_checks import check_sizes
+from mlscale.quant.calibration.columns import (
+    DETECTED_COLUMNS,
+    select_columns,
+)
 from mlscale.quant.calibration.dataset_reader import mark_extent
 from mlscale.quant.calibration.examples import (
     IGNORE_INDEX,
@@ -48,6 +52,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
+    from mlscale.core.data.labeled.columns import ColumnSelection
     from mlscale.core.runs.reporter import Reporter
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.options import CalibrationSettings
@@ -97,6 +102,7 @@ def load_text_calibration_data(
         length=length,
         num_sequences=config.sequences,
         pad_id=settings.get("pad_token_id"),
+        columns=select_columns(config),
         seed=config.seed,
     )
     if max_length < config.length:
@@ -138,6 +144,7 @@ def load_sequences(
     num_sequences: int,
     pad_id: int | None = None,
     seed: int = 0,
+    columns: ColumnSelection = DETECTED_COLUMNS,
 ) -> CalibrationData:
     """Load the token sequences that a `--text` value refers to.
 
@@ -150,6 +157,7 @@ def load_sequences(
         num_sequences: Number of sequences to load.
         pad_id: Padding ID in a `.npy` file. Negative IDs always count as padding.
         seed: Seed for random IDs.
+        columns: The columns to read from a table.
 
     Raises:
         UserError: The text is unreadable or too short, or has IDs outside the vocabulary.
@@ -159,7 +167,7 @@ def load_sequences(
     elif tokenizer is None:
         sequences = _sample_random_tokens(text, vocabulary, length, num_sequences, seed)
     else:
-        content = read_calibration_text(text, tokenizer, length * num_sequences)
+        content = read_calibration_text(text, tokenizer, length * num_sequences, columns)
         sequences = _split_text(text, content, tokenizer, length, num_sequences)
     _check_ids(sequences, vocabulary)
     return sequences

@@ -6,47 +6,42 @@ import hashlib
 import itertools
 import platform
 import re
-from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.conversations import RECORD_COLUMNS
-from mlscale.core.data.hub import load_hub_split, parse_dataset_spec
-from mlscale.core.data.labeled.columns import TEXT_PAIR_COLUMNS
+from mlscale.core.data.hub import load_hub_split, parse_dataset_spec, sample_records
 from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.source import DataSource
-from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
+from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
 from mlscale.core.data.text_files import read_text_file as read_text_file
 from mlscale.core.errors import UserError
+from mlscale.quant.calibration.columns import (
+    DETECTED_COLUMNS,
+    restore_legacy_columns,
+)
 from mlscale.quant.calibration.conversations import (
     describe_rendering,
-    find_conversation_columns,
     iter_rendered_records,
     render_record,
 )
 from mlscale.quant.calibration.dataset_reader import (
-    MAX_SCANNED_BYTES,
     MAX_TEXT_CHARS,
     DatasetReader,
     mark_extent,
+    name_text_roles,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
-    from contextlib import AbstractContextManager
+    from collections.abc import Iterable
 
-    from mlscale.core.data.tables import InputTable
+    from mlscale.core.data.labeled.columns import (
+        ColumnSelection,
+    )
 
 
 TEXT_OPTION_HINT = "--text takes a file, hf:NAME or ids.npy"
-TEXT_COLUMN_NAMES = ("text", "content", "sentence", "document", "passage", "article", "body")
-"""Recognized names of the text column, in order of preference."""
-SENTENCE_PAIR_COLUMNS = (("text", "text_pair"), ("text_a", "text_b"), *TEXT_PAIR_COLUMNS)
-KNOWN_COLUMN_NAMES = (*TEXT_COLUMN_NAMES, *itertools.chain(*SENTENCE_PAIR_COLUMNS))
 MAX_RENDERED_RECORDS = 20_000
-COLUMN_DETECTION_ROWS = 100
-"""Number of rows inspected to find the text column if none has a recognized name."""
 MAX_HUB_ROWS = 20_000
 """Number of leading rows read from a Hugging Face Hub dataset."""
 INITIAL_CHARS_PER_TOKEN = 8
@@ -58,7 +53,10 @@ TOKENIZE_MARGIN_TOKENS = 16
 
 
 def read_calibration_text(
-    text: str, tokenizer: Any = None, num_tokens: int = 0
+    text: str,
+    tokenizer: Any = None,
+    num_tokens: int = 0,
+    columns: ColumnSelection = DETECTED_COLUMNS,
 ) -> tuple[str, DataSource, tuple[str, ...]]:
     """Read the text that a `--text` value refers to, and return it with its source and notes.
 
@@ -72,7 +70,7 @@ def read_calibration_text(
         return *load_default_text(), ()
     max_chars = max(MAX_TEXT_CHARS, MAX_CHARS_PER_TOKEN * num_tokens)
     if text.startswith("hf:"):
-        return _from_hub(text, tokenizer, max_chars)
+        return _from_hub(text, columns, tokenizer, max_chars)
     file_notes: list[str] = []
 
     def read_shard(shard: Path) -> str:
@@ -82,7 +80,7 @@ def read_calibration_text(
 
     path = Path(text)
     try:
-        reader = DatasetReader(path)
+        reader = DatasetReader(path, columns)
         characters = _join_texts(map(read_shard, reader.shards), max_chars)
     except UserError as error:
         raise UserError(error.message, error.hint or TEXT_OPTION_HINT) from error
@@ -109,11 +107,6 @@ def _join_texts(texts: Iterable[str], max_chars: int) -> str:
     return TEXT_SEPARATOR.join(parts)[:max_chars]
 
 
-def open_corpus_table(path: Path, known: Collection[str]) -> AbstractContextManager[InputTable]:
-    """Open a table of which only the first rows will be read."""
-    return open_table(path, known=known, max_scanned_bytes=MAX_SCANNED_BYTES)
-
-
 def _read_file(
     path: Path, reader: DatasetReader, tokenizer: Any, max_chars: int
 ) -> tuple[str, tuple[str, ...]]:
@@ -122,11 +115,19 @@ def _read_file(
         return read_text_file(path, max_chars)
     records = {}
     try:
-        if records := find_table_records(path):
-            return _read_records(path, records, reader, tokenizer, max_chars)
-        return _read_text_column(path, reader, max_chars)
+        with reader.open(path) as opened:
+            table = opened.table
+            if records := opened.find_records():
+                texts = iter_rendered_records(table, records, reader, tokenizer)
+                characters = _join_texts(itertools.islice(texts, MAX_RENDERED_RECORDS), max_chars)
+                return characters, (describe_rendering(records, table.names, tokenizer),)
+            columns = name_text_roles(opened.resolve_texts())
+            rows = reader.iter_rows(table, columns, list(columns))
+            texts = (str(cell) for _, cells in rows for cell in cells.values())
+            names = " and ".join(f"column {name!r}" for name in columns.values())
+            return _join_texts(texts, max_chars), (f"reading text from {names}",)
     except UserError:
-        if records or ".json" not in path.suffixes:
+        if records or reader.columns.text or ".json" not in path.suffixes:
             raise
         characters, notes = read_text_file(path, max_chars)  # JSON is valid text for code models
         return characters, (
@@ -145,90 +146,38 @@ def is_table_file(path: Path) -> bool:
     return bool(suffixes) and suffixes[-1] in TABLE_SUFFIXES - {".txt"}
 
 
-def find_text_columns(table: InputTable) -> dict[str, int]:
-    """Return the index of the "text" column, and of the "pair" column of sentence pairs."""
-    for first, second in SENTENCE_PAIR_COLUMNS:
-        if len(columns := table.find_columns({"text": [first], "pair": [second]})) == 2:
-            return columns
-    return table.find_columns({"text": TEXT_COLUMN_NAMES})
-
-
-def find_table_records(path: Path) -> dict[str, int]:
-    """Return the columns of a table's fine-tuning records, or {} if it has a text column."""
-    with open_corpus_table(path, (*KNOWN_COLUMN_NAMES, *RECORD_COLUMNS)) as table:
-        if find_text_columns(table):
-            return {}
-        first_row = next((row for _, row in table.rows()), ())
-        return find_conversation_columns(table.names, first_row)
-
-
-def _read_records(
-    path: Path, columns: Mapping[str, int], reader: DatasetReader, tokenizer: Any, max_chars: int
-) -> tuple[str, tuple[str, ...]]:
-    with open_corpus_table(path, (*KNOWN_COLUMN_NAMES, *RECORD_COLUMNS)) as table:
-        texts = iter_rendered_records(table, columns, reader, tokenizer)
-        characters = _join_texts(itertools.islice(texts, MAX_RENDERED_RECORDS), max_chars)
-        return characters, (describe_rendering(columns, table.names, tokenizer),)
-
-
-def _read_text_column(
-    path: Path, reader: DatasetReader, max_chars: int
-) -> tuple[str, tuple[str, ...]]:
-    """Return a table's texts joined by blank lines, and notes that name their columns."""
-    with open_corpus_table(path, KNOWN_COLUMN_NAMES) as table:
-        columns = find_text_columns(table)
-        if not columns:
-            column = _find_wordiest_column(
-                row for _, row in itertools.islice(table.rows(), COLUMN_DETECTION_ROWS)
-            )
-            if column is None:
-                raise table.error(
-                    "no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}"
-                )
-            columns = {"text": column}
-        rows = reader.iter_rows(table, columns, list(columns))
-        texts = (str(cell) for _, cells in rows for cell in cells.values())
-        characters = _join_texts(texts, max_chars)
-        names = " and ".join(f"column {table.names[index]!r}" for index in columns.values())
-        return characters, (f"reading text from {names}",)
-
-
-def _find_wordiest_column(rows: Iterable[Sequence[Any]]) -> int | None:
-    """Return the index of the column with the most words, or None if no cell has several."""
-    words: Counter[int] = Counter()
-    for row in rows:
-        for column, cell in enumerate(row):
-            words[column] += len(cell.split()) - 1 if isinstance(cell, str) and cell.strip() else 0
-    column, num_words = words.most_common(1)[0] if words else (0, 0)
-    return column if num_words else None
-
-
-def _from_hub(text: str, tokenizer: Any, max_chars: int) -> tuple[str, DataSource, tuple[str, ...]]:
+def _from_hub(
+    text: str, columns: ColumnSelection, tokenizer: Any, max_chars: int
+) -> tuple[str, DataSource, tuple[str, ...]]:
     dataset = parse_dataset_spec(text)
     name = dataset.repository
     try:
         split = load_hub_split(name, dataset.config, dataset.split or "train")
     except UserError as error:
         raise UserError(error.message, "pass a local file with --text FILE") from error
-    rows = list(itertools.islice(split, COLUMN_DETECTION_ROWS))
-    names = list(rows[0]) if rows else []
-    records = {}
-    if rows and not set(TEXT_COLUMN_NAMES) & {dataset.column or "", *names}:
-        records = find_conversation_columns(names, list(rows[0].values()))
-    if records and dataset.column in (None, *(names[index] for index in records.values())):
-        used = [names[index] for index in records.values()]
-        lines = (
-            render_record({role: row[names[index]] for role, index in records.items()}, tokenizer)
-            for row in itertools.islice(split, MAX_HUB_ROWS)
-        )
+    names, sample = sample_records(split)
+    drops_nulls = columns.version > 1
+    columns, notes = columns.drop_missing(names, name)
+    columns = restore_legacy_columns(columns.for_hub(text), names, sample)
+    records = columns.find_records(names, sample)
+    if not records and dataset.column:  # hf:ID::SPLIT:COLUMN may name any column of the records
+        records = DETECTED_COLUMNS.find_records(names, sample)
+        records = records if dataset.column in records.values() else {}
+    rows = itertools.islice(split, MAX_HUB_ROWS)
+    if records:
+        used = list(records.values())
+        cells = ({role: row[key] for role, key in records.items()} for row in rows)
+        lines = (render_record(record, tokenizer, drops_nulls=drops_nulls) for record in cells)
     else:
-        pairs = (pair for pair in SENTENCE_PAIR_COLUMNS if set(pair) <= set(names))
-        pair = None if dataset.column else next(pairs, None)
-        used = list(pair or filter(None, [_select_hub_column(rows, dataset.column)]))
-        lines = (row[key] or "" for row in itertools.islice(split, MAX_HUB_ROWS) for key in used)
+        used = list(columns.find_texts(names, name, sample))
+        lines = (row[key] for row in rows for key in used if isinstance(row[key], str))
     characters = _join_texts((line for line in lines if line.strip()), max_chars)
     if not characters:
-        raise UserError(f"dataset {name} contains no text", "choose a dataset with a text column")
+        location = f" in column {used[0]!r}" if used else ""
+        raise UserError(
+            f"dataset {name} contains no text{location}",
+            f"choose a column with --text-column: {', '.join(names)}",
+        )
     source = DataSource(
         name=name,
         origin=f"hub {text.removeprefix('hf:')}",
@@ -237,28 +186,9 @@ def _from_hub(text: str, tokenizer: Any, max_chars: int) -> tuple[str, DataSourc
         sha256=_hash(characters),
         hashed="the text in UTF-8",
     )
-    unused = ", ".join(repr(other) for other in names if other not in used)
-    return (
-        characters,
-        mark_extent(source, is_complete=len(characters) < max_chars),
-        (f"{name}: reading {', '.join(map(repr, used))}; unused columns: {unused}",) * bool(unused),
-    )
-
-
-def _select_hub_column(rows: Sequence[Mapping[str, Any]], column: str | None) -> str | None:
-    """Return `column`, or else the text column as for a table, or else the first string field.
-
-    Raises:
-        UserError: The requested column is missing or does not contain text.
-    """
-    if not rows:
-        return None
-    names = [name for name in rows[0] if all(isinstance(row[name], str | None) for row in rows)]
-    if column is not None and column not in names:
-        raise UserError(f"no text in column {column!r}", f"available columns: {', '.join(rows[0])}")
-    wordiest = _find_wordiest_column([row[name] for name in names] for row in rows)
-    preferred = [column, *TEXT_COLUMN_NAMES, *names[wordiest or 0 :]]
-    return next((name for name in preferred if name in names), None)
+    if unused := ", ".join(repr(other) for other in names if other not in used):
+        notes.append(f"{name}: reading {', '.join(map(repr, used))}; unused columns: {unused}")
+    return characters, mark_extent(source, is_complete=len(characters) < max_chars), tuple(notes)
 
 
 def describe_text_option(text: str) -> str:

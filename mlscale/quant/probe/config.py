@@ -16,7 +16,8 @@ from mlscale.quant.options import (
     num_sequences_option,
 )
 
-TRANSFORMERS_OPTIONS = ("text", "images", "audio", "like", "tokenizer", "model_config", "heads")
+DATA_OPTIONS = ("text", "text_column", "label_column", "images", "audio")
+TRANSFORMERS_OPTIONS = (*DATA_OPTIONS, "like", "tokenizer", "model_config", "heads")
 DEFAULT_KEEP_BUDGET = 10.0
 ANALYSIS_HELP_SECTION = "Analysis"
 
@@ -105,7 +106,7 @@ class ProbeConfig(CheckpointConfig, CalibrationOptions):
         if self.model_factory:
             self._reject("model_factory", (*TRANSFORMERS_OPTIONS, "weights_only"))
         if self.weights_only:
-            self._reject("weights_only", ("text", "images", "audio", "sweep", "target_kl"))
+            self._reject("weights_only", (*DATA_OPTIONS, "sweep", "target_kl"))
         if self.keep_budget != DEFAULT_KEEP_BUDGET and (self.weights_only or not self.uses_budget):
             raise UserError(
                 "--keep-budget cannot be combined with --min-sqnr-db, --target-kl or --weights-only"

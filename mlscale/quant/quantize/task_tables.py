@@ -6,23 +6,26 @@ Shape letters: N tokens; C classes.
 from __future__ import annotations
 
 import contextlib
-import json
 import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 
-from mlscale.core.data.conversations import RECORD_COLUMNS
-from mlscale.core.data.labeled.columns import TAG_LIST_COLUMNS, TOKEN_LIST_COLUMNS
+from mlscale.core.data.binary_tables import read_class_names
+from mlscale.core.data.header import is_blank_cell
+from mlscale.core.data.labeled.cells import parse_list_cell
+from mlscale.core.data.labeled.records import make_indicator_parser
 from mlscale.core.data.source import hash_texts
-from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError, find_closest_match
+from mlscale.quant.calibration.columns import (
+    DETECTED_COLUMNS,
+)
 from mlscale.quant.calibration.conversations import describe_rendering, iter_rendered_records
-from mlscale.quant.calibration.dataset_reader import DatasetReader
+from mlscale.quant.calibration.dataset_reader import DatasetReader, name_text_roles
 from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
 from mlscale.quant.calibration.examples import IGNORE_INDEX, CalibrationData
-from mlscale.quant.calibration.pairs import TARGET_COLUMN_NAMES, load_text_pairs
+from mlscale.quant.calibration.pairs import load_text_pairs
 from mlscale.quant.calibration.sampling import is_causal_lm
 from mlscale.quant.calibration.sequences import (
     MASKED_LM_SUFFIXES,
@@ -30,23 +33,19 @@ from mlscale.quant.calibration.sequences import (
     ids_to_inputs,
     mask_tokens,
 )
-from mlscale.quant.calibration.text import (
-    KNOWN_COLUMN_NAMES,
-    TEXT_COLUMN_NAMES,
-    find_table_records,
-    find_text_columns,
-)
 from mlscale.quant.loading.checkpoint import takes_text
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
+    from mlscale.core.data.labeled.column_tables import ColumnTable
+    from mlscale.core.data.labeled.columns import (
+        ColumnSelection,
+    )
     from mlscale.quant.loading.checkpoint import Checkpoint
 
 TaskKind = Literal["language modeling", "classification", "multi-label", "regression", "tagging"]
-LABEL_COLUMNS = (
-    "label", "labels", "class", "category", "target", "sentiment", "intent", "gold_label", "score",
-)  # fmt: skip
 MAX_SEQ2SEQ_EXAMPLES = 100_000
 """Maximum number of rows read from a table of source and target texts."""
 
@@ -67,7 +66,9 @@ class EvalTask:
     kind: TaskKind = "language modeling"
 
 
-def read_eval_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
+def read_eval_task(
+    path: Path, checkpoint: Checkpoint, length: int, columns: ColumnSelection = DETECTED_COLUMNS
+) -> EvalTask:
     """Read and tokenize the table that `--task` names.
 
     Args:
@@ -75,6 +76,7 @@ def read_eval_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
             models. Of a directory, the held-out split is read.
         checkpoint: Provides the text model and its tokenizer.
         length: Maximum sequence length in tokens.
+        columns: Column names given by the user.
 
     Raises:
         UserError: The model has no task metric, a column is missing, or a label is unknown.
@@ -87,26 +89,29 @@ def read_eval_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
         )
     name, length = type(model).__name__, min(length, get_max_length(checkpoint))
     if name.endswith("ForSequenceClassification"):
-        return _read_texts(path, checkpoint, length, _get_classifier_kind(model.config))
+        return _read_texts(path, checkpoint, length, columns, _get_classifier_kind(model.config))
     if name.endswith("ForTokenClassification"):
-        return _read_tagged_words(path, checkpoint, length)
+        return _read_tagged_words(path, checkpoint, length, columns)
     if is_encoder_decoder(model) and model.can_generate():
-        pairs = load_text_pairs(str(path), checkpoint, length, MAX_SEQ2SEQ_EXAMPLES, held_out=True)
+        pairs = load_text_pairs(
+            str(path), checkpoint, length, MAX_SEQ2SEQ_EXAMPLES, columns, held_out=True
+        )
         if pairs is None:
             raise UserError(
                 f"{path} has no source and target text columns, which {name} needs",
-                f"use a table with columns such as {TEXT_COLUMN_NAMES[0]} and "
-                f"{TARGET_COLUMN_NAMES[1]}",
+                "choose them with --text-column and --label-column",
             )
         return EvalTask(pairs, None)
     if name.endswith(MASKED_LM_SUFFIXES) and checkpoint.tokenizer.mask_token_id is not None:
-        examples = mask_tokens(_read_texts(path, checkpoint, length).examples, checkpoint.tokenizer)
+        examples = mask_tokens(
+            _read_texts(path, checkpoint, length, columns).examples, checkpoint.tokenizer
+        )
         if all(bool((targets_N == IGNORE_INDEX).all()) for targets_N in examples.targets):
             raise UserError(f"{path} has too little text to mask any token", "add more rows")
         note = "--task measures the perplexity of the masked tokens"
         return EvalTask(replace(examples, notes=(*examples.notes, note)), None)
     if is_causal_lm(model) or model.can_generate():
-        return _read_texts(path, checkpoint, length)
+        return _read_texts(path, checkpoint, length, columns)
     raise UserError(
         f"--task needs a language modeling or classification head, which {name} does not have",
         f"pass --text {path} to compare the outputs before and after quantization on these texts",
@@ -122,39 +127,38 @@ def _get_classifier_kind(config: Any) -> TaskKind:
 
 
 def _read_texts(
-    path: Path, checkpoint: Checkpoint, length: int, kind: TaskKind = "language modeling"
+    path: Path,
+    checkpoint: Checkpoint,
+    length: int,
+    selection: ColumnSelection,
+    kind: TaskKind = "language modeling",
 ) -> EvalTask:
     """Read texts, sentence pairs or conversations, and their labels if `kind` needs them."""
     model: Any = checkpoint.model
     tokenizer, has_labels = checkpoint.tokenizer, kind != "language modeling"
-    reader = DatasetReader(path, held_out=True)
+    reader = DatasetReader(path, selection, held_out=True)
     rows: list[tuple[str, ...]] = []
-    labels, notes = [], []
+    labels: list[Any] = []
+    notes: list[str] = []
     for shard in reader.shards:
-        known = (*KNOWN_COLUMN_NAMES, *LABEL_COLUMNS, *RECORD_COLUMNS)
-        records = {} if has_labels else find_table_records(shard)
-        with open_table(shard, known=known) as table:
-            if records:
+        with reader.open(shard, reads_all=True) as opened:
+            table = opened.table
+            if has_labels:
+                notes += opened.resolve().notes
+                classes = read_class_names(shard)
+                for line, texts, label in _iter_labeled_texts(
+                    opened, reader, classes, model.config
+                ):
+                    rows.append(texts)
+                    with table.errors_at(line):
+                        labels.append(_parse_target(label, model.config, kind))
+            elif records := opened.find_records():
                 rows += zip(iter_rendered_records(table, records, reader, tokenizer))
                 notes.append(describe_rendering(records, table.names, tokenizer))
-                continue
-            columns = find_text_columns(table)
-            roles = list(columns)
-            if not roles:
-                raise table.error(
-                    "no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}"
-                )
-            columns |= table.find_columns({"label": LABEL_COLUMNS} if has_labels else {})
-            if has_labels and "label" not in columns:
-                raise table.error(
-                    f"no label column found, which {type(model).__name__} needs",
-                    "name the column 'label'",
-                )
-            for line, cells in reader.iter_rows(table, columns, roles):
-                rows.append(tuple(str(cells[role]) for role in roles))
-                if has_labels:
-                    with table.errors_at(line):
-                        labels.append(_parse_target(cells["label"], model.config, kind))
+            else:
+                columns = name_text_roles(opened.resolve_texts())
+                for _, cells in reader.iter_rows(table, columns, list(columns)):
+                    rows.append(tuple(map(str, cells.values())))
     if not rows:
         raise UserError(f"{path}: the text column is empty", "add one row per text")
     if kind == "regression" and len(set(labels)) < 2:
@@ -171,26 +175,95 @@ def _read_texts(
     return EvalTask(examples, tuple(labels) if has_labels else None, kind)
 
 
-def _read_tagged_words(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
-    """Read lists of words and their tags. The first token of each word is scored."""
+def _iter_labeled_texts(
+    opened: ColumnTable, reader: DatasetReader, classes: Mapping[str, Sequence[str]], config: Any
+) -> Iterator[tuple[int, tuple[str, ...], Any]]:
+    """Yield the line number, the texts and the label or labels of each row."""
+    columns = opened.resolve()
+    if columns.has_word_lists or columns.sentence:
+        raise opened.table.error(
+            "the table has one tag per word, but the model has one label per text",
+            "choose other columns with --text-column and --label-column",
+        )
+    texts = name_text_roles(columns.texts)
+    labels = {f"label {index}": name for index, name in enumerate(columns.labels)}
+    parse_indicators = make_indicator_parser(columns.labels)
+    for line, cells in reader.iter_rows(opened.table, texts | labels, list(texts)):
+        values = [cells[role] for role in labels]
+        if len(values) == 1:
+            label = _name_classes(values[0], classes.get(columns.labels[0], ()), config)
+        elif (label := parse_indicators(values)) is None:
+            raise opened.table.error("the row is not annotated", line=line)
+        yield line, tuple(str(cells[role]) for role in texts), label
+
+
+def _name_classes(cell: Any, names: Sequence[str], config: Any) -> Any:
+    """Replace the indices of a `ClassLabel` by names, which the model may order differently."""
+    known = {str(name).casefold() for name in config.id2label.values()} if names else set()
+    if not names or not known.issuperset(map(str.casefold, names)):
+        return cell
+    by_index = dict(enumerate(names))
+    if isinstance(cell, list):
+        return [by_index.get(item, item) for item in cell]
+    return by_index.get(cell, cell)
+
+
+def _iter_tagged_rows(
+    opened: ColumnTable, reader: DatasetReader, classes: Mapping[str, Sequence[str]], config: Any
+) -> Iterator[tuple[bool, list[str], list[int]]]:
+    """Yield whether each row starts a sentence, its words and the class indices of their tags."""
+    table = opened.table
+    if reader.columns.version == 1:  # only the names of texts and labels have changed since
+        opened = opened._replace(selection=replace(reader.columns, version=2))
+    columns = opened.resolve()
+    roles = {"words": columns.text, "tags": columns.labels[0]}
+    sentence_role = {"sentence": columns.sentence} if columns.sentence else {}
+    sentence_id = None
+    for line, cells in reader.iter_rows(
+        table, roles | sentence_role, [] if sentence_role else list(roles)
+    ):
+        if sentence_role:
+            is_start = not is_blank_cell(cells["sentence"]) and cells["sentence"] != sentence_id
+            sentence_id = cells["sentence"] if is_start else sentence_id
+            words, tags = (
+                [cells["words"] or ""],
+                ["O" if is_blank_cell(cells["tags"]) else cells["tags"]],
+            )
+        else:
+            is_start, words, tags = (
+                True,
+                parse_list_cell(cells["words"]),
+                parse_list_cell(cells["tags"]),
+            )
+        with table.errors_at(line):
+            if len(words) != len(tags) or not words:
+                raise UserError(
+                    f"the row has {len(words)} words, but {len(tags)} tags",
+                    "choose the columns of words and tags with --text-column and --label-column",
+                )
+            tags = _name_classes(tags, classes.get(roles["tags"], ()), config)
+            indices = [_parse_label(tag, config) for tag in tags]
+        yield is_start, list(map(str, words)), indices
+
+
+def _read_tagged_words(
+    path: Path, checkpoint: Checkpoint, length: int, selection: ColumnSelection
+) -> EvalTask:
+    """Read words and their tags. The first token of each word is scored."""
     model: Any = checkpoint.model
     tokenizer: Any = checkpoint.tokenizer
-    reader, sentences, tags = DatasetReader(path, held_out=True), [], []
+    reader = DatasetReader(path, selection, held_out=True)
+    sentences: list[list[str]] = []
+    tags: list[list[int]] = []
     for shard in reader.shards:
-        with open_table(shard, known=(*TOKEN_LIST_COLUMNS, *TAG_LIST_COLUMNS)) as table:
-            columns = table.find_columns({"words": TOKEN_LIST_COLUMNS, "tags": TAG_LIST_COLUMNS})
-            if len(columns) < 2:
-                raise table.error(
-                    f"no columns of words and tags found, which {type(model).__name__} needs",
-                    "name the columns 'tokens' and 'tags', with one list per row",
-                )
-            for line, cells in reader.iter_rows(table, columns, list(columns)):
-                with table.errors_at(line):
-                    words, names = (_parse_list(cells[role], None) for role in ("words", "tags"))
-                    if len(words) != len(names) or not words:
-                        raise UserError(f"the row has {len(words)} words, but {len(names)} tags")
-                    sentences.append([str(word) for word in words])
-                    tags.append([_parse_label(name, model.config) for name in names])
+        with reader.open(shard, reads_all=True) as opened:
+            rows = _iter_tagged_rows(opened, reader, read_class_names(shard), model.config)
+            for is_start, words, indices in rows:
+                if is_start or not sentences:
+                    sentences.append([])
+                    tags.append([])
+                sentences[-1] += words
+                tags[-1] += indices
     if not sentences:
         raise UserError(f"{path} has no tagged words", "add one row per sentence")
     encoded = tokenizer(sentences, is_split_into_words=True, truncation=True, max_length=length)
@@ -226,7 +299,7 @@ def _parse_target(cell: Any, config: Any, kind: TaskKind) -> Any:
         raise UserError(
             f"the label {str(cell)[:40]!r} is not a number, but the model has one output"
         )
-    items = _parse_list(cell, ",")
+    items = parse_list_cell(cell, ",")
     # A list of C zeros and ones cannot be a list of distinct class indices, unless C is 2.
     is_indicator = len(items) == config.num_labels and all(item in (0, 1) for item in items)
     if is_indicator and (len(items) > 2 or items[0] == items[1] or isinstance(items[0], float)):
@@ -235,18 +308,6 @@ def _parse_target(cell: Any, config: Any, kind: TaskKind) -> Any:
         raise UserError(f"the labels {items} can be class indices or indicators", "use label names")
     indices = {_parse_label(item, config) for item in items}
     return [index in indices for index in range(config.num_labels)]
-
-
-def _parse_list(cell: Any, separator: str | None) -> list[Any]:
-    """Return a cell that is a list, a JSON list, or text with a separator as a list."""
-    if isinstance(cell, str) and cell.lstrip().startswith("["):
-        try:
-            cell = json.loads(cell)
-        except (ValueError, RecursionError):
-            raise UserError(f"{cell[:40]!r} is not a JSON list") from None
-    if isinstance(cell, list):
-        return cell
-    return [] if cell is None else [part for part in str(cell).split(separator) if part.strip()]
 
 
 def _parse_label(label: Any, config: Any) -> int:

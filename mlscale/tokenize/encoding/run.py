@@ -83,7 +83,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
     plan = encoding.compute_fingerprint(corpus, shards)
     missing = encoding.find_missing_shards(shards, plan)
     if missing:
-        encoding.encode(missing, shards, plan)
+        encoding.encode(missing, shards, plan, corpus.column)
 
     # Sum the counts of all shards.
     totals = sum_shard_records(run.records)
@@ -264,8 +264,10 @@ class CorpusEncodingRun:
             run.note(f"{len(finished_shards)} of {len(shards)} shards are already encoded")
         return [index for index in range(len(shards)) if index not in finished_shards]
 
-    def encode(self, missing: list[int], shards: Sequence[CorpusShard], plan: str) -> None:
-        """Encode the given shards, in this process or distributed over several workers."""
+    def encode(
+        self, missing: list[int], shards: Sequence[CorpusShard], plan: str, column: str
+    ) -> None:
+        """Encode the text column of the given shards, in this process or in several workers."""
         check_sizes(
             self._config,
             lambda sizes: in_workers([], min(sizes.workers or 1, len(missing)), "workers"),
@@ -276,7 +278,7 @@ class CorpusEncodingRun:
             Job(
                 f"from shard {group[0]}",
                 {
-                    "config": to_dict(replace(self._config, tokenizer=tokenizer)),
+                    "config": to_dict(replace(self._config, tokenizer=tokenizer, column=column)),
                     "stream": self.stream,
                     "eos_id": self.eos_id,
                     "folder": str(self.directory.absolute()),

@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.core.data.labeled.column_tables import open_column_table
+from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.source import DataSource, hash_texts
-from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError
 from mlscale.tokenize.evaluation.bootstrap import NUM_RESAMPLES, bootstrap_sums, percentile_interval
-from mlscale.tokenize.gold.base import read_named_columns
+from mlscale.tokenize.gold.base import cell_to_text
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,9 +31,6 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 NUM_FOLDS = 5
-LABEL_COLUMN = "label"
-TEXT_COLUMNS = ("text", "derivative")
-"""Names of the text column in the FLOTA and Superbizarre datasets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +54,15 @@ class LabeledTexts:
     notes: tuple[str, ...] = ()
 
 
-def read_labeled_datasets(files: Sequence[str]) -> list[LabeledTexts]:
+def read_labeled_datasets(
+    files: Sequence[str], columns: ColumnSelection | None = None
+) -> list[LabeledTexts]:
     """Read several tables, naming those that share a name by their paths.
 
     Raises:
         UserError: A table is invalid.
     """
-    datasets = {file: read_labeled_texts(file) for file in files}
+    datasets = {file: read_labeled_texts(file, columns) for file in files}
     name_counts = Counter(dataset.name for dataset in datasets.values())
     return [
         replace(dataset, name=file) if name_counts[dataset.name] > 1 else dataset
@@ -70,17 +70,14 @@ def read_labeled_datasets(files: Sequence[str]) -> list[LabeledTexts]:
     ]
 
 
-def read_labeled_texts(file: str) -> LabeledTexts:
-    """Read a table with a `label` column and a `text` or `derivative` column.
+def read_labeled_texts(file: str, columns: ColumnSelection | None = None) -> LabeledTexts:
+    """Read a table of texts and their classes. The texts of a pair are joined.
 
     Raises:
         UserError: A column is missing, or there are too few classes or texts per class.
     """
     path = Path(file)
-    with open_table(path, known=(*TEXT_COLUMNS, LABEL_COLUMN)) as table:
-        present = table.find_columns({name: (name,) for name in TEXT_COLUMNS})
-    column = next(iter(present), TEXT_COLUMNS[0])
-    rows, notes = read_named_columns(path, (column, LABEL_COLUMN), "a labeled text dataset")
+    rows, notes = _read_rows(path, columns or ColumnSelection())
     if num_incomplete := sum(not all(row) for row in rows):
         notes += (
             f"{path}: skipped {num_incomplete:,} of {len(rows):,} rows without text or label",
@@ -116,6 +113,29 @@ def read_labeled_texts(file: str) -> LabeledTexts:
         ),
         notes=notes,
     )
+
+
+def _read_rows(
+    path: Path, selection: ColumnSelection
+) -> tuple[list[tuple[str, str]], tuple[str, ...]]:
+    with open_column_table(path, selection) as opened:
+        table, columns = opened.table, opened.resolve()
+        if columns.has_word_lists or columns.sentence or len(columns.labels) > 1:
+            raise table.error(
+                "expected one class per text",
+                "choose the columns with --text-column and --label-column",
+            )
+        indices = list(map(table.names.index, (*columns.labels, *columns.texts)))
+        rows = [
+            (" ".join(filter(None, map(cell_to_text, texts))), cell_to_text(label))
+            for _, (label, *texts) in table.rows(indices)
+        ]
+    notes = (*table.notes, *columns.notes)
+    if unused := [
+        name for name, role in columns.get_roles(table.names).items() if role == "unused"
+    ]:
+        notes += (f"{path}: unused columns: {', '.join(map(repr, unused))}",)
+    return rows, notes
 
 
 def compare_classification_f1(

@@ -6,7 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mlscale.core.config import opt, validate_fields
-from mlscale.core.config.options import resamples_option
+from mlscale.core.config.options import (
+    label_column_option,
+    resamples_option,
+)
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.errors import UserError
 from mlscale.tokenize.options import gold_option
@@ -36,6 +39,9 @@ class EvalConfig(CorpusConfig):
         metavar="FILES",
         cli_name="labeled",
     )
+    label_column: str | None = label_column_option(
+        help="Column with the class in the --labeled files. Default: detected."
+    )
     parallel: tuple[str, ...] = opt(
         (),
         help=(
@@ -56,8 +62,10 @@ class EvalConfig(CorpusConfig):
     resamples: int = resamples_option()
 
     def __post_init__(self) -> None:
-        """Validate that at least one tokenizer is given."""
+        """Validate that at least one tokenizer is given, and that every option applies."""
         validate_fields(self)
+        if self.label_column and not self.labelled:
+            raise UserError("--label-column requires --labeled")
         if not self.tokenizers:
             raise UserError(
                 "no tokenizer given", "pass at least one, e.g. mlscale tokenize eval DIR"

@@ -7,6 +7,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.corpus.read import open_configured_corpus
+from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.errors import UserError
 from mlscale.core.runs.results import Metric, Result
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
@@ -50,7 +51,10 @@ def run(config: EvalConfig, run: Run) -> Result:
     tokenizers = load_tokenizers(config.tokenizers, run.note)
     tokenizers += make_flota_tokenizers(tokenizers, config.flota, run.note)
     parallel = read_parallel_text(config.parallel) if config.parallel else None
-    labeled = read_labeled_datasets(config.labelled)
+    # The names may be meant for the corpus or another file, and stored runs always name "text".
+    is_optional = bool(config.corpus) or len(config.labelled) > 1 or config.column == "text"
+    columns = ColumnSelection(config.column, label=config.label_column, is_optional=is_optional)
+    labeled = read_labeled_datasets(config.labelled, columns)
     notes = [note for texts in labeled for note in texts.notes]
     for note in (*notes, *(parallel.notes if parallel else ())):
         run.note(note)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt
+from mlscale.core.config.options import text_column_option
 
 DecodeErrorMode = Literal["strict", "replace"]
 LongLineMode = Literal["refuse", "cut"]
@@ -39,12 +40,7 @@ class CorpusConfig(SeededConfig):
         argument=True,
         metavar="CORPUS",
     )
-    column: str = opt(
-        "text",
-        help="Name of the text column in tables, JSON files and Hub datasets.",
-        metavar="NAME",
-        section="Corpus reading",
-    )
+    column: str = text_column_option(default="", legacy="text", section="Corpus reading")
     errors: DecodeErrorMode = opt(
         "strict",
         help="Handling of invalid UTF-8: strict raises an error, replace substitutes U+FFFD.",

@@ -19,7 +19,8 @@ from mlscale.core.data.compression import (
     list_zip_members,
 )
 from mlscale.core.data.json_records import JSON_SUFFIXES, is_json_lines
-from mlscale.core.data.text_files import HEAD_BYTES, detect_text_file
+from mlscale.core.data.text_files import HEAD_BYTES, detect_text_file, open_bytes
+from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
     from mlscale.core.data.corpus.config import DecodeErrorMode
@@ -78,6 +79,20 @@ def is_binary_table(path: Path) -> bool:
         return is_parquet(path) or is_arrow(path) or is_workbook(path, str(path))
     except OSError:  # reported when the file is read
         return False
+
+
+def has_records(path: Path) -> bool:
+    """Return whether a regular file is a table or JSON, from its name or its first bytes."""
+    if not path.is_file():
+        return False
+    if get_content_suffix(path) in JSON_SUFFIXES | DELIMITED_SUFFIXES | BINARY_SUFFIXES:
+        return True
+    with contextlib.suppress(UserError):  # reported when the file is read
+        if is_binary_table(path):
+            return True
+        with open_bytes(path) as stream:
+            return is_json_sample(stream.read(SAMPLE_CHARS).decode("utf-8-sig", "replace"))
+    return False
 
 
 def detect_file_format(path: Path, errors: DecodeErrorMode = "strict") -> CorpusFileFormat:

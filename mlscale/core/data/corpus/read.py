@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.corpus.columns import detect_corpus_column
 from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.directories import list_corpus_files
 from mlscale.core.data.corpus.docstrings import (
@@ -17,7 +18,7 @@ from mlscale.core.data.corpus.docstrings import (
     get_docstring_corpus_file,
 )
 from mlscale.core.data.corpus.formats import CorpusFileFormat as CorpusFileFormat
-from mlscale.core.data.corpus.formats import detect_file_format
+from mlscale.core.data.corpus.formats import detect_file_format, has_records
 from mlscale.core.data.corpus.records import (
     DEFAULT_TEXT_COLUMN,
     UTF8_ENCODINGS,
@@ -26,13 +27,13 @@ from mlscale.core.data.corpus.records import (
     iter_line_blocks,
     iter_table_texts,
     iter_utf8_chunks,
+    match_text_columns,
+    open_text_table,
 )
-from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.json_records import iter_json_lines
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.source import DataSource, describe_usage
 from mlscale.core.data.splits import DatasetFiles
-from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import (
     TextFile,
 )
@@ -172,17 +173,14 @@ class Corpus:
         """Record the columns of a table or of a file's first record, and note new unused ones."""
         names: Iterable[str] = ()
         if form.kind == "table":
-            with open_table(path, known=(self.column,), errors=self.rules.errors) as table:
+            with open_text_table(path, self.column, self.rules.errors) as table:
                 names = table.names
         elif form.kind == "records":
             file = TextFile(path, str(path), form.encoding, errors=self.rules.errors)
             names = next((record for _, record in iter_json_lines(file)), ())
-        text = normalize_column_name(self.column)
-        roles = {
-            name: "text" if normalize_column_name(name) == text else "unused"
-            for name in names
-            if name
-        }
+        text, *pairs = match_text_columns(self.column, list(names))
+        used = {text: "text", **dict.fromkeys(pairs, "pair")}
+        roles = {name: used.get(name, "unused") for name in names if name}
         if "text" not in roles.values():  # reading the file reports the missing column
             return
         if new := [name for name in roles if roles[name] == "unused" and name not in self._columns]:
@@ -237,10 +235,12 @@ def _join_into_blocks(texts: Iterable[str]) -> Iterator[str]:
         yield "".join(buffer)
 
 
-def open_configured_corpus(config: CorpusConfig, run: Run, split: CorpusSplit = "train") -> Corpus:
+def open_configured_corpus(
+    config: CorpusConfig, run: Run, split: CorpusSplit = "train", preferred_column: str = ""
+) -> Corpus:
     """Open the corpus named by a config, reporting progress and notes to the run.
 
-    `split` selects the files of a directory with several splits.
+    See `open_corpus` for `split` and `preferred_column`.
 
     Raises:
         UserError: A corpus source does not exist.
@@ -249,6 +249,7 @@ def open_configured_corpus(config: CorpusConfig, run: Run, split: CorpusSplit = 
         config.corpus,
         rules=config.rules,
         column=config.column,
+        preferred_column=preferred_column,
         split=split,
         on_progress=lambda num_read, total: run.reporter.progress(
             num_read, total, "source files read"
@@ -264,7 +265,8 @@ def open_corpus(
     names: Sequence[str],
     *,
     rules: TextReadOptions | None = None,
-    column: str = DEFAULT_TEXT_COLUMN,
+    column: str = "",
+    preferred_column: str = "",
     split: CorpusSplit = "train",
     on_progress: Callable[[int, int], None] | None = None,
 ) -> Corpus:
@@ -273,7 +275,8 @@ def open_corpus(
     Args:
         names: Files, directories, `hf:...` datasets or `docstrings[:PACKAGE,...]` (the default).
         rules: Handling of invalid UTF-8 and overlong lines.
-        column: Name of the text column in records and tables.
+        column: Name of the text column in records and tables. Default: detected.
+        preferred_column: The column that is detected if it exists, e.g. that of the training data.
         split: The files to read from a directory with several splits.
         on_progress: Called with the number of source files scanned for docstrings and the total.
 
@@ -301,15 +304,23 @@ def open_corpus(
                     f"skipped packages that are not installed: {', '.join(packages.missing)}"
                 )
         else:
-            listings.append(listing := list_corpus_files(Path(name), column, split))
+            known_column = column.partition(",")[0] or DEFAULT_TEXT_COLUMN
+            listings.append(listing := list_corpus_files(Path(name), known_column, split))
             paths += listing.files
             notes += listing.notes
+    rules = rules or TextReadOptions()
+    if not column:
+        column = detect_corpus_column(paths, hub, rules.errors, preferred_column)
+        if column.lower() != DEFAULT_TEXT_COLUMN:
+            notes.append(f"reading texts from {column}; use --text-column to choose another")
+    elif column != DEFAULT_TEXT_COLUMN and not hub and not any(map(has_records, paths)):
+        notes.append(f"--text-column is not used for {', '.join(specs)}, which is plain text")
     return Corpus(
         names=specs if names else ("documentation strings of installed packages",),
         paths=tuple(paths),
         hub=tuple(hub),
         column=column,
-        rules=rules or TextReadOptions(),
+        rules=rules,
         origin="packages" if versions and len(versions) == len(specs) else ", ".join(specs),
         version="; ".join(versions),
         licence="each package's own" if versions else "",

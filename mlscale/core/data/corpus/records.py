@@ -2,32 +2,37 @@
 
 `core.data` reads JSON Lines, tables and Hub datasets. JSON Lines files are not opened as tables,
 because workers split them by byte offset and do not need the full column list. Column name matching
-and the handling of empty cells are the same for all formats.
+and the handling of empty cells are the same for all formats. The texts of several comma-separated
+columns are joined with a blank line.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from codecs import BOM_UTF8
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import parse_dataset_spec, translate_hub_errors
 from mlscale.core.data.json_records import iter_json_lines
-from mlscale.core.data.saved_datasets import INPUT_IDS_COLUMN, check_not_tokenized
+from mlscale.core.data.labeled.column_tables import open_column_table
+from mlscale.core.data.labeled.columns import ColumnSelection, match_column, split_column_names
+from mlscale.core.data.saved_datasets import check_not_tokenized
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError, find_closest_match
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from mlscale.core.data.corpus.config import TextReadOptions
+    from mlscale.core.data.tables import InputTable
     from mlscale.core.data.text_files import DecodeErrorMode, TextFile
 
 UTF8_ENCODINGS = ("utf-8", "utf-8-sig")
 READ_CHUNK_BYTES = 1 << 20
 DEFAULT_TEXT_COLUMN = "text"
+PAIR_SEPARATOR = "\n\n"
 
 
 def iter_utf8_chunks(file: TextFile, on_progress: Callable[[int], None]) -> Iterator[bytes]:
@@ -166,26 +171,44 @@ def iter_table_texts(
     Raises:
         UserError: The table cannot be read, or has no such text column.
     """
-    with open_table(path, known=(column,), errors=errors) as table:
-        index = table.find_columns({column: (column,)}).get(column)
-        if index is None:
+    with open_text_table(path, column, errors) as table:
+        keys = match_text_columns(column, table.names)
+        if missing := [key for key in keys if key not in table.names]:
             _, first_row = next(table.rows(), (0, ()))
             if not any(isinstance(cell, str) for cell in first_row):
                 check_not_tokenized(str(path), table.names)
-            raise _make_missing_column_error(str(path), column, filter(None, table.names))
+            raise _make_missing_column_error(str(path), missing[0], filter(None, table.names))
         has_types = not table.first_line  # JSON and Parquet are typed and have no header
-        for line, (cell,) in table.rows([index], on_progress):
-            if cell is None or cell == "":
-                if keep_empty:
-                    yield ""
-                continue
-            if has_types and not isinstance(cell, str):
-                if table.names[index] == INPUT_IDS_COLUMN:
-                    check_not_tokenized(str(path), [INPUT_IDS_COLUMN])
-                raise table.error(
-                    f"column {column!r} contains {cell!r:.20}; expected text", line=line
-                )
-            yield _replace_lone_surrogates(str(cell))
+        for line, cells in table.rows(list(map(table.names.index, keys)), on_progress):
+            text = ""
+            for key, cell in zip(keys, cells, strict=True):
+                if cell is None or cell == "":
+                    continue
+                if has_types and not isinstance(cell, str):
+                    check_not_tokenized(str(path), [key])
+                    raise table.error(
+                        f"column {key!r} contains {cell!r:.20}; expected text", line=line
+                    )
+                text = f"{text}{PAIR_SEPARATOR}{cell}" if text else str(cell)
+            if text or keep_empty:
+                yield _replace_lone_surrogates(text)
+
+
+@contextlib.contextmanager
+def open_text_table(path: Path, column: str, errors: DecodeErrorMode) -> Iterator[InputTable]:
+    """Open a table to read `column`, which is a number if the table has no header."""
+    if column.replace(",", "").isdecimal():
+        with open_column_table(path, ColumnSelection(column), errors=errors) as opened:
+            yield opened.table
+    else:
+        with open_table(path, known=(column, *column.split(",")), errors=errors) as table:
+            yield table
+
+
+def match_text_columns(column: str, names: Sequence[str]) -> list[str]:
+    """Return the columns that a value of `--text-column` names, or the name if one is missing."""
+    requested = split_column_names(column, names)
+    return list(dict.fromkeys(match_column((name,), names) or name for name in requested))
 
 
 def iter_hub_texts(spec: str, column: str) -> Iterator[str]:
@@ -212,22 +235,16 @@ def _iter_column(
 ) -> Iterator[str]:
     key = column
     for number, record in records:
-        if key not in record:
-            key = next(
-                (
-                    name
-                    for name in record
-                    if normalize_column_name(name) == normalize_column_name(column)
-                ),
-                column,
-            )
-        text = record.get(key, 0)
-        if text is None or isinstance(text, str):
-            yield _replace_lone_surrogates(text or "")
-        else:
+        if isinstance(text := record.get(key), str):
+            yield _replace_lone_surrogates(text)
+            continue
+        keys = match_text_columns(column, list(record))
+        key = keys[0] if len(keys) == 1 else column
+        if invalid := [name for name in keys if not isinstance(record.get(name, 0), str | None)]:
             if not any(isinstance(value, str) for value in record.values()):
                 check_not_tokenized(f"{where} {number:,}", record)
-            raise _make_missing_column_error(f"{where} {number:,}", column, record)
+            raise _make_missing_column_error(f"{where} {number:,}", invalid[0], record)
+        yield _replace_lone_surrogates(PAIR_SEPARATOR.join(filter(None, map(record.get, keys))))
 
 
 def _replace_lone_surrogates(text: str) -> str:
@@ -243,5 +260,5 @@ def _make_missing_column_error(where: str, column: str, columns: Iterable[Any]) 
     return UserError(
         f"{where} has no text in column {column!r}",
         (f"did you mean {close!r}? " if close and close != column else "")
-        + f"choose one with --column; available columns: {', '.join(names)}",
+        + f"choose one with --text-column; available columns: {', '.join(names)}",
     )

@@ -6,6 +6,10 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import (
+    label_column_option,
+    text_column_option,
+)
 from mlscale.core.errors import UserError
 
 
@@ -14,18 +18,12 @@ class InspectConfig(SeededConfig):
     """Config of `mlscale data inspect`."""
 
     path: str = opt(help="File, directory or Hub dataset (hf:ID).", argument=True, metavar="PATH")
-    kind: Literal["auto", "text", "labeled", "conversations"] = opt(
+    kind: Literal["auto", "text", "labeled", "conversations", "images"] = opt(
         "auto",
-        help="Read the data as a corpus, as labeled texts or as conversations and completions.",
+        help="Read the data as a corpus, labeled texts, conversations or labeled images.",
     )
-    text_column: str | None = opt(
-        None,
-        help="Column with the text, or two comma-separated columns for pairs. Default: detected.",
-        metavar="NAME",
-    )
-    label_column: str | None = opt(
-        None, help="Column with the label. Default: detected.", metavar="NAME"
-    )
+    text_column: str | None = text_column_option()
+    label_column: str | None = label_column_option()
     model: str | None = opt(
         None,
         help="Hub model ID or directory. Shows the examples as training with --model sees them.",
@@ -49,5 +47,5 @@ class InspectConfig(SeededConfig):
             )
         if self.label_column and self.kind in ("text", "conversations"):
             raise UserError(f"--label-column does not apply to --kind {self.kind}")
-        if self.text_column and self.kind == "conversations":
-            raise UserError("--text-column does not apply to --kind conversations")
+        if self.text_column and self.kind in ("conversations", "images"):
+            raise UserError(f"--text-column does not apply to --kind {self.kind}")

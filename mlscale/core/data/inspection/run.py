@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.conversation_files import load_records
-from mlscale.core.data.conversations import Completion, find_record_columns
+from mlscale.core.data.conversations import Completion
 from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.read import open_corpus
-from mlscale.core.data.header import normalize_column_name
+from mlscale.core.data.corpus.records import match_text_columns
+from mlscale.core.data.hub import parse_dataset_spec, sample_hub_rows
 from mlscale.core.data.inspection.summary import MAX_EXAMPLE_CHARS, NUM_EXAMPLES, DatasetSummary
+from mlscale.core.data.kinds import infer_data_kind
 from mlscale.core.data.labeled.base import MULTILABEL_SEPARATOR
-from mlscale.core.data.labeled.columns import LABEL_COLUMNS, TAG_LIST_COLUMNS, ColumnSelection
+from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.files import find_split_directories
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
-from mlscale.core.data.resolve import read_column_names
+from mlscale.core.data.reader_flags import replace_flags, replace_flags_in_errors
 from mlscale.core.data.source import describe_usage
 from mlscale.core.data.splits import DatasetFiles
+from mlscale.core.errors import UserError
 from mlscale.core.runs.results import Result
 
 if TYPE_CHECKING:
@@ -28,7 +33,12 @@ if TYPE_CHECKING:
     from mlscale.core.data.inspection.config import InspectConfig
     from mlscale.core.runs.run import Run
 
-TAGGING_SUFFIXES = frozenset({".conll", ".conllu", ".bio", ".iob", ".iob2"})
+READER_FLAG_REPLACEMENTS = {
+    r"(; )?(use|override this with) --(kind|objective)( (classes|multilabel|text-\w+))?$": "",
+    r"use --errors replace to substitute U\+FFFD, or ": "",
+    r"(for token classification, )?use --task FILE\.py:FUNCTION": "omit --model",
+    r" with --(task|data) FILE\.csv|^--(task|data) ": "",
+}
 TASK_TYPE_NAMES = {
     "classes": "texts with one class each",
     "number": "texts with a numeric label",
@@ -43,19 +53,10 @@ def run(config: InspectConfig, run: Run) -> Result:
     Raises:
         UserError: A training command would reject the dataset.
     """
-    if config.model is not None:
-        from mlscale.core.data.inspection.tokenized import inspect_with_model
-
-        summary = inspect_with_model(config)
-    else:
-        readers = {
-            "text": _inspect_text,
-            "labeled": _inspect_labeled,
-            "conversations": _inspect_records,
-        }
-        summary = readers[_infer_kind(config) if config.kind == "auto" else config.kind](config)
-    for note in dict.fromkeys(summary.notes):
-        run.note(note)
+    with replace_flags_in_errors(READER_FLAG_REPLACEMENTS):
+        summary = _inspect(config)
+    for note in summary.notes:
+        run.note(replace_flags(note, READER_FLAG_REPLACEMENTS))
     examples = [
         {name: text[:MAX_EXAMPLE_CHARS] for name, text in example.items()}
         for example in summary.examples
@@ -68,19 +69,51 @@ def run(config: InspectConfig, run: Run) -> Result:
     )
 
 
-def _infer_kind(config: InspectConfig) -> str:
-    if config.label_column:
-        return "labeled"
-    path, names = Path(config.path), read_column_names(config.path)
-    if find_record_columns(names) and not config.text_column:
-        return "conversations"
-    known = map(normalize_column_name, (*LABEL_COLUMNS, *TAG_LIST_COLUMNS))
-    has_labels = not set(known).isdisjoint(map(normalize_column_name, names))
-    files = path.iterdir() if path.is_dir() else [path]
-    return (
-        "labeled"
-        if has_labels or any(file.suffix in TAGGING_SUFFIXES for file in files)
-        else "text"
+def _inspect(config: InspectConfig) -> DatasetSummary:
+    if config.model is not None:
+        from mlscale.core.data.inspection.tokenized import inspect_with_model
+
+        return inspect_with_model(config)
+    readers = {
+        "text": _inspect_text,
+        "labeled": _inspect_labeled,
+        "conversations": _inspect_records,
+        "images": _inspect_images,
+    }
+    if config.kind != "auto":
+        return readers[config.kind](config)
+    kind = infer_data_kind(config.path, _select_columns(config)).name
+    try:
+        return readers[kind](config)
+    except UserError as error:
+        if kind == "text":  # e.g. class directories whose files have unusual suffixes
+            with contextlib.suppress(UserError):
+                if Path(config.path).is_dir():
+                    return _inspect_labeled(config)
+        elif kind == "labeled" and not config.label_column and not error.hint:
+            raise UserError(error.message, "to ignore the labels, use --kind text") from error
+        raise
+
+
+def _select_columns(config: InspectConfig) -> ColumnSelection:
+    return ColumnSelection(config.text_column, label=config.label_column)
+
+
+def _inspect_images(config: InspectConfig) -> DatasetSummary:
+    from mlscale.core.data.labeled.images import open_image_splits
+
+    if config.text_column:
+        raise UserError("--text-column does not apply to images", "remove it")
+    train, test = open_image_splits(config.path, config.label_column)
+    counts = {"train": len(train.labels), **({"test": len(test.labels)} if test else {})}
+    return DatasetSummary(
+        kind="images with one class each",
+        usage={"examples": counts},
+        examples=[
+            {"image": "{} x {} pixels".format(*train.read(index).size), "label": label}
+            for index, label in enumerate(train.labels[:NUM_EXAMPLES])
+        ],
+        labels=dict(Counter(train.labels).most_common()),
     )
 
 
@@ -105,11 +138,8 @@ def _inspect_records(config: InspectConfig) -> DatasetSummary:
 
 
 def _inspect_labeled(config: InspectConfig) -> DatasetSummary:
-    text, _, pair = (config.text_column or "").partition(",")
     name = f"./{config.path}" if config.path in BUILTIN_TASK_NAMES else config.path
-    dataset = load_labeled_dataset(
-        name, None, ColumnSelection(text or None, pair or None, config.label_column)
-    )
+    dataset = load_labeled_dataset(name, None, _select_columns(config))
     train = dataset.source_splits["train"]
     separator = " " if dataset.kind == "tags" else MULTILABEL_SEPARATOR
     labels = Counter(
@@ -127,25 +157,35 @@ def _inspect_labeled(config: InspectConfig) -> DatasetSummary:
             for example in train[:NUM_EXAMPLES]
         ],
         labels={} if dataset.kind == "number" else dict(labels.most_common()),
-        notes=[note.removesuffix("; override this with --kind") for note in dataset.notes],
+        notes=list(dataset.notes),
     )
 
 
 def _inspect_text(config: InspectConfig) -> DatasetSummary:
-    rules, column = TextReadOptions(long_lines="cut"), config.text_column or "text"
+    rules, column = TextReadOptions(long_lines="cut"), config.text_column or ""
     corpora = {"train": open_corpus([config.path], rules=rules, column=column)}
     if corpora["train"].has_held_out_split:
-        corpora["test"] = open_corpus([config.path], rules=rules, column=column, split="held_out")
+        corpora["test"] = open_corpus(
+            [config.path],
+            rules=rules,
+            column=column,
+            preferred_column=corpora["train"].column,
+            split="held_out",
+        )
     train, notes = corpora["train"], list(corpora["train"].notes)
     train.on_note = notes.append
     test_files = list(corpora["test"].paths) if "test" in corpora else []
     unused = [path for path in train.unused if path not in test_files]
     files = DatasetFiles({"train": list(train.paths), "test": test_files}, unused)
-    columns = {
-        name: "text" if normalize_column_name(name) == normalize_column_name(column) else "unused"
-        for name in read_column_names(config.path)
-        if name
-    }
+    columns = train.describe_usage().get("columns", {})
+    if train.hub:
+        names, _ = sample_hub_rows(config.path)
+        texts = match_text_columns(parse_dataset_spec(config.path).column or train.column, names)
+        columns = dict.fromkeys(names, "unused") | dict(zip(texts, ("text", "pair"), strict=False))
+    elif config.kind == "auto" and not columns and find_split_directories(Path(config.path)):
+        notes.append(
+            "--kind labeled reads the subdirectories as classes, as pretrain finetune does"
+        )
     counts = {split: sum(1 for _ in _iter_examples(corpus)) for split, corpus in corpora.items()}
     return DatasetSummary(
         kind="text, counted in records or nonempty lines",

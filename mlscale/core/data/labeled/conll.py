@@ -123,7 +123,7 @@ def read_conll(path: Path, label: str | None = None) -> tuple[list[Example], tup
             Example(text, join_words(line.fields[tag] for line in words), group=document)
         )
     if tag == GERMEVAL_OUTER_SPAN_COLUMN:
-        notes += ("nested spans are ignored; use --label 4 to read only the nested spans",)
+        notes += ("nested spans are ignored; use --label-column 4 to read only the nested spans",)
     return examples, notes
 
 
@@ -184,7 +184,7 @@ def _find_word_and_tag_columns(
         close = find_closest_match(label.lower(), names)
         raise UserError(
             f"{path} has no column {label!r}",
-            f"did you mean --label {close}?" if close else f"columns: {', '.join(names)}",
+            f"did you mean --label-column {close}?" if close else f"columns: {', '.join(names)}",
         )
     if is_universal:
         return word, CONLLU_COLUMNS.index("upos")

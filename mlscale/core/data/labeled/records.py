@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.header import is_blank_cell
 from mlscale.core.data.labeled.base import make_labeled_dataset, normalize_split_tags
+from mlscale.core.data.labeled.cells import parse_list_cell, take_sample
 from mlscale.core.data.labeled.columns import LABEL_COLUMNS
 from mlscale.core.data.labeled.labels import RawExample, resolve_labels
 from mlscale.core.data.labeled.tags import are_span_tags, join_words
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from mlscale.core.data.labeled.base import Example, LabeledDataset, SplitName, TaskType
     from mlscale.core.data.labeled.columns import ColumnSelection, ResolvedColumns
 
-NUM_TYPE_DETECTION_ROWS = 1_000
-"""Number of rows inspected to detect column types."""
 HIDDEN_LABEL_ID = -1
 """Class index of examples whose label is not public."""
 
@@ -50,7 +48,7 @@ class SplitTable:
 
     def sample(self) -> list[Sequence[Any]]:
         """Return the cells of the first rows, for column type detection."""
-        return [cells for _, cells in itertools.islice(self.rows(), NUM_TYPE_DETECTION_ROWS)]
+        return take_sample(cells for _, cells in self.rows())
 
 
 class DatasetOptions(NamedTuple):
@@ -86,6 +84,7 @@ def build_task_from_tables(
     sample = first.sample()
     if not any(_has_text(first.names, cells) for cells in sample):
         check_not_tokenized(first.name, first.names)
+    columns, missing_notes = columns.drop_missing(first.names, first.name)
     resolved_columns = columns.resolve(first.names, first.name, sample)
     unlabeled = [
         part
@@ -94,7 +93,7 @@ def build_task_from_tables(
     ]
     notes = [*options.notes, *(note for table in tables.values() for note in table.notes)]
     notes += [f"{tables[part].name} has no labels and is not used" for part in unlabeled]
-    notes += resolved_columns.notes
+    notes += [*missing_notes, *resolved_columns.notes]
     used = {part: table for part, table in tables.items() if part not in unlabeled}
     # Read the examples and normalize their labels.
     classes = first.classes.get(resolved_columns.labels[0], ())
@@ -167,7 +166,9 @@ def _has_list_labels(table: SplitTable, columns: ResolvedColumns) -> bool:
 def _has_word_lists(table: SplitTable, columns: ResolvedColumns) -> bool:
     """Return whether the text column holds lists of words."""
     index = table.names.index(columns.text)
-    return any(isinstance(row[index], list | tuple) for row in table.sample())
+    return columns.has_word_lists or any(
+        isinstance(row[index], list | tuple) for row in table.sample()
+    )
 
 
 def _iter_raw_examples(table: SplitTable, columns: ResolvedColumns) -> Iterator[RawExample]:
@@ -175,14 +176,17 @@ def _iter_raw_examples(table: SplitTable, columns: ResolvedColumns) -> Iterator[
     text, *labels = (_column_index(table, name) for name in (columns.text, *columns.labels))
     pair = None if columns.pair is None else _column_index(table, columns.pair)
     parse_label = (
-        _make_indicator_parser(columns.labels)
+        make_indicator_parser(columns.labels)
         if len(labels) > 1
         else _make_label_parser(table, columns.labels[0])
     )
     for line, cells in table.rows():
         value = parse_label([cells[index] for index in labels])
-        if isinstance(cells[text], list | tuple):
-            words = [_cell_to_text(word) for word in cells[text]]
+        is_serialized = columns.has_word_lists and isinstance(cells[text], str)
+        if is_serialized:
+            value = parse_label([parse_list_cell(cells[labels[0]]) or None])
+        if is_serialized or isinstance(cells[text], list | tuple):
+            words = [_cell_to_text(word) for word in parse_list_cell(cells[text])]
             if words and value is not None and len(words) != len(value):
                 raise UserError(
                     f"{table.name}, line {line:,}: {len(words)} words but {len(value)} tags"
@@ -228,7 +232,7 @@ def _column_index(table: SplitTable, name: str) -> int:
     return table.names.index(name)
 
 
-def _make_indicator_parser(names: Sequence[str]) -> Callable[[Sequence[Any]], list[str] | None]:
+def make_indicator_parser(names: Sequence[str]) -> Callable[[Sequence[Any]], list[str] | None]:
     """Return a function that converts a row's 0/1 indicator cells to a list of labels."""
 
     def parse_indicators(cells: Sequence[Any]) -> list[str] | None:

@@ -18,7 +18,7 @@ from mlscale.core.data.labeled.brown import (
     load_brown_names,
     load_brown_pos_tags,
 )
-from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
+from mlscale.core.data.labeled.columns import NORMALIZED_KNOWN_COLUMNS, ColumnSelection
 from mlscale.core.data.labeled.conll import load_conll
 from mlscale.core.data.labeled.files import find_split_directories
 from mlscale.core.data.labeled.hub import GLUE_PRIMARY_METRICS, load_glue, load_hub_task
@@ -51,7 +51,6 @@ MIN_LINES_FOR_LABEL_DETECTION = 20
 """Minimum number of lines needed to detect that each line starts with a label."""
 MAX_WORDS_PER_SENTENCE = 200
 """A longer run of nonblank lines is not treated as one sentence in CoNLL format."""
-NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
 OFFLINE_TASK_LOADERS = {
     "movies": load_movie_sentiment,
     "rotten": load_rotten_tomatoes,
@@ -164,9 +163,9 @@ def load_labeled_dataset(
     if name.startswith(HUB):
         return load_hub_task(parse_dataset_spec(name), columns, kind=task_type, held_out=held_out)
     if name in OFFLINE_TASK_LOADERS:
-        return OFFLINE_TASK_LOADERS[name](data)
+        return _note_unused_flags(OFFLINE_TASK_LOADERS[name](data), columns)
     if name in GLUE_PRIMARY_METRICS:
-        return load_glue(name, data)
+        return _note_unused_flags(load_glue(name, data), columns)
     path = Path(name)
     if not path.exists():
         if "/" in name or path.suffix:
@@ -181,7 +180,7 @@ def load_labeled_dataset(
         track_input(path)
         split_dirs = _select_held_out(path, split_dirs) if held_out else split_dirs
         files = DatasetFiles({split: [directory] for split, directory in split_dirs.items()})
-        dataset = load_class_directories(path, split_dirs, task_type)
+        dataset = _note_unused_flags(load_class_directories(path, split_dirs, task_type), columns)
     else:
         files = resolve_dataset(path, held_out=held_out)
         track_dataset(files)
@@ -210,7 +209,18 @@ def _load_files(
 ) -> LabeledDataset:
     file_format = detect_file_format(files.shards["train"][0])
     if file_format in ("fasttext", "label first"):
-        return load_labeled_lines(path, files, task_type, is_fasttext=file_format == "fasttext")
+        dataset = load_labeled_lines(path, files, task_type, is_fasttext=file_format == "fasttext")
+        return _note_unused_flags(dataset, columns)
     if file_format == "words" and task_type in (None, "tags"):
-        return load_conll(path, files, label=columns.label)
+        dataset = load_conll(path, files, label=columns.label)
+        return _note_unused_flags(dataset, replace(columns, label=None))
     return load_table_task(path, files, columns, kind=task_type)
+
+
+def _note_unused_flags(dataset: LabeledDataset, columns: ColumnSelection) -> LabeledDataset:
+    """Add a note for each column that the user named, although the format has no choice."""
+    flags = {"--text-column": columns.text, "--pair": columns.pair, "--label-column": columns.label}
+    notes = [
+        f"{flag} is not used: {dataset.name} has a fixed format" for flag in flags if flags[flag]
+    ]
+    return replace(dataset, reader_notes=(*dataset.reader_notes, *notes))

@@ -7,16 +7,13 @@ Superbizarre (Hofmann et al. 2021, ACL 2021.acl-long.279) has derived words and 
 from __future__ import annotations
 
 import contextlib
-import itertools
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.binary_tables import read_class_names
-from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.labeled.base import is_finite_number
+from mlscale.core.data.labeled.column_tables import guess_headerless_columns
 from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
 from mlscale.core.data.labeled.records import (
-    NUM_TYPE_DETECTION_ROWS,
     DatasetOptions,
     SplitTable,
     build_task_from_tables,
@@ -32,8 +29,6 @@ if TYPE_CHECKING:
     from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
     from mlscale.core.data.splits import DatasetFiles
     from mlscale.core.data.tables import InputTable
-
-NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
 
 
 def load_table_task(
@@ -64,10 +59,7 @@ def load_table_task(
     Raises:
         UserError: A file is not a supported table.
     """
-    known = {
-        *KNOWN_COLUMN_NAMES,
-        *(column for column in (columns.text, columns.pair, columns.label) if column),
-    }
+    known = {*KNOWN_COLUMN_NAMES, *columns.list_names()}
     with contextlib.ExitStack() as stack:
 
         def open_split(file: Path, names: Sequence[str] | None) -> InputTable:
@@ -76,12 +68,12 @@ def load_table_task(
         # Without a header, columns are numbered and their roles are guessed.
         first = open_split(files.shards["train"][0], header)
         notes: tuple[str, ...] = ()
-        guess = None if header else _guess_headerless_columns(first, columns)
+        guess = None if header else guess_headerless_columns(first, columns)
         if guess is not None:
             header, columns = guess
             notes = (
                 f"{first.name} has no header: reading texts from column {columns.text} and labels "
-                f"from column {columns.label}; override this with --text and --label",
+                f"from column {columns.label}; override this with --text-column and --label-column",
             )
         tables = {
             part: _concatenate([_wrap_table(open_split(file, header), file) for file in shards])
@@ -134,47 +126,3 @@ def _concatenate(shards: Sequence[SplitTable]) -> SplitTable:
 
     notes = tuple(note for shard in shards for note in shard.notes)
     return replace(first, name=f"{first.name} and {len(others)} more", rows=rows, notes=notes)
-
-
-def _guess_headerless_columns(
-    table: InputTable, columns: ColumnSelection
-) -> tuple[list[str], ColumnSelection] | None:
-    """If the table has no header, return numbered column names and the guessed column roles.
-
-    The first row is data if it has no conventional column name and, in some column, its value
-    recurs below or the whole column is numeric.
-
-    Args:
-        table: The table, opened as if it had a header.
-        columns: Columns that the user selected by number.
-    """
-    if table.dialect is None or any(
-        normalize_column_name(name) in NORMALIZED_KNOWN_COLUMNS for name in table.names
-    ):
-        return None
-    rows = [
-        table.names,
-        *(cells for _, cells in itertools.islice(table.rows(), NUM_TYPE_DETECTION_ROWS)),
-    ]
-    values = [[str(cell or "").strip() for cell in column] for column in zip(*rows, strict=True)]
-    requested = [name for name in (columns.text, columns.pair, columns.label) if name is not None]
-    if any(name in table.names for name in requested) or not any(map(_starts_with_data, values)):
-        return None
-    names = [str(index + 1) for index in range(len(values))]
-    cardinalities = [
-        len(set(column_values)) if len(set(column_values)) > 1 else len(rows) + 1
-        for column_values in values
-    ]
-    label = columns.label or names[cardinalities.index(min(cardinalities))]
-    sizes = [
-        0 if name == label else sum(map(len, column_values))
-        for name, column_values in zip(names, values, strict=True)
-    ]
-    text = columns.text or names[sizes.index(max(sizes))]
-    return names, ColumnSelection(text, columns.pair, label)
-
-
-def _starts_with_data(values: Sequence[str]) -> bool:
-    """Return whether a column's first value looks like data: it recurs, or all are numbers."""
-    first, *others = values
-    return bool(first) and (first in others or all(map(is_finite_number, values)))

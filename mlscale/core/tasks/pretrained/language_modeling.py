@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from mlscale.core.data.corpus.config import TextReadOptions
+from mlscale.core.data.corpus.read import open_corpus
+from mlscale.core.data.corpus.records import DEFAULT_TEXT_COLUMN
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import check_disjoint
@@ -30,7 +33,7 @@ from mlscale.core.seeding import make_rng
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import HELD_OUT_FRACTION, PretrainedTask, describe_data
-from mlscale.core.tasks.pretrained.tokens import open_text, tokenize_corpus
+from mlscale.core.tasks.pretrained.tokens import tokenize_corpus
 from mlscale.core.tasks.validation import NUM_FORWARD_EXAMPLES
 
 if TYPE_CHECKING:
@@ -173,13 +176,17 @@ def build_language_modeling_task(
 def _open_corpora(data: str, options: TaskOptions) -> tuple[Corpus, Corpus | None]:
     """Open the training text, and `--test-data` or else the held-out split of `data`, if any."""
     uses_splits = options.data_version > 1
-    corpus = open_text(data, options.text_column, "train" if uses_splits else "all")
+    column = options.text_column or ("" if options.columns_version > 1 else DEFAULT_TEXT_COLUMN)
+    open_text = functools.partial(
+        open_corpus, rules=TextReadOptions(long_lines="cut"), column=column
+    )
+    corpus = open_text([data], split="train" if uses_splits else "all")
     test_data = options.test_data or (data if uses_splits and corpus.has_held_out_split else None)
     if test_data is None:
         return corpus, None
     if uses_splits and test_data.startswith(HUB_PREFIX) and not parse_dataset_spec(test_data).split:
         raise UserError(f"--test-data {test_data} has no split name", f"use {test_data}:test")
-    test_corpus = open_text(test_data, options.text_column, "held_out")
+    test_corpus = open_text([test_data], preferred_column=corpus.column, split="held_out")
     if uses_splits:  # `--test-data` may lie inside the directory of the training text
         held_out = {_identify_file(path) for path in test_corpus.paths}
         others = tuple(path for path in corpus.paths if _identify_file(path) not in held_out)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX, parse_hub_model_id, qualify_model_name
+from mlscale.core.data.reader_flags import replace_flags, replace_flags_in_errors
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.pretrained.causal_models import prepare_causal_task
@@ -43,8 +44,6 @@ READER_FLAG_REPLACEMENTS = {
     r"use --errors replace to substitute U\+FFFD, or ": "",
     r"(?<=classes); override this with --kind": "",
     r"--kind( classes)?": "--objective text-classification",
-    r"--(text|pair|column)\b(?!-)": "--text-column",
-    r"--label\b(?!-)": "--label-column",
     r"--task(?! FILE\.py)": "--data",
 }
 """The shared readers name the flags of `pretrain` and `tokenize`; these are their equivalents."""
@@ -74,17 +73,14 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
         check_quantization(
             name, model.config, in_4bit=options.load_in_4bit, has_adapter=model.has_adapter
         )
-        try:
-            objective, has_records = choose_objective(model, data, options)
+        with replace_flags_in_errors(READER_FLAG_REPLACEMENTS):
+            objective, has_records, objective_notes = choose_objective(model, data, options)
             build = (
                 functools.partial(build_chat_task, seed=seed)
                 if has_records
                 else TASK_BUILDERS[objective]
             )
             built = build(model, objective, data, options, max_train)
-        except UserError as error:
-            hint = _replace_reader_flags(error.hint or "")
-            raise UserError(_replace_reader_flags(error.message), hint or None) from error
         if objective == "causal-lm":
             task = replace(prepare_causal_task(model, built, options), name=name)
         else:
@@ -92,7 +88,8 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
             built = built._replace(definition=replace(built.definition, model=factory))
             task = prepare_on_short_examples(built, name, max_train=max_train, seed=seed)
     inferred = " (inferred; set --objective to change it)" if options.objective == "auto" else ""
-    notes = [f"objective: {objective}{inferred}", *map(_replace_reader_flags, built.notes)]
+    notes = [f"objective: {objective}{inferred}", *objective_notes]
+    notes += [replace_flags(note, READER_FLAG_REPLACEMENTS) for note in built.notes]
     return replace(
         task,
         source=built.source,
@@ -122,9 +119,3 @@ def _resolve_data(flag: str, data: str) -> str:
             f"pass a path, or a Hugging Face Hub dataset as {HUB_PREFIX}OWNER/NAME",
         )
     return HUB_PREFIX + data
-
-
-def _replace_reader_flags(text: str) -> str:
-    for pattern, replacement in READER_FLAG_REPLACEMENTS.items():
-        text = re.sub(pattern, replacement, text)
-    return text

@@ -17,6 +17,7 @@ from mlscale.core.data.model_names import (
     parse_hub_model,
     parse_hub_model_id,
 )
+from mlscale.core.data.tokenizer_files import disable_dropout, get_backend
 from mlscale.core.data.transformers_models import infer_context_length
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tasks.pretrained.lora import (
@@ -108,6 +109,7 @@ class PretrainedModel:
         if self.adapter is not None and (self.adapter / "tokenizer_config.json").is_file():
             directory = self.adapter
         tokenizer = _load_component(self.name, directory, "tokenizer", transformers.AutoTokenizer)
+        disable_dropout(get_backend(tokenizer))
         if len(tokenizer) <= len(tokenizer.all_special_ids):  # built without any vocabulary file
             raise UserError(
                 f"{self.name} has no tokenizer",

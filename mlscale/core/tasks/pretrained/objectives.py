@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.conversations import find_record_columns
 from mlscale.core.data.corpus.formats import get_content_suffix
 from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.labeled.columns import LABEL_COLUMNS
+from mlscale.core.data.kinds import infer_data_kind
+from mlscale.core.data.labeled.columns import LABEL_COLUMNS, ColumnSelection, match_column
 from mlscale.core.data.resolve import read_column_names
 from mlscale.core.errors import UserError
 
@@ -20,28 +21,39 @@ UNAMBIGUOUS_LABEL_COLUMNS = ("label", "labels")
 """Columns that make a decoder a classifier. Corpora often have metadata such as `score`."""
 
 
-def choose_objective(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str, bool]:
-    """Return the requested or inferred objective, and whether the data has fine-tuning records.
+def choose_objective(
+    model: PretrainedModel, data: str, options: TaskOptions
+) -> tuple[str, bool, list[str]]:
+    """Return the requested or inferred objective, whether the data has records, and notes.
 
     Raises:
         UserError: The model does not support the objective, or an option does not apply to it.
     """
     supported = model.objectives
     objective: str = options.objective
-    names = []
-    if objective in ("auto", "causal-lm") and "image-classification" not in supported:
-        names = read_column_names(data)
-    # Version 1 read the column "text" of a table that also has records.
-    reads_text = options.text_column or (options.data_version == 1 and "text" in names)
-    has_records = "causal-lm" in supported and bool(find_record_columns(names)) and not reads_text
-    if objective == "auto":
-        objective = _infer(model, data, names, options)
+    has_records = False
+    notes: list[str] = []
+    if objective == "auto" and "image-classification" in supported:
+        objective = "image-classification"
+    elif objective in ("auto", "causal-lm"):
+        if options.columns_version > 1 and options.data_version > 1:
+            inferred, has_records, notes = _infer(model, data, options)
+        else:
+            inferred, has_records = _infer_from_names(model, data, options)
+        objective = inferred if objective == "auto" else objective
     has_records &= objective == "causal-lm"
     if objective not in supported:
         raise UserError(
             f"{model.name} ({model.config.model_type}) does not support {objective}",
             f"it supports: {', '.join(supported)}" if supported else "use --task FILE.py:FUNCTION",
         )
+    _check_options(model, objective, has_records, options)
+    return objective, has_records, notes
+
+
+def _check_options(
+    model: PretrainedModel, objective: str, has_records: bool, options: TaskOptions
+) -> None:
     inapplicable: dict[str, object] = {}
     if objective.endswith("-lm"):
         inapplicable = {"--label-column": options.label_column}
@@ -59,16 +71,35 @@ def choose_objective(model: PretrainedModel, data: str, options: TaskOptions) ->
     for flag, value in inapplicable.items():
         if value is not None:
             raise UserError(f"{flag} does not apply to {objective}", f"remove {flag}")
-    return objective, has_records
 
 
-def _infer(model: PretrainedModel, data: str, names: list[str], options: TaskOptions) -> str:
-    supported = model.objectives
-    if "image-classification" in supported:
-        return "image-classification"
+def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str, bool, list[str]]:
+    """Infer the objective from the kind of data that `data inspect` shows."""
+    is_decoder = "masked-lm" not in model.objectives or options.objective == "causal-lm"
+    is_generative = is_decoder and not model.has_head("Classification")
+    columns = ColumnSelection(options.text_column, label=options.label_column)
+    kind = infer_data_kind(data, columns, reads_records=is_decoder)
+    if kind.name == "conversations" and not is_generative and options.objective == "auto":
+        as_table = infer_data_kind(data, columns, reads_records=False)
+        kind = as_table if as_table.labels else kind
+    if kind.name != "labeled" or options.objective != "auto":
+        return "causal-lm" if is_decoder else "masked-lm", kind.name == "conversations", []
+    is_certain = options.label_column or match_column(UNAMBIGUOUS_LABEL_COLUMNS, kind.labels)
+    if is_generative and kind.labels and not is_certain:
+        note = f"to train a classifier instead, pass --label-column {','.join(kind.labels)}"
+        return "causal-lm", False, [note]
+    return "text-classification", False, []
+
+
+def _infer_from_names(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str, bool]:
+    """Infer the objective of a run with `columns_version` 1."""
+    names = read_column_names(data)
+    # `data_version` 1 read the column "text" of a table that also has records.
+    reads_text = options.text_column or (options.data_version == 1 and "text" in names)
+    has_records = bool(find_record_columns(names)) and not reads_text
     if options.label_column is not None:
-        return "text-classification"
-    language_modeling = "masked-lm" if "masked-lm" in supported else "causal-lm"
+        return "text-classification", has_records
+    language_modeling = "masked-lm" if "masked-lm" in model.objectives else "causal-lm"
     columns = {normalize_column_name(name) for name in names}
     if language_modeling == "causal-lm" and not model.has_head("Classification"):
         has_labels = not columns.isdisjoint(UNAMBIGUOUS_LABEL_COLUMNS)
@@ -80,4 +111,4 @@ def _infer(model: PretrainedModel, data: str, names: list[str], options: TaskOpt
             ".csv",
             ".tsv",
         )
-    return "text-classification" if has_labels else language_modeling
+    return "text-classification" if has_labels else language_modeling, has_records

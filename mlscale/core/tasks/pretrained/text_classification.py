@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.data.labeled.base import MULTILABEL_SEPARATOR, split_examples
-from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.columns import ColumnSelection, get_text_columns
 from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
 from mlscale.core.data.resolve import check_disjoint
@@ -87,8 +87,9 @@ def build_text_classification_task(
     Raises:
         UserError: The data is unreadable, or it has one label per word.
     """
-    text_column, _, pair_column = (options.text_column or "").partition(",")
-    columns = ColumnSelection(text_column or None, pair_column or None, options.label_column)
+    columns = ColumnSelection(
+        options.text_column, label=options.label_column, version=options.columns_version
+    )
     dataset = _read(data, columns, None)
     if options.objective != "auto" and _has_integer_targets(dataset):
         dataset = _read(data, columns, "classes")
@@ -156,6 +157,8 @@ def _choose_splits(
     splits, notes = dataset.source_splits, [*dataset.notes]
     if test_data is not None:
         kind = next(name for name, kind in TASK_TYPES_BY_OPTION.items() if kind == dataset.kind)
+        if columns.version > 1:
+            columns = replace(columns, preferred=get_text_columns(dataset.columns))
         test_dataset = _read(test_data, columns, kind, held_out=True)
         test_files = test_dataset.files.shards.get("train", [])
         check_disjoint(dataset.files.shards.get("train", []), test_files, "--test-data")

@@ -12,9 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.corpus.config import TextReadOptions
-from mlscale.core.data.corpus.read import open_corpus
-from mlscale.core.data.corpus.records import DEFAULT_TEXT_COLUMN
 from mlscale.core.data.source import hash_arrays
 from mlscale.core.runs.reporter import get_active_reporter
 from mlscale.core.tasks.pretrained.token_cache import find_cache_file, load_tokens
@@ -24,18 +21,11 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.data.corpus.directories import CorpusSplit
     from mlscale.core.data.corpus.read import Corpus
 
 SEGMENT_CHARS = 10_000
 SEGMENTS_PER_CALL = 32
 """The tokenizer encodes this many segments of whole lines in parallel."""
-
-
-def open_text(name: str, column: str | None, split: CorpusSplit) -> Corpus:
-    """Open a file, a directory or `hf:ID`. `column` is the text column; default: "text"."""
-    rules = TextReadOptions(long_lines="cut")
-    return open_corpus([name], rules=rules, column=column or DEFAULT_TEXT_COLUMN, split=split)
 
 
 def tokenize_corpus(

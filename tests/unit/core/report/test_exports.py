@@ -2,7 +2,6 @@
 
 import csv
 import io
-import re
 
 import pytest
 from hypothesis import given
@@ -64,9 +63,9 @@ def test_to_latex_escapes_each_special_character_once() -> None:
     assert text.splitlines()[5] == escaped
 
 
-def test_exports_replace_newlines_in_cells() -> None:
+def test_exports_keep_newlines_only_in_csv() -> None:
     table = ExportTable(("a\nb",), (("c\r\nd",),))
-    assert to_csv(table) == "a b\nc d\n"
+    assert to_csv(table) == '"a\nb"\n"c\r\nd"\n'
     assert to_markdown(table) == "| a b |\n| --- |\n| c d |\n"
     assert "a b \\\\\n" in to_latex(table)
     assert "c d \\\\\n" in to_latex(table)
@@ -110,7 +109,7 @@ def test_export_table_rejects_row_of_wrong_length() -> None:
 def test_to_csv_round_trips(rows: list[tuple[str, float]]) -> None:
     text = to_csv(ExportTable(("name", "value"), tuple(rows)))
     read = list(csv.reader(io.StringIO(text, newline="")))[1:]
-    expected = [(escape_csv_cell(re.sub("[\r\n]+", " ", name)), value) for name, value in rows]
+    expected = [(escape_csv_cell(name), value) for name, value in rows]
     assert [(name, float(value)) for name, value in read] == expected
 
 

@@ -13,6 +13,7 @@ from mlscale.core.system.files import to_json
 from mlscale.core.system.safe_text import (
     escape_control_chars,
     escape_csv_cell,
+    format_csv_row,
     format_shell_command,
 )
 
@@ -44,8 +45,8 @@ def test_csv_cell_starting_like_formula_is_prefixed(text: str) -> None:
 
 
 def test_csv_formula_after_leading_whitespace_is_prefixed() -> None:
-    assert escape_csv_cell("\t=1") == r"'\t=1"
-    assert escape_csv_cell("\r=1") == r"'\r=1"
+    assert escape_csv_cell("\t=1") == "'\t=1"
+    assert escape_csv_cell("\r=1") == "'\r=1"
 
 
 @pytest.mark.parametrize("value", ["-1", "+1.5e-3", "-.5", "-inf", "a=b", "", "'=1", -1.5, 3, None])
@@ -72,3 +73,8 @@ def test_shell_command_round_trips_through_bash() -> None:
     script = "printf '%s\\0' " + format_shell_command(arguments)
     completed = subprocess.run(["bash", "-c", script], capture_output=True, check=True)
     assert completed.stdout.decode("utf-8", "surrogateescape").split("\0")[:-1] == arguments
+
+
+@pytest.mark.parametrize("space", ["\n", "\r", "\r\n", "\t", "\u2028"])
+def test_csv_row_keeps_and_quotes_line_breaks_and_tabs(space: str) -> None:
+    assert format_csv_row([f"a{space}=1", "=1\x1b", 2]) == f'"a{space}=1",\'=1\\x1b,2\n'

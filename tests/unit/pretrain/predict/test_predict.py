@@ -141,11 +141,11 @@ def test_predict_rejects_invalid_inputs_and_corrupt_model(
 ) -> None:
     directory = model("texts", ("bad", "good"))
     table = tmp_path / "reviews.csv"
-    table.write_text("id,what\n1,read\n")
+    table.write_text("id,what,who\n1,read,me\n")
     for texts, settings, message in (
         (tmp_path / "reviews.cvs", {}, "no such file"),
         (table, {}, "cannot detect the text column"),
-        (table, {"text": "waht"}, "column 'waht' not found"),
+        (table, {"text": "waht"}, "has no column 'waht'"),
     ):
         with pytest.raises(UserError, match=message):
             run_predict(texts, directory, **settings)

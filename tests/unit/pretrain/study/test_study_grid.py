@@ -126,17 +126,17 @@ def test_study_rejects_invalid_inputs_before_training(config: StudyConfig, tmp_p
         run_study(twice, tmp_path / "twice")
 
 
-def test_study_hints_refer_to_kind_config_field(config: StudyConfig, tmp_path: Path) -> None:
+def test_study_hints_refer_to_kind_flag(config: StudyConfig, tmp_path: Path) -> None:
     run = Run("pretrain.study", config)
     assert grid.load_study_tasks(config, run)[config.tasks[0]].kind == "classes"
-    assert any('"kind" in a --config file' in note for note in run.notes)
+    assert any("--kind" in note for note in run.notes)
     assert "--kind" not in " ".join(run.notes)
     numbers = dataclasses.replace(config, kind="regression")
     assert grid.load_study_tasks(numbers, run)[config.tasks[0]].kind == "number"
     (tmp_path / "words.csv").write_text("text,label\n" + "to read,good\nto write,bad\n" * 20)
     with pytest.raises(UserError, match="is not a number") as caught:
         grid.load_study_tasks(numbers, run)
-    assert caught.value.hint == 'set "kind": "classes" in a --config file'
+    assert caught.value.hint == "use --kind classes"
 
 
 @pytest.fixture

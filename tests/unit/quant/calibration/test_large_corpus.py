@@ -17,7 +17,7 @@ LINES = [f"line {number} of the corpus \N{EM DASH}" for number in range(60_000)]
 @pytest.mark.parametrize("name", ["a.txt", "a.txt.gz", "a.jsonl", "a.csv"])
 def test_read_calibration_text_never_reaches_the_end_of_a_large_file(name, tmp_path, monkeypatch):
     monkeypatch.setattr(text, "MAX_TEXT_CHARS", 500)
-    monkeypatch.setattr(text, "MAX_SCANNED_BYTES", 2000)
+    monkeypatch.setattr("mlscale.quant.calibration.dataset_reader.MAX_SCANNED_BYTES", 2000)
     content = "\r\n\r\n".join(LINES)
     if name == "a.jsonl":
         content = "\n".join(json.dumps({"text": line}) for line in LINES)

@@ -115,7 +115,7 @@ def test_load_sequences_defaults_to_builtin_prose() -> None:
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        ("named.csv", 'id,title,text\n1,a longer title here,"w1, w2"\n2,b,w3\n'),
+        ("named.csv", 'id,remark,text\n1,a longer title here,"w1, w2"\n2,b,w3\n'),
         ("other.csv", "id;satz\n1;w1, w2\n2;w3\n"),
         ("lines.jsonl", '{"id": "a b c", "text": "w1, w2"}\n{"text": "w3"}\n'),
     ],
@@ -169,7 +169,7 @@ def test_load_sequences_reads_hub_dataset(monkeypatch: pytest.MonkeyPatch) -> No
         [7] * 15 + [8] * 5
     ]
     assert asked == [("one/set", "part", "train"), ("one/set", "part", "test")]
-    with pytest.raises(UserError, match="no text in column 'none'"):
+    with pytest.raises(UserError, match="has no column 'none'"):
         load_with_defaults("hf:one/set:train:none", num_sequences=1)
 
 

@@ -7,6 +7,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import torch
 import transformers
@@ -100,8 +102,8 @@ def test_task_evaluator_measures_seq2seq_target_perplexity(
     ("name", "text", "message"),
     [
         ("bert", "text,label\nw1,great\n", "unknown label 'great'"),
-        ("bert", "text\nw1\n", "no label column.*BertForSequenceClassification"),
-        ("llama", "a,b\n1,2\n", "no text column"),
+        ("bert", "text\nw1\n", "cannot detect the label column"),
+        ("llama", "a,b\n1,2\n", "cannot detect the text column"),
         ("t5", "text\nw1 w2\n", "no source and target text columns.*T5For"),
         ("llama", "text\n", "task.csv"),
     ],
@@ -200,3 +202,12 @@ def test_conversations_are_rendered_with_the_chat_template(make_model, tmp_path)
     assert text == "w1 w5 w1 w6 "
     assert "unused columns: 'source'" in " ".join(notes)
     assert read_eval_task(path, checkpoint, 20).examples.ids[0].tolist() == [1, 5, 1, 6]
+
+
+def test_tool_calls_from_parquet_are_rendered_as_from_json(make_model, tmp_path):
+    tokenizer = make_checkpoint(make_model("llama"), tmp_path).tokenizer
+    tokenizer.chat_template = "{{ messages[0].tool_calls[0].function.arguments | tojson }}"
+    calls = [{"function": {"name": "f", "arguments": {key: 1}}} for key in "ab"]
+    rows = [{"messages": [{"role": "assistant", "tool_calls": [call]}]} for call in calls]
+    pq.write_table(pa.Table.from_pylist(rows), path := tmp_path / "calls.parquet")
+    assert read_calibration_text(str(path), tokenizer)[0] == '{"a": 1}\n\n{"b": 1}'

@@ -92,8 +92,8 @@ def test_read_labeled_texts_keeps_literal_quotes_in_tsv(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("text,score\na,1\n", "has no column 'label'"),
-        ("word,label\na,1\n", "has no column 'text'"),
+        ("text,id\na,1\n", "cannot detect the label column"),
+        ("id,label\na,1\n", "cannot detect the text column"),
         ("text,label\na,1\nb,2\n", "has 2 classes, and the smallest has 1 texts"),
         ("text,label\n", "has 0 classes, and the smallest has 0 texts"),
     ],

@@ -1,0 +1,66 @@
+"""The text column of a corpus, which its first table determines for all of its files."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.data.corpus.formats import TEXT_SUFFIXES, get_content_suffix, has_records
+from mlscale.core.data.corpus.records import DEFAULT_TEXT_COLUMN
+from mlscale.core.data.hub import parse_dataset_spec, sample_hub_rows
+from mlscale.core.data.labeled.column_tables import MAX_SAMPLE_BYTES, open_column_table
+from mlscale.core.data.labeled.columns import TEXT_COLUMNS, ColumnSelection, match_column
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from mlscale.core.data.text_files import DecodeErrorMode
+
+MAX_CHECKED_TEXT_FILES = 20
+"""Later files with a suffix such as .txt are not opened to find out whether they have records."""
+
+
+def detect_corpus_column(
+    paths: Sequence[Path], hub: Sequence[str], errors: DecodeErrorMode, preferred: str = ""
+) -> str:
+    """Return the text column, or the comma-separated columns of a pair.
+
+    Without a text column, this is `DEFAULT_TEXT_COLUMN`, so that the reader reports the problem.
+
+    Args:
+        paths: The local files.
+        hub: The Hub datasets.
+        errors: Handling of invalid UTF-8.
+        preferred: The result for the training corpus, if this one is held out.
+    """
+    selection = ColumnSelection(preferred=tuple(filter(None, preferred.split(","))))
+    for path in _iter_record_files(paths):
+        with (
+            contextlib.suppress(UserError),  # e.g. an empty shard
+            open_column_table(
+                path, selection, errors=errors, max_scanned_bytes=MAX_SAMPLE_BYTES
+            ) as opened,
+        ):
+            return _choose_column(opened.selection, opened.table.names, opened.sample)
+    for spec in hub:
+        if parse_dataset_spec(spec).column is None:
+            return _choose_column(selection, *sample_hub_rows(spec))
+    return DEFAULT_TEXT_COLUMN
+
+
+def _iter_record_files(paths: Sequence[Path]) -> Iterator[Path]:
+    """Yield the files that have columns."""
+    for index, path in enumerate(paths):
+        is_checked = index < MAX_CHECKED_TEXT_FILES or get_content_suffix(path) not in TEXT_SUFFIXES
+        if is_checked and has_records(path):
+            yield path
+
+
+def _choose_column(
+    selection: ColumnSelection, names: Sequence[str], sample: Sequence[Sequence[Any]]
+) -> str:
+    if selection.find_records(names, sample) and not match_column(TEXT_COLUMNS, names):
+        return DEFAULT_TEXT_COLUMN  # no single column has the text of a conversation
+    return ",".join(selection.find_texts(names, "", sample)) or DEFAULT_TEXT_COLUMN

@@ -1,0 +1,116 @@
+"""The kind of task that a dataset implies, for `data inspect` and for training with `--model`."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+from mlscale.core.data.corpus.formats import get_content_suffix, has_records
+from mlscale.core.data.header import normalize_column_name
+from mlscale.core.data.hub import sample_hub_rows
+from mlscale.core.data.image_folder import IMAGE_SUFFIXES
+from mlscale.core.data.labeled.column_tables import MAX_SAMPLE_BYTES, open_column_table
+from mlscale.core.data.labeled.columns import NORMALIZED_KNOWN_COLUMNS
+from mlscale.core.data.labeled.files import find_split_directories
+from mlscale.core.data.labeled.lines import FASTTEXT_LABEL_PREFIX
+from mlscale.core.data.labeled.tags import are_span_tags
+from mlscale.core.data.model_names import HUB_PREFIX
+from mlscale.core.data.resolve import resolve_dataset
+from mlscale.core.data.text_files import read_text_file
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mlscale.core.data.labeled.columns import ColumnSelection
+
+TAGGING_SUFFIXES = frozenset({".conll", ".conllu", ".bio", ".iob", ".iob2"})
+NUM_SAMPLED_FILES = 100
+NUM_SAMPLED_CHARS = 1 << 16
+
+
+class DataKind(NamedTuple):
+    """What the examples of a dataset are, and the label columns if it is a labeled table."""
+
+    name: Literal["text", "labeled", "conversations", "images"]
+    labels: tuple[str, ...] = ()
+
+
+def infer_data_kind(data: str, columns: ColumnSelection, *, reads_records: bool = True) -> DataKind:
+    """Infer the kind of a path or of `hf:ID` from its layout, its columns and its first rows.
+
+    Args:
+        data: The dataset.
+        columns: Column names given by the user.
+        reads_records: Whether the model can be trained on conversations and completions.
+
+    Raises:
+        UserError: A table is unreadable.
+    """
+    if data.startswith(HUB_PREFIX):
+        names, sample = sample_hub_rows(data)
+        return _infer_table_kind(names, sample, columns.for_hub(data), reads_records)
+    path = Path(data)
+    if _has_image_classes(path):
+        return DataKind("images")
+    try:
+        file = resolve_dataset(path).shards["train"][0]
+    except UserError:  # a corpus directory, or a missing path, which the reader reports
+        return DataKind("labeled" if columns.label else "text")
+    if file.is_dir() or has_records(file):
+        with open_column_table(file, columns, max_scanned_bytes=MAX_SAMPLE_BYTES) as opened:
+            selection = opened.selection
+            return _infer_table_kind(opened.table.names, opened.sample, selection, reads_records)
+    return DataKind("labeled" if columns.label or _has_labeled_lines(file) else "text")
+
+
+def _infer_table_kind(
+    names: Sequence[str],
+    sample: Sequence[Sequence[Any]],
+    columns: ColumnSelection,
+    reads_records: bool,
+) -> DataKind:
+    has_images = bool(sample) and any(map(_is_image, sample[0]))
+    if has_images and not columns.text and not columns.find_texts(names, "", sample):
+        return DataKind("images")
+    if columns.label:
+        return DataKind("labeled", (columns.label,))
+    if reads_records and columns.find_records(names, sample):
+        return DataKind("conversations")
+    labels = columns.find_evident_labels(names, sample)
+    return DataKind("labeled" if labels else "text", labels)
+
+
+def _is_image(cell: Any) -> bool:
+    """Return whether a cell is a PIL image, or a file as `datasets` stores it."""
+    return hasattr(cell, "getpixel") or (
+        isinstance(cell, dict) and cell.keys() == {"bytes", "path"}
+    )
+
+
+def _has_image_classes(path: Path) -> bool:
+    """Return whether a directory has class directories whose first files are mostly images."""
+    train = find_split_directories(path).get("train")
+    files = list(itertools.islice(train.glob("[!._]*/[!.]*"), NUM_SAMPLED_FILES)) if train else []
+    return sum(file.suffix.lower() in IMAGE_SUFFIXES for file in files) > len(files) / 2
+
+
+def _has_labeled_lines(file: Path) -> bool:
+    """Return whether a text file is evidently in CoNLL or fastText format, or has a header."""
+    if get_content_suffix(file) in TAGGING_SUFFIXES:
+        return True
+    lines: list[str] = []
+    if file.is_file():
+        with contextlib.suppress(UserError, UnicodeDecodeError):  # the reader reports these
+            lines = read_text_file(file, NUM_SAMPLED_CHARS)[0].splitlines()[:-1]
+    rows = [line.split() for line in lines if line.strip() and not line.startswith("#")]
+    if not rows:
+        return False
+    header = set(map(normalize_column_name, lines[0].split("\t")))
+    return (
+        all(row[0].startswith(FASTTEXT_LABEL_PREFIX) for row in rows)
+        or are_span_tags(row[-1] for row in rows)
+        or len(header & NORMALIZED_KNOWN_COLUMNS) > 1
+    )

@@ -1,0 +1,56 @@
+"""The columns of `--text` and `--task`, by the rules of `core.data` or those of a stored run."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.data.labeled.columns import (
+    TEXT_PAIR_COLUMNS,
+    ColumnSelection,
+    match_column,
+    match_group,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mlscale.quant.options import CalibrationSettings
+
+DETECTED_COLUMNS = ColumnSelection()
+LEGACY_TEXT_NAMES = ("text", "content", "sentence", "document", "passage", "article", "body")
+LEGACY_LABEL_NAMES = (
+    "label", "labels", "class", "category", "target", "sentiment", "intent", "gold_label", "score",
+)  # fmt: skip
+NUM_LEGACY_SAMPLE_ROWS = 100
+
+
+def select_columns(config: CalibrationSettings) -> ColumnSelection:
+    """Return the columns that a config names. They may be meant for only one of its two tables."""
+    return ColumnSelection(
+        config.text_column,
+        label=config.label_column,
+        version=config.columns_version,
+        is_optional=bool(config.text and getattr(config, "task", None)),
+    )
+
+
+def restore_legacy_columns(
+    columns: ColumnSelection, names: Sequence[str], sample: Sequence[Sequence[Any]]
+) -> ColumnSelection:
+    """Name the columns that `quant` read with `columns_version` 1. Later versions are unchanged."""
+    if columns.version > 1:
+        return columns
+    known = match_group((*TEXT_PAIR_COLUMNS, *zip(LEGACY_TEXT_NAMES)), names)
+    text = columns.text or ",".join(known)
+    if not text and not columns.find_records(names, sample):
+        spaces: Counter[str] = Counter()
+        for row in sample[:NUM_LEGACY_SAMPLE_ROWS]:
+            for name, cell in zip(names, row, strict=True):
+                if isinstance(cell, str):
+                    spaces[name] += len(cell.split()[1:])
+        text = max(spaces, key=spaces.__getitem__, default="")
+    label = columns.label or match_column(LEGACY_LABEL_NAMES, names)
+    # With both columns named, the current rules no longer choose between columns.
+    return replace(columns, text=text, label=None if label == text else label, version=2)
