@@ -56,7 +56,7 @@ class DoctorConfig(SeededConfig):
 
 def run(config: DoctorConfig, run: Run) -> Result:
     """Run the checks. The result is "failed" if a required component or a device is broken."""
-    from mlscale.core.system.health import run_health_checks
+    from mlscale.core.resources.health import run_health_checks
 
     checks = [dataclasses.asdict(check) for check in run_health_checks(_describe_int8_kernel)]
     tables = {"checks": checks}

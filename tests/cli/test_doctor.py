@@ -5,8 +5,8 @@ import torch
 
 from mlscale.cli import main
 from mlscale.commands.device_check.comparison import Quantity, compare_quantity
-from mlscale.core.system import health
-from mlscale.core.system.health import HealthCheck
+from mlscale.core.resources import health
+from mlscale.core.resources.health import HealthCheck
 
 GOOD = HealthCheck("torch", "ok", "2.13.0 [cpu]")
 ABSENT = HealthCheck("extra ray", "absent", "many machines", "pip install 'mlscale[ray]'")

@@ -48,7 +48,7 @@ ray = pytest.importorskip("ray")
 
 GUARD_DIR = Path(__file__).parent / "network_guard"
 GUARD_PROBE = "192.0.2.1"  # reserved for documentation; passed to the audit hook, not to a socket
-SILENCE_LIMIT_S = 3.0
+HEARTBEAT_TIMEOUT_S = 3.0
 
 WORK_MODULE_SOURCE = """
 import os, signal, sys, time
@@ -325,7 +325,9 @@ class TestSharedCluster:
 
     def test_engine_kills_silent_jobs_and_frees_their_cores(self, tmp_path):
         payloads = [{"where": where, "pids": str(tmp_path)} for where in ("sleep", "c") * 2]
-        events = list(run_jobs("hang", *payloads, silence_limit_s=SILENCE_LIMIT_S, num_workers=2))
+        events = list(
+            run_jobs("hang", *payloads, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S, num_workers=2)
+        )
         for key in ("job0", "job1", "job2", "job3"):
             assert get_event_types(events, key) == [JobRecorded, JobFailed]
         assert {e.error.message for e in events if isinstance(e, JobFailed)} == {
@@ -347,9 +349,11 @@ class TestSharedCluster:
 
     @pytest.mark.nightly
     def test_pending_ray_job_does_not_hit_heartbeat_timeout(self):
-        payloads = {"seconds": SILENCE_LIMIT_S + 1}, {"seconds": 0}
+        payloads = {"seconds": HEARTBEAT_TIMEOUT_S + 1}, {"seconds": 0}
         events = list(
-            run_jobs("beat", *payloads, threads_per_worker=2, silence_limit_s=SILENCE_LIMIT_S)
+            run_jobs(
+                "beat", *payloads, threads_per_worker=2, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S
+            )
         )
         assert (
             get_event_types(events) == get_event_types(events, "job1") == [JobRecorded, JobFinished]
@@ -399,7 +403,7 @@ class TestSharedCluster:
         monkeypatch.setattr("mlscale.core.engine.ray._MIN_START_TIMEOUT_S", 0.0)
         monkeypatch.setattr("mlscale.core.engine.ray.list_node_resources", lambda _: [])
         with pytest.raises(WorkFailed, match="started no job within"):
-            list(run_jobs("count", {"num": 1}, threads_per_worker=99, silence_limit_s=0.2))
+            list(run_jobs("count", {"num": 1}, threads_per_worker=99, heartbeat_timeout_s=0.2))
 
     def test_ray_engine_rejects_request_that_no_node_satisfies(self):
         assert make_engine("ray", device="auto").device == "cpu"

@@ -8,7 +8,7 @@ import runpy
 from pathlib import Path
 
 from mlscale.core.report import figures
-from mlscale.core.system import environment
+from mlscale.core.runs import environment
 
 BLANK_SVG = b'<svg xmlns="http://www.w3.org/2000/svg"></svg>'
 BLANK_RENDERING = {

@@ -61,7 +61,7 @@ def _run_ranks(
     workload: str, devices: Sequence[str], seed: int, timeout_s: float
 ) -> Iterator[DeviceCheck]:
     """Run a workload with one process per device, until all have finished or one has failed."""
-    engine = LocalEngine(num_workers=len(devices), max_attempts=1, silence_limit_s=timeout_s)
+    engine = LocalEngine(num_workers=len(devices), max_attempts=1, heartbeat_timeout_s=timeout_s)
     with tempfile.TemporaryDirectory(prefix="mlscale-doctor-") as directory:
         common = {
             "workload": workload,

@@ -34,8 +34,8 @@ class DataSource:
 
     name: str
     origin: str
-    version: str
-    licence: str
+    version: str = ""
+    licence: str = ""
     sha256: str
     hashed: str
     usage: Mapping[str, Any] | None = field(default=None, compare=False)

@@ -81,7 +81,7 @@ def launch_local_ranks(
         for rank, payload in enumerate(payloads)
     ]
     engine = LocalEngine(
-        num_workers=len(jobs), max_attempts=1, silence_limit_s=timeout_s, preload=preload
+        num_workers=len(jobs), max_attempts=1, heartbeat_timeout_s=timeout_s, preload=preload
     )
     with contextlib.closing(engine.run(entry_point, jobs, {})) as events:
         if on_interrupt is None:

@@ -27,13 +27,13 @@ if TYPE_CHECKING:
     from mlscale.core.engine.work import WorkerMessage
 
 
-def get_poll_interval_s(silence_limit_s: float) -> float:
+def get_poll_interval_s(heartbeat_timeout_s: float) -> float:
     """Return how many seconds an engine waits for messages between heartbeat checks.
 
     Time without a heartbeat is summed over these waits rather than read from the clock, so that a
     suspended (Ctrl-Z) or busy driver does not time out healthy jobs.
     """
-    return min(1.0, silence_limit_s / 4)
+    return min(1.0, heartbeat_timeout_s / 4)
 
 
 class JobAttempts:

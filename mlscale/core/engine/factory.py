@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.resources.devices import check_device_name, list_job_devices, resolve_device
-from mlscale.core.system.environment import get_default_num_workers
+from mlscale.core.resources.limits import get_default_num_workers
 
 if TYPE_CHECKING:
     from mlscale.core.engine.config import JobSettings
@@ -31,7 +31,7 @@ def make_job_engine(
         threads_per_worker=threads_per_worker,
         processes_per_job=processes_per_job,
         gpus_per_job=gpus_per_job,
-        silence_limit_s=settings.silence_limit_s,
+        heartbeat_timeout_s=settings.silence_limit_s,
         preload=preload,
     )
 
@@ -45,7 +45,7 @@ def make_engine(
     processes_per_job: int = 1,
     gpus_per_job: int = 1,
     max_attempts: int = 3,
-    silence_limit_s: float = 600.0,
+    heartbeat_timeout_s: float = 600.0,
     preload: tuple[str, ...] = (),
     address: str | None = None,
 ) -> JobEngine:
@@ -62,7 +62,7 @@ def make_engine(
         processes_per_job: Number of compute processes that each job starts.
         gpus_per_job: Number of GPUs that each job gets if the device is CUDA.
         max_attempts: Number of worker deaths after which a job fails.
-        silence_limit_s: Heartbeat timeout in seconds, after which a job is killed.
+        heartbeat_timeout_s: Heartbeat timeout in seconds, after which a job is killed.
         preload: Modules that the local engine imports once for all jobs.
         address: Ray cluster address. Default: RAY_ADDRESS, or a new local cluster if it is unset.
 
@@ -81,7 +81,7 @@ def make_engine(
 
         is_remote = ray_cluster.uses_existing_cluster(address)
         if is_remote and device not in (None, "cpu"):
-            device = ray_cluster.resolve_cluster_device(device, address, silence_limit_s)
+            device = ray_cluster.resolve_cluster_device(device, address, heartbeat_timeout_s)
     if not is_remote:
         device = device if device in (None, "cpu") else resolve_device(device)
         cpus_per_job = threads_per_worker * processes_per_job
@@ -97,7 +97,7 @@ def make_engine(
             processes_per_job=processes_per_job,
             gpus_per_job=gpus_per_job,
             max_attempts=max_attempts,
-            silence_limit_s=silence_limit_s,
+            heartbeat_timeout_s=heartbeat_timeout_s,
         )
     from mlscale.core.engine.local import LocalEngine
 
@@ -107,7 +107,7 @@ def make_engine(
         threads_per_worker=threads_per_worker,
         gpus_per_job=gpus_per_job,
         max_attempts=max_attempts,
-        silence_limit_s=silence_limit_s,
+        heartbeat_timeout_s=heartbeat_timeout_s,
         preload=preload,
     )
 

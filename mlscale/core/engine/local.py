@@ -31,7 +31,7 @@ class LocalEngine:
         gpus_per_job: Number of GPUs that each job gets.
         threads_per_worker: Number of threads that numerical libraries may use in each worker.
         max_attempts: Number of worker deaths after which a job fails.
-        silence_limit_s: Heartbeat timeout in seconds, after which a job is killed.
+        heartbeat_timeout_s: Heartbeat timeout in seconds, after which a job is killed.
         preload: Modules to import once for all jobs, in addition to the work function's module.
     """
 
@@ -40,7 +40,7 @@ class LocalEngine:
     gpus_per_job: int = 1
     threads_per_worker: int = 1
     max_attempts: int = 3
-    silence_limit_s: float = 600.0
+    heartbeat_timeout_s: float = 600.0
     preload: tuple[str, ...] = ()
 
     @property
@@ -81,7 +81,7 @@ class LocalEngine:
             running.append(WorkerProcess(work, attempts, self.threads_per_worker))
         except (OSError, EOFError) as error:  # Out of memory or handles, or no fork server.
             time.sleep(
-                get_poll_interval_s(self.silence_limit_s)
+                get_poll_interval_s(self.heartbeat_timeout_s)
             )  # Back off to preserve the attempts.
             yield from _handle_lost_worker(attempts, f"failed to start: {error!r}", waiting)
 
@@ -95,7 +95,7 @@ class LocalEngine:
 
     def _wait_for_workers(self, running: Sequence[WorkerProcess]) -> tuple[set[object], float]:
         """Wait for a message, an exit or a timeout. Return the ready handles and seconds waited."""
-        timeout_s = get_poll_interval_s(self.silence_limit_s)
+        timeout_s = get_poll_interval_s(self.heartbeat_timeout_s)
         handles = [handle for worker in running for handle in worker.handles]
         start_s = time.monotonic()
         ready: set[object] = set(wait(handles, timeout_s))
@@ -111,10 +111,10 @@ class LocalEngine:
                     yield event
             return
         attempts.silent_s += waited_s
-        if attempts.silent_s >= self.silence_limit_s:
+        if attempts.silent_s >= self.heartbeat_timeout_s:
             worker.kill()
             if not attempts.is_done:
-                yield attempts.fail_on_timeout(self.silence_limit_s)
+                yield attempts.fail_on_timeout(self.heartbeat_timeout_s)
 
 
 def _reap_worker(worker: WorkerProcess, waiting: deque[JobAttempts]) -> Iterator[JobEvent]:

@@ -22,7 +22,7 @@ from mlscale.core.engine.ray_worker import (
 from mlscale.core.engine.work import make_failure_message
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.resources.devices import list_job_devices
-from mlscale.core.system.environment import get_default_num_workers
+from mlscale.core.resources.limits import get_default_num_workers
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
@@ -74,7 +74,7 @@ class RayEngine:
         processes_per_job: Number of compute processes that each job starts.
         gpus_per_job: Number of GPUs that each job gets.
         max_attempts: Number of worker deaths after which a job fails.
-        silence_limit_s: Heartbeat timeout in seconds, counted once a job has started. It also
+        heartbeat_timeout_s: Heartbeat timeout in seconds, counted once a job has started. It also
             limits how long the cluster may leave all jobs pending.
     """
 
@@ -86,7 +86,7 @@ class RayEngine:
     processes_per_job: int = 1
     gpus_per_job: int = 1
     max_attempts: int = 3
-    silence_limit_s: float = 600.0
+    heartbeat_timeout_s: float = 600.0
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
@@ -99,7 +99,9 @@ class RayEngine:
         if not devices and self.device is not None:
             devices = (self.device,)
         with (
-            open_cluster(self.address, self.silence_limit_s, self._get_local_resources()) as ray,
+            open_cluster(
+                self.address, self.heartbeat_timeout_s, self._get_local_resources()
+            ) as ray,
             create_driver_context(jobs) as context,
         ):
             resources = plan_job_resources(
@@ -157,7 +159,7 @@ class RayEngine:
     def _poll_tasks(self, ray: Any, tasks: _TaskQueue) -> Iterator[JobEvent]:
         """Wait for worker messages or the poll interval, and yield the resulting events."""
         running = tasks.running
-        timeout_s = get_poll_interval_s(self.silence_limit_s)
+        timeout_s = get_poll_interval_s(self.heartbeat_timeout_s)
         start_s = time.monotonic()
         streams = list(running)
         ray.wait(streams, timeout=timeout_s, fetch_local=False)
@@ -166,7 +168,7 @@ class RayEngine:
         ready, silent = ray.wait(streams, num_returns=len(streams), timeout=0, fetch_local=False)
         for stream in ready:
             attempts = running[stream]
-            event, ended = _next_event(ray, stream, tasks, self.silence_limit_s)
+            event, ended = _next_event(ray, stream, tasks, self.heartbeat_timeout_s)
             if ended:
                 del running[stream]
                 if not attempts.is_done:
@@ -178,15 +180,15 @@ class RayEngine:
             if not attempts.has_started:  # Still pending, possibly behind other jobs.
                 continue
             attempts.silent_s += waited_s
-            if attempts.silent_s >= self.silence_limit_s:
+            if attempts.silent_s >= self.heartbeat_timeout_s:
                 ray.cancel(stream, force=True)
                 del running[stream]
                 if not attempts.is_done:
-                    event = attempts.fail_on_timeout(self.silence_limit_s)
+                    event = attempts.fail_on_timeout(self.heartbeat_timeout_s)
                     yield _add_host_to_failure(event, tasks.workers.get(stream))
         is_idle = not ready and not any(attempts.has_started for attempts in running.values())
         tasks.idle_s = tasks.idle_s + waited_s if is_idle else 0.0
-        start_timeout_s = max(self.silence_limit_s, _MIN_START_TIMEOUT_S)
+        start_timeout_s = max(self.heartbeat_timeout_s, _MIN_START_TIMEOUT_S)
         if tasks.idle_s >= start_timeout_s:
             raise WorkFailed(
                 f"the Ray cluster started no job within {start_timeout_s:g} s",

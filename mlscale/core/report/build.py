@@ -23,8 +23,8 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.exports import export_table
+from mlscale.core.runs import environment
 from mlscale.core.runs.results import to_jsonable
-from mlscale.core.system import environment
 from mlscale.core.system.files import to_json
 from mlscale.core.system.safe_text import escape_control_chars
 

@@ -70,6 +70,11 @@ def count_usable_cpus() -> int:
     return num_cores if quota is None else max(1, min(num_cores, round(quota)))
 
 
+def get_default_num_workers(threads_per_worker: int) -> int:
+    """Return the number of workers that fit on the CPU cores available to this process."""
+    return max(1, count_usable_cpus() // threads_per_worker)
+
+
 def get_cpu_quota() -> float | None:
     """Return the lowest CPU quota of this process's cgroups in cores, or None if there is none."""
     quotas = []

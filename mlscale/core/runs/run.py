@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
 from mlscale.core.inputs import InputRecorder
+from mlscale.core.runs import environment
 from mlscale.core.runs.files import (
     REPLACED_RUN_DIR,
     RunPolicy,
@@ -34,7 +35,6 @@ from mlscale.core.runs.reporter import (
 from mlscale.core.runs.results import Result, build_result_document, to_jsonable
 from mlscale.core.runs.stored import get_elapsed_s
 from mlscale.core.runs.user_entries import check_no_collision
-from mlscale.core.system import environment
 from mlscale.core.system.files import from_json, to_json, translate_write_errors, write_atomic
 from mlscale.core.system.torchrun import get_launch_id
 

@@ -95,8 +95,6 @@ def prepare_task(
         source = DataSource(
             name=name,
             origin=name,
-            version="",
-            licence="",
             sha256=digest,
             hashed="dataset sizes and the leading values of a few examples",
         )

@@ -166,8 +166,6 @@ def _load_from_directory(folder: Path) -> tuple[LabelledImages, LabelledImages, 
     source = DataSource(
         name="image folder",
         origin=f"folder {folder}",
-        version="",
-        licence="",
         sha256=hash_texts(_iter_names_and_sizes(train, test)),
         hashed="names and sizes of all files",
     )

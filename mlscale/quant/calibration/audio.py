@@ -86,8 +86,6 @@ def load_calibration_audio(
     source = DataSource(
         name=name,
         origin=origin,
-        version="",
-        licence="",
         sha256=hash_arrays(waveforms),
         hashed="type, shape and bytes of the sounds",
     )

@@ -142,8 +142,6 @@ class DatasetReader:
         return DataSource(
             name=self._path.name,
             origin=str(self._path),
-            version="",
-            licence="",
             sha256=sha256,
             hashed=hashed,
             usage=describe_usage(self._files, self._roles, self._counts if self._roles else {}),

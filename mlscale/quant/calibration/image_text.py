@@ -100,8 +100,6 @@ def load_image_text_examples(
     source = DataSource(
         name=f"images in {directory.name or directory}",
         origin=str(directory),
-        version="",
-        licence="",
         sha256=hash_arrays(images),
         hashed="type, shape and bytes of the images",
     )

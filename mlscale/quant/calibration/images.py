@@ -60,8 +60,6 @@ def load_calibration_images(
     source = DataSource(
         name=name,
         origin=origin,
-        version="",
-        licence="",
         sha256=hash_arrays(images),
         hashed="type, shape and bytes of the images",
     )

@@ -80,8 +80,6 @@ def sample_sequences(
     source = DataSource(
         name="sampled tokens",
         origin=f"the model's own predictions at temperature 1, seed {seed}",
-        version="",
-        licence="",
         sha256=hash_arrays([ids_BN.numpy()]),
         hashed="type, shape and bytes of the array",
     )

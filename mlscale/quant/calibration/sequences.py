@@ -295,8 +295,6 @@ def _sample_random_tokens(
     source = DataSource(
         name="random tokens",
         origin=f"sampled uniformly from {vocabulary:,} token IDs, seed {seed}",
-        version="",
-        licence="",
         sha256=hash_arrays([ids_BN.numpy()]),
         hashed="type, shape and bytes of the array",
     )
@@ -354,8 +352,6 @@ def read_token_ids(
     source = DataSource(
         name=path.name,
         origin=str(path),
-        version="",
-        licence="",
         sha256=hash_arrays([array if is_complete else array.flat[:MAX_HASHED_IDS]]),
         hashed="type, shape and bytes of the array",
     )

@@ -181,8 +181,6 @@ def _from_hub(
     source = DataSource(
         name=name,
         origin=f"hub {text.removeprefix('hf:')}",
-        version="",
-        licence="",
         sha256=_hash(characters),
         hashed="the text in UTF-8",
     )

@@ -159,8 +159,6 @@ def describe_tensors(tensors: Iterable[Tensor], name: str, origin: str) -> DataS
     return DataSource(
         name=name,
         origin=origin,
-        version="",
-        licence="",
         sha256=hash_arrays(tensor.numpy() for tensor in tensors),
         hashed="type, shape and bytes of the tensors",
     )

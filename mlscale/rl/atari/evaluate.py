@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import JobProgressed, JobRecorded
 from mlscale.core.errors import UserError
+from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes, fit_sweep
 from mlscale.core.runs.results import Result
 from mlscale.core.sweeps.grid import JobGrid, run_grid
-from mlscale.core.system.environment import get_default_num_workers
 from mlscale.rl.atari.agents.base import PolicyOutputError
 from mlscale.rl.atari.agents.files import CLEANRL_SUFFIX, SB3_SUFFIX
 from mlscale.rl.atari.agents.registry import check_games_supported, choose_observation, find_agent
@@ -183,7 +183,7 @@ def _make_eval_engine(
         config.engine,
         device="cpu" if config.device == "auto" and not can_use_gpu else config.device,
         threads_per_worker=THREADS_PER_WORKER,
-        silence_limit_s=config.silence_limit_s,
+        heartbeat_timeout_s=config.silence_limit_s,
         preload=get_worker_modules(uses_torch=entry.uses_torch),
     )
     engine = make(num_workers=config.workers)

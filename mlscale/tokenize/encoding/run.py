@@ -21,9 +21,9 @@ from mlscale.core.engine.jobs import (
 )
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import in_workers
+from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.results import Metric, Result
-from mlscale.core.system.environment import get_default_num_workers
 from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
 from mlscale.tokenize.encoding.events import ProgressTracker, run_in_process

@@ -106,8 +106,6 @@ def read_labeled_texts(file: str, columns: ColumnSelection | None = None) -> Lab
         source=DataSource(
             name=path.stem,
             origin=file,
-            version="",
-            licence="",
             sha256=hash_texts(f"{label}\t{text}" for text, label in rows),
             hashed="one line per text, with the label and the text separated by a tab",
         ),

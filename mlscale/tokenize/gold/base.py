@@ -100,8 +100,6 @@ def make_gold_set(
     source = DataSource(
         name=name,
         origin=origin,
-        version="",
-        licence="",
         sha256=hash_texts("\t".join((entry.word, *entry.parts)) for entry in valid),
         hashed="one line per word, with the word and its morphemes separated by tabs",
     )

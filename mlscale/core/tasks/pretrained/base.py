@@ -44,8 +44,6 @@ def describe_data(
     return DataSource(
         name=data,
         origin=data,
-        version="",
-        licence="",
         sha256=hash_texts(contents),
         hashed=hashed,
         usage=usage,

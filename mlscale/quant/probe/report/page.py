@@ -14,8 +14,8 @@ from mlscale.core.report.numbers import (
     format_percent,
     format_significant,
 )
+from mlscale.core.runs import environment
 from mlscale.core.runs.results import to_jsonable
-from mlscale.core.system import environment
 from mlscale.quant.experts import describe_unreached_experts
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.identification import build_identification_section

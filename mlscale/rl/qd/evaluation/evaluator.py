@@ -22,8 +22,8 @@ from mlscale.core.resources.allocations import (
     in_workers,
 )
 from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes, override
-from mlscale.core.system.environment import get_default_num_workers
 from mlscale.core.system.interrupts import is_stopping
 from mlscale.core.user_code.loading import isolate_user_output
 from mlscale.rl.qd.dtypes import move_to_device

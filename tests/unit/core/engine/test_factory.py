@@ -12,7 +12,7 @@ from mlscale.core.engine.factory import make_engine, make_job_engine
 from mlscale.core.engine.jobs import Job
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import UserError
-from mlscale.core.system.environment import get_default_num_workers
+from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.evaluate import _make_eval_engine
 

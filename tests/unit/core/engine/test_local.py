@@ -181,7 +181,7 @@ def test_worker_start_failure_counts_as_attempt(run, monkeypatch):
         raise BlockingIOError(11, "Resource temporarily unavailable")
 
     monkeypatch.setattr(process.MULTIPROCESSING_CONTEXT.Process, "start", fail_to_start)
-    events = list(run("count", {"num": 1}, {"num": 1}, silence_limit_s=0.1))
+    events = list(run("count", {"num": 1}, {"num": 1}, heartbeat_timeout_s=0.1))
     assert (
         get_event_types(events)
         == get_event_types(events, "job1")
@@ -195,7 +195,7 @@ def test_worker_start_failure_counts_as_attempt(run, monkeypatch):
 
 @pytest.mark.parametrize("where", ["sleep", "c", "stop"])
 def test_heartbeat_timeout_kills_only_the_hung_job(run, where):
-    events = list(run("hang", {"where": where}, {"where": "nowhere"}, silence_limit_s=0.8))
+    events = list(run("hang", {"where": where}, {"where": "nowhere"}, heartbeat_timeout_s=0.8))
     assert get_event_types(events) == [JobRecorded, JobFailed]
     error = next(e for e in events if isinstance(e, JobFailed)).error
     assert type(error) is WorkFailed
@@ -204,12 +204,12 @@ def test_heartbeat_timeout_kills_only_the_hung_job(run, where):
 
 
 def test_heartbeats_keep_slow_job_alive(run):
-    events = list(run("beat", {"num": 30, "every_s": 0.05}, silence_limit_s=1.0))
+    events = list(run("beat", {"num": 30, "every_s": 0.05}, heartbeat_timeout_s=1.0))
     assert get_event_types(events) == [JobRecorded, JobFinished]
 
 
 def test_completed_job_finishes_even_if_worker_does_not_exit(run):
-    events = list(run("linger", {}, {}, num_workers=1, silence_limit_s=0.8))
+    events = list(run("linger", {}, {}, num_workers=1, heartbeat_timeout_s=0.8))
     assert get_event_types(events) == [JobRecorded, JobFinished]
     assert get_event_types(events, "job1") == [JobRecorded, JobFinished]
 

@@ -70,7 +70,7 @@ sys.path[:0] = {paths}
 from mlscale.core.engine.jobs import Job
 from mlscale.core.engine.local import LocalEngine
 WHOSE = "the caller's"
-engine = LocalEngine(num_workers=2, silence_limit_s=1.0 if {brief} else 600.0)
+engine = LocalEngine(num_workers=2, heartbeat_timeout_s=1.0 if {brief} else 600.0)
 jobs = [Job("a", {payload}), Job("b", {payload})]
 events = engine.run("{work}", jobs, {{}})
 {body}

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from mlscale.core.resources import health
 from mlscale.core.resources import limits as resources
-from mlscale.core.system import health
 
 GIB = 2**30
 V2_MOUNT = "30 23 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n"

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from mlscale.core.runs import environment
 from mlscale.core.runs.results import Metric, Result, build_result_document, to_jsonable
-from mlscale.core.system import environment
 from mlscale.core.system.files import to_json
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from mlscale.core.system import health
-from mlscale.core.system.health import (
+from mlscale.core.resources import health
+from mlscale.core.resources.health import (
     OPTIONAL_EXTRAS,
     REQUIRED_PACKAGES,
     HealthCheck,
@@ -99,7 +99,7 @@ def test_device_check_without_gpu_suggests_fix_for_torch_build(
 ) -> None:
     import torch
 
-    monkeypatch.setattr("mlscale.core.system.health.shutil.which", lambda name: driver)
+    monkeypatch.setattr("mlscale.core.resources.health.shutil.which", lambda name: driver)
 
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import mlscale
-from mlscale.core.system import environment
+from mlscale.core.runs import environment
 
 
 def git(folder: Path, *arguments: str) -> str:
@@ -38,7 +38,7 @@ def test_describe_environment_records_python_m_as_mlscale(monkeypatch: pytest.Mo
 
 def test_describe_environment_imports_no_heavy_modules() -> None:
     code = (
-        "import sys; from mlscale.core.system import environment as e; "
+        "import sys; from mlscale.core.runs import environment as e; "
         f"e.{environment.describe_environment.__name__}();"
         "print({'torch', 'numpy', 'gymnasium', 'transformers'} & sys.modules.keys())"
     )
@@ -65,8 +65,8 @@ def test_describe_environment_records_git_commit_and_dirty_state(
 ) -> None:
     package = tmp_path / "mlscale"
     package.mkdir()
-    (package / "core" / "system").mkdir(parents=True)
-    code = package / "core" / "system" / "environment.py"
+    (package / "core" / "runs").mkdir(parents=True)
+    code = package / "core" / "runs" / "environment.py"
     code.write_text("")
     monkeypatch.setattr(environment, "__file__", str(code))
 
