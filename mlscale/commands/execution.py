@@ -137,6 +137,7 @@ class _ResultRecorder:
             panels=report.panels,
             next_commands=report.next_commands,
             extra_sections=build_sections(run.config, run, result) if build_sections else (),
+            lower_is_better=command.metrics.lower if command.metrics else (),
         )
         # The artifact list now includes the report.
         self.finished = FinishedRun(command, run.finish(result), run.path)

@@ -77,7 +77,10 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         result,
         title=f"Adaptive and fixed batch sizes on {result.protocol['task']}",
         cards=[
-            make_mean_card(row[METHOD_KEY], row["test_loss"], loss, unit=loss_label) for row in rows
+            make_mean_card(
+                row[METHOD_KEY], row["test_loss"], loss, unit=loss_label, lower_is_better=True
+            )
+            for row in rows
         ],
         findings=[
             _build_recommendation_section(tables["recommendation"]),

@@ -22,6 +22,7 @@ class MetricCard:
         interval: Formatted 95% confidence interval, or "".
         n: Sample size, e.g. "56 games".
         unit: Unit of the value.
+        lower_is_better: Whether the card says that lower values are better.
     """
 
     name: str
@@ -29,6 +30,7 @@ class MetricCard:
     interval: str = ""
     n: str = ""
     unit: str = ""
+    lower_is_better: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +202,7 @@ class Report:
         facts: Metadata below the heading: study, seed, date, versions and command.
         notes: Notes on anything that was skipped, defaulted or approximated.
         cards: Headline metrics.
+        definitions: Text below the cards that defines the metrics and their abbreviations.
         sections: Report body, in display order.
         details: Named JSON documents, shown in collapsible sections.
     """
@@ -209,6 +212,7 @@ class Report:
     facts: KeyValueList = field(default_factory=lambda: KeyValueList({}))
     notes: tuple[str, ...] = ()
     cards: tuple[MetricCard, ...] = ()
+    definitions: str = ""
     sections: tuple[Section, ...] = ()
     details: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 

@@ -41,6 +41,7 @@ def build_report(
     *,
     title: str,
     cards: tuple[MetricCard, ...] = (),
+    definitions: str = "",
     sections: tuple[Section, ...] = (),
 ) -> Report:
     """Build a report from a study's cards and sections plus the run's metadata and notes."""
@@ -59,6 +60,7 @@ def build_report(
         facts=KeyValueList({name: text for name, text in facts.items() if text}),
         notes=tuple(dict.fromkeys((*run.notes, *result.notes))),
         cards=cards,
+        definitions=definitions,
         sections=sections,
         details={"config": config, "protocol": result.protocol, "environment": env_info},
     )

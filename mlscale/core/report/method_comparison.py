@@ -71,12 +71,20 @@ def _has_content(block: ReportBlock) -> bool:
 
 
 def make_mean_card(
-    name: str, summary: Row, column: Column, *, unit: str = "", n: str = ""
+    name: str,
+    summary: Row,
+    column: Column,
+    *,
+    unit: str = "",
+    n: str = "",
+    lower_is_better: bool = False,
 ) -> MetricCard:
     """Create the card with a mean over seeds and its 95% CI, in the format of `column`."""
     value = column.show(summary["mean"]) + ("%" if column.kind == "percent" else "")
     interval = format_interval(summary["ci95"], column.show)
-    return MetricCard(name=name, value=value, interval=interval, unit=unit, n=n)
+    return MetricCard(
+        name=name, value=value, interval=interval, unit=unit, n=n, lower_is_better=lower_is_better
+    )
 
 
 def build_task_metrics_table(

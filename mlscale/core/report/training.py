@@ -34,6 +34,7 @@ def write_training_report(
     panels: Sequence[Panel] = (),
     next_commands: Sequence[str] = (),
     extra_sections: Sequence[Section] = (),
+    lower_is_better: Sequence[str] = (),
 ) -> None:
     """Write `report.html` and its figure to the run directory, if the run has one.
 
@@ -45,6 +46,7 @@ def write_training_report(
         next_commands: Commands to suggest after a complete run, in shell syntax. The argument `RUN`
             is replaced by the run directory.
         extra_sections: Sections to insert directly after the curves.
+        lower_is_better: Names of the built-in metrics for which lower is better.
     """
     if run.path is None:
         return
@@ -69,6 +71,7 @@ def write_training_report(
             name=format_metric_title(name),
             value=format_headline(metric.value),
             unit=format_unit(metric.unit),
+            lower_is_better=name in lower_is_better or metric.higher_is_better is False,
         )
         for name, metric in result.metrics.items()
     )

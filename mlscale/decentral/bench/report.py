@@ -146,6 +146,7 @@ def _build_cards(
             summary,
             QUALITY_COLUMNS[quality.key][0],
             n=format_count(len(row["seeds"]), "seed"),
+            lower_is_better=quality.key == "test_loss",
         )
         for row in rows
         if row["algorithm"] == BASELINE_ALGORITHM and (summary := row[quality.key]) is not None

@@ -78,7 +78,9 @@ def _make_card(row: StrategyRow) -> MetricCard:
     if "accuracy" in row:
         return make_mean_card(name, row["accuracy"], ACCURACY_COLUMN, unit=f"accuracy {speed}")
     loss = Column("test loss", "magnitude", 4)
-    return make_mean_card(name, row["test_loss"], loss, unit=f"test loss {speed}")
+    return make_mean_card(
+        name, row["test_loss"], loss, unit=f"test loss {speed}", lower_is_better=True
+    )
 
 
 def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:

@@ -79,6 +79,7 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
             name={"accuracy": "Accuracy", "test_loss": "Test loss"}.get(name, name),
             value=format_headline(metric.value),
             unit=format_unit(metric.unit),
+            lower_is_better=name == "test_loss" or run.higher_is_better.get(name) is False,
         )
         for name, metric in result.metrics.items()
     )

@@ -127,6 +127,7 @@ def _build_control_cards(rows: Sequence[ConditionRow]) -> tuple[MetricCard, ...]
             interval=format_interval(base[name]["ci95"], METRIC_SPECS[name].format),
             n=format_count(len(base["seeds"]), "seed"),
             unit=_get_display_unit(name),
+            lower_is_better=True,
         )
         for name in HEADLINE_METRICS
         if base[name] is not None

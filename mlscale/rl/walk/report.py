@@ -80,6 +80,7 @@ def write_report(
             name=METRIC_TITLES[name],
             value=format_metric(metric.value),
             unit=format_unit(metric.unit),
+            lower_is_better=name == "fell",
         )
         for name, metric in result.metrics.items()
     )

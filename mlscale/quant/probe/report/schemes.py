@@ -132,6 +132,7 @@ METRIC_CARDS: dict[str, tuple[str, Callable[[float | None], str], str]] = {
     "coverage": ("weights covered", format_percent, ""),
     "worst_weight_sqnr": ("lowest weight SQNR, w8", format_db, "dB"),
 }
+ERROR_METRICS = ("kl", "perplexity_change", "score_error")
 PER_LAYER_METRICS = ("mean_sqnr", "worst_sqnr", "worst_weight_sqnr")
 
 
@@ -152,6 +153,7 @@ def _build_metric_card(name: str, metric: Metric, scheme: str) -> MetricCard:
         interval=format_interval(metric.ci95, format_value),
         n="" if name == "coverage" else f"{metric.n} {sample_unit}",
         unit=unit,
+        lower_is_better=name in ERROR_METRICS,
     )
 
 

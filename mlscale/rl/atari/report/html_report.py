@@ -58,6 +58,13 @@ CARD_UNIT_LABELS = {
     "hwrns": "100% is the world record",
     "saber": "100% is the world record, capped at 200%",
 }
+METRIC_DEFINITIONS = (
+    "HWRNS is the human world record normalized score: 0% is a random policy and 100% is the "
+    "record. SABER caps it at 200%. HNS is the human-normalized score, for which 100% is the "
+    "average human, and CHNS caps it at 100%. IQM is the interquartile mean, the mean of the "
+    "middle 50% of all runs. Higher is better, except for the optimality gap: the mean shortfall "
+    "from 100%."
+)
 PROTOCOL_VALUE_LABELS = {
     "upper": "capped at 200%",
     "both": "clipped to [0%, 200%]",
@@ -142,6 +149,7 @@ def write_scoring_report(
         result,
         title=title,
         cards=_build_cards(agents, SUMMARY_CARD_AGGREGATES[metric]),
+        definitions=METRIC_DEFINITIONS,
         sections=tuple(section for section in sections if section.blocks),
     )
     write_html_report(run, report)
@@ -181,12 +189,15 @@ def _build_card(title: str, agent: AgentScoreRow, name: str) -> MetricCard:
         return format_fixed(value, 0) if is_count_aggregate(name) else format_percent(value)
 
     aggregate, num_games = agent["aggregates"][name], count_aggregate_games(agent, name)
+    is_gap = name.endswith("_gap")
+    unit = "" if is_count_aggregate(name) else CARD_UNIT_LABELS[name.split("_")[0]]
     return MetricCard(
         name=title,
         value=show(aggregate["value"]),
         interval=format_interval(aggregate["ci95"], show),
         n=format_count(num_games, "game"),
-        unit="" if is_count_aggregate(name) else CARD_UNIT_LABELS[name.split("_")[0]],
+        unit="mean shortfall from 100%" if is_gap else unit,
+        lower_is_better=is_gap,
     )
 
 

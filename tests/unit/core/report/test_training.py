@@ -38,3 +38,15 @@ def test_training_report_orders_panels_and_suggests_runnable_commands(tmp_path: 
     assert html.index("Training curves") < html.index("Extra section") < html.index("Next steps")
     assert "60,000" in html
     assert html.index("Best reward") < html.index("0.9877") < html.index(">points<")
+
+
+def test_training_report_marks_metrics_for_which_lower_is_better(tmp_path: Path) -> None:
+    metrics = {
+        "loss": Metric(1.0, "", 1),
+        "reward": Metric(1.0, "", 1),
+        "error": Metric(1.0, "", 1, higher_is_better=False),
+    }
+    run = open_run("t.train", SeededConfig(), out=tmp_path)
+    write_training_report(run, Result(study="t.train", metrics=metrics), lower_is_better=["loss"])
+    _, *cards = (tmp_path / "report.html").read_text(encoding="utf-8").split('class="name"')
+    assert ["lower is better" in card for card in cards] == [True, False, True]

@@ -14,6 +14,7 @@ import pytest
 
 from mlscale.core.report.figures import use_figure_style
 from mlscale.core.report.numbers import format_percent
+from mlscale.core.runs import open_run
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari.config import CompareConfig
@@ -453,3 +454,13 @@ def test_format_aggregate_title_spells_out_keys() -> None:
     assert format_aggregate_title("hwrns_iqm") == "IQM HWRNS"
     assert format_aggregate_title("chns_gap") == "optimality gap CHNS"
     assert format_aggregate_title("records_broken") == "world records broken"
+
+
+def test_scoring_report_defines_its_metrics_and_marks_only_the_gap_as_lower(tmp_path: Path) -> None:
+    run = open_run("atari.compare", CONFIG, out=tmp_path)
+    write_scoring_report(run, make_result(make_agent_runs()), title="Scores")
+    top = (tmp_path / "report.html").read_text(encoding="utf-8").partition("<h2>")[0]
+    assert "human world record normalized score" in top
+    assert "interquartile mean" in top
+    cards = re.findall(r'class="name">(.*?)<(.*?)</li>', top, re.DOTALL)
+    assert [name for name, text in cards if "lower is better" in text] == ["optimality gap HWRNS"]
