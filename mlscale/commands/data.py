@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command
 from mlscale.core.data.inspection.config import InspectConfig
+from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.summary import plain_table
 
 if TYPE_CHECKING:
@@ -37,9 +38,8 @@ def summarize_inspection(document: Document) -> Iterator[SummaryBlock]:
         fraction = tokens.get("trained_fraction")
         yield line if fraction is None else f"{line}; {fraction:.0%} are trained on"
     if labels := tables["labels"]:
-        shown = ", ".join(f"{row['label']} {row['count']:,}" for row in labels[:MAX_SHOWN_LABELS])
-        more = len(labels) - MAX_SHOWN_LABELS
-        yield f"labels: {shown}" + f", and {more:,} more" * (more > 0)
+        shown = [f"{row['label']} {row['count']:,}" for row in labels]
+        yield f"labels: {format_truncated_list(shown, MAX_SHOWN_LABELS)}"
     for number, example in enumerate(tables["examples"], 1):
         yield from ("", f"example {number}")
         for name, text in example.items():

@@ -104,10 +104,16 @@ def load_hub_split(
 
 def get_offline_errors() -> tuple[type[Exception], ...]:
     """Return the errors with which huggingface_hub reports that it cannot connect to the Hub."""
-    from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError, OfflineModeIsEnabled
+    from huggingface_hub.errors import LocalEntryNotFoundError, OfflineModeIsEnabled
 
-    client = sys.modules[HfHubHTTPError.__mro__[1].__module__.partition(".")[0]]  # httpx or httpx2
-    return LocalEntryNotFoundError, OfflineModeIsEnabled, client.ConnectError, client.ConnectTimeout
+    client_errors = _get_client_errors("ConnectError", "ConnectTimeout")
+    return LocalEntryNotFoundError, OfflineModeIsEnabled, *client_errors
+
+
+def _get_client_errors(*names: str) -> tuple[type[Exception], ...]:
+    """Return exceptions of the HTTP client that huggingface_hub imported, if it is a known one."""
+    clients = filter(None, map(sys.modules.get, ("httpx", "httpx2")))
+    return tuple(getattr(client, name) for client in clients for name in names)
 
 
 @contextlib.contextmanager
@@ -125,12 +131,13 @@ def translate_hub_errors(repository: str, hint: str) -> Iterator[None]:
         RevisionNotFoundError,
     )
 
-    http_error: Any = HfHubHTTPError.__mro__[1]  # The HTTP client's base error.
+    client_errors = _get_client_errors("HTTPError")
+    handled: tuple[type[Exception], ...] = (OSError, ValueError, HfHubHTTPError, *client_errors)
     try:
         yield
-    except (OSError, ValueError, http_error) as error:
+    except handled as error:
         cause = summarize_error(error)
-        has_response = isinstance(error, HfHubHTTPError) or not isinstance(error, http_error)
+        has_response = isinstance(error, HfHubHTTPError) or not isinstance(error, client_errors)
         is_offline = not has_response or isinstance(error, LocalEntryNotFoundError)
         if isinstance(error, GatedRepoError):
             message = f"{repository} is a gated repository on the Hugging Face Hub"

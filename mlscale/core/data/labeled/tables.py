@@ -20,7 +20,7 @@ from mlscale.core.data.labeled.records import (
 )
 from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.tables import open_table
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -125,4 +125,5 @@ def _concatenate(shards: Sequence[SplitTable]) -> SplitTable:
         return enumerate(ordered, 1)
 
     notes = tuple(note for shard in shards for note in shard.notes)
-    return replace(first, name=f"{first.name} and {len(others)} more", rows=rows, notes=notes)
+    name = format_truncated_list([shard.name for shard in shards], 1)
+    return replace(first, name=name, rows=rows, notes=notes)
