@@ -166,7 +166,10 @@ def test_commands_read_the_first_row_of_a_table_without_a_header():
     assert inspect(path, text_column="2", label_column="1") == inspect(path)
 
 
-@pytest.mark.parametrize("header", ["text:long link:url", "body:long source:class", "story:long"])
+@pytest.mark.parametrize(
+    "header",
+    ["text:long link:url", "body:long source:class", "text:long chunk_id:id", "story:long"],
+)
 def test_metadata_does_not_make_a_corpus_labeled(header):
     path = write("data.csv", make_rows(header))
     assert inspect(path)["kind"].startswith("text,")
@@ -282,3 +285,10 @@ def test_commands_that_read_tables_have_the_shared_flags():
             assert "text_column" in names, command.name
         if names & {"labeled", "label", "test_data", "tune_epochs"}:
             assert "label_column" in names, command.name
+
+
+@pytest.mark.parametrize("column", [None, "input_ids"])
+def test_quant_rejects_token_ids_as_text(column):
+    path = write("data.jsonl", [{"input_ids": [1, 2], "label": 0}] * 2)
+    with pytest.raises(UserError, match="text"):
+        read_calibration_text(path, columns=ColumnSelection(column))

@@ -11,6 +11,7 @@ from mlscale.core.data.corpus.formats import get_content_suffix, has_records
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import sample_hub_rows
 from mlscale.core.data.image_folder import IMAGE_SUFFIXES
+from mlscale.core.data.labeled.cells import has_prose
 from mlscale.core.data.labeled.column_tables import MAX_SAMPLE_BYTES, open_column_table
 from mlscale.core.data.labeled.columns import NORMALIZED_KNOWN_COLUMNS
 from mlscale.core.data.labeled.files import find_split_directories
@@ -32,7 +33,7 @@ NUM_SAMPLED_CHARS = 1 << 16
 
 
 class DataKind(NamedTuple):
-    """What the examples of a dataset are, and the label columns if it is a labeled table."""
+    """What the examples of a dataset are, and the columns that are or could be its labels."""
 
     name: Literal["text", "labeled", "conversations", "images"]
     labels: tuple[str, ...] = ()
@@ -59,11 +60,14 @@ def infer_data_kind(data: str, columns: ColumnSelection, *, reads_records: bool 
         file = resolve_dataset(path).shards["train"][0]
     except UserError:  # a corpus directory, or a missing path, which the reader reports
         return DataKind("labeled" if columns.label else "text")
-    if file.is_dir() or has_records(file):
+    is_table = file.is_dir() or has_records(file)
+    lines = [] if is_table else _read_first_lines(file)
+    if is_table or _has_header(lines):
         with open_column_table(file, columns, max_scanned_bytes=MAX_SAMPLE_BYTES) as opened:
             selection = opened.selection
             return _infer_table_kind(opened.table.names, opened.sample, selection, reads_records)
-    return DataKind("labeled" if columns.label or _has_labeled_lines(file) else "text")
+    has_labels = get_content_suffix(file) in TAGGING_SUFFIXES or _have_labels(lines)
+    return DataKind("labeled" if columns.label or has_labels else "text")
 
 
 def _infer_table_kind(
@@ -73,14 +77,14 @@ def _infer_table_kind(
     reads_records: bool,
 ) -> DataKind:
     has_images = bool(sample) and any(map(_is_image, sample[0]))
-    if has_images and not columns.text and not columns.find_texts(names, "", sample):
+    if has_images and not columns.text and not has_prose(sample[0]):
         return DataKind("images")
     if columns.label:
         return DataKind("labeled", (columns.label,))
     if reads_records and columns.find_records(names, sample):
         return DataKind("conversations")
-    labels = columns.find_evident_labels(names, sample)
-    return DataKind("labeled" if labels else "text", labels)
+    labels, is_evident = columns.find_labels(names, sample)
+    return DataKind("labeled" if is_evident else "text", labels)
 
 
 def _is_image(cell: Any) -> bool:
@@ -97,20 +101,21 @@ def _has_image_classes(path: Path) -> bool:
     return sum(file.suffix.lower() in IMAGE_SUFFIXES for file in files) > len(files) / 2
 
 
-def _has_labeled_lines(file: Path) -> bool:
-    """Return whether a text file is evidently in CoNLL or fastText format, or has a header."""
-    if get_content_suffix(file) in TAGGING_SUFFIXES:
-        return True
-    lines: list[str] = []
-    if file.is_file():
+def _read_first_lines(file: Path) -> list[str]:
+    if file.is_file():  # a pipe can be read only once
         with contextlib.suppress(UserError, UnicodeDecodeError):  # the reader reports these
-            lines = read_text_file(file, NUM_SAMPLED_CHARS)[0].splitlines()[:-1]
+            return read_text_file(file, NUM_SAMPLED_CHARS)[0].split("\n")[:-1]
+    return []
+
+
+def _has_header(lines: Sequence[str]) -> bool:
+    """Return whether the first line has several conventional column names, separated by tabs."""
+    cells = lines[0].split("\t") if lines else []
+    return len(NORMALIZED_KNOWN_COLUMNS.intersection(map(normalize_column_name, cells))) > 1
+
+
+def _have_labels(lines: Sequence[str]) -> bool:
+    """Return whether all lines start with a fastText label, or all end with a span tag."""
     rows = [line.split() for line in lines if line.strip() and not line.startswith("#")]
-    if not rows:
-        return False
-    header = set(map(normalize_column_name, lines[0].split("\t")))
-    return (
-        all(row[0].startswith(FASTTEXT_LABEL_PREFIX) for row in rows)
-        or are_span_tags(row[-1] for row in rows)
-        or len(header & NORMALIZED_KNOWN_COLUMNS) > 1
-    )
+    is_fasttext = bool(rows) and all(row[0].startswith(FASTTEXT_LABEL_PREFIX) for row in rows)
+    return is_fasttext or are_span_tags(row[-1] for row in rows)

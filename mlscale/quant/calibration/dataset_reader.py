@@ -95,6 +95,11 @@ class DatasetReader:
         indices = {role: table.names.index(name) for role, name in columns.items()}
         for line, row in table.rows():
             cells = {role: row[index] for role, index in indices.items()}
+            if self.columns.version > 1 and isinstance(cells.get("text"), list | dict):
+                message = (
+                    f"column {columns['text']!r} contains {cells['text']!r:.20}; expected text"
+                )
+                raise table.error(message, "choose another with --text-column", line=line)
             is_complete = all(
                 cells[role] is not None and str(cells[role]).strip() for role in required
             )

@@ -82,17 +82,21 @@ def _inspect(config: InspectConfig) -> DatasetSummary:
     }
     if config.kind != "auto":
         return readers[config.kind](config)
-    kind = infer_data_kind(config.path, _select_columns(config)).name
+    kind, labels = infer_data_kind(config.path, _select_columns(config))
     try:
-        return readers[kind](config)
+        summary = readers[kind](config)
     except UserError as error:
-        if kind == "text":  # e.g. class directories whose files have unusual suffixes
+        if kind == "text" and Path(config.path).is_dir():  # e.g. class directories of .eml files
             with contextlib.suppress(UserError):
-                if Path(config.path).is_dir():
-                    return _inspect_labeled(config)
-        elif kind == "labeled" and not config.label_column and not error.hint:
+                return _inspect_labeled(config)
+        if kind == "labeled" and not config.label_column and not error.hint:
             raise UserError(error.message, "to ignore the labels, use --kind text") from error
         raise
+    if kind == "text" and labels:
+        summary.notes.append(
+            f"--kind labeled reads labels from {', '.join(labels)}, as pretrain finetune does"
+        )
+    return summary
 
 
 def _select_columns(config: InspectConfig) -> ColumnSelection:

@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mlscale.core.data.conversations import RECORD_COLUMNS
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.labeled.base import is_finite_number
-from mlscale.core.data.labeled.cells import MAX_SAMPLE_CHARS, take_sample
+from mlscale.core.data.labeled.cells import take_sample
 from mlscale.core.data.labeled.columns import (
     KNOWN_COLUMN_NAMES,
     NORMALIZED_KNOWN_COLUMNS,
     make_undetected_error,
 )
 from mlscale.core.data.tables import open_table
-from mlscale.core.data.text_files import MAX_CHAR_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -27,7 +26,8 @@ if TYPE_CHECKING:
     from mlscale.core.data.tables import InputTable
     from mlscale.core.data.text_files import DecodeErrorMode
 
-MAX_SAMPLE_BYTES = MAX_CHAR_BYTES * MAX_SAMPLE_CHARS
+MAX_SAMPLE_BYTES = 1 << 20
+"""Bytes that are scanned for the encoding and for JSON keys if only the sample is needed."""
 
 
 class ColumnTable(NamedTuple):

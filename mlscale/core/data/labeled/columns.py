@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -68,10 +69,12 @@ KNOWN_COLUMN_NAMES = frozenset(
 NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
 ROW_INDEX_COLUMNS = frozenset(("", "id", "index", "idx", "unnamed0", "guid", "uid"))
 """Names of row index columns, normalized by `normalize_column_name`."""
-METADATA_COLUMNS = (
-    "source", "url", "meta", "metadata", "date", "timestamp", "year", "split", "file", "filename",
-    "path", "page", "length", "token_count", "num_tokens", "doc_id", "license",
-)  # fmt: skip
+METADATA_PATTERN = re.compile(
+    r"(.*[ _])?(source|url|meta(data)?|date|time(stamp)?|year|split|file(name)?|path|page|license"
+    r"|count|len(gth)?|size|offset)|(n|num)[ _].*"
+    r"|(?!label|class|categ|topic|intent).*[ _](id|idx|index)",
+    re.IGNORECASE,
+)
 """Columns that describe the documents of a corpus, and do not make it a labeled dataset."""
 
 
@@ -194,23 +197,26 @@ class ColumnSelection:
         required = {roles[role] for role in roles.keys() - {"system", "tools", "context"}}
         return roles if required <= named <= set(roles.values()) else {}
 
-    def find_evident_labels(self, names: Sequence[str], sample: Sequence[Cells]) -> tuple[str, ...]:
-        """Return the label columns of `resolve`, unless they may be the metadata of a corpus."""
+    def find_labels(
+        self, names: Sequence[str], sample: Sequence[Cells]
+    ) -> tuple[tuple[str, ...], bool]:
+        """Return any label columns, and whether they are evidently not the metadata of a corpus."""
         try:
             columns = self.resolve(names, "", sample)
         except UserError:
-            return tuple(filter(None, [match_column(LABEL_COLUMNS, names)]))
-        cells = _group_by_column(names, sample)
-        is_evident = (
+            label = match_column(LABEL_COLUMNS, [name for name in names if name != self.text])
+            return ((label,), True) if label else ((), False)
+        if (
             columns.has_word_lists
             or columns.sentence
-            or any(
-                match_column(LABEL_COLUMNS, [name])
-                or (not match_column(METADATA_COLUMNS, [name]) and resemble_labels(cells[name]))
-                for name in columns.labels
-            )
-        )
-        return columns.labels if is_evident else ()
+            or match_column(LABEL_COLUMNS, columns.labels)
+        ):
+            return columns.labels, True
+        cells = _group_by_column(names, sample)
+        if not any(resemble_labels(cells[name]) for name in columns.labels):
+            return (), False
+        is_metadata = all(map(METADATA_PATTERN.fullmatch, columns.labels))
+        return columns.labels, not is_metadata and not match_column(TEXT_COLUMNS, columns.labels)
 
     def describe_texts(self, texts: Sequence[str], names: Sequence[str]) -> list[str]:
         """Return a note if the text column was a guess, or if it is only one half of a pair."""
@@ -269,7 +275,7 @@ class ColumnSelection:
             text = text or match_column(LEGACY_TEXT_COLUMNS, others)
             if text is None and len(others) == 1:
                 is_text = self.version == 1 or count_text_chars(cells[others[0]])
-                text = others[0] if is_text or labels or label else None
+                text = others[0] if is_text else None
         return () if text is None else tuple(filter(None, (text, pair)))
 
     def _detect_tagging(

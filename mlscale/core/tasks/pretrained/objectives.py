@@ -81,14 +81,14 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
     kind = infer_data_kind(data, columns, reads_records=is_decoder)
     if kind.name == "conversations" and not is_generative and options.objective == "auto":
         as_table = infer_data_kind(data, columns, reads_records=False)
-        kind = as_table if as_table.labels else kind
-    if kind.name != "labeled" or options.objective != "auto":
-        return "causal-lm" if is_decoder else "masked-lm", kind.name == "conversations", []
+        kind = as_table if as_table.name == "labeled" else kind
     is_certain = options.label_column or match_column(UNAMBIGUOUS_LABEL_COLUMNS, kind.labels)
-    if is_generative and kind.labels and not is_certain:
-        note = f"to train a classifier instead, pass --label-column {','.join(kind.labels)}"
-        return "causal-lm", False, [note]
-    return "text-classification", False, []
+    if kind.name == "labeled" and (is_certain or not is_generative):
+        return "text-classification", False, []
+    notes = []
+    if kind.labels and options.objective == "auto":
+        notes.append(f"to train a classifier instead, pass --label-column {','.join(kind.labels)}")
+    return "causal-lm" if is_decoder else "masked-lm", kind.name == "conversations", notes
 
 
 def _infer_from_names(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str, bool]:
