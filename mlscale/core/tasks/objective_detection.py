@@ -31,6 +31,7 @@ from mlscale.core.tasks.objective import (
     get_model_loss,
     upcast,
 )
+from mlscale.core.tasks.user_metrics import is_missing_key
 from mlscale.core.trees import list_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 
@@ -228,8 +229,8 @@ def _adapt_to_outputs(function: Loss, outputs: Any, targets: Any) -> tuple[Loss,
         adapted = functools.partial(_call_on_outputs, function)
         try:
             return adapted, adapted(outputs, targets)
-        except (TypeError, AttributeError):
-            if isinstance(outputs, Tensor) or get_logits(outputs) is None:
+        except (TypeError, AttributeError, KeyError) as error:
+            if isinstance(outputs, Tensor) or get_logits(outputs) is None or is_missing_key(error):
                 raise
         adapted = functools.partial(_call_on_logits, function)
         return adapted, adapted(outputs, targets)

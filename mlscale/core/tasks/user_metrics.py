@@ -67,13 +67,23 @@ def copy_stateful_metric(metric: Any) -> Any:
     return copied
 
 
+def is_missing_key(error: Exception) -> bool:
+    """Return whether code asked for a missing output, rather than sliced a dict like a tensor.
+
+    Slices are hashable since Python 3.12, so both raise `KeyError`.
+    """
+    return isinstance(error, KeyError) and not any(
+        isinstance(key, slice | tuple) for key in error.args
+    )
+
+
 def call_metric(function: Callable[[Any, Any], Any], outputs: Any, targets: Any) -> Any:
     """Call a metric on the model's raw outputs if it accepts them, and otherwise on the logits."""
     if isinstance(outputs, Tensor):
         return function(upcast(outputs), targets)
     try:
         return function(outputs, targets)
-    except (AttributeError, TypeError, ValueError):
-        if (logits := get_logits(outputs)) is None:
+    except (AttributeError, TypeError, ValueError, KeyError) as error:
+        if (logits := get_logits(outputs)) is None or is_missing_key(error):
             raise
     return function(upcast(logits), targets)

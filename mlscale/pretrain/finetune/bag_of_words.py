@@ -30,7 +30,7 @@ def predict_bag_of_words(
     """
     if task.kind == "tags":
         return _predict_most_frequent_tags(task, train, test)
-    from sklearn.linear_model import LogisticRegression, Ridge
+    from sklearn.linear_model import Ridge
 
     x_train, x_test = _compute_tfidf_features(train, test)
     if task.kind == "number":
@@ -41,25 +41,28 @@ def predict_bag_of_words(
         return _predict_multilabel(x_train, targets, x_test)
     if len(set(targets)) == 1:
         return targets[:1] * len(test)
-    model = LogisticRegression(C=INVERSE_REGULARIZATION, max_iter=MAX_SOLVER_ITERATIONS).fit(
-        x_train, targets
-    )
+    model = _make_classifier().fit(x_train, targets)
     classes: list[int] = model.predict(x_test).tolist()
     return classes
 
 
-def _predict_multilabel(x_train: Any, targets: list[list[int]], x_test: Any) -> list[list[int]]:
-    """Predict multi-label indicators with one binary logistic regression per label."""
+def _make_classifier() -> Any:
     from sklearn.linear_model import LogisticRegression
 
+    model = LogisticRegression(max_iter=MAX_SOLVER_ITERATIONS)
+    if "alpha" in model.get_params():  # replaces C in scikit-learn 1.10
+        return model.set_params(alpha=1 / INVERSE_REGULARIZATION)
+    return model.set_params(C=INVERSE_REGULARIZATION)
+
+
+def _predict_multilabel(x_train: Any, targets: list[list[int]], x_test: Any) -> list[list[int]]:
+    """Predict multi-label indicators with one binary logistic regression per label."""
     predicted = []
     for indicators in zip(*targets, strict=True):  # one label's indicators across texts
         if len(set(indicators)) == 1:
             predicted.append([indicators[0]] * x_test.shape[0])
         else:
-            model = LogisticRegression(
-                C=INVERSE_REGULARIZATION, max_iter=MAX_SOLVER_ITERATIONS
-            ).fit(x_train, indicators)
+            model = _make_classifier().fit(x_train, indicators)
             predicted.append(model.predict(x_test).tolist())
     return [list(row) for row in zip(*predicted, strict=True)]
 

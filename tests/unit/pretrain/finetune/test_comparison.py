@@ -75,7 +75,7 @@ def test_class_metrics_match_scikit_learn() -> None:
     task, rng = make_labeled_task("classes", ["a", "b", "c"]), np.random.default_rng(0)
     true, predicted = rng.integers(0, 3, 50).tolist(), rng.integers(0, 3, 50).tolist()
     rows = compute_class_metrics(task, count_outcomes(task, true, predicted).sum(0)[None])
-    expected = precision_recall_fscore_support(true, predicted)
+    expected = precision_recall_fscore_support(true, predicted, average=None)
     for name, values in zip(("precision", "recall", "f1", "support"), expected, strict=True):
         assert [row[name] for row in rows] == pytest.approx(values.tolist())
     assert compute_confusion_matrix(

@@ -77,7 +77,7 @@ def test_classification_metrics_match_scikit_learn_with_absent_and_unseen_classe
         name for name in task.all_labels if name in true + predicted
     ]
     order = [row["label"] for row in tables["classes"]]
-    columns = metrics.precision_recall_fscore_support(true, predicted, labels=order)
+    columns = metrics.precision_recall_fscore_support(true, predicted, labels=order, average=None)
     for name, values in zip(("precision", "recall", "f1", "support"), columns, strict=True):
         assert [row[name] for row in tables["classes"]] == pytest.approx(values.tolist())
     matrix = metrics.confusion_matrix(true, predicted, labels=tables["confusion"]["labels"])

@@ -125,7 +125,7 @@ def test_detect_file_format_names_unsupported_formats(
     assert caught.value.hint
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 def test_detect_file_format_rejects_torchscript(tmp_path: Path) -> None:
     torch.jit.save(torch.jit.script(torch.nn.Linear(3, 2)), tmp_path / "model.pt")
     with pytest.raises(UserError, match="TorchScript"):
