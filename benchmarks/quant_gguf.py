@@ -1,15 +1,19 @@
 """Compare mlscale's GGUF files with those of `llama-quantize` at equal file size.
 
     python benchmarks/quant_gguf.py --dir DIR --models openai-community/gpt2 --types Q4_K_M
-    python benchmarks/quant_gguf.py --dir DIR --figure docs/images/gguf_kl.png
+    python benchmarks/quant_gguf.py --dir DIR --templates TEMPLATES --figure docs/images/gguf_kl.png
 
-llama.cpp's programs must be on PATH. For each model and llama.cpp type, both tools start from
-scratch, on the same cores and the same tokens of mlscale's default calibration text. llama.cpp runs
-`llama-imatrix` and `llama-quantize` on an F16 file, whose conversion is not timed. mlscale gets the
-size of the result as `--target-mb`, and its time includes loading, evaluation and verification.
+llama.cpp's programs must be on PATH. A model that needs a template has it in TEMPLATES/NAME.gguf,
+from `convert_hf_to_gguf.py --outtype f16`. Both tools calibrate on the same amount of mlscale's
+default calibration text. llama.cpp runs `llama-imatrix` once per model, and `llama-quantize` for
+each type. A type that ends in "+" has its embedding, head and attention raised by `RAISED_TYPES`.
+mlscale gets the size of the result as `--target-mb`. It starts from scratch for the first type of
+a model, and uses `--reuse-errors` for the others. Its time includes loading, evaluation and
+verification, and the conversion to F16 is not timed.
 
 `llama-perplexity` measures the KL divergence of both files from the F16 file, on equal amounts of
-essays, quotations and C code from Debian packages. Finished comparisons are kept in DIR.
+English essays, quotations and C code, and on German and Russian quotations, all from Debian
+packages. Finished measurements are kept in DIR.
 """
 
 from __future__ import annotations
@@ -22,58 +26,81 @@ import shutil
 import sys
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from measure import alternate, format_median_and_range, format_ratios, run_command
-from text_corpus import read_held_out_texts
+from measure import alternate, format_ratios, run_command
+from text_corpus import read_held_out_texts, read_package
+
+from mlscale.quant.calibration.mixed_text import load_mixed_text
+from mlscale.quant.loading.gguf_header import read_gguf_header
+from mlscale.quant.quantize.gguf.activity import count_bytes_per_token
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 SEQ_LEN = 512
 HELD_OUT_CHARS = 8000
-THREADS = str(len(os.sched_getaffinity(0)))
+OTHER_LANGUAGES = {
+    "German": ("fortunes-de", "usr/share/games/fortunes/de/zitate"),
+    "Russian": ("fortunes-ru", "usr/share/games/fortunes/ru/book"),
+}
+NUM_CHUNKS = {"English": -1, "German": 4, "Russian": 4}
+"""Number of held-out sequences of each text; -1 for all."""
+RAISED_TYPES = (
+    *("--token-embedding-type", "q8_0", "--output-tensor-type", "q8_0"),
+    *("--tensor-type", "attn_(q|k|v|qkv|output)=q6_k"),
+)
+THREADS = os.environ.get("OMP_NUM_THREADS") or str(len(os.sched_getaffinity(0)))
+TOOLS = ("llama.cpp", "mlscale")
 
 
 def write_texts(directory: Path) -> None:
-    """Write the calibration text and the held-out text."""
-    from mlscale.quant.calibration.mixed_text import load_mixed_text
-
+    """Write the calibration text and the held-out texts."""
     (directory / "calibration.txt").write_text(load_mixed_text()[0][:400_000], encoding="utf-8")
     excerpts = [text[:HELD_OUT_CHARS] for text in read_held_out_texts(directory)]
-    (directory / "held_out.txt").write_text("\n\n".join(excerpts), encoding="utf-8")
+    (directory / "English.txt").write_text("\n\n".join(excerpts), encoding="utf-8")
+    for language, (package, path) in OTHER_LANGUAGES.items():
+        quotations = read_package(package, (path,), directory).decode().split("\n%\n")
+        text = "\n\n".join(" ".join(quotation.split()) for quotation in quotations)
+        (directory / f"{language}.txt").write_text(text[: 3 * HELD_OUT_CHARS], encoding="utf-8")
 
 
-def run_mlscale(model: str, out: Path, options: list[str]) -> float:
-    """Write a GGUF file in a new run directory, and return the wall time."""
+def measure_once(path: Path, measure: Callable[[], Any]) -> Any:
+    """Return the JSON value in a file, after writing a new measurement to it if it is missing."""
+    if not path.exists():
+        value = measure()
+        path.write_text(json.dumps(value))
+    return json.loads(path.read_text())
+
+
+def run_mlscale(model: str, out: Path, options: list[str]) -> dict[str, float]:
+    """Write a GGUF file in a new run directory, and return the CPU time and the peak memory."""
     shutil.rmtree(out, ignore_errors=True)
     command = [sys.executable, "-m", "mlscale", "quant", "quantize", "--ckpt", model]
     command += ["--format", "gguf", "--device", "cpu", "--out", str(out), *options]
-    return run_command(command, env={"OMP_NUM_THREADS": THREADS}).wall_s
+    usage = run_command(command, env={"OMP_NUM_THREADS": THREADS})
+    return {"cpu_s": usage.cpu_s, "peak_gb": max(usage.peak_bytes, usage.max_process_bytes) / 1e9}
 
 
 def run_llama_cpp(program: str, *arguments: str | Path) -> Any:
-    """Run a llama.cpp program on all usable cores, and return its `Measurement`."""
+    """Run a llama.cpp program, and return its `Measurement`."""
     threads = [THREADS] if program == "llama-quantize" else ["-t", THREADS]
     return run_command([program, *arguments, *threads], env={"OMP_NUM_THREADS": THREADS})
 
 
-def prepare_reference(model: str, directory: Path) -> None:
-    """Write the F16 file of a model and its log probabilities on the held-out text."""
-    if (directory / "logits.bin").exists():
-        return
-    run_mlscale(model, directory / "f16", ["--gguf-type", "F16", "--num-eval-sequences", "0"])
-    run_llama_cpp(
-        "llama-perplexity",
-        *("-m", directory / "f16/model/model.gguf", "-f", directory.parent / "held_out.txt"),
-        *("-c", str(SEQ_LEN), "--kl-divergence-base", directory / "logits.tmp"),
-    )
-    (directory / "logits.tmp").rename(directory / "logits.bin")
-
-
-def measure_kl(path: Path, directory: Path) -> tuple[float, float]:
+def measure_kl(path: Path, source: Path, language: str, directory: Path) -> tuple[float, float]:
     """Return the mean KL divergence of a file from the F16 file, and its standard error."""
+    logits = directory / f"{language}.logits"
+    if not logits.exists():
+        run_llama_cpp(
+            "llama-perplexity",
+            *("-m", source, "-f", directory.parent / f"{language}.txt", "-c", str(SEQ_LEN)),
+            *("--chunks", str(NUM_CHUNKS[language]), "--kl-divergence-base", f"{logits}.tmp"),
+        )
+        Path(f"{logits}.tmp").rename(logits)
     output = run_llama_cpp(
         "llama-perplexity",
-        *("-m", path, "-c", str(SEQ_LEN), "--kl-divergence"),
-        *("--kl-divergence-base", directory / "logits.bin"),
+        *("-m", path, "-c", str(SEQ_LEN), "--kl-divergence", "--kl-divergence-base", logits),
     ).stdout
     match = re.search(r"Mean +KLD: +(\S+) ± +(\S+)", output)
     if match is None:
@@ -87,51 +114,76 @@ def measure_generation(path: Path) -> float:
     return float(json.loads(run_llama_cpp("llama-bench", *arguments).stdout)[0]["avg_ts"])
 
 
-def compare(model: str, type_name: str, directory: Path, num_sequences: int) -> dict[str, Any]:
-    """Quantize a model with both tools, and return the measurements of each."""
-    source, matrix = directory / "f16/model/model.gguf", directory / "imatrix.gguf"
-    files = {"llama.cpp": directory / "peer.gguf", "mlscale": directory / "run/model/model.gguf"}
-    peer_s = run_llama_cpp(
-        "llama-imatrix",
-        *("-m", source, "-f", directory.parent / "calibration.txt", "-o", matrix),
-        *("-c", str(SEQ_LEN), "--chunks", str(num_sequences)),
-    ).wall_s
-    peer_s += run_llama_cpp(
-        "llama-quantize", "--imatrix", matrix, source, files["llama.cpp"], type_name
-    ).wall_s
-    options = ["--target-mb", str(files["llama.cpp"].stat().st_size / 1e6)]
-    options += ["--num-sequences", str(num_sequences), "--seq-len", str(SEQ_LEN)]
-    seconds = {"llama.cpp": peer_s, "mlscale": run_mlscale(model, directory / "run", options)}
-    speeds = alternate({tool: partial(measure_generation, path) for tool, path in files.items()}, 2)
-    return {"model": model, "type": type_name} | {
-        tool: {
-            "mb": path.stat().st_size / 1e6,
-            "kl": measure_kl(path, directory),
-            "seconds": seconds[tool],
-            "tokens_per_s": speeds[tool],
-        }
-        for tool, path in files.items()
-    }
+def run_peer(source: Path, out: Path, type_name: str, num_sequences: int) -> dict[str, float]:
+    """Quantize a file with llama.cpp, and return the CPU time with the importance matrix."""
+    matrix, text = out.with_name("imatrix.gguf"), out.parents[1] / "calibration.txt"
+    options = ("-f", text, "-o", matrix, "-c", str(SEQ_LEN), "--chunks", str(num_sequences))
+    matrix_s = measure_once(
+        matrix.with_suffix(".json"),
+        lambda: run_llama_cpp("llama-imatrix", "-m", source, *options).cpu_s,
+    )
+    raised = RAISED_TYPES if type_name.endswith("+") else ()
+    arguments = ("--imatrix", matrix, *raised, source, out, type_name.removesuffix("+"))
+    return {"cpu_s": matrix_s + run_llama_cpp("llama-quantize", *arguments).cpu_s}
 
 
-def print_results(rows: list[dict[str, Any]]) -> None:
-    """Print each comparison, and the time ratio of each model."""
-    for row in rows:
-        ratio = row["mlscale"]["kl"][0] / row["llama.cpp"]["kl"][0]
-        print(f"{row['model']} {row['type']}: KL ratio {ratio:.2f}")
-        for tool in ("llama.cpp", "mlscale"):
-            values, (kl, error) = row[tool], row[tool]["kl"]
-            print(
-                f"  {tool}: {values['mb']:.2f} MB, KL {kl:.4f} ± {error:.4f}, "
-                f"{values['seconds']:.0f} s, "
-                f"{format_median_and_range(values['tokens_per_s'], '.0f')} tokens/s"
+def compare(model: str, type_name: str, args: argparse.Namespace) -> dict[str, Any]:
+    """Quantize a model with each requested tool, and return their measurements."""
+    directory = args.dir / f"{Path(model).name}-{args.sequences}"
+    directory.mkdir(exist_ok=True)
+    source = (args.templates or args.dir) / f"{Path(model).name}.gguf"
+    options = ["--num-sequences", str(args.sequences), "--seq-len", str(SEQ_LEN)]
+    options += ["--max-memory", "4GB"]
+    if source.exists():
+        options += ["--gguf-template", str(source)]
+    elif not (source := directory / "f16/model/model.gguf").exists():
+        run_mlscale(model, directory / "f16", ["--gguf-type", "F16", "--num-eval-sequences", "0"])
+    if type_name != (first := args.types.split(",")[0]):
+        options += ["--reuse-errors", str(directory / first)]
+    peer, run = directory / f"{type_name}.gguf", directory / type_name
+    files = {"llama.cpp": peer, "mlscale": run / "model/model.gguf"}
+
+    def measure(tool: str) -> dict[str, Any]:
+        if tool == "llama.cpp":
+            usage = run_peer(source, peer, type_name, args.sequences)
+        else:
+            usage = run_mlscale(
+                model, run, [*options, "--target-mb", f"{peer.stat().st_size / 1e6}"]
             )
-    for model in dict.fromkeys(row["model"] for row in rows):
-        seconds = [
-            [row[tool]["seconds"] for row in rows if row["model"] == model]
-            for tool in ("mlscale", "llama.cpp")
-        ]
-        print(f"{model}: mlscale takes {format_ratios(*seconds)} times as long")
+        kl = {name: measure_kl(files[tool], source, name, directory) for name in NUM_CHUNKS}
+        num_read = count_bytes_per_token(read_gguf_header(files[tool]))
+        return {
+            "mb": files[tool].stat().st_size / 1e6,
+            "read_mb": num_read / 1e6,
+            "kl": kl,
+            **usage,
+        }
+
+    row: dict[str, Any] = {"model": model, "type": type_name}
+    for tool in TOOLS[:1] if args.peer_only else TOOLS:
+        row[tool] = measure_once(directory / f"{type_name}-{tool}.json", partial(measure, tool))
+    if args.speed:
+        commands = {tool: partial(measure_generation, path) for tool, path in files.items()}
+        path = directory / f"{type_name}-speed.json"
+        row["tokens_per_s"] = measure_once(path, partial(alternate, commands, 3))
+    return row
+
+
+def print_row(row: dict[str, Any]) -> None:
+    """Print one comparison."""
+    print(row["model"], row["type"])
+    for tool in (tool for tool in TOOLS if tool in row):
+        values = row[tool]
+        kl = (f"{name} {kl:.4f} ± {error:.4f}" for name, (kl, error) in values["kl"].items())
+        print(f"  {tool}: {values['mb']:.1f} MB, {values['read_mb']:.1f} MB per token, ", end="")
+        print(f"{values['cpu_s']:.0f} CPU seconds\n    KL: {', '.join(kl)}")
+    if "mlscale" in row:
+        peer, ours = (row[tool]["kl"] for tool in TOOLS)
+        ratios = ", ".join(f"{name} {ours[name][0] / peer[name][0]:.2f}" for name in ours)
+        print(f"  KL ratio: {ratios}; mlscale's peak memory: {row['mlscale']['peak_gb']:.2f} GB")
+    if speeds := row.get("tokens_per_s"):
+        print(f"  generation speed ratio: {format_ratios(speeds['mlscale'], speeds['llama.cpp'])}")
+    sys.stdout.flush()
 
 
 def plot_results(rows: list[dict[str, Any]], path: Path) -> None:
@@ -145,19 +197,21 @@ def plot_results(rows: list[dict[str, Any]], path: Path) -> None:
     for axes, model in zip(figure.subplots(1, len(models), squeeze=False)[0], models, strict=True):
         points = sorted((r for r in rows if r["model"] == model), key=lambda r: r["mlscale"]["mb"])
         for tool, style, color in (("llama.cpp", "s--", "#d55e00"), ("mlscale", "o-", "#0072b2")):
-            sizes, kl = [r[tool]["mb"] for r in points], [r[tool]["kl"][0] for r in points]
+            sizes, kl = (
+                [r[tool]["mb"] for r in points],
+                [r[tool]["kl"]["English"][0] for r in points],
+            )
             axes.plot(sizes, kl, style, color=color, label=tool)
         for row in points:
-            position = row["llama.cpp"]["mb"], row["llama.cpp"]["kl"][0]
-            offset = (-22, -14) if row["type"] == "IQ4_XS" else (6, 2)  # it is next to Q3_K_M
-            axes.annotate(row["type"], position, offset, textcoords="offset points", fontsize=8)
+            position = row["llama.cpp"]["mb"], row["llama.cpp"]["kl"]["English"][0]
+            axes.annotate(row["type"], position, (6, 2), textcoords="offset points", fontsize=8)
         axes.set(title=model.rpartition("/")[2], xlabel="file size (MB)", yscale="log")
         axes.margins(x=0.17, y=0.12)
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
         axes.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
         axes.yaxis.set_minor_formatter(NullFormatter())
         axes.spines[["top", "right"]].set_visible(False)
-    figure.axes[0].set_ylabel("KL divergence on held-out text")
+    figure.axes[0].set_ylabel("KL divergence on held-out English")
     figure.axes[0].legend(frameon=False)
     figure.savefig(path, dpi=110)
 
@@ -167,24 +221,23 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--dir", type=Path, required=True, help="Directory for models and results")
     parser.add_argument(
-        "--models", default="openai-community/gpt2,HuggingFaceTB/SmolLM2-135M-Instruct"
+        "--models", default="ibm-granite/granite-3.1-1b-a400m-instruct,EleutherAI/pythia-160m"
     )
-    parser.add_argument("--types", default="Q3_K_M,IQ4_XS,Q4_K_M,Q5_K_M")
+    parser.add_argument("--types", default="Q4_K_M,Q3_K_M,Q4_K_M+")
+    parser.add_argument("--templates", type=Path, help="Directory of F16 files. Default: DIR")
+    stages = parser.add_mutually_exclusive_group()
+    stages.add_argument("--peer-only", action="store_true", help="Run only llama.cpp")
+    stages.add_argument("--speed", action="store_true", help="Also time generation")
     parser.add_argument("--sequences", type=int, default=32, help="Calibration sequences")
     parser.add_argument("--figure", type=Path, help="Image file to plot the results to")
     args = parser.parse_args()
     args.dir.mkdir(parents=True, exist_ok=True)
     write_texts(args.dir)
-    path = args.dir / f"results-{args.sequences}.json"
-    rows = json.loads(path.read_text()) if path.exists() else []
+    rows = []
     for model in args.models.split(","):
-        directory = args.dir / Path(model).name
         for type_name in args.types.split(","):
-            if not any((row["model"], row["type"]) == (model, type_name) for row in rows):
-                prepare_reference(model, directory)
-                rows.append(compare(model, type_name, directory, args.sequences))
-                path.write_text(json.dumps(rows, indent=1))
-    print_results(rows)
+            rows.append(compare(model, type_name, args))
+            print_row(rows[-1])
     if args.figure:
         plot_results(rows, args.figure)
 
