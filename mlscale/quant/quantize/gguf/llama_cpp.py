@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 LLAMA_CPP_TIMEOUT_SECONDS = 900
+MAX_SHORTENED_PROMPTS = 8
 USAGE_ERROR_PATTERN = re.compile(r"invalid argument|unknown option|error while handling argument")
 
 
@@ -45,7 +46,7 @@ def tokenize(path: Path, text: str) -> list[int]:
 
 
 def compute_logits(path: Path, text: str) -> tuple[Tensor, Tensor]:
-    """Run a text of at most 512 tokens through `llama-results`.
+    """Run a text of at most 512 tokens, or most of it, through `llama-results`.
 
     Returns:
         The token IDs, (tokens,), and the logits, (tokens, vocabulary).
@@ -54,6 +55,18 @@ def compute_logits(path: Path, text: str) -> tuple[Tensor, Tensor]:
         LlamaCppUnavailableError: The program is missing or does not work.
         WorkFailed: llama.cpp rejects the file.
     """
+    for _ in range(MAX_SHORTENED_PROMPTS):
+        try:
+            return _run_results(path, text)
+        except WorkFailed as error:
+            # The program's output buffer is too small at some lengths if the vocabulary is odd
+            if "GGML_ASSERT(obj_new)" not in error.message or " " not in text:
+                raise
+            text = text.rpartition(" ")[0]
+    return _run_results(path, text)
+
+
+def _run_results(path: Path, text: str) -> tuple[Tensor, Tensor]:
     import gguf
 
     with tempfile.TemporaryDirectory() as directory:
@@ -80,7 +93,8 @@ def _run_program(program: str, arguments: list[str], stdin: str = "") -> str:
     log = process.stderr.decode(errors="replace")
     lines = log.strip().splitlines() or [f"exit code {process.returncode}"]
     errors = [line for line in lines if re.search(r"(?i)\berror\b|GGML_ASSERT", line)]
-    reason = sanitize_for_display((errors or lines[-1:])[0].strip(), 200)
+    line = re.sub(r"^/\S*/", "", (errors or lines[-1:])[0].strip())  # the build directory
+    reason = sanitize_for_display(line, 200)
     if USAGE_ERROR_PATTERN.search(log) or _execute([executable, "--help"]).returncode != 0:
         raise LlamaCppUnavailableError(f"{program} does not run ({reason})")
     raise WorkFailed(
