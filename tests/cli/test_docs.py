@@ -2,6 +2,7 @@
 
 import functools
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -62,3 +63,24 @@ def test_command_lines_use_flags_shown_in_help(page):
         shown = {flag for param in params for flag in (param.opts[0], *param.secondary_opts[:1])}
         invalid += [f"{group} {name} {flag}" for flag in flags if flag not in {*shown, "--help"}]
     assert not invalid
+
+
+def list_example_commands(page):
+    """Return the arguments of each mlscale command in the code blocks of a page."""
+    code = "\n".join(CODE_BLOCK.findall(page.read_text(encoding="utf-8"))).replace("\\\n", " ")
+    lines = re.findall(r"(?:^ *(?:\$ |\w+=\S+ )?|-m |&& )mlscale (.*)", code, re.MULTILINE)
+    commands = [shlex.split(re.split(r" [>|&]", line)[0], comments=True) for line in lines]
+    return [[word for word in command if word != "OPTIONS"] for command in commands]
+
+
+@for_each_page
+def test_example_commands_resolve_to_valid_configs(page, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    calls = []
+    for name in ("run_and_print", "_print_stored_run"):
+        monkeypatch.setattr(f"mlscale.cli.execute.{name}", lambda *args, **_: calls.append(args))
+    monkeypatch.setattr("mlscale.commands.resolution.read_config_file", lambda *_, **__: {})
+    commands = list_example_commands(page)
+    for group, *arguments in commands:
+        get_command_groups()[group].main(arguments, standalone_mode=False)
+    assert len(calls) == len(commands)

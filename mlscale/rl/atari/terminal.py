@@ -181,6 +181,7 @@ def _summarize_protocol(
     ties = "count as broken" if protocol["ties"] == "count" else "do not count"
     yield f"world records: {protocol['records']} (ties {ties}); SABER {clip}"
     for scale in scales:
-        yield f"{scale.title}: 100% is the {scale.full}"
+        yield f"{scale.title}: {scale.long_title}; 100% is the {scale.full}"
+    yield "IQM: interquartile mean; optimality gap: shortfall from 100%, lower is better"
     for name, games in describe_scored_games(agents).items():
         yield f"{name}: {games}"

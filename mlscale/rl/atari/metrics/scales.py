@@ -30,11 +30,13 @@ class ScoreScale:
         name: Key in per-game rows, and prefix of the aggregates' keys.
         title: Abbreviation for display.
         full: Description of the reference that corresponds to 1 (100%).
+        long_title: What the abbreviation stands for.
     """
 
     name: ScaleName
     title: str
     full: str
+    long_title: str
 
     def covers(self, game: str, reference: ReferenceScores) -> bool:
         """Return whether a game (ROM ID) has the reference scores that this normalization needs."""
@@ -52,9 +54,13 @@ class ScoreScale:
         return reference.human if self.name == "hns" else reference.record
 
 
-HWRNS_SCALE = ScoreScale("hwrns", "HWRNS", "human world record")
-HNS_SCALE = ScoreScale("hns", "HNS", "average human")
-SABER_SCALE = ScoreScale("saber", "SABER", "human world record")
+HWRNS_SCALE = ScoreScale(
+    "hwrns", "HWRNS", "human world record", "human world record normalized score"
+)
+HNS_SCALE = ScoreScale("hns", "HNS", "average human", "human-normalized score")
+SABER_SCALE = ScoreScale(
+    "saber", "SABER", "human world record", "capped world record normalized score"
+)
 SCORE_SCALES: dict[str, ScoreScale] = {
     scale.name: scale for scale in (HWRNS_SCALE, SABER_SCALE, HNS_SCALE)
 }
