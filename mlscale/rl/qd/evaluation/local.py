@@ -13,10 +13,7 @@ import time
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING
 
-from mlscale.core.engine.process import (
-    PipeWorker,
-    describe_exit,
-)
+from mlscale.core.engine.process import PipeWorker, describe_exit
 from mlscale.core.engine.work import JobFailureMessage
 from mlscale.core.errors import WorkFailed, summarize_error
 from mlscale.rl.qd.evaluation.worker import (
