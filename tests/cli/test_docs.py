@@ -66,9 +66,11 @@ def test_command_lines_use_flags_shown_in_help(page):
 
 
 def list_example_commands(page):
-    """Return the arguments of each mlscale command in the code blocks of a page."""
+    """Return the arguments of each mlscale command in code blocks, or inline in the README."""
     code = "\n".join(CODE_BLOCK.findall(page.read_text(encoding="utf-8"))).replace("\\\n", " ")
     lines = re.findall(r"(?:^ *(?:\$ |\w+=\S+ )?|-m |&& )mlscale (.*)", code, re.MULTILINE)
+    if page.name == "README.md":
+        lines += re.findall(r"`mlscale (\w+ \w+ --[^`]*)`", page.read_text(encoding="utf-8"))
     commands = [shlex.split(re.split(r" [>|&]", line)[0], comments=True) for line in lines]
     return [[word for word in command if word != "OPTIONS"] for command in commands]
 
@@ -81,6 +83,6 @@ def test_example_commands_resolve_to_valid_configs(page, monkeypatch, tmp_path):
         monkeypatch.setattr(f"mlscale.cli.execute.{name}", lambda *args, **_: calls.append(args))
     monkeypatch.setattr("mlscale.commands.resolution.read_config_file", lambda *_, **__: {})
     commands = list_example_commands(page)
-    for group, *arguments in commands:
-        get_command_groups()[group].main(arguments, standalone_mode=False)
+    for arguments in commands:
+        typer.main.get_command(app).main(arguments, standalone_mode=False)
     assert len(calls) == len(commands)
