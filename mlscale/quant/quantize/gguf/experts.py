@@ -28,6 +28,10 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import LinearRef
 
 
+MIN_TOKENS_PER_FEATURE = 1
+"""An expert borrows if it has fewer tokens than this multiple of the hidden size."""
+
+
 class ExpertInputs:
     """Weights and counts the inputs of the experts among some layers, during one calibration pass.
 
@@ -83,7 +87,8 @@ class ExpertInputs:
         module = self._modules.get(linear.name)
         if module is None or not self._samples[module]:
             return own_II, False
-        own_fraction = self.counts[linear.name] / self._samples[module][0].shape[1]
+        min_tokens = MIN_TOKENS_PER_FEATURE * self._samples[module][0].shape[1]
+        own_fraction = self.counts[linear.name] / min_tokens
         if own_II is not None and own_fraction >= 1:
             return own_II, False
         inputs: list[Tensor] = []

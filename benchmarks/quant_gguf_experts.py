@@ -1,0 +1,112 @@
+"""Compare ways to calibrate the experts of a GGUF file, on the first blocks of a pretrained model.
+
+    python benchmarks/quant_gguf_experts.py [--model ID] [--blocks 6] [--sequences 16]
+
+Every variant encodes the linear layers of those blocks as Q3_K, and leaves the rest unquantized.
+The KL divergence is measured in PyTorch on Python's language reference and on Spanish quotations,
+neither of which `quant_gguf.py` uses. The 95% bootstrap intervals resample spans of 32 tokens.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import tempfile
+from pathlib import Path
+from pydoc_data.topics import topics
+from typing import Any
+from unittest import mock
+
+import torch
+from text_corpus import read_package
+
+from mlscale.core.runs.run import Run
+from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.calibration.load import load_calibration_data
+from mlscale.quant.loading.load import read_checkpoint
+from mlscale.quant.quantize.config import QuantizeConfig
+from mlscale.quant.quantize.gguf import experts
+from mlscale.quant.quantize.gguf.matrices import Piece
+from mlscale.quant.quantize.gguf.statistics import iter_hessian_factors
+from mlscale.quant.quantize.gguf.weights import Weight, list_weights, use_weights
+from mlscale.quant.quantize.unfuse import unfuse_experts
+from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
+from mlscale.quant.schemes.ggml.encode import encode_matrix
+
+SEQ_LEN, NUM_HELD_OUT, SPAN = 512, 2, 32
+SPANISH = ("fortunes-es", ("usr/share/games/fortunes/es/sabiduria.fortunes",))
+
+
+def quantize(prober: Prober, originals: dict[Weight, torch.Tensor]) -> dict[Weight, torch.Tensor]:
+    """Encode the original weights with the Hessians of the model's current weights."""
+    decoded = {}
+    for weight, factor, _ in iter_hessian_factors(
+        prober, list(originals), prober.list_batches(), None
+    ):
+        packed = encode_matrix(originals[weight], BLOCK_TYPES["Q3_K"], factor)
+        decoded[weight] = Piece(weight, range(len(packed)), range(len(packed))).decode(
+            "Q3_K", packed
+        )
+    return decoded
+
+
+def ignore_routing_weights() -> Any:
+    """Return a context in which all tokens of an expert count equally."""
+    observe = experts.ExpertInputs._observe
+
+    def observe_ones(self: Any, module: Any, args: Any, kwargs: Any) -> None:
+        observe(self, module, (*args[:2], torch.ones_like(args[2])), kwargs)
+
+    return mock.patch.object(experts.ExpertInputs, "_observe", observe_ones)
+
+
+@torch.no_grad()
+def main() -> None:
+    """Print the KL divergence of each variant, and its ratio to that of the default."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--model", type=Path, default="ibm-granite/granite-3.1-1b-a400m-instruct")
+    parser.add_argument("--blocks", type=int, default=6)
+    parser.add_argument("--sequences", type=int, default=16)
+    args = parser.parse_args()
+    config = QuantizeConfig(ckpt=args.model, sequences=args.sequences, length=SEQ_LEN)
+    checkpoint = read_checkpoint(config, Run("quant.quantize", config))
+    unfuse_experts(model := checkpoint.model)
+    prober = Prober(model, load_calibration_data(config, checkpoint, mixed=True))
+    prefixes = tuple(f"{name}." for name in prober.wiring.blocks[: args.blocks])
+    originals = {
+        w: w.values for name, w in list_weights(model).items() if name.startswith(prefixes)
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        texts = {
+            "English": topics["types"],
+            "Spanish": read_package(*SPANISH, Path(directory)).decode(),
+        }
+    rows = [checkpoint.tokenizer(" ".join(text.split())).input_ids for text in texts.values()]
+    ids = torch.tensor([row[: NUM_HELD_OUT * SEQ_LEN] for row in rows]).view(-1, SEQ_LEN)
+    reference, default = model(ids).logits.log_softmax(-1), quantize(prober, originals)
+    variants = {
+        "default": contextlib.nullcontext(),
+        "no routing weights": ignore_routing_weights(),
+        "inputs from quantized blocks": use_weights(default),
+        "no borrowing": mock.patch.object(experts, "MIN_TOKENS_PER_FEATURE", 1e-9),
+        "borrowing up to 4 tokens per feature": mock.patch.object(
+            experts, "MIN_TOKENS_PER_FEATURE", 4
+        ),
+    }
+    num_spans, errors = NUM_HELD_OUT * SEQ_LEN // SPAN, {}
+    samples = torch.randint(num_spans, (2000, num_spans), generator=torch.manual_seed(0))
+    for name, context in variants.items():
+        with context:
+            weights = default if name == "default" else quantize(prober, originals)
+        with use_weights(weights):
+            kl = (reference.exp() * (reference - model(ids).logits.log_softmax(-1))).sum(-1)
+        errors[name] = kl.view(len(texts), num_spans, SPAN).mean(2)
+        for language, ours, base in zip(texts, errors[name], errors["default"], strict=True):
+            ratios = ours[samples].mean(1) / base[samples].mean(1)
+            interval = f"{ratios.quantile(0.025):.2f} to {ratios.quantile(0.975):.2f}"
+            ratio = f"ratio {ours.mean() / base.mean():.2f} ({interval})"
+            print(f"{name}, {language}: KL {ours.mean():.4f}, {ratio}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
