@@ -9,9 +9,9 @@ is also measured with its words shuffled, which keeps its vocabulary but prevent
 from __future__ import annotations
 
 import argparse
-import random
 from pathlib import Path
 
+import numpy as np
 import torch
 
 from mlscale import load_result
@@ -55,7 +55,7 @@ def main() -> None:
     for file in args.texts:
         texts[file.name] = file.read_text(encoding="utf-8")[: 8 * NUM_SEQUENCES * SEQ_LEN]
         words = texts[file.name].split()
-        texts[f"{file.name}, shuffled"] = " ".join(random.Random(0).sample(words, len(words)))
+        texts[f"{file.name}, shuffled"] = " ".join(np.random.default_rng(0).permutation(words))
     for name, text in texts.items():
         ids = torch.tensor(checkpoint.tokenizer(text).input_ids[: NUM_SEQUENCES * SEQ_LEN])
         ids = ids.view(-1, SEQ_LEN)

@@ -233,8 +233,8 @@ def converted(tmp_path_factory):
     if not (find_converter() and HAS_LLAMA_CPP):
         pytest.skip(f"requires {SOURCE_VARIABLE} and a llama.cpp build of that source")
     directory = tmp_path_factory.mktemp("architectures")
-    convert(
-        (save_tiny_checkpoint(name, directory / name), directory / f"{name}.gguf", outtype)
+    convert(  # llama.cpp expects certain tokens in a model that is named after Phi-3
+        (save_tiny_checkpoint(name, directory / name / "m"), directory / f"{name}.gguf", outtype)
         for name, outtype in zip(ARCHITECTURES, ["f16", "bf16", "f32"] * 99, strict=False)
     )
     return directory
@@ -246,7 +246,7 @@ def test_templates_of_the_llama_cpp_converter(
     name: str, converted, tmp_path, record_property
 ) -> None:
     config = QuantizeConfig(
-        ckpt=converted / name,
+        ckpt=converted / name / "m",
         format="gguf",
         gguf_template=str(converted / f"{name}.gguf"),
         target_bpw=9.0 if name in ("gpt2", "gemma3n") else 4.8,  # they have large copied tensors
@@ -261,6 +261,6 @@ def test_templates_of_the_llama_cpp_converter(
     ratio = result.metrics["kl"].value / result.tables["gguf"]["predicted_kl"]
     record_property("errors", (error, ratio))
     assert error < 0.03
-    assert 0.5 < ratio < 4
+    assert 1 / 3 < ratio < 3
     assert 0.98 * config.target_bpw < result.metrics["bits_per_weight"].value <= config.target_bpw
     assert not [note for note in notes if "WARNING" in note or "not reached" in note]
