@@ -9,6 +9,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.progress import ProgressCounter
+from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.calibration.examples import ShortfallNote, describe_sequences, to_truncated_batch
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.loading.load import read_checkpoint
@@ -212,7 +213,7 @@ def _open_block_store(
 
 
 def _note_high_error(config: QuantizeConfig, comparison: Comparison, run: Run) -> None:
-    error = comparison.model_row["damage"] if comparison.model_row else None
+    error = comparison.model_row[ERROR_KEY] if comparison.model_row else None
     if error is not None and config.target_kl and error > config.target_kl:
         run.note(
             f"the quantized model's error, {error:.2g}, exceeds --target-kl {config.target_kl:g}"

@@ -109,7 +109,9 @@ def _pair_equal_keys(first: Keys, second: Keys) -> tuple[Indices, Indices]:
         numbers[order] = np.arange(len(keys)) - keys[order].searchsorted(keys[order])
         return keys + numbers
 
-    _, left, right = np.intersect1d(*map(make_distinct, (first, second)), return_indices=True)
+    _, left, right = np.intersect1d(
+        make_distinct(first), make_distinct(second), return_indices=True
+    )
     return np.sort(left), right[left.argsort()]
 
 
@@ -183,12 +185,7 @@ class MatrixMatcher:
                     pending = np.delete(pending, matched)
             if len(pending):
                 return []
-        pieces = [
-            Piece(
-                weight, *(compress_rows(np.concatenate(side)) for side in zip(*pairs, strict=True))
-            )
-            for weight, pairs in found.items()
-        ]
+        pieces = [_join_rows(weight, pairs) for weight, pairs in found.items()]
         if not is_transposed:
             return pieces
         if len(pieces) > 1 or not is_prefix(pieces[0].positions):
@@ -222,6 +219,11 @@ class MatrixMatcher:
                 return None
         scale_R1 = torch.cat(scales)
         return replace(piece, scale_R1=scale_R1) if (scale_R1 != 1).any() else None
+
+
+def _join_rows(weight: Weight, pairs: Sequence[tuple[Indices, Indices]]) -> Piece:
+    rows, positions = (compress_rows(np.concatenate(side)) for side in zip(*pairs, strict=True))
+    return Piece(weight, rows, positions)
 
 
 def _is_stored(piece: Piece, stored_RI: Tensor) -> bool:
