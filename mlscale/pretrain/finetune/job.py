@@ -106,7 +106,8 @@ def _serialize_best_model(
     """Return the files of the best epoch's model."""
     tuner.restore_best_weights()
     metadata = {"task": task.name, "kind": task.kind, "score": task.primary_metric}
-    columns = {"text_columns": list(get_text_columns(task.columns))}
+    # A tagger predicts on whole texts, not on the words from which it learned.
+    columns = {"text_columns": [] if task.kind == "tags" else list(get_text_columns(task.columns))}
     selection = {"seed": outcome["seed"], "epoch": outcome["best_epoch"], "dev": outcome["dev"]}
     with tempfile.TemporaryDirectory() as temporary:
         directory = Path(temporary, "model")

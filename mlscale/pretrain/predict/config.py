@@ -6,10 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.config.options import (
-    device_option,
-    text_column_option,
-)
+from mlscale.core.config.options import device_option, text_column_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 

@@ -18,10 +18,7 @@ from mlscale.core.data.binary_tables import is_parquet, is_workbook
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.json_records import is_json
 from mlscale.core.data.labeled.column_tables import ColumnTable, open_column_table
-from mlscale.core.data.labeled.columns import (
-    KNOWN_COLUMN_NAMES,
-    ColumnSelection,
-)
+from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
 from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES, detect_text_file, ensure_regular_file

@@ -18,9 +18,7 @@ from mlscale.core.data.text_files import MAX_CHAR_BYTES
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest
 from mlscale.core.report.numbers import format_count
-from mlscale.quant.calibration.columns import (
-    restore_legacy_columns,
-)
+from mlscale.quant.calibration.columns import restore_legacy_columns
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

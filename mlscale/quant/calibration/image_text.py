@@ -22,10 +22,7 @@ from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.quant.calibration.columns import (
-    LEGACY_TEXT_NAMES,
-    select_columns,
-)
+from mlscale.quant.calibration.columns import LEGACY_TEXT_NAMES, select_columns
 from mlscale.quant.calibration.examples import (
     IGNORE_INDEX,
     INPUT_IDS_KEY,
@@ -33,11 +30,7 @@ from mlscale.quant.calibration.examples import (
     SCORED_MASK_KEY,
     CalibrationData,
 )
-from mlscale.quant.calibration.images import (
-    describe_too_few_examples,
-    find_media_files,
-    read_image,
-)
+from mlscale.quant.calibration.images import describe_too_few_examples, find_media_files, read_image
 from mlscale.quant.calibration.sampling import sample_responses
 from mlscale.quant.calibration.sequences import get_max_length, load_sequences
 from mlscale.quant.calibration.text import get_special_token_ids, is_table_file

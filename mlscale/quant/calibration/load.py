@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.audio import load_calibration_audio
-from mlscale.quant.calibration.columns import (
-    select_columns,
-)
+from mlscale.quant.calibration.columns import select_columns
 from mlscale.quant.calibration.decoder_targets import add_generated_targets, is_encoder_decoder
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
 from mlscale.quant.calibration.image_text import load_image_text_examples

@@ -12,24 +12,15 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.core.data.labeled.columns import (
-    TEXT_COLUMNS,
-    ColumnSelection,
-    match_column,
-)
+from mlscale.core.data.labeled.columns import TEXT_COLUMNS, ColumnSelection, match_column
 from mlscale.core.data.source import hash_texts
-from mlscale.quant.calibration.columns import (
-    DETECTED_COLUMNS,
-    LEGACY_TEXT_NAMES,
-)
+from mlscale.quant.calibration.columns import DETECTED_COLUMNS, LEGACY_TEXT_NAMES
 from mlscale.quant.calibration.dataset_reader import DatasetReader, name_text_roles
 from mlscale.quant.calibration.decoder_targets import attach_decoder_targets
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.calibration.images import describe_too_few_examples
 from mlscale.quant.calibration.sequences import get_max_length, ids_to_inputs
-from mlscale.quant.calibration.text import (
-    is_table_file,
-)
+from mlscale.quant.calibration.text import is_table_file
 
 if TYPE_CHECKING:
     from mlscale.core.data.labeled.column_tables import ColumnTable
@@ -113,8 +104,9 @@ def _find_source_and_target(opened: ColumnTable, selection: ColumnSelection) -> 
     target = match_column([selection.label] if selection.label else TARGET_COLUMN_NAMES, candidates)
     others = [name for name in names if name != target]
     source = match_column(SOURCE_COLUMN_NAMES, others)
-    is_conventional = selection.version > 1 and match_column(TEXT_COLUMNS, others)
-    if selection.text or is_conventional or (selection.label and not source):
+    if selection.text or (
+        selection.version > 1 and (not source or match_column(TEXT_COLUMNS, others))
+    ):
         texts = replace(selection, label=target).find_texts(names, where, opened.sample)
         source = next(iter(texts), None)
     return {"text": source, "answer": target} if source and target else {}

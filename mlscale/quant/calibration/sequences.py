@@ -24,10 +24,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocations import Allocation
 from mlscale.core.resources.size_checks import check_sizes
-from mlscale.quant.calibration.columns import (
-    DETECTED_COLUMNS,
-    select_columns,
-)
+from mlscale.quant.calibration.columns import DETECTED_COLUMNS, select_columns
 from mlscale.quant.calibration.dataset_reader import mark_extent
 from mlscale.quant.calibration.examples import (
     IGNORE_INDEX,

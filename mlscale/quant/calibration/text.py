@@ -16,10 +16,7 @@ from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
 from mlscale.core.data.text_files import read_text_file as read_text_file
 from mlscale.core.errors import UserError
-from mlscale.quant.calibration.columns import (
-    DETECTED_COLUMNS,
-    restore_legacy_columns,
-)
+from mlscale.quant.calibration.columns import DETECTED_COLUMNS, restore_legacy_columns
 from mlscale.quant.calibration.conversations import (
     describe_rendering,
     iter_rendered_records,
@@ -35,9 +32,7 @@ from mlscale.quant.calibration.dataset_reader import (
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.core.data.labeled.columns import (
-        ColumnSelection,
-    )
+    from mlscale.core.data.labeled.columns import ColumnSelection
 
 
 TEXT_OPTION_HINT = "--text takes a file, hf:NAME or ids.npy"

@@ -18,9 +18,7 @@ from mlscale.core.data.labeled.cells import parse_list_cell
 from mlscale.core.data.labeled.records import make_indicator_parser
 from mlscale.core.data.source import hash_texts
 from mlscale.core.errors import UserError, find_closest_match
-from mlscale.quant.calibration.columns import (
-    DETECTED_COLUMNS,
-)
+from mlscale.quant.calibration.columns import DETECTED_COLUMNS
 from mlscale.quant.calibration.conversations import describe_rendering, iter_rendered_records
 from mlscale.quant.calibration.dataset_reader import DatasetReader, name_text_roles
 from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
@@ -40,9 +38,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.data.labeled.column_tables import ColumnTable
-    from mlscale.core.data.labeled.columns import (
-        ColumnSelection,
-    )
+    from mlscale.core.data.labeled.columns import ColumnSelection
     from mlscale.quant.loading.checkpoint import Checkpoint
 
 TaskKind = Literal["language modeling", "classification", "multi-label", "regression", "tagging"]

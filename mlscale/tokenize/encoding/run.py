@@ -13,12 +13,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.engine.factory import make_engine
-from mlscale.core.engine.jobs import (
-    Job,
-    JobFailed,
-    JobRecorded,
-    WorkerLost,
-)
+from mlscale.core.engine.jobs import Job, JobFailed, JobRecorded, WorkerLost
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import in_workers
 from mlscale.core.resources.limits import get_default_num_workers

@@ -34,9 +34,7 @@ from mlscale.core.data.json_records import iter_json_lines
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.source import DataSource, describe_usage
 from mlscale.core.data.splits import DatasetFiles
-from mlscale.core.data.text_files import (
-    TextFile,
-)
+from mlscale.core.data.text_files import TextFile
 from mlscale.core.inputs import track_digest
 
 if TYPE_CHECKING:

@@ -6,10 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.config.options import (
-    label_column_option,
-    text_column_option,
-)
+from mlscale.core.config.options import label_column_option, text_column_option
 from mlscale.core.errors import UserError
 
 

@@ -13,11 +13,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.binary_tables import read_class_names
 from mlscale.core.data.labeled.column_tables import guess_headerless_columns
 from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
-from mlscale.core.data.labeled.records import (
-    DatasetOptions,
-    SplitTable,
-    build_task_from_tables,
-)
+from mlscale.core.data.labeled.records import DatasetOptions, SplitTable, build_task_from_tables
 from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError, format_truncated_list
