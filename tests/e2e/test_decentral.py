@@ -256,6 +256,7 @@ def test_surviving_replicas_reach_consensus_after_rank_is_killed(tmp_path: Path)
     assert records[-1]["accuracy"] > 0.8
 
 
+@pytest.mark.nightly
 def test_lost_rank_rejoins_when_run_is_resumed(tmp_path: Path, run_cli) -> None:
     arguments = ["--gpus", "3", "--epochs", "20", "--batch", "32", "--on-failure", "continue"]
     arguments += ["--max-train", "512"]

@@ -87,6 +87,7 @@ def test_kill_and_ctrl_c_within_an_epoch_resume_exactly(tmp_path: Path, run_cli)
     assert not any(directory.exists() for directory in step_dirs)
 
 
+@pytest.mark.nightly
 def test_torchrun_failure_keeps_a_checkpoint_within_the_epoch(tmp_path: Path) -> None:
     config = TrainConfig(task=case_reference("crashing"), gpus=2, batch=4, epochs=2, lr=0.01)
     (tmp_path / "often.json").write_text('{"checkpoint_every_s": 0, "batch": 4, "epochs": 2}')

@@ -44,6 +44,7 @@ def find_workloads(checks, state):
     }
 
 
+@pytest.mark.nightly
 def test_device_check_passes_on_mps():
     result = run_mlscale("doctor", "--check-device", env=make_env("mps"))
     assert result.returncode == 0, result.stdout + result.stderr

@@ -18,8 +18,8 @@ LAUNCHERS = {
     "torchrun": ["-m", "torch.distributed.run", "--standalone"],
 }
 SCRIPTS = sorted(EXAMPLES_DIR.rglob("*.py"))
-LONG_EXAMPLES = ("four_rooms.py", "run_policy.py")
-"""CI runs the first with a small budget, and the second in test_run_policy.py."""
+LONG_EXAMPLES = ("four_rooms.py", "run_policy.py", "tagging.py")
+"""CI runs the first with a small budget, the second in test_run_policy.py, and a simpler task."""
 SMALL_BUDGETS = {
     "explore": "--episodes 1 --seeds 1",
     "train": "--steps 200 --explore.only-steps 100",

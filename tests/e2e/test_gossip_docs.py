@@ -38,6 +38,7 @@ def test_docs_custom_loop_example_trains(tmp_path: Path) -> None:
     assert set(torch.load(tmp_path / "mean.pt")) == {"0.weight", "0.bias", "2.weight", "2.bias"}
 
 
+@pytest.mark.nightly
 def test_docs_transformers_example_trains(tmp_path: Path) -> None:
     match = re.fullmatch(r"loss (\S+)\n", run_example(TRANSFORMERS_EXAMPLE, tmp_path))
     assert match is not None

@@ -86,6 +86,7 @@ def test_pipeline_schedule_matches_backpropagation(
     assert_same_weights(backpropagation, tmp_path / strategy)
 
 
+@pytest.mark.nightly
 def test_pipeline_stages_wait_for_slow_evaluation(
     tmp_path: Path, run_cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,7 +18,7 @@ DOCS_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "interlock_api.md
     ("backend", "num_ranks", "checks"),
     [
         ("gloo", 2, "runtime plain_loop explicit_layers lost_rank"),
-        ("gloo", 3, "gpt2 warnings misuse stalled_rank"),
+        nightly("gloo", 3, "gpt2 warnings misuse stalled_rank"),
         ("gloo", 4, "runtime resume overlap mismatched_calls"),
         ("nccl", 3, "plain_loop overlap no_sync"),
         nightly("cpu:gloo,cuda:nccl", 4, "runtime"),

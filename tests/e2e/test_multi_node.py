@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 import torch.distributed as dist
-from matrix import nightly
 from runner import TIMEOUT_S, start_mlscale, wait_until
 
 pytestmark = pytest.mark.slow
@@ -124,8 +123,9 @@ def test_unknown_network_interface_error_suggests_gloo_socket_ifname(launch):
     assert_exit_codes(1, *ranks, message="set GLOO_SOCKET_IFNAME")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
-    "command", [DECENTRAL_ARGS, nightly(INTERLOCK_ARGS)], ids=["decentral", "interlock"]
+    "command", [DECENTRAL_ARGS, INTERLOCK_ARGS], ids=["decentral", "interlock"]
 )
 def test_multi_node_restarts_with_reused_store_match_uninterrupted_run(launch, command):
     command = (*command, "--epochs", "12")

@@ -124,6 +124,7 @@ def test_pretrain_with_two_ranks_matches_single_process_after_resume(
         torch.testing.assert_close(values, expected[name], atol=2e-4, rtol=1e-3)
 
 
+@pytest.mark.nightly
 def test_continued_pretraining_with_two_sharded_ranks_matches_single_process(
     tmp_path: Path,
 ) -> None:

@@ -103,6 +103,7 @@ def test_callback_follows_steps_of_batching_trainer(tmp_path):
     assert [step // 5 for step, _ in get_curve(trainer.state.log_history, KEY)] == [1, 2, 3]
 
 
+@pytest.mark.nightly
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # raised inside Dynamo
 @pytest.mark.parametrize("in_place", [False, True])
 def test_monitor_does_not_recompile(in_place):

@@ -81,6 +81,7 @@ def test_killed_recipe_sweep_resumes_to_same_result(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.nightly
 def test_recipe_keep_models_saves_transformers_directories(tmp_path: Path) -> None:
     arguments = [
         *RECIPE_ARGS,

@@ -103,6 +103,7 @@ def test_torchrun_user_error_is_printed_once(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.nightly
 def test_torchrun_divergence_is_printed_and_recorded(tmp_path: Path) -> None:
     completed = run_python(
         *make_torchrun_args(*MODULE_ARGS, "--lr", "1e30", "--out", "wild"), cwd=tmp_path

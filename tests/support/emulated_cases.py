@@ -28,6 +28,7 @@ RL_CASES = (
             moves=True,
             has_generator=True,
             dtype=dtype,
+            nightly_on=ALL_DEVICES if search == "sep-cma-mae" else (),
         )
         for search, dtype in (("cma-mae", "float32"), ("sep-cma-mae", None))
     ),
@@ -35,6 +36,7 @@ RL_CASES = (
         "qd-custom-cma-mae",
         f"{QD} --search cma-mae --task sphere:evaluate --gene-bounds 0,1,-1,1,0,2"
         " --cells 8,8 --trust",
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "qd-custom",
@@ -62,6 +64,7 @@ RL_CASES = (
         "qd study --batches 32,64 --seeds 1 --evaluations 128 --cells 8,8 --workers 1",
         has_checkpoint=False,
         dtype=None,
+        nightly_on=("mps",),
     ),
     Case(
         "walk",
@@ -109,6 +112,7 @@ RL_CASES = (
         "atari study --games breakout --agents dqn --seeds 1 --learner parallel --frames 512"
         " --network small --number-format float32 --lanes 2 --config rollout.json --workers 1",
         interrupt="checkpoint",
+        nightly_on=("mps",),
     ),
 )
 
@@ -161,6 +165,7 @@ LANGUAGE_CASES = (
         "pretrain study --config study.json --corpus text.txt --tasks labels.csv --tokenizers bpe"
         " --boundaries none --seeds 1 --tune-epochs 1 --workers 1",
         interrupt="checkpoint",
+        nightly_on=("mps",),
     ),
     Case(
         "quant-diff",
@@ -174,6 +179,7 @@ LANGUAGE_CASES = (
         "quant survey --ckpts mixtral,mixtral/model.safetensors --text ids.npy --num-sequences 2"
         " --seq-len 16",
         has_checkpoint=False,
+        nightly_on=("mps",),
     ),
     Case("quant-probe", f"{PROBE} --full --sweep", has_checkpoint=False),
     Case(
@@ -260,6 +266,7 @@ STUDY_CASES = (
         f"decentral bench {REGRESSION} --graphs ring --n 2 --seeds 1 --epochs 2 --batch-size 32"
         " --workers 1",
         interrupt="checkpoint",
+        nightly_on=("mps",),
     ),
     Case("batch", f"{BATCH} {DIGITS}", moves=True),
     Case(
@@ -295,6 +302,7 @@ STUDY_CASES = (
         f"batch study {TAGGING} --epochs 1 --fixed-batch-sizes 16 --controllers noise-scale"
         " --micro-batch-size 8 --lrs 0.01 --seeds 1 --workers 1",
         has_checkpoint=False,
+        nightly_on=("mps",),
     ),
     Case("interlock", f"{INTERLOCK} {DIGITS} --strategy local", moves=True, **ON_TWO_GPUS),
     Case(
@@ -333,6 +341,7 @@ STUDY_CASES = (
         f"interlock bench {REGRESSION} --stages 2 --strategies end-to-end,local --epochs 1"
         " --batch-size 32 --micro-batches 2 --lrs 0.01 --seeds 1 --workers 1",
         has_checkpoint=False,
+        nightly_on=("mps",),
     ),
 )
 

@@ -99,7 +99,7 @@ def _skip_reports(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(6, 60))]
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(4, 60))]
 )
 @pytest.mark.parametrize("study", RUN_FUNCTIONS)
 def test_training_matches_plain_loop(study, seed, tmp_path):

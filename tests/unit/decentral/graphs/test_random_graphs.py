@@ -28,6 +28,7 @@ def test_random_matching_depends_only_on_seed_and_step() -> None:
     assert not np.array_equal(RandomMatching("matching", 10, seed=6).at(7).to_dense(), later)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("num_ranks", "damping"), [(2, 1.0), (7, 1.0), (8, 1.0), (6, 0.4)])
 def test_random_matching_mean_square_matches_empirical_second_eigenvalue(
     num_ranks: int, damping: float

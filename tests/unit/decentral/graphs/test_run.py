@@ -118,6 +118,7 @@ def test_figure_stem_replaces_path_characters() -> None:
     assert get_figure_stem(graph) == "file-..-a-b-n-.txt-n1"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("name", "num_ranks"), [("exp", 8), ("matching", 3), ("ring", 1)])
 def test_plot_graph_is_deterministic(tmp_path: Path, name: str, num_ranks: int) -> None:
     config = GraphsConfig(n=(num_ranks,), graph=(name,))
@@ -132,6 +133,7 @@ def test_plot_graph_is_deterministic(tmp_path: Path, name: str, num_ranks: int) 
     assert f"{name}, n = {num_ranks}" in texts[0]
 
 
+@pytest.mark.nightly
 def test_large_graph_is_plotted_as_heat_map(tmp_path: Path) -> None:
     config = GraphsConfig(n=(65,), graph=("onepeer",))
     run(config, open_run("decentral.graphs", config, out=tmp_path))

@@ -138,6 +138,7 @@ def test_recipe_sweep_without_run_directory_writes_nothing(
     assert sorted(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.nightly
 def test_recipe_sweep_notes_high_epoch_count(
     small_config: RecipeConfig, engine: InProcessEngine, text_dir: Path
 ) -> None:

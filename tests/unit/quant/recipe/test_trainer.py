@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from matrix import nightly
 from torch.nn import functional as F
 
 from mlscale.core.errors import DivergenceError
@@ -93,7 +94,7 @@ def test_gradient_clipping_changes_updates_only_above_threshold(
     assert weights_equal(copy_weights(unclipped), copy_weights(loose))
 
 
-@pytest.mark.parametrize("number_format", ["float32", "bfloat16", "float16"])
+@pytest.mark.parametrize("number_format", [nightly("float32"), "bfloat16", "float16"])
 def test_16_bit_training_tracks_float32_loss(
     config: RecipeConfig, text_dir: Path, number_format: str
 ) -> None:

@@ -44,6 +44,7 @@ def test_stop_at_record_ends_only_games_whose_score_cannot_fall(run_eval, tmp_pa
     assert [row[-1] for row in build_games_csv_table(result.tables["agents"]).rows] == [1, 1]
 
 
+@pytest.mark.nightly
 def test_eval_notes_the_games_in_which_actions_are_masked(run_eval, monkeypatch):
     def make_agent(task):
         return NetworkAgent(lambda frames: torch.zeros(len(frames), 18), range(18), task)

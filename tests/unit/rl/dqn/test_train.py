@@ -82,6 +82,7 @@ def test_train_extended_run_equals_uninterrupted_run(
         assert len(set(read_final_state(uninterrupted)[1]["priorities"])) > 16
 
 
+@pytest.mark.nightly
 def test_train_killed_run_resumes_to_same_final_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

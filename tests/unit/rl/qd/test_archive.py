@@ -97,7 +97,8 @@ def test_grid_cells_map_cell_centers_to_own_index() -> None:
     assert torch.equal(cells.index(middles), torch.arange(60))
 
 
-def test_cvt_cells_map_to_nearest_centroid() -> None:
+def test_cvt_cells_map_to_nearest_centroid(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("mlscale.rl.qd.cells.MIN_CVT_SAMPLES", 5_000)
     low, high = torch.zeros(3), torch.tensor([1.0, 2.0, 4.0])
     cells, same, other = (make_cell_partition("cvt:50", low, high, seed=seed) for seed in (0, 0, 1))
     descriptors = torch.rand(500, 3) * high

@@ -116,6 +116,7 @@ def run_sphere(algorithm, **options):
     return search
 
 
+@pytest.mark.nightly
 def test_cma_mae_explores_only_with_annealed_thresholds():
     annealed, greedy = (run_sphere("cma-mae", archive_lr=rate) for rate in (0.05, 0))
     assert annealed.get_metrics()["coverage"] > 0.5 > 2 * greedy.get_metrics()["coverage"]

@@ -67,6 +67,7 @@ def test_cma_update_matches_single_strategy_reference() -> None:
             assert np.allclose(actual[k], expected, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.nightly
 def test_cma_me_improves_qd_score() -> None:
     arm, batch = ArmTask(), 10 * OFFSPRING_PER_STRATEGY + 5
     search = QdSearch(

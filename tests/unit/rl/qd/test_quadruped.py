@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from matrix import nightly
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.opening import open_run
@@ -43,6 +44,7 @@ def test_batched_controllers_match_per_genome_loop() -> None:
         assert torch.allclose(x, outputs, atol=1e-5)
 
 
+@pytest.mark.nightly
 def test_quadruped_with_zero_actions_stays_upright() -> None:
     still = torch.zeros(3, QuadrupedTask.num_genes)
     fitness, ends = QuadrupedTask("position").evaluate(still)
@@ -177,7 +179,7 @@ def test_quadruped_motions_end_at_stored_descriptors(monkeypatch: pytest.MonkeyP
     assert int(frame) / 50 == pytest.approx(float(fitness[3]) / 0.9, abs=0.04)
 
 
-@pytest.mark.parametrize(("descriptor", "cells"), [("position", "8,8"), ("gait", "3,3,3,3")])
+@pytest.mark.parametrize(("descriptor", "cells"), [("position", "8,8"), nightly("gait", "3,3,3,3")])
 def test_quadruped_report_embeds_one_motion_per_elite(
     descriptor: str, cells: str, tmp_path: Path
 ) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from matrix import nightly
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.metrics_log import read_records
@@ -69,6 +70,7 @@ def test_iso_line_emitter_samples_along_line_between_parents() -> None:
     assert noise[:, 1].std().item() == pytest.approx(0.05, rel=0.1)
 
 
+@pytest.mark.nightly
 def test_map_elites_outperforms_random_search(tmp_path: Path) -> None:
     map_elites, baseline = (
         run_search(make_config(evaluations=60_000, search=search), tmp_path / search).metrics
@@ -110,7 +112,7 @@ def test_qd_archive_is_determined_by_seed(tmp_path: Path) -> None:
     "changes",
     [
         {},
-        {"cells": "cvt:16"},
+        nightly({"cells": "cvt:16"}),
         {"start": "point"},
         *({"search": name} for name in ("cma-me", "cma-mae", "sep-cma-mae", "random")),
     ],

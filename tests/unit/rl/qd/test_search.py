@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import safetensors.torch
 import torch
+from matrix import nightly
 
 from mlscale.core.errors import UserError
 from mlscale.rl.qd import QdProblem, QdSearch
@@ -218,7 +219,7 @@ def test_report_and_csv_contain_the_elites(tmp_path):
     np.testing.assert_array_equal(genomes, search.elites().genomes)
 
 
-@pytest.mark.parametrize("cells", [(8, 8), "cvt:20"])
+@pytest.mark.parametrize("cells", [(8, 8), nightly("cvt:20")])
 def test_cells_do_not_depend_on_the_units_of_the_descriptors(cells):
     genomes = np.random.default_rng(0).random((300, 2))
     results = []

@@ -3,6 +3,7 @@
 import mujoco
 import numpy as np
 import pytest
+from matrix import nightly
 
 from mlscale.rl.robots.importer import mjcf
 from mlscale.rl.robots.importer.geometry import simplify_hull
@@ -107,7 +108,9 @@ EXACT_VARIANTS = {
 }
 
 
-@pytest.mark.parametrize("name", EXACT_VARIANTS)
+@pytest.mark.parametrize(
+    "name", [nightly(name) if index % 2 else name for index, name in enumerate(EXACT_VARIANTS)]
+)
 def test_prepare_robot_preserves_dynamics(write_robot, name):
     path = write_robot(*EXACT_VARIANTS[name])
     robot = prepare_robot(path)

@@ -1,3 +1,4 @@
+import pytest
 from inline_engine import InlineEngine
 
 from mlscale.core.runs.run import Run
@@ -35,6 +36,7 @@ def test_compare_env_counts_pairs_each_count_with_best_by_seed():
     assert abs(rows[50]["curve"]["tracking"][0] - 0.48) < 1e-9
 
 
+@pytest.mark.nightly
 def test_walk_train_job_yields_only_missing_records_on_resume(monkeypatch):
     monkeypatch.setattr("mlscale.rl.walk.study.run.NUM_EVAL_ENVS", 2)
     config = StudyConfig(batch=32, split=(8,), samples=64, seeds=1, learn=PpoConfig(hidden=(4,)))

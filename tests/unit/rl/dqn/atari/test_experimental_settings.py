@@ -106,6 +106,7 @@ def test_trainer_resumes_exactly_with_all_experimental_settings():
     torch.testing.assert_close(resumed.state_dict()[0], first.state_dict()[0], rtol=0, atol=0)
 
 
+@pytest.mark.nightly
 def test_epsilon_spread_sets_the_fraction_of_exploratory_steps_per_environment():
     config = dataclasses.replace(CONFIG, agent="dqn", lanes=3)
     trainer = PqnTrainer(config, make_pqn_components(config, "cpu"))

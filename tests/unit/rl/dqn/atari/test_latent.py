@@ -62,6 +62,7 @@ def test_latent_dynamics_learn_effect_of_each_action() -> None:
     assert error < 0.05 * np.square(differences[0]).mean()
 
 
+@pytest.mark.nightly
 def test_latent_dynamics_learn_low_variance_features_with_large_offset() -> None:
     # An untrained encoder has such features, and action effects must be learned in few updates.
     offset, unit = 3.0, 0.05 * (1 + torch.arange(D))

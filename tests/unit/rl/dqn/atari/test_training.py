@@ -198,6 +198,7 @@ def test_atari_train_rejects_game_suite_or_unknown_game() -> None:
             train(configuration, Run("atari.train", configuration))
 
 
+@pytest.mark.nightly
 def test_training_keeps_numpy_threads_from_competing_with_torch(tmp_path, monkeypatch):
     def count_numpy_threads():
         pools = threadpoolctl.ThreadpoolController().select(threading_layer="pthreads")

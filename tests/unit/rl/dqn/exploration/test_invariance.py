@@ -211,6 +211,7 @@ class Rollout:
         return trace
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("density", DENSITIES)
 def test_mbe_takes_same_actions_on_mountain_car_in_any_encoding(density: str) -> None:
     want, *others = (

@@ -136,6 +136,7 @@ def test_learned_dynamics_error_decreases_with_training(kind: type) -> None:
     assert dynamics.predict(np.zeros((4, 2), np.float32)).shape == (4, 3, 2)
 
 
+@pytest.mark.nightly
 def test_difference_dynamics_are_more_accurate_than_direct_dynamics() -> None:
     direct = fit_and_evaluate(DirectDynamics(2, 3, MbeConfig(lr=0.02), make_rng()), 300)
     difference = fit_and_evaluate(DifferenceDynamics(2, 3, MbeConfig(lr=3e-3), make_rng()), 300)

@@ -116,6 +116,7 @@ def test_second_interrupt_exits_without_saving(
     assert list_checkpoint_steps(tmp_path / "run" / "checkpoints") == []
 
 
+@pytest.mark.nightly
 def test_interrupt_before_first_step_leaves_run_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
