@@ -196,6 +196,7 @@ def run_in_terminal(columns: int, *arguments: str) -> str:
     return re.sub(r"\x1b\[[0-9;]*m", "", b"".join(parts).decode()).replace("\r\n", "\n")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "arguments",
     [("graphs", "--n", "64"), ("plan", "--n", "1008"), ("plan", "--n", "8", "--compute-ms", "90")],

@@ -91,6 +91,7 @@ def run_buffered(command: list[str], **streams: Any) -> subprocess.CompletedProc
 STDOUT_COMMANDS = ("atari games", "atari games --json", "--help")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", STDOUT_COMMANDS)
 def test_broken_pipe_exits_141_silently(
     arguments: str,
@@ -109,6 +110,7 @@ def test_piping_to_head_prints_no_error() -> None:
     assert done.stderr == ""
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 @pytest.mark.parametrize("arguments", STDOUT_COMMANDS)
 def test_full_disk_on_stdout_prints_single_error(arguments: str) -> None:
@@ -194,6 +196,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "code", "status"),
     [

@@ -61,6 +61,7 @@ def max_fitness(result):
     return result["metrics"]["max_fitness"]["value"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRITERS)
 def test_rerun_rejects_changed_file_of_user_code(mlscale, name):
     assert max_fitness(mlscale(SEARCH)[1]) == 1
@@ -237,6 +238,7 @@ def test_overwrite_removes_checkpoints_behind_link(mlscale):
     assert Path("run/checkpoints").is_symlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("launch", "count", "resumes"), [("a", "0", True), ("b", "1", True), ("b", "0", False)]
 )

@@ -30,6 +30,7 @@ from commands import (
     run,
 )
 from declared_metrics import find_undeclared_metrics
+from matrix import nightly
 from stored_models import (
     LOADERS,
     compute_expert_logits,
@@ -67,6 +68,11 @@ def get_mark(commit: str, name: str) -> pytest.MarkDecorator:
     """Return the marker of a test that runs a command on a run that a release stored."""
     is_new = name in (command.out for command in ADDED[commit])
     return pytest.mark.slow if is_new or name in ALWAYS_IN_CI else pytest.mark.nightly
+
+
+def defer_repeated_runs(cases: list[tuple[str, str]]) -> list[Any]:
+    """Leave each run of the first release that stored it in the default suite."""
+    return [case if get_mark(*case).name == "slow" else nightly(*case) for case in cases]
 
 
 READERS = [
@@ -196,7 +202,7 @@ def test_overwrite_finds_all_files_of_stored_run(name: str, stored: Path) -> Non
     assert find_run_files(path, get_command(read_result(path)["study"]).policy) == sorted(files)
 
 
-@pytest.mark.parametrize(("commit", "name"), get_cases(FINISHED))
+@pytest.mark.parametrize(("commit", "name"), defer_repeated_runs(get_cases(FINISHED)))
 def test_stored_result_is_a_valid_baseline(name: str, stored: Path) -> None:
     result = read_result(stored / name)
     command = get_command(result["study"])

@@ -61,6 +61,7 @@ def test_controllers_converge_to_predicted_batch_size(target: float) -> None:
     assert actual == pytest.approx(expected, rel=0.10)
 
 
+@pytest.mark.nightly
 def test_noise_scale_controller_converges_with_low_dimensional_noise() -> None:
     actual = simulate_mean_batch(NoiseScale.for_cosine(0.2), 200, 30, 20_000)
     assert actual == pytest.approx(0.5 * 200, rel=0.15)

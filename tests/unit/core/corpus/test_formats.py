@@ -90,7 +90,7 @@ REJECTED_FILES = {
     "a.txt.br": (random.Random(0).randbytes(300).replace(b"\0", b""), "is a binary file"),
     "a.jsonl.zstd": (ZSTD[:-9], "corrupt"),
     "a.arrow": (READABLE_FILES["a.arrow"][:-30], "not a valid Arrow file"),
-    "other.txt": (b'{"body": "a"}\n{"body": "b"}\n', "no text in column 'text'"),
+    "other.txt": (b'{"size": 1}\n{"size": 2}\n', "no text in column 'text'"),
     "broken.txt": (b'{"text": "a\n' + JSON_LINES, "line 1: invalid JSON"),
     "printed.txt": (b"{'text': 'a'}\n{'text': 'b'}\n", "line 1: invalid JSON"),
     "ids.txt": (b"[1, 2]\n[3, 4]\n", "expected a JSON object"),

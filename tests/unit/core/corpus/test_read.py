@@ -127,7 +127,7 @@ def test_corpus_progress_reaches_total_bytes_and_hash_covers_text(tmp_path: Path
         ("a.parquet", b"no parquet", "a.parquet.*Parquet"),
         ("a.jsonl", b'{"text": "a"}\n{"text": "b"}\n{"text"\n', "line 3.*JSON"),
         ("a.jsonl", b"[1]\n", "1.*object"),
-        ("a.jsonl", b'{"txt": "a"}\n\n{}', "line 1 has no text in column 'text'"),
+        ("a.jsonl", b'{"txt": "a"}\n\n{}', "line 3 has no text in column 'txt'"),
         ("a.txt", b"\x89PNG\r\n\0\0", "is a binary file"),
     ],
 )
@@ -226,7 +226,8 @@ def test_corpus_streams_hub_datasets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "datasets", SimpleNamespace(load_dataset=load_dataset))
     assert read_corpus("hf:a/b:test:body") == FULL_TEXT
     assert calls == [(("a/b", None), {"split": "test", "streaming": True})]
+    assert read_corpus("hf:a/b") == FULL_TEXT
     with pytest.raises(UserError, match="has no text in column 'text'"):
-        read_corpus("hf:a/b")
+        read_corpus("hf:a/b", column="text")
     with pytest.raises(UserError, match=r"no/where.*no network$"):
         read_corpus("hf:no/where")

@@ -50,6 +50,7 @@ def test_corpus_reads_one_split_of_a_saved_dataset(root: Path) -> None:
     assert read(root / "reviews" / "test") == (TEXTS["test"], ())
     assert read(root / "reviews", split="held_out")[0] == TEXTS["validation"]
     assert read(root / "parent", column="body") == (TEXTS["train"], ())
+    assert read(root / "parent" / "single")[0] == TEXTS["train"]
     assert read(next((root / "reviews" / "test").glob("*.arrow")))[0] == TEXTS["test"]
 
 
@@ -59,7 +60,6 @@ def test_corpus_rejects_unusable_saved_datasets(root: Path, tmp_path: Path) -> N
     for path, message in (
         (root / "ids", "already tokenized"),
         (root / "unusual", "has no train split"),
-        (root / "parent" / "single", "no text in column 'text'"),
         (tmp_path / "copy", "lacks its file data-00001"),
     ):
         with pytest.raises(UserError, match=message):

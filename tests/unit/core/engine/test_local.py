@@ -193,6 +193,7 @@ def test_worker_start_failure_counts_as_attempt(run, monkeypatch):
 # Heartbeat timeout.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["sleep", "c", "stop"])
 def test_heartbeat_timeout_kills_only_the_hung_job(run, where):
     events = list(run("hang", {"where": where}, {"where": "nowhere"}, heartbeat_timeout_s=0.8))
@@ -208,6 +209,7 @@ def test_heartbeats_keep_slow_job_alive(run):
     assert get_event_types(events) == [JobRecorded, JobFinished]
 
 
+@pytest.mark.nightly
 def test_completed_job_finishes_even_if_worker_does_not_exit(run):
     events = list(run("linger", {}, {}, num_workers=1, heartbeat_timeout_s=0.8))
     assert get_event_types(events) == [JobRecorded, JobFinished]

@@ -109,6 +109,7 @@ def script(works_dir, tmp_path):
     return start
 
 
+@pytest.mark.slow
 @linux_only
 @pytest.mark.parametrize("where", ["sleep", "c"])
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
@@ -164,6 +165,7 @@ def test_failing_preload_import_fails_job_but_not_fork_server(script):
     assert output == "RuntimeError: broken module\n" * 2
 
 
+@pytest.mark.nightly
 @linux_only
 def test_suspending_driver_does_not_trigger_heartbeat_timeout(script):
     body = "print('started', *[type(e).__name__ for e in events])"

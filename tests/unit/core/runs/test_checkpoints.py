@@ -211,6 +211,7 @@ save_checkpoint(Path(sys.argv[1]), 2, {"w": torch.ones(3)}, {})
 """
 
 
+@pytest.mark.slow
 def test_kill_before_rename_keeps_previous_checkpoint(tmp_path: Path) -> None:
     save(tmp_path, 1)
     completed = run_python("-c", KILL_DURING_SAVE_SCRIPT, tmp_path)

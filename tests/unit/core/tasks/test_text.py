@@ -126,6 +126,7 @@ def text_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("name", "begin", "kind"),
     [

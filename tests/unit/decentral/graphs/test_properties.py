@@ -273,6 +273,7 @@ def test_one_peer_graph_single_round_contraction_matches_reference(num_ranks: in
         assert single.norm == pytest.approx(expected)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("name", "num_ranks"),
     [("exp", 7), ("grid", 6), ("star", 5), ("onepeer", 6), ("base-2", 6), ("base-3", 7)],

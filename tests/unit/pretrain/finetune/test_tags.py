@@ -120,7 +120,7 @@ def test_unknown_conllu_column_suggests_closest_name(tmp_path: Path) -> None:
     write_files(tmp_path, {"a.conllu": CONLLU_SAMPLE})
     with pytest.raises(UserError, match="has no column 'xpas'") as caught:
         load_labeled_dataset(str(tmp_path / "a.conllu"), columns=ColumnSelection(label="xpas"))
-    assert caught.value.hint == "did you mean --label xpos?"
+    assert caught.value.hint == "did you mean --label-column xpos?"
 
 
 def test_load_task_reads_conll_2003_splits(tmp_path: Path) -> None:
