@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import tempfile
+from collections import Counter
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
@@ -25,11 +26,13 @@ from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.quantize.config import QuantizeConfig
-from mlscale.quant.quantize.gguf import experts
+from mlscale.quant.quantize.gguf import statistics
+from mlscale.quant.quantize.gguf.experts import ExpertInputs
 from mlscale.quant.quantize.gguf.matrices import Piece
 from mlscale.quant.quantize.gguf.statistics import iter_hessian_factors
 from mlscale.quant.quantize.gguf.weights import Weight, list_weights, use_weights
 from mlscale.quant.quantize.unfuse import unfuse_experts
+from mlscale.quant.schemes import gptq
 from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 from mlscale.quant.schemes.ggml.encode import encode_matrix
 
@@ -50,14 +53,31 @@ def quantize(prober: Prober, originals: dict[Weight, torch.Tensor]) -> dict[Weig
     return decoded
 
 
-def ignore_routing_weights() -> Any:
-    """Return a context in which all tokens of an expert count equally."""
-    observe = experts.ExpertInputs._observe
+class RouterWeightedInputs(ExpertInputs):
+    """Multiplies each input of an expert by its routing weight."""
 
-    def observe_ones(self: Any, module: Any, args: Any, kwargs: Any) -> None:
-        observe(self, module, (*args[:2], torch.ones_like(args[2])), kwargs)
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._totals: Counter[str] = Counter()
 
-    return mock.patch.object(experts.ExpertInputs, "_observe", observe_ones)
+    def count_rows(self, product: Any) -> torch.Tensor:
+        """Return the weighted inputs."""
+        rows, linear = super().count_rows(product), product.linear
+        if linear.expert is None:
+            return rows
+        weights = self._weights[self._indices == int(linear.expert.rpartition(".")[2])]
+        self._totals[linear.name] += weights.square().sum()
+        return rows * weights[:, None]
+
+    def compute_mean(self, linear: Any, hessian: Any) -> Any:
+        """Normalize the weights of an expert's tokens to a mean square of 1."""
+        if hessian is not None:
+            hessian = hessian * (self.counts[linear.name] / self._totals[linear.name])
+        return super().compute_mean(linear, hessian)
+
+    def _sample(self, module: Any, args: Any, kwargs: Any) -> None:
+        _, self._indices, self._weights = args
+        super()._sample(module, args, kwargs)
 
 
 @torch.no_grad()
@@ -86,12 +106,9 @@ def main() -> None:
     reference, default = model(ids).logits.log_softmax(-1), quantize(prober, originals)
     variants = {
         "default": contextlib.nullcontext(),
-        "no routing weights": ignore_routing_weights(),
+        "damping of 0.4": mock.patch.object(gptq, "RELATIVE_DAMPING", 0.4),
         "inputs from quantized blocks": use_weights(default),
-        "no borrowing": mock.patch.object(experts, "MIN_TOKENS_PER_FEATURE", 1e-9),
-        "borrowing up to 4 tokens per feature": mock.patch.object(
-            experts, "MIN_TOKENS_PER_FEATURE", 4
-        ),
+        "routing weights": mock.patch.object(statistics, "ExpertInputs", RouterWeightedInputs),
     }
     num_spans, errors = NUM_HELD_OUT * SEQ_LEN // SPAN, {}
     samples = torch.randint(num_spans, (2000, num_spans), generator=torch.manual_seed(0))

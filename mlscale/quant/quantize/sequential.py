@@ -193,7 +193,7 @@ class SequentialCalibrator:
             linears: Layers of the block.
             finishes_block: Whether to keep the block's output from the same pass, which requires
                 that its weights do not change afterward.
-            get_rows: Returns the inputs (T, I) that a call adds, possibly weighted.
+            get_rows: Returns the inputs (T, I) that a call adds, and may count them.
         """
         prober, runner, index = self._prober, self._runner, self._find_block(block_name)
         runner.finish_blocks(self._num_final_blocks if index is None else index, self._run)

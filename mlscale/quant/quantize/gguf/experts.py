@@ -1,11 +1,11 @@
-"""Hessians of routed experts: weighted by the router, and completed from their layer's inputs.
+"""Hessians of routed experts, completed from the inputs of their layer.
 
-An expert's error reaches the model multiplied by its routing weight, so each token counts with the
-square of that weight. An expert with fewer tokens than the model is wide would have a singular
-Hessian. It borrows the rest by running on a sample of all tokens of its layer, which also gives the
-inputs of its down projection.
+An expert with fewer tokens than the model is wide would have a singular Hessian. It borrows the
+rest by running on a sample of all tokens of its layer, which also gives the inputs of its down
+projection. All of its own tokens count equally: weighting them by the router raises the error in
+`benchmarks/quant_gguf_experts.py`.
 
-Shape letters: T tokens; R tokens of one expert; K experts per token; H hidden size; I inputs.
+Shape letters: T tokens; R tokens of one expert; H hidden size; I input features.
 """
 
 from __future__ import annotations
@@ -28,12 +28,8 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import LinearRef
 
 
-MIN_TOKENS_PER_FEATURE = 1
-"""An expert borrows if it has fewer tokens than this multiple of the hidden size."""
-
-
 class ExpertInputs:
-    """Weights and counts the inputs of the experts among some layers, during one calibration pass.
+    """Counts and samples the inputs of the experts among some layers, in one calibration pass.
 
     Args:
         model: The model, with unfused experts.
@@ -41,7 +37,7 @@ class ExpertInputs:
         num_tokens: Number of tokens in the pass.
 
     Attributes:
-        counts: Number of tokens that were routed to each layer of an expert.
+        counts: Number of tokens that each layer received.
     """
 
     def __init__(self, model: nn.Module, linears: Sequence[LinearRef], num_tokens: int) -> None:
@@ -51,62 +47,43 @@ class ExpertInputs:
             if isinstance(linear.module, ExpertLinear) and (name := linear.experts_module_name)
         }
         self._num_tokens = num_tokens
-        self._routing: dict[nn.Module, tuple[Tensor, ...]] = {}
         self._samples: dict[nn.Module, list[Tensor]] = defaultdict(list)
-        self._totals: dict[str, Tensor | float] = defaultdict(float)
         self.counts: Counter[str] = Counter()
 
     @contextlib.contextmanager
     def record(self) -> Iterator[None]:
-        """Observe the routing and sample the inputs of each experts module."""
+        """Sample about H inputs of each experts module."""
         with contextlib.ExitStack() as hooks:
             for module in set(self._modules.values()):
                 hooks.enter_context(
-                    module.register_forward_pre_hook(self._observe, with_kwargs=True)
+                    module.register_forward_pre_hook(self._sample, with_kwargs=True)
                 )
             yield
 
-    def weigh_rows(self, product: MatmulCall) -> Tensor:
-        """Return the inputs (R, I) of a layer, times their routing weights if it is an expert's."""
-        linear, x_RI = product.linear, product.rows
-        if linear.expert is None:
-            return x_RI
-        self.counts[linear.name] += len(x_RI)
-        weight_R = x_RI.new_ones(len(x_RI))
-        if linear.name in self._modules and (routing := self._routing[self._modules[linear.name]]):
-            index_TK, weight_TK = routing
-            weight_R = weight_TK[index_TK == _get_index(linear)].float()
-        self._totals[linear.name] += weight_R.square().sum()
-        return x_RI * weight_R[:, None]
+    def count_rows(self, product: MatmulCall) -> Tensor:
+        """Count and return the inputs (R, I) of a layer."""
+        x_RI = product.rows
+        self.counts[product.linear.name] += len(x_RI)
+        return x_RI
 
     @torch.inference_mode()
     def compute_mean(self, linear: LinearRef, sum_II: Tensor | None) -> tuple[Tensor | None, bool]:
         """Return the mean Hessian of an expert's layer if it has any, and whether it borrowed."""
-        total = float(self._totals[linear.name])
-        own_II = sum_II / total if sum_II is not None and total > 0 else None
-        module = self._modules.get(linear.name)
-        if module is None or not self._samples[module]:
+        count, module = self.counts[linear.name], self._modules.get(linear.name)
+        own_II = None if sum_II is None else sum_II / count
+        samples = [] if module is None else self._samples[module]
+        if not samples or count >= samples[0].shape[1]:
             return own_II, False
-        min_tokens = MIN_TOKENS_PER_FEATURE * self._samples[module][0].shape[1]
-        own_fraction = self.counts[linear.name] / min_tokens
-        if own_II is not None and own_fraction >= 1:
-            return own_II, False
-        inputs: list[Tensor] = []
+        x_TH, inputs = torch.cat(samples), list[Tensor]()
         with linear.module.register_forward_pre_hook(lambda _, args: inputs.append(args[0])):
-            run_expert(module, _get_index(linear), torch.cat(self._samples[module]))
-        layer_II = inputs[0].T @ inputs[0] / len(inputs[0])
-        return layer_II if own_II is None else layer_II.lerp_(own_II, own_fraction), True
+            run_expert(module, int(str(linear.expert).rpartition(".")[2]), x_TH)
+        layer_II = inputs[0].T @ inputs[0] / len(x_TH)
+        return layer_II if own_II is None else layer_II.lerp_(own_II, count / x_TH.shape[1]), True
 
-    def _observe(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        _, x_TH, *routing = (
-            inspect.signature(type(module).forward).bind(module, *args, **kwargs).args
-        )
-        self._routing[module] = tuple(routing)
+    def _sample(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        arguments = inspect.signature(type(module).forward).bind(module, *args, **kwargs)
+        _, x_TH, *routing = arguments.args
         if not routing:  # Llama 4 passes each token once per expert, times its routing weight
             x_TH = x_TH[x_TH.ne(0).any(1)]
         step = max(1, self._num_tokens // x_TH.shape[1])
         self._samples[module].append(x_TH[min(step, len(x_TH)) // 2 :: step].float().clone())
-
-
-def _get_index(linear: LinearRef) -> int:
-    return int(str(linear.expert).rpartition(".")[2])

@@ -185,7 +185,7 @@ def iter_hessian_factors(
             experts, is_last = ExpertInputs(prober.model, part, num_tokens), part is block.parts[-1]
             with experts.record():
                 hessians = calibrator.compute_hessians(
-                    block.name, part, finishes_block=is_last, get_rows=experts.weigh_rows
+                    block.name, part, finishes_block=is_last, get_rows=experts.count_rows
                 )
             for linear in filter(is_expert, part):
                 yield _factor_expert(pending.pop(linear.name), linear, hessians, experts)

@@ -189,7 +189,7 @@ def test_a_wrongly_written_tensor_fails_verification(make_config, tmp_path, monk
 
 
 @pytest.mark.parametrize(("expert", "own_fraction"), [(0, 1.0), (1, 0.25), (3, 0.0)])
-def test_expert_hessians_are_weighted_and_completed(expert: int, own_fraction: float) -> None:
+def test_expert_hessians_are_completed_from_the_layer(expert: int, own_fraction: float) -> None:
     unfuse_experts(model := make_moe(num_hidden_layers=1))
     module, sums = model.model.layers[0].mlp.experts, {}
     (linear,) = (x for x in find_linears(model).linears if x.name.endswith(f"down_proj.{expert}"))
@@ -198,15 +198,15 @@ def test_expert_hessians_are_weighted_and_completed(expert: int, own_fraction: f
     inputs = ExpertInputs(model, [linear], num_tokens=64)
 
     def accumulate(product):
-        rows = inputs.weigh_rows(product)
+        rows = inputs.count_rows(product)
         sums[expert] = rows.T @ rows
         return product.exact()
 
     with inputs.record(), intercept_matmuls(model, [linear], accumulate):
         module(x, indices, weights)
     gate, up = (x @ module.gate_up_proj[expert].weight.T).chunk(2, 1)
-    squares = (weights * (indices == expert)).sum(1).square()
-    shares = own_fraction * (squares / squares.sum()).nan_to_num() + (1 - own_fraction) / 64
+    is_routed = (indices == expert).any(1)
+    shares = (is_routed + 1.0 - own_fraction) / 64
     hidden = gate * gate.sigmoid() * up
     mean, has_borrowed = inputs.compute_mean(linear, sums.get(expert))
     torch.testing.assert_close(mean, torch.einsum("t,ti,tj->ij", shares, hidden, hidden))
