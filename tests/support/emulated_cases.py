@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from custom_tasks import task_reference
@@ -203,6 +204,14 @@ LANGUAGE_CASES = (
         "quant-gguf",
         "quant quantize --ckpt llama --text ids.npy --num-sequences 4 --seq-len 16 --format gguf"
         " --target-bpw 4.5",
+        interrupt="checkpoint",
+        tolerance=0.02,
+        nightly_on=ALL_DEVICES,
+    ),
+    Case(
+        "quant-gguf-template",
+        "quant quantize --ckpt moe --text ids.npy --num-sequences 4 --seq-len 16 --format gguf"
+        " --gguf-template moe.gguf --target-bpw 6",
         interrupt="checkpoint",
         tolerance=0.02,
         nightly_on=ALL_DEVICES,
@@ -416,6 +425,12 @@ def write_language_model(folder: Path) -> None:
     MixtralForCausalLM(config).bfloat16().save_pretrained(folder / "mixtral")
     sizes |= {"intermediate_size": 256, "num_hidden_layers": 1}
     LlamaForCausalLM(LlamaConfig(**sizes, num_attention_heads=2)).save_pretrained(folder / "llama")
+    if find_spec("gguf"):
+        from gguf_templates import make_moe, write_template
+
+        with torch.random.fork_rng(devices=[]):
+            (moe := make_moe(num_hidden_layers=1, vocab_size=40)).save_pretrained(folder / "moe")
+        write_template(folder / "moe.gguf", moe)
     np.save(folder / "ids.npy", np.random.default_rng(0).integers(0, 40, 256))
     backend = Tokenizer(models.WordLevel({word: k for k, word in enumerate(VERBS)}, VERBS[0]))
     backend.pre_tokenizer = pre_tokenizers.Whitespace()

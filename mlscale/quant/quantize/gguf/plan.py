@@ -87,7 +87,7 @@ def plan_gguf_export(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -
     check_causal_lm(model)
     template = open_template(config.gguf_template)
     notes = check_metadata(template.header, model, checkpoint.tokenizer)
-    contents = match_template(template, model, run.reporter.progress)
+    contents = match_template(template, model, checkpoint.state, run.reporter.progress)
     if is_vision_language_model(model):
         notes.append(
             "the file has only the language model; llama.cpp reads the vision tower from the "

@@ -28,11 +28,10 @@ from mlscale.quant.quantize.unfuse import unfuse_experts
 from mlscale.quant.streaming.files import iter_chunks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from mlscale.quant.quantize.gguf.matrices import Matrix
     from mlscale.quant.quantize.gguf.template.files import Template
-    from mlscale.quant.quantize.gguf.weights import Weight
 
 T = TypeVar("T")
 
@@ -42,20 +41,29 @@ UNQUANTIZED_PATTERN = re.compile(
     r"|per_layer_model_proj|indexer|(^|\.)hc_|attn_rel_b"
 )
 """Matrices that llama.cpp leaves unquantized, because they are small or need a float type."""
-MAX_COPIED_NUMEL = 1 << 26
 TABLE_ROLES = {"token_embd.weight": ("embedding", "tied embedding"), "output.weight": ("head",)}
 UNQUANTIZED_REASON = "never quantized by llama.cpp"
-NOT_LINEAR_REASON = "not the weight of a linear layer"
+NOT_LINEAR_REASON = "not the weight of a linear layer that the model uses"
 ROPE_REASON = "computed from the config by the converter"
 PREDICTION_REASON = "not verified, since Transformers omits multi-token prediction"
 
 
 def match_template(
-    template: Template, model: Any, on_progress: Callable[[int, int, str], None]
+    template: Template,
+    model: Any,
+    saved: Mapping[str, Tensor],
+    on_progress: Callable[[int, int, str], None],
 ) -> GgufContents:
     """Find each tensor of a template in a model on the CPU, reading one chunk at a time.
 
     The model's experts are unfused, and its head is tied or untied as it is in the template.
+
+    Args:
+        template: The template.
+        model: The unquantized model.
+        saved: The tensors of the checkpoint's files. The converter also writes those that the model
+            ignores, such as the keys of blocks that share another block's.
+        on_progress: Called with the number of finished blocks, their total and a label.
 
     Raises:
         UserError: A tensor or a parameter has no counterpart with the same values.
@@ -68,6 +76,7 @@ def match_template(
     vision = find_vision_prefixes(model)
     state = {key: value for key, value in model.state_dict().items() if not key.startswith(vision)}
     parameters = _group_by_block(state, LAYER_NAME_PATTERN)
+    saved_by_block = _group_by_block(saved, LAYER_NAME_PATTERN)
     if stored.keys() != parameters.keys():
         raise make_mismatch_error(
             f"it has {len(stored) - 1} blocks, and the checkpoint has {len(parameters) - 1}"
@@ -77,17 +86,27 @@ def match_template(
     for number, block in enumerate(sorted(stored)):
         on_progress(number, len(stored), "matching the template")
         matcher = MatrixMatcher(list(weights[block].values()), factors_F)
+        used = {LAYER_NAME_PATTERN.sub("", name, 1) for name in parameters[block]}
+        ignored = [
+            tensor
+            for name, tensor in saved_by_block[block].items()
+            if LAYER_NAME_PATTERN.sub("", name, 1) not in used
+        ]
+        others = {}
         for name, tensor in stored[block].items():
             if not _may_be_quantized(name, tensor):
-                copied[name] = UNQUANTIZED_REASON
+                others[name], copied[name] = tensor, UNQUANTIZED_REASON
             elif matrix := _match_matrix(matcher, name, tensor):
                 matrices[name] = matrix
-            elif tensor.numel() > MAX_COPIED_NUMEL or name in TABLE_ROLES:
-                raise make_mismatch_error(f"the values of {name} are not in the checkpoint")
+            elif name in TABLE_ROLES:
+                raise _make_values_error([name])
             else:
-                copied[name] = NOT_LINEAR_REASON
-        others = {name: tensor for name, tensor in stored[block].items() if name in copied}
-        _verify_others(model, others, parameters[block], matcher, factors_F)
+                others[name], copied[name] = tensor, NOT_LINEAR_REASON
+        extra, missing = _match_others(model, others, parameters[block], matcher, factors_F)
+        if extra := [name for name in extra if not _is_among(others[name], ignored)]:
+            raise _make_values_error(extra)
+        if missing := [name for name in missing if not _is_implied(template, name, state[name])]:
+            raise make_mismatch_error(f"it lacks {format_name_list(missing)}")
     type_names = {dtype: name for name, dtype in TEMPLATE_DTYPES.items()}
     return GgufContents(
         metadata=copy_metadata(template.header),
@@ -155,25 +174,42 @@ def _match_matrix(matcher: MatrixMatcher, name: str, tensor: Tensor) -> Matrix |
     return None if name in TABLE_ROLES else matcher.match(name, tensor)
 
 
-def _verify_others(
+def _match_others(
     model: Any,
     stored: Mapping[str, Tensor],
     parameters: Mapping[str, Tensor],
     matcher: MatrixMatcher,
     factors_F: Tensor,
-) -> None:
-    """Check that the copied tensors of a block are exactly its remaining parameters."""
-    assigned: list[Weight] = [item for item, free in matcher.is_free.items() if not free.any()]
+) -> tuple[list[str], list[str]]:
+    """Pair the copied tensors of a block with its remaining parameters; see `match_parameters`."""
+    assigned = [weight for weight, is_free in matcher.is_free.items() if not is_free.any()]
     done = {f"{name}.weight" for weight in assigned for name in weight.modules}
     remaining = {name: tensor for name, tensor in parameters.items() if name not in done}
-    extra, missing = match_parameters(model, stored, remaining, factors_F)
-    if extra:
-        raise make_mismatch_error(
-            f"the values of {format_name_list(extra)} are not in the checkpoint"
-        )
-    if missing := [name for name in missing if not _is_zero_bias(name, remaining[name])]:
-        raise make_mismatch_error(f"it lacks {format_name_list(missing)}")
+    # Matrices are large, so those that could only belong to a linear layer are not read again
+    searched = {f"{weight.name}.weight" for weight in matcher.is_free}
+    sizes = {tensor.numel() for name, tensor in remaining.items() if name not in searched}
+    possible = {
+        name: tensor
+        for name, tensor in stored.items()
+        if tensor.numel() in sizes or not _may_be_quantized(name, tensor)
+    }
+    extra, missing = match_parameters(model, possible, remaining, factors_F)
+    return [name for name in stored if name in extra or name not in possible], missing
 
 
-def _is_zero_bias(name: str, tensor: Tensor) -> bool:
+def _is_among(stored: Tensor, candidates: Iterable[Tensor]) -> bool:
+    same_shape = (tensor for tensor in candidates if tensor.shape == stored.shape)
+    return any(torch.equal(tensor.to(stored.dtype), stored) for tensor in same_shape)
+
+
+def _is_implied(template: Template, name: str, tensor: Tensor) -> bool:
+    """Return whether a parameter needs no tensor: a zero bias, or a block's scalar setting."""
+    if tensor.numel() == 1 and (block := LAYER_NAME_PATTERN.match(name)):
+        suffix, index = f".{name.rpartition('.')[2]}", int(block[1])
+        arrays = (values for key, values in template.header.arrays.items() if key.endswith(suffix))
+        return any(values[index : index + 1] == [float(tensor)] for values in arrays)
     return name.endswith("bias") and not any(chunk.any() for chunk in iter_chunks(tensor))
+
+
+def _make_values_error(names: Iterable[str]) -> UserError:
+    return make_mismatch_error(f"the values of {format_name_list(names)} are not in the checkpoint")

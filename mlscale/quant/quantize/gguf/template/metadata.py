@@ -76,14 +76,22 @@ def _check_tokens(header: GgufHeader, tokenizer: Any, num_rows: int) -> None:
         is_padding = theirs in (None, f"[PAD{index}]") or types.get(index) == TokenType.UNUSED
         if is_padding and (ours is None or index >= num_rows):
             continue
-        # The converter stores added tokens as the text that they stand for
-        is_added = ours is not None and index in tokenizer.added_tokens_decoder
-        if is_added and theirs in (str(ours).replace(SPACE_MARKER, " "), tokenizer.decode([index])):
+        if ours is not None and theirs in _list_spellings(tokenizer, index, ours):
             continue
         raise make_mismatch_error(
             f"token {index} of its vocabulary is {'missing' if theirs is None else repr(theirs)}, "
             f"and that of the checkpoint is {'missing' if ours is None else repr(ours)}"
         )
+
+
+def _list_spellings(tokenizer: Any, index: int, token: str) -> list[str]:
+    """Return the other forms of a token in a SentencePiece model or the converter's output."""
+    spellings = [token.replace(SPACE_MARKER, " ")]
+    if len(token) == 1 and token.isascii():
+        spellings.append(f"<0x{ord(token):02X}>")
+    if index in tokenizer.added_tokens_decoder:
+        spellings.append(tokenizer.decode([index]))
+    return spellings
 
 
 def _check_merges(header: GgufHeader, tokenizer: Any) -> None:

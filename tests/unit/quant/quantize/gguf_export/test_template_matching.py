@@ -45,8 +45,8 @@ def make_matcher():
     return weights, MatrixMatcher(weights, torch.tensor([0.3, 1, 2.5]))
 
 
-def match(template, model):
-    return match_template(template, model, lambda *_: None)
+def match(template, model, saved=None):
+    return match_template(template, model, saved or {}, lambda *_: None)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
@@ -122,6 +122,15 @@ def test_parameters_that_the_template_lacks_are_rejected(omitted, message, tmp_p
     tensors = {k: v for k, v in convert_tensors(model).items() if not k.startswith(omitted)}
     with pytest.raises(UserError, match=message):
         match(files.open_template(write_template(tmp_path / "t", model, tensors=tensors)), model)
+
+
+def test_tensors_that_the_model_ignores_must_be_in_its_files(tmp_path) -> None:
+    template = files.open_template(write_template(tmp_path / "t", model := make_moe()))
+    saved, attention = model.state_dict(), model.model.layers[1].self_attn
+    del attention.k_proj, attention.k_norm
+    assert "that the model uses" in match(template, model, saved).copied["blk.1.attn_k.weight"]
+    with pytest.raises(UserError, match=r"blk\.1\.attn_k\.weight"):
+        match(template, model)
 
 
 def test_only_explained_changes_to_small_tensors_are_accepted() -> None:
