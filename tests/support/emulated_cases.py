@@ -211,7 +211,7 @@ LANGUAGE_CASES = (
     Case(
         "quant-gguf-template",
         "quant quantize --ckpt moe --text ids.npy --num-sequences 4 --seq-len 16 --format gguf"
-        " --gguf-template moe.gguf --target-bpw 6",
+        " --gguf-template moe.gguf --scheme gptq",
         interrupt="checkpoint",
         tolerance=0.02,
         nightly_on=ALL_DEVICES,

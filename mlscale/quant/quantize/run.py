@@ -10,6 +10,7 @@ from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.progress import ProgressCounter
 from mlscale.quant.analysis.rows import ERROR_KEY
+from mlscale.quant.calibration.columns import select_columns
 from mlscale.quant.calibration.examples import ShortfallNote, describe_sequences, to_truncated_batch
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.loading.load import read_checkpoint
@@ -62,7 +63,8 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     checkpoint, model = _load_model(config, run, placement)
     gguf = plan_gguf_export(config, checkpoint, run) if config.selects_gguf_types else None
     config = gguf.select_calibration_size(config) if gguf else config
-    task = read_eval_task(config.task, checkpoint, config.length) if config.task else None
+    columns = select_columns(config)
+    task = read_eval_task(config.task, checkpoint, config.length, columns) if config.task else None
     for note in task.examples.notes if task else ():
         run.note(note)
     placement.load_if_fits(model, describe_workload(config, task))

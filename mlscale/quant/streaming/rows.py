@@ -80,7 +80,7 @@ def compute_rows_lazily(
         like: A matrix, which is not read.
     """
     source = _RowSource(compute, like.shape[1], like.dtype)
-    return LazyTensor.from_source(source, (num_rows, like.shape[1]), like.device)
+    return LazyTensor.from_source(source, (num_rows, like.shape[1])).to(like.device)
 
 
 def scatter_rows(

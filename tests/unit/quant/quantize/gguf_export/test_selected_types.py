@@ -262,3 +262,11 @@ def test_non_finite_values_give_one_error(value, error, message, make_config, tm
     model.save_pretrained(directory)
     with pytest.raises(error, match=message):
         run_config(replace(config, ckpt=directory), tmp_path / "run")
+
+
+def test_task_reads_the_named_column(make_config, tmp_path) -> None:
+    (path := tmp_path / "task.csv").write_text(f"title,body\nthe cat sat,{CORPUS[0]}\n")
+    (expected := tmp_path / "title.csv").write_text("title\nthe cat sat\n")
+    configs = make_config(task=path, text_column="title"), make_config(task=expected)
+    results = [quantize.run(config, Run("quant.quantize", config)) for config in configs]
+    assert results[0].tables["task"]["before"] == results[1].tables["task"]["before"]
