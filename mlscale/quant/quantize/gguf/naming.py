@@ -66,8 +66,10 @@ def link_conventional_name(path: Path, source: str) -> str | None:
 
 
 def remove_links(path: Path) -> None:
-    """Delete the other names that a GGUF file has in its directory."""
+    """Delete the labeled names that a GGUF file has in its directory."""
     for other in path.parent.glob("*-*.gguf"):
+        if not LABEL_PATTERN.fullmatch(other.stem.rpartition("-")[2]):
+            continue
         is_symlink = other.is_symlink() and other.readlink() == Path(path.name)
         if is_symlink or (path.exists() and other.exists() and other.samefile(path)):
             other.unlink()
