@@ -1,6 +1,6 @@
 """Benchmark the `mlscale atari eval` command against EnvPool and AtariVectorEnv loops.
 
-Run: python benchmarks/atari_eval.py [--episodes 16,96] [--rounds 3] [--policy cnn|random]
+Run: python benchmarks/atari_eval.py [--episodes 16,96] [--rounds 3] [--policy NAME]
      python benchmarks/atari_eval.py --against CHECKOUT [--rounds 2]
 EnvPool requires `pip install envpool`, or `--envpool-site DIR` if it was installed with `--target`.
 
@@ -11,6 +11,7 @@ peers run the CNN in channels-last layout. The remaining differences are:
 - mlscale also seeds its episodes, stores them, scores them and writes an HTML report.
 - A peer stops as soon as enough episodes have ended. The frames of its unfinished episodes count
   toward its speed.
+- A peer always acts greedily, whereas the bundled agent takes some random actions.
 
 `--against` instead times the README's command in this checkout and in another one, and checks that
 their episodes are identical.
@@ -36,7 +37,12 @@ if TYPE_CHECKING:
 
 BENCHMARKS_DIR = Path(__file__).resolve().parent
 README_ARGUMENTS = ("--agent", "dqn_mbe", "--metric", "hwr")
-AGENTS = {"cnn": "atari_policy:make_agent", "random": "random"}
+AGENTS = {
+    "cnn": "atari_policy:make_agent",
+    "module": "atari_policy:make_module_agent",
+    "bundled": "dqn_mbe",
+    "random": "random",
+}
 DEFAULT_PEERS = "envpool:16,envpool:8,vector:8"
 PEER_NAMES = {"envpool": "EnvPool, asynchronous", "vector": "AtariVectorEnv"}
 FRAME_SKIP, NUM_ACTIONS = 4, 18
@@ -51,7 +57,7 @@ class Evaluation(NamedTuple):
     episodes: Sequence[tuple[Any, ...]] = ()
 
 
-def make_policy(name: str, num_threads: int) -> Callable[[Any], Any]:
+def make_policy(name: str, game: str, num_threads: int) -> Callable[[Any], Any]:
     """Return a peer's function from a batch of observations to actions."""
     if name == "random":
         import numpy as np
@@ -60,15 +66,18 @@ def make_policy(name: str, num_threads: int) -> Callable[[Any], Any]:
         return lambda observations: generator.integers(NUM_ACTIONS, size=len(observations))
 
     import torch
-    from atari_policy import build_nature_cnn
+    from atari_policy import build_nature_cnn, load_bundled_network
 
     torch.set_num_threads(num_threads)
-    network = build_nature_cnn().to(memory_format=torch.channels_last)
+    network = load_bundled_network(game) if name == "bundled" else build_nature_cnn()
+    network = network.to(memory_format=torch.channels_last)
 
     @torch.inference_mode()
     def act(observations: Any) -> Any:
         frames = torch.from_numpy(observations).contiguous(memory_format=torch.channels_last)
-        return network(frames.float().div_(255)).argmax(dim=1).numpy()
+        return (
+            network(frames if name == "bundled" else frames.float().div_(255)).argmax(dim=1).numpy()
+        )
 
     return act
 
@@ -77,7 +86,7 @@ def play_envpool(game: str, policy: str, num_episodes: int, num_envs: int) -> in
     """Act in half of EnvPool's environments while the others step; return the frame count."""
     import envpool
 
-    act = make_policy(policy, num_threads=1)
+    act = make_policy(policy, game, num_threads=1)
     env = envpool.make_gymnasium(
         f"{game.title().replace('_', '')}-v5",
         num_envs=num_envs,
@@ -99,7 +108,7 @@ def play_vector_env(game: str, policy: str, num_episodes: int, num_envs: int) ->
     """Alternate between the policy and ale-py's vector environment; return the frame count."""
     from ale_py.vector_env import AtariVectorEnv
 
-    act = make_policy(policy, num_threads=len(os.sched_getaffinity(0)))
+    act = make_policy(policy, game, num_threads=len(os.sched_getaffinity(0)))
     env = AtariVectorEnv(game, num_envs, noop_max=0, reward_clipping=False, **SETTINGS)
     observations, _ = env.reset()
     num_steps = num_ended = 0

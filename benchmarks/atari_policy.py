@@ -1,7 +1,8 @@
-"""The CNN that every method in `atari_eval.py` runs, and its mlscale agent."""
+"""The networks that the methods in `atari_eval.py` run, and their mlscale agents."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -28,10 +29,44 @@ def build_nature_cnn() -> nn.Module:
     return network.eval()
 
 
+class OwnModule(nn.Module):
+    """The same CNN with its own `forward`, which gets no incremental inference by default."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = build_nature_cnn()
+
+    def forward(self, frames: torch.Tensor) -> torch.Tensor:
+        """Return the action values."""
+        return self.layers(frames)
+
+
+def load_bundled_network(game: str) -> nn.Module:
+    """Load the network of the bundled `dqn_mbe`, which takes uint8 frames."""
+    from safetensors.torch import load_file
+
+    from mlscale.rl.dqn.atari import networks
+
+    weights = load_file(Path(networks.__file__).parent / f"weights/dqn_mbe-{game}.safetensors")
+    network = networks.make_atari_q_network("compact", NUM_ACTIONS)
+    network.load_state_dict(weights)
+    return network.eval()
+
+
 def make_agent(task: Any) -> Any:
-    """Wrap the network as the Atari guide describes."""
+    """Return the agent of the `nn.Sequential`."""
+    return wrap_network(build_nature_cnn(), task)
+
+
+def make_module_agent(task: Any) -> Any:
+    """Return the agent of `OwnModule`."""
+    return wrap_network(OwnModule().eval(), task)
+
+
+def wrap_network(module: nn.Module, task: Any) -> Any:
+    """Wrap a network as the Atari guide describes."""
     from mlscale.rl.atari.agents.network_agent import NetworkAgent
     from mlscale.rl.atari.agents.number_format import acting_network
 
-    network = acting_network(build_nature_cnn().to(task.device), "float32")
+    network = acting_network(module.to(task.device), "float32")
     return NetworkAgent(network, range(NUM_ACTIONS), task)
