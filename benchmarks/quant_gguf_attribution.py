@@ -39,7 +39,7 @@ def main() -> None:
     parser.add_argument("run", type=Path)
     parser.add_argument("texts", type=Path, nargs="+")
     args = parser.parse_args()
-    config = from_dict(QuantizeConfig, read_run(args.run).config)
+    config = from_dict(QuantizeConfig, read_run(args.run).config, where=str(args.run))
     run, path = Run("quant.quantize", config), args.run / "model/model.gguf"
     checkpoint = read_checkpoint(config, run)
     plan = plan_gguf_export(config, checkpoint, run)
