@@ -98,6 +98,7 @@ NOT_COMPARED = {
     ("6b53bf4d", "atari-replay"): "its greedy actions can break near-ties differently elsewhere",
     ("6b53bf4d", "qd-cma-me"): "its samples depend on the CPU's linear algebra kernels",
     ("6b53bf4d", "qd-cma-mae"): "its samples depend on the CPU's linear algebra kernels",
+    ("6fd205aa", "gguf-diff"): "it compared the model with tensor_errors.bin",
 }
 """Runs whose numbers are not compared, with the reason."""
 NOT_COMPARED |= {

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 STANDARD_WEIGHT_FILES = (*WEIGHT_FILES, "consolidated.safetensors")
 """Standard weight file names in order of preference. Safetensors files cannot execute code."""
 WEIGHT_FILE_SUFFIXES = (".safetensors", ".gguf", ".bin", ".pt", ".pth", ".ckpt")
+TENSOR_ERRORS_FILE = "tensor_errors.bin"
+"""The calibration statistics in a GGUF run directory, as a safetensors file."""
 AUXILIARY_FILE_PATTERN = re.compile(
     r"training_args\.bin|optimizer.*|scheduler.*|scaler.*|rng_state.*|trainer_state.*|random_states.*"
     r"|adapter_model\..*|tokenizer.*|.*optim_states.*|vocab.*|.*imatrix.*"
@@ -41,7 +43,8 @@ class WeightsFileChoice:
 def resolve_run_model_dir(path: Path) -> Path:
     """Return a run directory's `model` subdirectory if the weights are there, or else `path`."""
     is_run = (path / "result.json").is_file() and (path / "model").is_dir()
-    if is_run and not any(entry.suffix.lower() in WEIGHT_FILE_SUFFIXES for entry in path.glob("*")):
+    entries = (entry for entry in path.glob("*") if entry.name != TENSOR_ERRORS_FILE)
+    if is_run and not any(entry.suffix.lower() in WEIGHT_FILE_SUFFIXES for entry in entries):
         return path / "model"
     return path
 
@@ -76,6 +79,7 @@ def select_weights_file(directory: Path) -> WeightsFileChoice:
         for entry in entries
         if entry.suffix.lower() in WEIGHT_FILE_SUFFIXES
         and not AUXILIARY_FILE_PATTERN.fullmatch(entry.name)
+        and entry.name != TENSOR_ERRORS_FILE
     ]
     candidates += [entry for entry in entries if entry.name.endswith(".index.json")]
     candidates = [entry for entry in candidates if not _is_gguf_alias(entry)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, get_args
 
 from mlscale.core.config import format_flag, opt, validate_fields
 from mlscale.core.config.options import report_option
@@ -176,6 +176,10 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
 
     def __post_init__(self) -> None:
         """Validate the fields and reject conflicting options."""
+        if (name := str(self.gguf_type)) in GGUF_SIZES and name not in get_args(GgufTypeName):
+            raise UserError(
+                f"--gguf-type {name} is a mixture, not a type", f"use --gguf-size {name}"
+            )
         validate_fields(self)
         self.check_execution_options()
         selectors = ("target_mb", "target_bpw", "target_kl", "gguf_size", "gguf_type")

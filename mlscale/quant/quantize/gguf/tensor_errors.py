@@ -14,6 +14,7 @@ from torch import Tensor
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.stored import read_run
+from mlscale.quant.loading.directories import TENSOR_ERRORS_FILE
 from mlscale.quant.quantize.gguf.statistics import GradientStatistics
 from mlscale.quant.schemes.ggml.block_types import list_block_types
 from mlscale.quant.schemes.ggml.encode import predict_row_errors
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.gguf.matrices import Piece
     from mlscale.quant.schemes.gptq import HessianFactor
 
-TENSOR_ERRORS_FILE = "tensor_errors.bin"
-"""A safetensors file. Its suffix keeps it from being taken for the weights of a model."""
 NUM_SAMPLED_ROWS, NUM_SAMPLED_EXPERT_ROWS = 64, 16
 UNMEASURED_TYPE = "Q8_0"
 """The only quantized type for a layer whose effect on the output is unknown."""

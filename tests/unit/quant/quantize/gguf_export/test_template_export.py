@@ -90,6 +90,8 @@ def test_named_size_with_experts(make_config, tmp_path) -> None:
     row_bytes = sizes.pop("token_embd.weight") / 704
     active_bytes = sum(size / 2 if "exps" in name else size for name, size in sizes.items())
     assert result.metrics["bytes_per_token"].value == row_bytes + active_bytes
+    (path.parent / "result.json").touch()
+    assert locate_weights(path.parent).file == path / "model.gguf"
     assert locate_weights(shutil.copytree(path, tmp_path / "copy")).file.name == "model.gguf"
 
 
@@ -174,6 +176,8 @@ def test_errors_precede_calibration(make_config, tmp_path, monkeypatch) -> None:
     with pytest.raises(UserError, match=r"Q2_K \(3.16 bits per weight\) is too small") as caught:
         export(make_config(gguf_size="Q2_K"), tmp_path / "a")
     assert caught.value.hint == "use at least --gguf-size Q5_K_S"
+    with pytest.raises(UserError, match="is a mixture, not a type"):
+        make_config(gguf_type="Q4_K_M")
     if HAS_LLAMA_CPP:
         template = {"edit": lambda writer: writer.add_rope_freq_base(1.1)}
         with pytest.raises(UserError, match="although the weights are equal"):
