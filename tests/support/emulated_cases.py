@@ -65,7 +65,6 @@ RL_CASES = (
         "qd study --batches 32,64 --seeds 1 --evaluations 128 --cells 8,8 --workers 1",
         has_checkpoint=False,
         dtype=None,
-        nightly_on=("mps",),
     ),
     Case(
         "walk",
@@ -113,7 +112,6 @@ RL_CASES = (
         "atari study --games breakout --agents dqn --seeds 1 --learner parallel --frames 512"
         " --network small --number-format float32 --lanes 2 --config rollout.json --workers 1",
         interrupt="checkpoint",
-        nightly_on=("mps",),
     ),
 )
 
@@ -166,7 +164,6 @@ LANGUAGE_CASES = (
         "pretrain study --config study.json --corpus text.txt --tasks labels.csv --tokenizers bpe"
         " --boundaries none --seeds 1 --tune-epochs 1 --workers 1",
         interrupt="checkpoint",
-        nightly_on=("mps",),
     ),
     Case(
         "quant-diff",
@@ -180,7 +177,6 @@ LANGUAGE_CASES = (
         "quant survey --ckpts mixtral,mixtral/model.safetensors --text ids.npy --num-sequences 2"
         " --seq-len 16",
         has_checkpoint=False,
-        nightly_on=("mps",),
     ),
     Case("quant-probe", f"{PROBE} --full --sweep", has_checkpoint=False),
     Case(
@@ -275,7 +271,6 @@ STUDY_CASES = (
         f"decentral bench {REGRESSION} --graphs ring --n 2 --seeds 1 --epochs 2 --batch-size 32"
         " --workers 1",
         interrupt="checkpoint",
-        nightly_on=("mps",),
     ),
     Case("batch", f"{BATCH} {DIGITS}", moves=True),
     Case(
@@ -311,7 +306,6 @@ STUDY_CASES = (
         f"batch study {TAGGING} --epochs 1 --fixed-batch-sizes 16 --controllers noise-scale"
         " --micro-batch-size 8 --lrs 0.01 --seeds 1 --workers 1",
         has_checkpoint=False,
-        nightly_on=("mps",),
     ),
     Case("interlock", f"{INTERLOCK} {DIGITS} --strategy local", moves=True, **ON_TWO_GPUS),
     Case(
@@ -350,7 +344,6 @@ STUDY_CASES = (
         f"interlock bench {REGRESSION} --stages 2 --strategies end-to-end,local --epochs 1"
         " --batch-size 32 --micro-batches 2 --lrs 0.01 --seeds 1 --workers 1",
         has_checkpoint=False,
-        nightly_on=("mps",),
     ),
 )
 

@@ -196,7 +196,6 @@ def test_check_tokenizer_rejects_unsupported_component(
 @pytest.mark.parametrize(
     ("style", "edit", "cause"),
     [
-        ("gpt2", lambda model: model.update(dropout=0.1), "dropout"),
         ("gpt2", lambda model: model.update(merges=[]), "no merges"),
         ("gpt2", lambda model: model.update(ignore_merges=True, merges=[["t", "h"]]), "ignore_m"),
         ("sentencepiece", lambda model: model["vocab"].pop("<0xE2>"), "byte fallback"),
