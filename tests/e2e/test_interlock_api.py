@@ -31,7 +31,8 @@ def test_pipeline_checks_pass_on_all_ranks(backend: str, num_ranks: int, checks:
 
 
 def test_docs_example_trains_and_saves_gpt2(tmp_path: Path) -> None:
-    (example,) = re.findall(r"```python\n(.*?)```", DOCS_PAGE.read_text("utf-8"), re.DOTALL)
+    examples = re.findall(r"```python\n(.*?)```", DOCS_PAGE.read_text("utf-8"), re.DOTALL)
+    (example,) = (code for code in examples if "GPT2" in code and "import torch" in code)
     (tmp_path / "train.py").write_text(example)
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "3"]
     completed = run_python(*launcher, "train.py", cwd=tmp_path)

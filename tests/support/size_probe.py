@@ -63,6 +63,8 @@ def stop_after_checks(num_checks):
 def run_case(case):
     command = get_command(case["command"])
     import_reference(command.run)
+    if command.name == "qd.run":  # a later import would keep one case's patched `check_sizes`
+        import_reference("mlscale.rl.qd.driver:run_search")
     used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     set_soft_limit(resource.RLIMIT_AS, used_bytes + HEADROOM_BYTES)
     allocations.WORKER_BASE_BYTES = used_bytes  # Workers get the same headroom.

@@ -16,7 +16,7 @@ from mlscale.core.data.labeled.columns import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.quant.options import CalibrationSettings
+    from mlscale.quant.options import CalibrationSettings, TextCalibrationOptions
 
 DETECTED_COLUMNS = ColumnSelection()
 LEGACY_TEXT_NAMES = ("text", "content", "sentence", "document", "passage", "article", "body")
@@ -26,7 +26,7 @@ LEGACY_LABEL_NAMES = (
 NUM_LEGACY_SAMPLE_ROWS = 100
 
 
-def select_columns(config: CalibrationSettings) -> ColumnSelection:
+def select_columns(config: CalibrationSettings | TextCalibrationOptions) -> ColumnSelection:
     """Return the columns that a config names. They may be meant for only one of its two tables."""
     return ColumnSelection(
         config.text_column,

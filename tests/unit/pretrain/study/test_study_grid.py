@@ -130,7 +130,6 @@ def test_study_hints_refer_to_kind_flag(config: StudyConfig, tmp_path: Path) -> 
     run = Run("pretrain.study", config)
     assert grid.load_study_tasks(config, run)[config.tasks[0]].kind == "classes"
     assert any("--kind" in note for note in run.notes)
-    assert "--kind" not in " ".join(run.notes)
     numbers = dataclasses.replace(config, kind="regression")
     assert grid.load_study_tasks(numbers, run)[config.tasks[0]].kind == "number"
     (tmp_path / "words.csv").write_text("text,label\n" + "to read,good\nto write,bad\n" * 20)
