@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class GgufPlan:
-    """What a GGUF export knows before it runs the model.
+    """The layout and default calibration size of a GGUF export.
 
     Args:
         layout: The contents of the file.

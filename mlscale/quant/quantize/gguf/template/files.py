@@ -88,7 +88,7 @@ def _locate_parts(name: str) -> list[Path]:
         hub_name = re.sub(r"^([^/]+/[^/]+)/", r"\1:", hub_name)
     model = parse_hub_model(HUB_PREFIX + hub_name)
     if model is None or not model.subfolder.endswith(".gguf"):
-        raise UserError(f"--gguf-template {name} names no GGUF file", TEMPLATE_FORMS_HINT)
+        raise UserError(f"--gguf-template {name} must end in .gguf", TEMPLATE_FORMS_HINT)
     parts = _list_part_names(str(PurePosixPath(model.subfolder)))
     directory = download_hub_files(replace(model, subfolder=""), tuple(map(glob.escape, parts)))
     if missing := [part for part in parts if not (directory / part).is_file()]:
