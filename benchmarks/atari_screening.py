@@ -3,7 +3,8 @@
 Run: python benchmarks/atari_screening.py DIR [--results FILE] [--summary-only]
 
 Finished runs are recorded in `atari_screening.jsonl` and skipped. An interrupted run resumes from
-its checkpoint in DIR, and then has no CPU time. Run the script from a clean Git checkout.
+its checkpoint in DIR, and then has no CPU time. Run the script from a clean Git checkout, once per
+core: processes with the same DIR share the runs.
 
 The design was fixed before the first run:
 
@@ -68,7 +69,6 @@ def make_config(game: str, candidates: list[str]) -> dict[str, Any]:
 
 def train_and_evaluate(game: str, candidates: list[str], directory: Path) -> dict[str, Any]:
     """Start or resume a run with this checkout's code, and return its record."""
-    directory.mkdir(exist_ok=True)
     commit = run_command(["git", "describe", "--always", "--dirty"], cwd=CHECKOUT).stdout.strip()
     config_file, time_file = directory / "settings.json", directory / "cpu_s.json"
     run, evaluation = directory / "train", directory / "eval"
@@ -118,20 +118,20 @@ def main() -> None:
     parser.add_argument("--results", type=Path, default=Path(__file__).with_suffix(".jsonl"))
     parser.add_argument("--summary-only", action="store_true", help="Do not train.")
     options = parser.parse_args()
-    records = [json.loads(line) for line in options.results.read_text().splitlines()]
-    if not options.summary_only:
-        root = options.directory.resolve()
-        root.mkdir(parents=True, exist_ok=True)
-        recorded = [(record["game"], record["candidates"]) for record in records]
-        with (root / "screening.lock").open("ab") as lock:
-            if not try_lock(lock.fileno()):
-                sys.exit(f"another screening is using {root}")
-            for game, candidates in (run for run in RUNS if run not in recorded):
-                directory = root / "-".join([game, *candidates])
-                print(f"run {len(records) + 1} of {len(RUNS)}: {directory}", file=sys.stderr)
-                records.append(train_and_evaluate(game, candidates, directory))
-                write_atomic(options.results, "".join(f"{json.dumps(row)}\n" for row in records))
-    print_summary(records)
+    for game, candidates in () if options.summary_only else RUNS:
+        directory = options.directory.resolve() / "-".join([game, *candidates])
+        directory.mkdir(parents=True, exist_ok=True)
+        with (directory / "screening.lock").open("ab") as lock:
+            if not try_lock(lock.fileno()) or any(
+                (record["game"], record["candidates"]) == (game, candidates)
+                for record in read_records(options.results)
+            ):
+                continue
+            print(f"training in {directory}", file=sys.stderr)
+            record = train_and_evaluate(game, candidates, directory)
+            with options.results.open("a") as results:
+                results.write(f"{json.dumps(record)}\n")
+    print_summary(list(read_records(options.results)))
 
 
 if __name__ == "__main__":
