@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 PATCH_HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 """The odd multiplier of the patch hash: 2**64 divided by the golden ratio."""
+GELU_ROW_MULTIPLE = 256
+"""oneDNN compiles GELU for each new input shape, so patch counts are padded to a multiple."""
 
 
 class DistinctPatches(NamedTuple):
@@ -108,6 +110,7 @@ class DeduplicatedQFunction:
 
     def __init__(self, network: CompactNetwork, frames_NFHW: Tensor) -> None:
         layers: list[Any] = list(network.encoder.children())
+        self._row_multiple = GELU_ROW_MULTIPLE if isinstance(layers[0], HadamardBlock) else 1
         (first_conv, self._first), (second_conv, self._second) = (
             _pop_block(layers) for _ in range(2)
         )
@@ -129,10 +132,10 @@ class DeduplicatedQFunction:
         # Work backward from the second convolution to find the patches that this batch needs.
         pixels, features = self._pixels, self._features
         needed_U, rows_BHW = _unique_with_inverse(
-            features.ids_NHW[index_B.numpy()], len(features.content_UK)
+            features.ids_NHW[index_B.numpy()], len(features.content_UK), self._row_multiple
         )
         needed_U, rows_UK = _unique_with_inverse(
-            features.content_UK.take(needed_U, 0), len(pixels.content_UK)
+            features.content_UK.take(needed_U, 0), len(pixels.content_UK), self._row_multiple
         )
 
         x_UK = pixels.content_UK.take(needed_U, 0).view(np.uint8).astype(np.float32)
@@ -179,14 +182,18 @@ def _find_distinct_pixel_patches(frames_NFHW: Tensor, conv: nn.Conv2d) -> Distin
     return find_distinct_patches(pixels_NHW, conv.kernel_size[0], conv.stride[0])
 
 
-def _unique_with_inverse(ids: Index, num_ids: int) -> tuple[Index, Index]:
-    """Return the distinct IDs and the inverse indices, like `np.unique` but without sorting."""
+def _unique_with_inverse(ids: Index, num_ids: int, multiple: int = 1) -> tuple[Index, Index]:
+    """Return the distinct IDs and the inverse indices, like `np.unique` but without sorting.
+
+    The IDs are padded with zeros to a multiple of `multiple`. No index refers to the padding.
+    """
     is_needed = np.zeros(num_ids, np.bool_)
     is_needed[ids] = True
     needed_U = np.flatnonzero(is_needed)
     rows = np.empty(num_ids, np.int64)
     rows[needed_U] = np.arange(len(needed_U))
-    return needed_U, rows.take(ids)
+    padding = np.zeros(-len(needed_U) % multiple, np.int64)
+    return np.concatenate([needed_U, padding]), rows.take(ids)
 
 
 def _convolve(x_UK: Tensor, conv: nn.Conv2d, scale: float) -> Tensor:
