@@ -36,6 +36,7 @@ NUM_ROWS = 30
 CELLS = {
     "short": lambda name, row: f"{name} {row}",
     "long": lambda name, row: f"the {name} of row {row} has more words",
+    "phrase": lambda name, row: f"the {name} of {row}",
     "class": lambda name, row: ("no", "yes")[row % 2],
     "id": lambda name, row: str(1_000 + row),
     "url": lambda name, row: f"site/{'page' * 20}/{row}",
@@ -55,6 +56,8 @@ HEADERS = [  # column:content, the text columns, and the label column
     ("text:short text_pair:long label:class", "text,text_pair", "label"),
     ("text_b:long text_a:short label:class", "text_a,text_b", "label"),
     ("premise:long hypothesis:short gold_label:class", "premise,hypothesis", "gold_label"),
+    ("subject:phrase body:long team:class", "body", "team"),
+    ("Kategorie:class Betreff:phrase Inhalt:long", "Inhalt", "Kategorie"),
 ]
 
 
@@ -136,6 +139,14 @@ def check_readers(path, texts, text=None, label=None):
     quant_task = read_quant_task(path, text=text, label=label)
     assert quant_task.examples.source.sha256 == hash_texts(part for row in texts for part in row)
     assert quant_task.labels == (0, 1) * (NUM_ROWS // 2)
+
+
+@pytest.mark.parametrize(("other", "version"), [("link:url", 2), ("team:class", 1)])
+def test_label_is_not_guessed_from_unique_values_or_in_stored_runs(other, version):
+    rows = make_rows(f"subject:phrase body:long {other}")
+    sample = [list(row.values()) for row in rows]
+    with pytest.raises(UserError, match="cannot detect the label column"):
+        ColumnSelection(version=version).resolve(list(rows[0]), "data.csv", sample)
 
 
 @pytest.mark.parametrize("index", range(len(HEADERS)))

@@ -249,7 +249,8 @@ class ColumnSelection:
         texts = self._detect_texts(cells, text, pair, labels)
         if not texts:
             return None
-        labels = labels or _detect_labels(cells, [name for name in cells if name not in texts])
+        others = [name for name in cells if name not in texts]
+        labels = labels or _detect_labels(cells, others, self.version)
         if (
             self.version > 1
             and len(texts) == 1
@@ -362,7 +363,7 @@ def _find_longest_text(cells: CellsByColumn, names: Sequence[str]) -> str | None
     return max(candidates, key=sizes.__getitem__, default=None)
 
 
-def _detect_labels(cells: CellsByColumn, names: Sequence[str]) -> tuple[str, ...]:
+def _detect_labels(cells: CellsByColumn, names: Sequence[str], version: int) -> tuple[str, ...]:
     """Return a conventional label column, several 0/1 columns, or the only remaining column."""
     if label := match_column(LABEL_COLUMNS, names):
         return (label,)
@@ -372,6 +373,10 @@ def _detect_labels(cells: CellsByColumn, names: Sequence[str]) -> tuple[str, ...
         return indicators
     if len(others) > 1:  # a text column that is not read is no candidate
         others = [name for name in others if not match_column(TEXT_COLUMNS, [name])]
+    if len(others) > 1 and version > 1:  # neither is one with an unconventional name
+        candidates = [name for name in others if resemble_labels(cells[name])]
+        if all(name in candidates or has_prose(cells[name]) for name in others):
+            others = candidates
     return tuple(others) if len(others) == 1 else ()
 
 
