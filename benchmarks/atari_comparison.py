@@ -105,21 +105,14 @@ def main() -> None:
     parser.add_argument("directory", type=Path, help="Directory for the runs.")
     parser.add_argument("--results", type=Path, default=Path(__file__).with_suffix(".jsonl"))
     parser.add_argument("--max-runs", type=int, help="Stop after this many runs. Default: all.")
-    parser.add_argument(
-        "--default-only",
-        action="store_true",
-        help="Train only the default settings, which do not depend on the screening.",
-    )
     options = parser.parse_args()
-    settings: list[list[str]] = [[]]
-    if not options.default_only:
-        screened = list(read_records(screening.RESULTS_FILE))
-        if len(screened) < len(screening.RUNS):
-            sys.exit("the screening has not finished; run atari_screening.py first")
-        settings.insert(0, screening.select_candidates(screening.compute_effects(screened)))
+    screened = list(read_records(screening.RESULTS_FILE))
+    if len(screened) < len(screening.RUNS):
+        sys.exit("the screening has not finished; run atari_screening.py first")
+    selection = screening.select_candidates(screening.compute_effects(screened))
     runs = (
         {"game": game, "seed": seed, "candidates": candidates}
-        for seed, game, candidates in itertools.product(SEEDS, GAMES, settings)
+        for seed, game, candidates in itertools.product(SEEDS, GAMES, (selection, []))
     )
     claimed = screening.claim_runs(runs, options.directory, options.results)
     for run, directory in itertools.islice(claimed, options.max_runs):
