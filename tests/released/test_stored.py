@@ -252,6 +252,16 @@ def test_command_reproduces_result_from_stored_run(
 ) -> None:
     today = run(command._replace(out=f"again/{command.out}"), stored)
     before = read_result(stored / command.out)
+    if "--format gguf" in command.arguments:
+        # On another CPU, a block may get another scale with nearly the same weighted error.
+        # The tensors have only 32 blocks, so this changes their unweighted error.
+        released_db, today_db = (
+            [layer.pop("weight_sqnr_db") for layer in result["tables"]["layers"]]
+            for result in (before, today)
+        )
+        assert today_db == pytest.approx(released_db, abs=0.2)
+        if not shutil.which("llama-results"):
+            del before["tables"]["verification"]["gguf"]["llama_cpp_relative_error"]
     for part in ("metrics", "tables"):
         assert (commit, command.out) in NOT_COMPARED or not differences(before[part], today[part])
 
