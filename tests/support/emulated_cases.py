@@ -374,7 +374,7 @@ CONFIGS = {
     },
     "encoder": ENCODER | FLOAT32,
     "recompute": ENCODER | FLOAT32 | {"architecture": "roberta", "dropout": 0.1, "recompute": True},
-    "study": ENCODER | {"checkpoint_every_s": 1e-9},
+    "study": ENCODER | FLOAT32 | {"checkpoint_every_s": 1e-9},
     "finetune": FLOAT32 | {"checkpoint_every_s": 1e-9},
     "one_evaluation": {"evaluations": 1},
     "streamed": {"streaming": "always"},

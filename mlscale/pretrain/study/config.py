@@ -19,7 +19,12 @@ from mlscale.core.engine.config import JobSettings
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
-from mlscale.pretrain.options import corpus_option, documents_option, passage_chars_option
+from mlscale.pretrain.options import (
+    activation_dtype_option,
+    corpus_option,
+    documents_option,
+    passage_chars_option,
+)
 from mlscale.pretrain.training.config import BoundaryName, DocumentMode, RunConfig, ScaleName
 
 TokenizerAlgorithm = Literal["bpe", "wordpiece", "unigram"]
@@ -91,6 +96,9 @@ class StudyConfig(CorpusConfig, JobSettings):
         cli_name="finetune-epochs",
         ge=1,
         section="Training",
+    )
+    number_format: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(
+        cli_name="dtype", section="Training"
     )
     plan: bool = opt(
         False, help="Print the planned training runs and a time estimate, without training."

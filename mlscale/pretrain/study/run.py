@@ -77,7 +77,7 @@ def run(config: StudyConfig, run: Run) -> Result:
             settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
             DocumentSampler(next(iter(texts.values())).chars_D, settings.step_chars, config.seed)
     # Create one job per cell and seed.
-    number_format = resolve_run_dtype("auto", run, engine)
+    number_format = resolve_run_dtype(config.number_format, run, engine)
     setup = StudySetup(
         config=config,
         cells=cells,
@@ -118,7 +118,7 @@ def _estimate_job(config: StudyConfig, device: str) -> list[Allocation]:
         override(RunConfig(), scale=scale, batch_chars=config.batch_chars),
         EncoderSize.from_scale(scale, 0),
         tokens_per_char=MIN_TOKENS_PER_CHAR,
-        dtype="bfloat16",
+        dtype=config.number_format,
         device=device,
     )
 
