@@ -182,6 +182,17 @@ def test_study_keeps_original_dtype_when_resumed(
     assert {payload["config"]["number_format"] for payload in payloads if payload} == {"bfloat16"}
 
 
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_study_jobs_use_requested_dtype(config, submitted_jobs, tmp_path, dtype) -> None:
+    run_study(dataclasses.replace(config, number_format=dtype), tmp_path / "study")
+    payloads = [
+        payload
+        for job in submitted_jobs
+        for payload in (job.payload["pretraining"], *job.payload["tunings"])
+    ]
+    assert {payload["config"]["number_format"] for payload in payloads} == {dtype}
+
+
 def test_study_job_payloads_use_absolute_paths(
     config: StudyConfig, submitted_jobs: list[Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
