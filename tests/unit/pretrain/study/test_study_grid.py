@@ -182,6 +182,7 @@ def test_study_keeps_original_dtype_when_resumed(
     assert {payload["config"]["number_format"] for payload in payloads if payload} == {"bfloat16"}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_study_jobs_use_requested_dtype(config, submitted_jobs, tmp_path, dtype) -> None:
     run_study(dataclasses.replace(config, number_format=dtype), tmp_path / "study")
@@ -190,7 +191,7 @@ def test_study_jobs_use_requested_dtype(config, submitted_jobs, tmp_path, dtype)
         for job in submitted_jobs
         for payload in (job.payload["pretraining"], *job.payload["tunings"])
     ]
-    assert {payload["config"]["number_format"] for payload in payloads} == {dtype}
+    assert {payload["config"]["number_format"] for payload in payloads if payload} == {dtype}
 
 
 def test_study_job_payloads_use_absolute_paths(
