@@ -31,7 +31,6 @@ ATARI = {
     "learn.batch": (90_000, {"frames": 400_000}),
     "learn.shift_pixels": 5_000,
     "rollout.steps": (200_000, PARALLEL),
-    "rollout.replay_window": (10**5, {**PARALLEL, "rollout.replay_ratio": 1, "frames": 10**9}),
     "rollout.batch": (16_000, {**PARALLEL, "network": "impala", "rollout.steps": 8_000}),
     "explore.hold_steps": 10**6,
     "mbe.window": 10**7,

@@ -138,27 +138,6 @@ class RolloutConfig:
             "bins. `learn.head` overrides it if that is not plain."
         ),
     )
-    replay_ratio: int = opt(
-        0,
-        help=(
-            "Trajectories of recent rollouts that are replayed per new trajectory, with recomputed "
-            "lambda returns; 0 disables replay."
-        ),
-        ge=0,
-        le=64,
-    )
-    replay_window: int = opt(
-        32, help="Number of recent rollouts from which `replay_ratio` samples.", ge=1
-    )
-    epsilon_spread: float = opt(
-        0.0,
-        help=(
-            "Spread of the final exploration rates, as in Ape-X: environment i of N ends at "
-            "`explore.epsilon_final` to the power of 1 + spread * i / (N - 1)."
-        ),
-        ge=0,
-        le=100,
-    )
     eval_epsilon: float = opt(
         0.01, help="Probability of a random action when the trained agent is evaluated.", ge=0, le=1
     )
@@ -166,10 +145,6 @@ class RolloutConfig:
     def __post_init__(self) -> None:
         """Validate the config fields."""
         validate_fields(self)
-        if self.replay_window < self.replay_ratio:
-            problem = f"is {self.replay_window}, less than the replay ratio of {self.replay_ratio}"
-            hint = "raise it, or lower rollout.replay_ratio"
-            raise InvalidOptionError(("replay_window",), problem, hint, has_flag=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,10 +14,6 @@ from mlscale.rl.atari.config import ProtocolName
 from mlscale.rl.dqn.config import AgentName, agent_option
 from mlscale.rl.dqn.hyperparameters import ExploreConfig, LearnerConfig, RndConfig, RolloutConfig
 
-NetworkName = Literal[
-    "compact", "compact_wide", "compact_hadamax", "small", "nature", "nature_norm", "impala"
-]
-
 FRAME_SKIP = 4
 ATARI_LEARNER_CONFIG = LearnerConfig(
     lr=5e-4,
@@ -93,7 +89,9 @@ class AtariAgentConfig(SeededConfig):
             "parallel environments (parallel)."
         ),
     )
-    network: NetworkName = opt("small", help="Convolutional encoder architecture of the Q-network.")
+    network: Literal["compact", "compact_wide", "small", "nature", "nature_norm", "impala"] = opt(
+        "small", help="Convolutional encoder architecture of the Q-network."
+    )
     number_format: Literal["auto", "float32", "bfloat16"] = opt(
         "auto",
         help="Compute dtype of the encoder; auto uses bfloat16 if it is faster.",
@@ -133,11 +131,6 @@ class AtariAgentConfig(SeededConfig):
         """Validate the config fields."""
         validate_fields(self)
         check_device_name(self.device)
-        for name in ("replay_ratio", "epsilon_spread"):
-            if self.learner != "parallel" and getattr(self.rollout, name):
-                raise UserError(
-                    f"rollout.{name} applies only to PQN", "remove it, or add --learner parallel"
-                )
         if self.rollout.cooldown_steps >= self.steps:
             raise UserError(
                 f"--frames must exceed the {FRAME_SKIP * self.rollout.cooldown_steps:,} frames of "

@@ -29,7 +29,6 @@ EMULATOR_BYTES = 500_000
 NUM_ACTIVATIONS = {
     "compact": 2_000,
     "compact_wide": 3_000,
-    "compact_hadamax": 5_000,
     "small": 10_000,
     "nature": 21_000,
     "nature_norm": 42_000,
@@ -73,14 +72,6 @@ def _estimate_rollout(config: AtariAgentConfig) -> Iterator[Allocation]:
     held_bytes = (config.explore.hold_steps - 1) * config.lanes * feature_bytes
     settings = ("rollout.steps", "explore.hold_steps", "lanes")
     yield Allocation("a rollout", num_bytes, settings, reserved_bytes=num_bytes + held_bytes)
-    if config.rollout.replay_ratio:
-        num_stored = min(config.rollout.replay_window, config.steps // config.steps_at_once)
-        num_rollouts = num_stored + min(config.rollout.replay_ratio, num_stored)
-        yield Allocation(
-            "the replayed rollouts",
-            num_rollouts * config.steps_at_once * stack_bytes,
-            ("rollout.replay_window", "rollout.steps", "lanes"),
-        )
 
 
 def _estimate_replay_learner(config: AtariAgentConfig, batch_size: int) -> Iterator[Allocation]:

@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from mlscale.rl.atari.agents.architectures import ScaledInputNetwork
 from mlscale.rl.atari.agents.incremental import LayerNormWeights, SplitNetwork, wrap_torch_head
 from mlscale.rl.atari.agents.split_network import read_conv_block, split_network
-from mlscale.rl.dqn.atari.hadamax import HADAMAX_CHANNELS, HadamardBlock, make_hadamax_encoder
 from mlscale.rl.dqn.learning.categorical import CategoricalHead
 from mlscale.rl.dqn.learning.dueling import DuelingHead, LinearDuelingHead
 
@@ -126,10 +125,10 @@ class CompactNetwork(AtariQNetwork):
         return x_NFHW.to(dtype).contiguous(memory_format=torch.channels_last)
 
     def split_for_incremental_inference(self) -> SplitNetwork | None:
-        """Split the network for evaluation on 84-pixel frames; None for bfloat16 or Hadamax."""
-        layers: list[Any] = list(self.encoder.children())
-        if self._bfloat16 or isinstance(layers[0], HadamardBlock):
+        """Split the network for evaluation on 84-pixel frames; None for a bfloat16 encoder."""
+        if self._bfloat16:
             return None
+        layers: list[Any] = list(self.encoder.children())
         blocks = [
             read_conv_block(conv)._replace(norm=_read_norm(norm))
             for conv, norm in (layers[0:2], layers[3:5])
@@ -291,7 +290,7 @@ class EncoderSpec(NamedTuple):
     @property
     def is_compact(self) -> bool:
         """Whether the encoder belongs to a `CompactNetwork`."""
-        return self.encoder in (make_compact_encoder, make_hadamax_encoder)
+        return self.encoder is make_compact_encoder
 
     @property
     def frame_size(self) -> int:
@@ -304,7 +303,6 @@ ENCODER_SPECS = {
     "compact_wide": EncoderSpec(
         make_compact_encoder, COMPACT_WIDE_CHANNELS, 256, channels_last=True
     ),
-    "compact_hadamax": EncoderSpec(make_hadamax_encoder, HADAMAX_CHANNELS, 256, channels_last=True),
     "small": EncoderSpec(make_nature_encoder, SMALL_CHANNELS, 256),
     "nature": EncoderSpec(make_nature_encoder, NATURE_CHANNELS, 512),
     "nature_norm": EncoderSpec(

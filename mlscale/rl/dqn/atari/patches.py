@@ -12,15 +12,12 @@ patches; K elements per patch; P positions per sample; C channels; A actions.
 
 from __future__ import annotations
 
-import functools
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor, nn
-
-from mlscale.rl.dqn.atari.hadamax import HadamardBlock
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,8 +30,6 @@ if TYPE_CHECKING:
 
 PATCH_HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 """The odd multiplier of the patch hash: 2**64 divided by the golden ratio."""
-GELU_ROW_MULTIPLE = 256
-"""oneDNN compiles GELU for each new input shape, so patch counts are padded to a multiple."""
 
 
 class DistinctPatches(NamedTuple):
@@ -110,17 +105,15 @@ class DeduplicatedQFunction:
 
     def __init__(self, network: CompactNetwork, frames_NFHW: Tensor) -> None:
         layers: list[Any] = list(network.encoder.children())
-        self._row_multiple = GELU_ROW_MULTIPLE if isinstance(layers[0], HadamardBlock) else 1
-        (first_conv, self._first), (second_conv, self._second) = (
-            _pop_block(layers) for _ in range(2)
-        )
-        self._rest = [*layers, network.training_head]
-        first, second = (
-            (conv.kernel_size[0], conv.stride[0]) for conv in (first_conv, second_conv)
-        )
+        self._first, self._second = (
+            (layers[0], layers[1]),
+            (layers[3], layers[4]),
+        )  # (conv, norm) pairs
+        self._rest = [*layers[6:], network.training_head]
+        first, second = ((conv.kernel_size[0], conv.stride[0]) for conv in (layers[0], layers[3]))
 
         # The IDs of the first layer's patches are the pixels of the second layer.
-        self._pixels = _find_distinct_pixel_patches(frames_NFHW, first_conv)
+        self._pixels = _find_distinct_pixel_patches(frames_NFHW, layers[0])
         self._features = find_distinct_patches(self._pixels.ids_NHW, *second)
         background = _view_patches(network.background.numpy()[None], *first).reshape(
             -1, first[0] ** 2
@@ -132,16 +125,16 @@ class DeduplicatedQFunction:
         # Work backward from the second convolution to find the patches that this batch needs.
         pixels, features = self._pixels, self._features
         needed_U, rows_BHW = _unique_with_inverse(
-            features.ids_NHW[index_B.numpy()], len(features.content_UK), self._row_multiple
+            features.ids_NHW[index_B.numpy()], len(features.content_UK)
         )
         needed_U, rows_UK = _unique_with_inverse(
-            features.content_UK.take(needed_U, 0), len(pixels.content_UK), self._row_multiple
+            features.content_UK.take(needed_U, 0), len(pixels.content_UK)
         )
 
         x_UK = pixels.content_UK.take(needed_U, 0).view(np.uint8).astype(np.float32)
         x_UK -= self._background_PK.take(pixels.position_U[needed_U], 0)
-        y_UC = self._first(torch.from_numpy(x_UK), 1 / 255)
-        y_UC = self._second(_gather_rows(y_UC, rows_UK).flatten(1), 1.0)
+        y_UC = _apply_conv_block(torch.from_numpy(x_UK), *self._first, scale=1 / 255)
+        y_UC = _apply_conv_block(_gather_rows(y_UC, rows_UK).flatten(1), *self._second)
         y = _gather_rows(y_UC, rows_BHW).permute(0, 3, 1, 2)
         for layer in self._rest:
             y = layer(y)
@@ -182,18 +175,14 @@ def _find_distinct_pixel_patches(frames_NFHW: Tensor, conv: nn.Conv2d) -> Distin
     return find_distinct_patches(pixels_NHW, conv.kernel_size[0], conv.stride[0])
 
 
-def _unique_with_inverse(ids: Index, num_ids: int, multiple: int = 1) -> tuple[Index, Index]:
-    """Return the distinct IDs and the inverse indices, like `np.unique` but without sorting.
-
-    The IDs are padded with zeros to a multiple of `multiple`. No index refers to the padding.
-    """
+def _unique_with_inverse(ids: Index, num_ids: int) -> tuple[Index, Index]:
+    """Return the distinct IDs and the inverse indices, like `np.unique` but without sorting."""
     is_needed = np.zeros(num_ids, np.bool_)
     is_needed[ids] = True
     needed_U = np.flatnonzero(is_needed)
     rows = np.empty(num_ids, np.int64)
     rows[needed_U] = np.arange(len(needed_U))
-    padding = np.zeros(-len(needed_U) % multiple, np.int64)
-    return np.concatenate([needed_U, padding]), rows.take(ids)
+    return needed_U, rows.take(ids)
 
 
 def _convolve(x_UK: Tensor, conv: nn.Conv2d, scale: float) -> Tensor:
@@ -202,20 +191,9 @@ def _convolve(x_UK: Tensor, conv: nn.Conv2d, scale: float) -> Tensor:
     return nn.functional.linear(x_UK, weight_CK, conv.bias)
 
 
-def _pop_block(layers: list[Any]) -> tuple[Any, Callable[[Tensor, float], Tensor]]:
-    """Remove an encoder's first block; return a convolution of it and its function on patches."""
-    layer = layers.pop(0)
-    if isinstance(layer, HadamardBlock):
-        return layer.convs[0], functools.partial(_apply_hadamard_block, layer)
-    norm, _relu = layers.pop(0), layers.pop(0)
-    return layer, functools.partial(_apply_conv_block, layer, norm)
-
-
-def _apply_hadamard_block(block: HadamardBlock, x_UK: Tensor, scale: float) -> Tensor:
-    return block.multiply_branches(lambda conv: _convolve(x_UK, conv, scale))
-
-
-def _apply_conv_block(conv: nn.Conv2d, norm: nn.LayerNorm, x_UK: Tensor, scale: float) -> Tensor:
+def _apply_conv_block(
+    x_UK: Tensor, conv: nn.Conv2d, norm: nn.LayerNorm, scale: float = 1.0
+) -> Tensor:
     """Apply convolution, layer norm and ReLU to `scale` times channels-last patches (U, K)."""
     y_UC = _convolve(x_UK, conv, scale)
     return torch.layer_norm(y_UC, norm.normalized_shape, norm.weight, norm.bias, norm.eps).relu_()

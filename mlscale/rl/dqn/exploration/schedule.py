@@ -7,7 +7,6 @@ Shape suffixes: L environments.
 
 from __future__ import annotations
 
-import dataclasses
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -18,9 +17,6 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.rl.dqn.config import ExploreConfig
-
-    Probability = float | NDArray[np.float64]
-    """One probability for all environments, or an (L,) array."""
 
 
 def compute_exponential_epsilon(step: int, decay: float, final: float) -> float:
@@ -43,18 +39,7 @@ def compute_epsilon(config: ExploreConfig, step: int, only_steps: int) -> float:
     return compute_exponential_epsilon(decay_step, config.decay, config.epsilon_final)
 
 
-def make_env_schedules(config: ExploreConfig, spread: float, num_envs: int) -> list[ExploreConfig]:
-    """Return a schedule per environment, with geometrically decreasing final exploration rates.
-
-    Source: Horgan et al. 2018 (Ape-X), who use a rate of 0.4 and a spread of 7 without annealing.
-    """
-    return [
-        dataclasses.replace(config, epsilon_final=config.epsilon_final**exponent)
-        for exponent in np.linspace(1, 1 + spread, num_envs).tolist()
-    ]
-
-
-def compute_start_probability(epsilon: Probability, num_steps: int) -> Probability:
+def compute_start_probability(epsilon: float, num_steps: int) -> float:
     """Compute the probability of starting a repeated action so that `epsilon` of steps explore.
 
     If actions repeated for d = `num_steps` steps start with probability p at each free step, the
@@ -77,7 +62,7 @@ class RepeatedActions:
         self._action_L = np.zeros(num_envs, np.int64)
         self._left_L = np.zeros(num_envs, np.int64)
 
-    def sample_starts(self, epsilon: Probability) -> NDArray[np.bool_]:
+    def sample_starts(self, epsilon: float) -> NDArray[np.bool_]:
         """Sample which environments (L,) start an exploratory action at this step."""
         probability = compute_start_probability(epsilon, self._num_steps)
         starts_L = self._rng.random(len(self._left_L)) < probability

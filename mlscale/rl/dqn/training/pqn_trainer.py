@@ -1,7 +1,6 @@
-"""The PQN trainer: collects rollouts from parallel Atari emulators and learns from them.
+"""The PQN trainer: collects rollouts from parallel Atari emulators, without a replay buffer.
 
-Shape suffixes: T rollout steps; U = T + 1; L environments; A actions; D features; S state
-dimensions.
+Shape suffixes: T rollout steps; L environments; A actions; D features; S state dimensions.
 """
 
 from __future__ import annotations
@@ -11,10 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.seeding import make_rng
-from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon, make_env_schedules
+from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
 from mlscale.rl.dqn.learning.rollouts import compute_lambda_returns
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer
-from mlscale.rl.dqn.replay.rollout_window import Rollout, RolloutWindow
 from mlscale.rl.dqn.training.episodes import EpisodeRecord
 
 if TYPE_CHECKING:
@@ -65,19 +63,16 @@ class PqnTrainer:
         self._seed = config.seed
         self._act_rng = make_rng(config.seed, "act")
         self._repeats = RepeatedActions(config.lanes, config.explore.hold_steps, self._act_rng)
-        self._schedules = make_env_schedules(
-            config.explore, config.rollout.epsilon_spread, config.lanes
-        )
-        self._window = RolloutWindow(config.rollout.replay_window, make_rng(config.seed, "replay"))
         self.only_steps = config.explore.get_exploration_only_steps(config.agent)
         self.first_update = config.steps_at_once
         self.step = 0
         self._num_episodes = 0
         self._loss: float | None = None
 
-    def _compute_epsilon(self, env_index: int) -> float:
-        """Compute an environment's exploration rate at the current step."""
-        return compute_epsilon(self._schedules[env_index], self.step, self.only_steps)
+    @property
+    def epsilon(self) -> float:
+        """The exploration rate at the current step."""
+        return compute_epsilon(self._explore, self.step, self.only_steps)
 
     def advance(self) -> list[EpisodeRecord]:
         """Collect one rollout, learn from it, and return the episodes that finished.
@@ -96,13 +91,13 @@ class PqnTrainer:
 
         # Collect the rollout.
         num_steps, shape = self._rollout.steps, (self._rollout.steps, self._num_envs)
-        states_ULS = np.empty((num_steps + 1, *self._components.envs.states.shape), np.uint8)
+        states_TLS = np.empty((num_steps, *self._components.envs.states.shape), np.uint8)
         a_TL, r_TL = np.empty(shape, np.int64), np.empty(shape, np.float32)
         ended_TL, value_TL = np.empty(shape, np.bool_), np.empty(shape, np.float32)
         buffer, episodes = self._make_feature_buffer(), []
         q_LA, z_LD = self._run_network(self._components.envs.states)
         for t in range(num_steps):
-            states_ULS[t] = self._components.envs.states
+            states_TLS[t] = self._components.envs.states
             a_TL[t] = self._act(q_LA, z_LD)
             result = self._components.envs.step(a_TL[t])
             r_TL[t], ended_TL[t] = result.r_L, result.ended_L
@@ -119,41 +114,21 @@ class PqnTrainer:
             value_TL[t] = q_LA.max(axis=1)
             self._components.explorer.observe(z_tm1_LD, z_LD)
             buffer.add(z_tm1_LD, a_TL[t], r_TL[t], z_LD, ended_TL[t], ended_TL[t])
-        states_ULS[-1] = self._components.envs.states
-        rollout = Rollout(states_ULS, a_TL, r_TL, ended_TL)
-        if self._rollout.replay_ratio:
-            rollout, value_TL = self._add_replayed_trajectories(rollout, value_TL)
 
         # Update the Q-network and the explorer.
         target_TL = compute_lambda_returns(
-            rollout.r_TL,
-            rollout.ended_TL,
-            value_TL,
-            discount=self._rollout.discount,
-            trace=self._rollout.trace,
+            r_TL, ended_TL, value_TL, discount=self._rollout.discount, trace=self._rollout.trace
         )
-        states_NS = torch.from_numpy(rollout.states_ULS[:-1]).flatten(0, 1).permute(0, 3, 1, 2)
+        states_NS = torch.from_numpy(states_TLS).flatten(0, 1).permute(0, 3, 1, 2)
         cooldown_steps = self._rollout.cooldown_steps
         progress = min(1.0, self.step / (self._last_step - cooldown_steps))
         steps_left = self._last_step - (self.step - a_TL.size)  # at the start of the rollout
         lr_scale = min(1.0, steps_left / cooldown_steps) if cooldown_steps else 1.0
         self._loss = self._components.learner.learn(
-            states_NS, rollout.a_TL.reshape(-1), target_TL.reshape(-1), progress, lr_scale
+            states_NS, a_TL.reshape(-1), target_TL.reshape(-1), progress, lr_scale
         )
         self._components.explorer.learn(buffer, self.step)
         return episodes
-
-    def _add_replayed_trajectories(
-        self, rollout: Rollout, value_TL: FloatArray
-    ) -> tuple[Rollout, FloatArray]:
-        """Store a rollout; extend it and its next states' current values with earlier ones."""
-        extended = self._window.extend_with_samples(rollout, self._rollout.replay_ratio)
-        if len(self._window):
-            next_states = extended.states_ULS[1:, self._num_envs :]
-            values = [self._run_network(states_LS)[0].max(axis=1) for states_LS in next_states]
-            value_TL = np.concatenate([value_TL, np.stack(values)], axis=1)
-        self._window.add(rollout)
-        return extended, value_TL
 
     def _make_feature_buffer(self) -> ReplayBuffer:
         """Create a buffer for one rollout's encoder features, to train the dynamics model on."""
@@ -176,9 +151,7 @@ class PqnTrainer:
 
     def _act(self, q_LA: FloatArray, z_LD: FloatArray) -> NDArray[np.int64]:
         """Choose an epsilon-greedy action (L,) for every environment."""
-        num_rates = self._num_envs if self._rollout.epsilon_spread else 1
-        epsilon_L = np.array([self._compute_epsilon(index) for index in range(num_rates)])
-        starts_L = self._repeats.sample_starts(epsilon_L)
+        starts_L = self._repeats.sample_starts(self.epsilon)
         if starts_L.any():
             self._repeats.start(starts_L, self._components.explorer.act(z_LD[starts_L]))
         a_L: NDArray[np.int64] = q_LA.argmax(axis=1)
@@ -192,7 +165,7 @@ class PqnTrainer:
             episode_return=ended.episode_return,
             length=ended.length,
             success=None,
-            epsilon=self._compute_epsilon(ended.env_index),
+            epsilon=self.epsilon,
             loss=self._loss,
             novelty=self._components.explorer.novelty,
         )
@@ -204,8 +177,7 @@ class PqnTrainer:
         screens_tensors, screens = self._components.envs.state_dict()
         learner_tensors, learner = self._components.learner.state_dict()
         explorer_tensors, explorer = self._components.explorer.state_dict()
-        tensors = {**screens_tensors, **learner_tensors, **explorer_tensors}
-        state: dict[str, Any] = {
+        return {**screens_tensors, **learner_tensors, **explorer_tensors}, {
             "step": self.step,
             "episodes": self._num_episodes,
             "loss": self._loss,
@@ -215,10 +187,6 @@ class PqnTrainer:
             "held": self._repeats.state_dict(),
             "act_rng": self._act_rng.bit_generator.state,
         }
-        if self._rollout.replay_ratio:
-            window_tensors, state["rollout_window"] = self._window.state_dict()
-            tensors |= window_tensors
-        return tensors, state
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the trainer from the output of `state_dict`.
@@ -233,8 +201,6 @@ class PqnTrainer:
         self._components.explorer.load_state_dict(tensors, state["explorer"])
         self._repeats.load_state_dict(state["held"])
         self._act_rng.bit_generator.state = state["act_rng"]
-        if self._rollout.replay_ratio:
-            self._window.load_state_dict(tensors, state["rollout_window"])
 
     def close(self) -> None:
         """End the emulator processes."""

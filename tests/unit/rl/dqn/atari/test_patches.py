@@ -29,27 +29,9 @@ def test_find_distinct_patches_stores_each_patch_once_per_position(size, stride,
     assert len(patches.content_UK) == len(seen) < patches.ids_NHW.size
 
 
-def test_hadamax_minibatches_share_few_gelu_shapes(monkeypatch):
-    import torch
-
-    pixels = np.random.default_rng(0).random((64, 4, 42, 42)) < 0.002
-    network = make_atari_q_network("compact_hadamax", 18)
-    values = DeduplicatedQFunction(network, torch.from_numpy(pixels.astype(np.uint8)))
-    shapes = set()
-    monkeypatch.setattr(torch.nn.functional, "gelu", lambda x, **_: shapes.add(x.shape) or x)
-    for index in torch.arange(64).split(4):
-        values(index)
-    assert 3 <= len(shapes) <= 5  # one or two per block, and one for the linear layer
-
-
 @pytest.mark.parametrize(
     ("kind", "head"),
-    [
-        ("compact", "duelling"),
-        ("compact_wide", "categorical"),
-        ("compact_hadamax", "plain"),
-        ("nature_norm", "plain"),
-    ],
+    [("compact", "duelling"), ("compact_wide", "categorical"), ("nature_norm", "plain")],
 )
 def test_deduplicated_q_values_and_gradients_match_network(kind, head):
     import torch
