@@ -227,7 +227,8 @@ REGRESSION, DROPOUT, TAGGING, GPT2 = (
     f"--task {task_reference(name)}" for name in ("regression", "classification", "tagging", "gpt2")
 )
 OFTEN = "--config often.json"
-DECENTRAL = "decentral train --gpus 2 --epochs 3 --batch-size 16"
+# With rare checkpoints, fast replicas finish these few steps before they next check for Ctrl-C.
+DECENTRAL = f"decentral train --gpus 2 --epochs 3 --batch-size 16 {OFTEN}"
 BATCH = "batch train --epochs 2 --batch-size 16 --micro-batch-size 8"
 INTERLOCK = "interlock train --stages 2 --epochs 3 --batch-size 32 --micro-batches 2"
 ON_TWO_GPUS = {"devices": ("cuda",), "gpu": "auto"}
@@ -261,7 +262,7 @@ STUDY_CASES = (
     ),
     Case(
         "decentral-simulate",
-        f"{DECENTRAL} {TAGGING} --engine simulate --dtype bfloat16 {OFTEN}",
+        f"{DECENTRAL} {TAGGING} --engine simulate --dtype bfloat16",
         devices=("mps",),
         interrupt="checkpoint",
         **BFLOAT16,
