@@ -41,12 +41,15 @@ class MatmulCall:
         exact: Computes the original, unquantized result.
         shaped: Adds the bias to an (R, O) result, possibly in place, and reshapes it as the model
             expects.
+        conv_input: (B, channels, *spatial) input of a convolution. With a stride, the patches may
+            omit some of its values.
     """
 
     linear: LinearRef
     x: Tensor
     exact: Callable[[], Tensor]
     shaped: Callable[[Tensor], Tensor]
+    conv_input: Tensor | None = None
 
     @property
     def rows(self) -> Tensor:
@@ -222,7 +225,7 @@ class _InterceptionMode(TorchFunctionMode):
             y = y_BOL.reshape(len(images), len(weight), *size)
             return y if is_batch else y[0]
 
-        return self._call_handler(MatmulCall(linear, patches_BLI, exact, shaped))
+        return self._call_handler(MatmulCall(linear, patches_BLI, exact, shaped, images))
 
 
 def _memory_key(tensor: Tensor) -> tuple[int, int]:

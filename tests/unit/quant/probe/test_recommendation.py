@@ -85,7 +85,7 @@ def test_select_layers_matches_exhaustive_search_over_fused_groups():
         nightly("MixtralForCausalLM", "--text ids.npy --keep-budget 50", 4),
         nightly("GptOssForCausalLM", "--text ids.npy", 4),
         nightly("ViTForImageClassification", "", 8),
-        nightly("ResNetModel", "", 8),
+        ("ResNetModel", "", 8),  # Its strided shortcut skips values that can set the input scale.
     ],
 )
 def test_printed_command_reproduces_size_and_error(name, flags, offset, run):
