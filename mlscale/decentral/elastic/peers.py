@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.errors import UserError
+from mlscale.core.system.native_output import discard_native_stdout
 from mlscale.decentral.elastic.addresses import Endpoint
 from mlscale.decentral.elastic.blocking import call_peer
 
@@ -92,7 +93,8 @@ class PeerGroup:
             client = dist.TCPStore(*store, timeout=timeout, wait_for_workers=False)  # type: ignore[attr-defined]
             return gloo(dist.PrefixStore(name, client), rank, len(members), options)  # type: ignore[attr-defined]
 
-        self._group = self._call(create_group)
+        with discard_native_stdout():
+            self._group = self._call(create_group)
         self.name, self.members, self._rank = name, members, rank
 
     def disconnect(self) -> None:
