@@ -144,6 +144,12 @@ def read_result(folder: Path) -> dict[str, Any]:
     return result
 
 
+def report_stored_transformers_version(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Put a run's Transformers version into model configs, whose hash identifies stored blocks."""
+    version = read_result(folder)["environment"]["packages"]["transformers"]
+    monkeypatch.setattr("transformers.configuration_utils.__version__", version)
+
+
 def flatten_numbers(value: Any, path: str = "") -> dict[str, float]:
     """Return every number in a nested document, keyed by its path."""
     if isinstance(value, dict | list):
@@ -248,8 +254,10 @@ def test_listing_keeps_released_values(
 
 @pytest.mark.parametrize(("commit", "command"), READERS)
 def test_command_reproduces_result_from_stored_run(
-    commit: str, command: Command, stored: Path
+    commit: str, command: Command, stored: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if "--reuse-errors" in command.arguments:
+        report_stored_transformers_version(stored / command.out, monkeypatch)
     today = run(command._replace(out=f"again/{command.out}"), stored)
     before = read_result(stored / command.out)
     if "--format gguf" in command.arguments:
@@ -294,8 +302,10 @@ def test_walk_export_keeps_onnx_interface(commit: str, stored: Path) -> None:
 
 @pytest.mark.parametrize(("commit", "name"), RESUMED)
 def test_runs_resume_completes_stored_run(
-    commit: str, name: str, stored: Path, tmp_path: Path
+    commit: str, name: str, stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if name in STOPPED_AFTER_BLOCKS:
+        report_stored_transformers_version(stored / name, monkeypatch)
     if name == "custom-elastic" and not importlib.util.find_spec("torchft"):
         pytest.skip("needs the elastic extra")
     shutil.copytree(stored / "stopped" / name, tmp_path / name)

@@ -87,7 +87,7 @@ class TensorErrors:
         if not is_same:
             raise UserError(
                 f"the errors in {directory} belong to another model, calibration data, template, "
-                "--dtype or --batch-tokens",
+                "Transformers version, --dtype or --batch-tokens",
                 "repeat the options of that run, or remove --reuse-errors",
             )
         return cls(errors, gradients)
