@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import tempfile
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from mlscale.core.engine.process import describe_exit
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.formatting import sanitize_for_display
 
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
 LLAMA_CPP_TIMEOUT_SECONDS = 900
 MAX_SHORTENED_PROMPTS = 8
 USAGE_ERROR_PATTERN = re.compile(r"invalid argument|unknown option|error while handling argument")
+ENVIRONMENT_EXIT_CODES = {-item for item in signal.Signals if item.name in ("SIGILL", "SIGKILL")}
+"""A build that does not suit the CPU, or a lack of memory, says nothing about the file."""
 
 
 class LlamaCppUnavailableError(Exception):
@@ -90,8 +94,13 @@ def _run_program(program: str, arguments: list[str], stdin: str = "") -> str:
     process = _execute([executable, *arguments], stdin)
     if process.returncode == 0:
         return process.stdout.decode(errors="replace")
+    status = f"{program} {describe_exit(process.returncode)}"
+    if process.returncode in ENVIRONMENT_EXIT_CODES:
+        raise LlamaCppUnavailableError(status)
     log = process.stderr.decode(errors="replace")
-    lines = log.strip().splitlines() or [f"exit code {process.returncode}"]
+    lines = log.strip().splitlines()
+    if (process.returncode < 0 and process.returncode != -signal.SIGABRT) or not lines:
+        lines.append(status)  # Unlike an abort, a crash does not log its cause.
     errors = [line for line in lines if re.search(r"(?i)\berror\b|GGML_ASSERT", line)]
     line = re.sub(r"^/\S*/", "", (errors or lines[-1:])[0].strip())  # the build directory
     reason = sanitize_for_display(line, 200)

@@ -9,6 +9,7 @@ Shape letters: T tokens, V vocabulary.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -118,33 +119,17 @@ def verify_gguf(
         WorkFailed: A loader rejects the file, or its token IDs or logits differ from the source's.
     """
     path = (directory / GGUF_FILE_NAME).absolute()
-    loaders: list[str] = []
-    checks: list[str] = []
-    notes: list[str] = []
-    llama_cpp_error = relative_error = None
     is_streamed = has_lazy_tensors(model)
+    verification = _verify_tokenizer_and_llama_cpp(path, model, tokenizer, is_streamed=is_streamed)
+    loaders, checks = list(verification.loaders), list(verification.checks)
+    notes = list(verification.notes)
+    relative_error = None
     if is_streamed:
-        notes.append(
+        notes.insert(
+            0,
             "the GGUF file was not run in llama.cpp or transformers: they load the whole model, "
-            "and the weights are streamed from disk"
+            "and the weights are streamed from disk",
         )
-
-    # The tokenizer, and the model in llama.cpp, whose programs only take text
-    if tokenizer is None:
-        notes.append("not verified in llama.cpp: the file has no tokenizer")
-    else:
-        converted = convert_tokenizer(tokenizer, model)
-        _compare_stored_vocabulary(path, converted)
-        checks.append("stored vocabulary")
-        try:
-            _compare_llama_cpp_tokens(path, converted)
-            checks.append("token IDs in llama.cpp")
-            if not is_streamed:
-                loaders.append("llama.cpp")
-                llama_cpp_error = _compare_llama_cpp_logits(path, model, converted)
-                checks.append("logits in llama.cpp")
-        except llama_cpp.LlamaCppUnavailableError as error:
-            notes.append(f"{'logits ' if loaders else ''}not verified in llama.cpp: {error}")
 
     # The model in transformers, or in mlscale's reader
     loader = "mlscale" if is_streamed else "transformers"
@@ -166,13 +151,50 @@ def verify_gguf(
                 "to load the GGUF file in transformers, pass the original config: its loader "
                 f"ignores {format_name_list(reloaded.restored_settings)}"
             )
-    return GgufVerification(
+    return dataclasses.replace(
+        verification,
         loaders=tuple(loaders),
-        skipped_loaders=("llama.cpp", "transformers") if is_streamed else (),
+        skipped_loaders=("llama.cpp", "transformers")
+        if is_streamed
+        else verification.skipped_loaders,
         checks=tuple(checks),
         relative_error=relative_error,
-        llama_cpp_relative_error=llama_cpp_error,
         notes=tuple(notes),
+    )
+
+
+def _verify_tokenizer_and_llama_cpp(
+    path: Path, model: Any, tokenizer: Any | None, *, is_streamed: bool
+) -> GgufVerification:
+    """Run the checks that need a tokenizer; llama.cpp's programs only take text."""
+    make_result = functools.partial(GgufVerification, loaders=(), relative_error=None, notes=())
+    if tokenizer is None:
+        return make_result(
+            checks=(), notes=("not verified in llama.cpp: the file has no tokenizer",)
+        )
+    converted = convert_tokenizer(tokenizer, model)
+    _compare_stored_vocabulary(path, converted)
+    checks: tuple[str, ...] = ("stored vocabulary",)
+    try:
+        _compare_llama_cpp_tokens(path, converted)
+    except llama_cpp.LlamaCppUnavailableError as error:
+        return make_result(checks=checks, notes=(f"not verified in llama.cpp: {error}",))
+    checks += ("token IDs in llama.cpp",)
+    if is_streamed:
+        return make_result(checks=checks)
+    try:
+        logit_error = _compare_llama_cpp_logits(path, model, converted)
+    except llama_cpp.LlamaCppUnavailableError as error:
+        return make_result(
+            skipped_loaders=("llama.cpp",),
+            skip_reason=str(error),
+            checks=checks,
+            notes=(f"logits not verified in llama.cpp: {error}",),
+        )
+    return make_result(
+        loaders=("llama.cpp",),
+        checks=(*checks, "logits in llama.cpp"),
+        llama_cpp_relative_error=logit_error,
     )
 
 

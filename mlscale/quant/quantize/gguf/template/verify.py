@@ -78,7 +78,13 @@ class TemplateVerifier:
             reason = failure.message.partition(": ")[2]
             self._obstacle = f"the installed version cannot run the template either ({reason})"
             return [f"WARNING: the installed llama.cpp cannot run the template: {reason}"]
-        error = compute_relative_error(*self._pair_logits(token_ids_T, actual_TV), median=True)
+        expected_TV, actual_TV = self._pair_logits(token_ids_T, actual_TV)
+        if not actual_TV.isfinite().all():
+            raise UserError(
+                "the template's logits in llama.cpp are NaN or infinite",
+                "convert the checkpoint with --outtype bf16, or use another build of llama.cpp",
+            )
+        error = compute_relative_error(expected_TV, actual_TV, median=True)
         finding = f"the template's logits in llama.cpp differ from the checkpoint's by {error:.0%}"
         if not error <= MAX_TEMPLATE_ERROR:
             raise UserError(

@@ -289,6 +289,15 @@ def test_verify_gguf_detects_wrong_weight_layout(
             "missing library",
         ),
         ("echo hello", llama_cpp.LlamaCppUnavailableError, "no token IDs"),
+        *(
+            (f'[ "$1" = --help ] || {{ ulimit -c 0; echo last line >&2; kill -{name} $$; }}', *rest)
+            for name, *rest in [
+                ("ILL", llama_cpp.LlamaCppUnavailableError, "SIGILL"),
+                ("KILL", llama_cpp.LlamaCppUnavailableError, "out of memory"),
+                ("SEGV", WorkFailed, "SIGSEGV"),
+                ("ABRT", WorkFailed, "last line"),
+            ]
+        ),
     ],
 )
 def test_verify_gguf_distinguishes_bad_file_from_broken_llama_cpp(
@@ -304,3 +313,17 @@ def test_verify_gguf_distinguishes_bad_file_from_broken_llama_cpp(
     else:
         (note,) = verify_gguf(tmp_path, model, tokenizer).notes
         assert cause in note
+
+
+@requires_llama_cpp
+@pytest.mark.skipif(os.name != "posix", reason="uses a shell script")
+def test_verify_gguf_reports_killed_llama_cpp_as_skipped(tmp_path, monkeypatch) -> None:
+    program = tmp_path / "llama-results"
+    program.write_text("#!/bin/sh\nkill -KILL $$\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    model, tokenizer, _ = export_case("mistral", tmp_path)
+    passed, skipped = verify_gguf(tmp_path, model, tokenizer).to_rows()
+    assert (passed["loader"], passed["status"]) == ("transformers", "passed")
+    assert (skipped["loader"], skipped["status"]) == ("llama.cpp", "skipped")
+    assert "SIGKILL" in skipped["reason"]

@@ -17,7 +17,7 @@ from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.contents import locate_weights
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import QuantizeConfig
-from mlscale.quant.quantize.gguf import encoder, tensors
+from mlscale.quant.quantize.gguf import encoder, llama_cpp, tensors
 from mlscale.quant.quantize.gguf.activity import count_calibration_tokens
 from mlscale.quant.quantize.gguf.experts import ExpertInputs
 from mlscale.quant.quantize.unfuse import unfuse_experts
@@ -182,6 +182,10 @@ def test_errors_precede_calibration(make_config, tmp_path, monkeypatch) -> None:
         template = {"edit": lambda writer: writer.add_rope_freq_base(1.1)}
         with pytest.raises(UserError, match="although the weights are equal"):
             export(make_config(None, template), tmp_path / "a")
+    output = torch.arange(4), torch.full((4, 8), torch.nan)
+    monkeypatch.setattr(llama_cpp, "compute_logits", lambda *_: output)
+    with pytest.raises(UserError, match="NaN or infinite"):
+        export(make_config(), tmp_path / "a")
 
 
 @pytest.mark.usefixtures("without_llama_cpp")
