@@ -20,7 +20,7 @@ CVT_SAMPLES_PER_CELL, MIN_CVT_SAMPLES = 5, 50_000
 KMEANS_ITERATIONS = 30
 """Number of k-means iterations for CVT fitting; centroids barely move after this many."""
 CELL_EDGE_EPSILON = 1e-6
-"""Added before flooring, as in pyribs, so that both assign edge descriptors to the same cell.
+"""Added before flooring, as in pyribs, so that edge descriptors tend to go to the upper cell.
 
 It is in the descriptor's unit, so it shrinks for a range below 1.
 """
@@ -80,7 +80,7 @@ class GridCells(CellPartition):
         with np.errstate(over="ignore"):
             for column_B, axis, unit in zip(columns, self._axes, self._units, strict=True):
                 num, low, size = axis
-                # The operation order reproduces pyribs's rounding errors. Python scalars are faster
+                # Stored elites depend on this order of float32 rounding. Python scalars are faster
                 # than (K,) arrays here, because B is large and K is small.
                 position_B = ((column_B - low) * num + CELL_EDGE_EPSILON * unit) / size
                 if is_cpu:  # `np.clip` is slower.

@@ -13,6 +13,8 @@ from mlscale.rl.qd.archive_csv import elites_to_csv
 from mlscale.rl.qd.cells import CentroidCells, GridCells
 from mlscale.rl.qd.tasks.arm import ArmTask
 
+pytestmark = pytest.mark.nightly
+
 archives = pytest.importorskip("ribs.archives")
 SHAPE, RANGES = (7, 10, 33), ((-3.0, 1.7), (0.0, 1.0), (0.1, 0.7))
 
@@ -24,8 +26,11 @@ def test_grid_cell_indices_match_pyribs() -> None:
     low, high = torch.tensor(RANGES).T
     cells = GridCells(SHAPE, low, high)
     edges = [torch.linspace(*ends, num + 1) for ends, num in zip(RANGES, SHAPE, strict=True)]
+    # On an edge itself, the cell depends on rounding, and pyribs computes in float64.
+    corners, margin = torch.cartesian_prod(*edges), 1e-6 * (high - low)
+    uniform = torch.rand(20_000, 3, generator=torch.Generator().manual_seed(0))
     descriptors = torch.cat(
-        [torch.cartesian_prod(*edges), low + (torch.rand(20_000, 3) * 1.4 - 0.2) * (high - low)]
+        [corners - margin, corners + margin, low + (uniform * 1.4 - 0.2) * (high - low)]
     )
     assert np.array_equal(reference.index_of(descriptors.numpy()), cells.index(descriptors))
 
@@ -63,6 +68,7 @@ def test_cvt_cell_indices_match_pyribs() -> None:
     )
 
 
+@pytest.mark.filterwarnings("ignore:.*out-of-bounds descriptors:RuntimeWarning")
 @pytest.mark.parametrize("learning_rate", [0.01, 0.5, 1.0])
 def test_cma_mae_thresholds_and_result_archive_match_pyribs(learning_rate: float) -> None:
     shape = {"solution_dim": 3, "dims": (5, 4), "ranges": [(-1, 1)] * 2}
