@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 MAX_CONSECUTIVE_SKIPPED_STEPS = 30
 """A `GradScaler` skips several steps at the start of training to find its scale."""
-FLOAT16_MAX, FLOAT32_MAX = torch.finfo(torch.float16).max, torch.finfo(torch.float32).max
+FLOAT16_MAX = torch.finfo(torch.float16).max
+FLOAT32_MAX = torch.finfo(torch.float32).max
 
 
 class BatchGradient(NamedTuple):
@@ -137,7 +138,8 @@ class GradientAccumulator:
         clear_gradients(grads)
 
     def _accumulate(self, grads: Mapping[Tensor, Tensor], weight: float) -> None:
-        totals, terms = [], []
+        totals = []
+        terms = []
         for param, grad in grads.items():
             total = self._sums.get(param)
             if total is None:
@@ -185,7 +187,9 @@ class GradientAccumulator:
             *values, scale = read_scalars([*scalars, loss_scale])
             included_scale = scale
         else:
-            values, scale, included_scale = read_scalars(scalars), loss_scale, 1.0
+            values = read_scalars(scalars)
+            scale = loss_scale
+            included_scale = 1.0
         values = [value / included_scale**2 for value in values]
         parts = zip(values, self._squared_norms, strict=False)
         totals = [
@@ -212,10 +216,7 @@ class GradientAccumulator:
         clear_gradients(params)
         if grads:
             torch._foreach_div_(list(grads.values()), (weight or 1) * included_scale / scale)
-        while grads:
-            param, total = grads.popitem()
-            dtype = getattr(param, "grad_dtype", None) or param.dtype
-            param.grad = make_like(param, total.to(dtype))
+        _move_to_parameters(grads)
         # A small norm proves that no element overflowed in any dtype.
         limit = FLOAT32_MAX if fits else FLOAT16_MAX
         is_finite = not read_norm or norm * scale < limit or self._is_finite(params)
@@ -234,6 +235,14 @@ class GradientAccumulator:
     def _is_finite(self, params: Sequence[Tensor]) -> bool:
         is_finite = has_finite_gradients(params)
         return is_finite if self._ranks is None else self._ranks.is_true_on_all_ranks(is_finite)
+
+
+def _move_to_parameters(grads: dict[Tensor, Tensor]) -> None:
+    """Set each parameter's `.grad`, and empty `grads` so that a converted sum is freed at once."""
+    while grads:
+        param, total = grads.popitem()
+        dtype = getattr(param, "grad_dtype", None) or param.dtype
+        param.grad = make_like(param, total.to(dtype))
 
 
 class SkippedStepCounter:

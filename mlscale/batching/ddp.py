@@ -154,7 +154,8 @@ class DdpReducer(GradientReducer):
         return totals
 
     def _broadcast(self, tensor: Tensor) -> None:
-        value, group = tensor.detach().to(self._device).contiguous(), self._groups[0]
+        value = tensor.detach().to(self._device).contiguous()
+        group = self._groups[0]
         dist.broadcast(value, dist.get_global_rank(group, 0), group=group)
         tensor.detach().copy_(value)
 

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from mlscale.core.training.sharding import Sharding
 
 MULTIPLIER_DIGEST = "digest of micro-batch weights"
-NUM_PROBES, PROBE_SIZE = 4, 1024
+NUM_PROBES = 4
+PROBE_SIZE = 1024
 
 
 class FsdpReducer(GradientReducer):
@@ -46,7 +47,8 @@ class FsdpReducer(GradientReducer):
         self, model: nn.Module, sharding: Sharding, is_measuring: Callable[[], bool]
     ) -> None:
         super().__init__(model, sharding.mesh.get_all_groups(), sharding.device)
-        self._sharding, self._is_measuring = sharding, is_measuring
+        self._sharding = sharding
+        self._is_measuring = is_measuring
         self._leaves = sharding.find_unsharded_parameters()
         self.backward_weight: float | None = None
         self._probe = _ModificationProbe(list(self._leaves))

@@ -74,7 +74,8 @@ def find_parallelism(
         UserError: The optimizers' parameters do not match the model, or the combination of
             parallelisms is not supported.
     """
-    sharding, wrappers = find_sharding(model), find_ddp_modules(model)
+    sharding = find_sharding(model)
+    wrappers = find_ddp_modules(model)
     if sharding is None and any(map(is_dtensor, params)):
         raise UserError(
             "the optimizer has sharded parameters, but the model does not",
@@ -115,7 +116,8 @@ class LoopGuard:
     has_pending: bool
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-        self._model, self._optimizers = model, optimizers
+        self._model = model
+        self._optimizers = optimizers
         params = get_optimizer_params(optimizers)
         for other in list(_GUARDS):
             if not set(params).isdisjoint(get_optimizer_params(other._optimizers)):
@@ -245,7 +247,8 @@ class LoopGuard:
     def _forget_stale(self) -> None:
         for hook in self._stale_hooks:
             hook.remove()
-        self._stale, self._stale_hooks = {}, []
+        self._stale = {}
+        self._stale_hooks = []
 
     def _reject_step(self, *_: Any) -> None:
         if not self._is_stepping:

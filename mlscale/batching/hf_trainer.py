@@ -146,12 +146,14 @@ class BatchingTrainer(Trainer):
         self._skipped = SkippedStepCounter()
         self._shifts_labels = False
         # Overrides that last for one train() call, one batch and one optimizer step
-        self._train_scope, self._batch_scope = ExitStack(), ExitStack()
+        self._train_scope = ExitStack()
+        self._batch_scope = ExitStack()
         self._step_scope = ExitStack()
         self.add_callback(_StepCallback(self))
 
     def _check_supported(self) -> None:
-        args, accelerator = self.args, self.accelerator
+        args = self.args
+        accelerator = self.accelerator
         if args.gradient_accumulation_steps != 1 or accelerator.gradient_accumulation_steps != 1:
             raise UserError(
                 "gradient_accumulation_steps must be 1 because the controller sets the batch size",
@@ -177,12 +179,14 @@ class BatchingTrainer(Trainer):
         micro_batch = batch_size or self.args.train_batch_size
         if self.plan.steps or self.plan.samples_per_round != micro_batch * self.args.world_size:
             self.plan = self._make_plan(micro_batch=micro_batch)
-        self.decisions, self._skipped = [], SkippedStepCounter()
+        self.decisions = []
+        self._skipped = SkippedStepCounter()
         with self._train_scope, self._batch_scope, self._step_scope:
             try:
                 return super()._inner_training_loop(batch_size, *args, **kwargs)
             finally:
-                self._epoch_iterator, self._accumulator = None, GradientAccumulator(None)
+                self._epoch_iterator = None
+                self._accumulator = GradientAccumulator(None)
 
     def _begin_training(self) -> None:
         """Set up accumulation, once the `Trainer` has wrapped the model."""
@@ -245,12 +249,14 @@ class BatchingTrainer(Trainer):
         Returns:
             This rank's contribution to the logged loss after the last micro-batch, otherwise 0.
         """
-        batch, accumulator = self._batch, self._accumulator
+        batch = self._batch
+        accumulator = self._accumulator
         inputs = args[0] if args else kwargs["inputs"]
         if batch.start and not accumulator.num_micro_batches:  # the Trainer sends only the first
             self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
         loss, num_terms = self._backward(model, inputs)
-        params, scaler = self._get_params(), self.accelerator.scaler
+        params = self._get_params()
+        scaler = self.accelerator.scaler
         loss_scale = 1.0 if scaler is None else scaler.get_scale()
         measure = self.plan.controller.measures and self.plan.steps % self._measure_every == 0
         accumulator.add(params, num_terms, loss_scale=loss_scale, measure=measure)
@@ -278,7 +284,8 @@ class BatchingTrainer(Trainer):
             self.compute_loss_func is not None or (is_custom and self.model_accepts_loss_kwargs)
         ):
             num_items = torch.tensor(max(num_labels, 1), device=self.args.device)
-        counts, backward = [], self.accelerator.backward
+        counts = []
+        backward = self.accelerator.backward
 
         def count_and_backward(loss: Tensor, **kwargs: Any) -> None:
             counts.append(parse_sample_count(self.count_loss_terms(inputs, loss)))
@@ -326,7 +333,8 @@ class BatchingTrainer(Trainer):
 
     def _before_optimizer_step(self) -> None:
         """Drop a non-finite gradient, record the step and scale the learning rate for it."""
-        gradient, params = self._batch.gradient, self._get_params()
+        gradient = self._batch.gradient
+        params = self._get_params()
         if gradient is None:
             raise UserError(
                 "BatchingTrainer.training_step() was not called for every micro-batch",
@@ -340,7 +348,8 @@ class BatchingTrainer(Trainer):
         self._skipped.update(self.plan.steps + 1, is_finite=is_finite, warn=not scaler_skips)
         if not is_finite and not scaler_skips:
             clear_gradients(params)
-        examples, measured = self._batch.size * self.plan.samples_per_round, gradient.measured
+        examples = self._batch.size * self.plan.samples_per_round
+        measured = gradient.measured
         if measured is not None:  # convert from loss terms to examples
             trace = measured.trace * examples / measured.samples
             measured = measured._replace(trace=trace, samples=examples)
@@ -385,7 +394,8 @@ class _StepCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Advance the scheduler, and trigger logging, evaluation or saving if they are due."""
-        size, scheduler = self._trainer._batch.size, kwargs["lr_scheduler"]
+        size = self._trainer._batch.size
+        scheduler = kwargs["lr_scheduler"]
         if not any(cls.__name__ in METRIC_BASED_LR_SCHEDULERS for cls in type(scheduler).__mro__):
             for _ in range(size - 1):
                 scheduler.step()

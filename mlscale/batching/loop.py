@@ -156,8 +156,12 @@ class Batching:
             lr_rule=lr_rule,
             keep_beta2=keep_beta2,
         )
-        self._model, self._micro_batch, self._scaler = model, micro_batch, scaler
-        self._max_grad_norm, self._measure_every, self._log = max_grad_norm, measure_every, log
+        self._model = model
+        self._micro_batch = micro_batch
+        self._scaler = scaler
+        self._max_grad_norm = max_grad_norm
+        self._measure_every = measure_every
+        self._log = log
         self._avoids_sync = not check_finite and self._gossip is None and not (wrappers or sharding)
         self._is_scaled = scaler is not None and scaler.is_enabled()
 
@@ -170,7 +174,8 @@ class Batching:
         self._announced: tuple[float, float] | None = None
         if ranks is not None:
             self._guard.attach_reducer(ranks)
-        self._accumulator, self._skipped = GradientAccumulator(ranks), SkippedStepCounter()
+        self._accumulator = GradientAccumulator(ranks)
+        self._skipped = SkippedStepCounter()
         for member in self._optimizers:
             # A scheduler steps after every micro-batch and would warn before the first full batch.
             member._opt_called = True  # type: ignore[attr-defined]
@@ -295,7 +300,8 @@ class Batching:
             )
 
     def _complete_batch(self, *, is_last: bool) -> BatchGradient:
-        params, lr = get_optimizer_params(self._optimizers), get_lr(self._optimizers[0])
+        params = get_optimizer_params(self._optimizers)
+        lr = get_lr(self._optimizers[0])
         shared = {**self.plan.get_shared_values(lr), "measure_every": self._measure_every}
         shared["max_grad_norm"] = self._max_grad_norm or 0
         loss_scale: float | Tensor = self._loss_scale

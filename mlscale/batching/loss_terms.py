@@ -110,7 +110,8 @@ def _find_mean_denominator(loss: Tensor, *, is_masked: bool) -> float | None:
                 return None
             count = float(node._saved_other)
             return 0.0 if is_masked and count <= 1 else count
-        node, is_root = parents[0], False
+        node = parents[0]
+        is_root = False
     return None
 
 

@@ -117,7 +117,8 @@ class GradientNoise:
             raise UserError("the model has no trainable parameter")
         wrappers = find_ddp_modules(model)
         self._groups: list[Any] = [ddp.process_group for ddp in wrappers[:1]]
-        self._leaves, self._num_shards = self.parameters, 1
+        self._leaves = self.parameters
+        self._num_shards = 1
         if sharding is not None:
             if not all(map(is_dtensor, self.parameters)):
                 raise UserError(
@@ -127,7 +128,8 @@ class GradientNoise:
             sharding.check_mean_reduction()
             leaves = sharding.find_unsharded_parameters()
             self._leaves = [leaves[param] for param in self.parameters]
-            self._groups, self._num_shards = sharding.mesh.get_all_groups(), sharding.num_shards
+            self._groups = sharding.mesh.get_all_groups()
+            self._num_shards = sharding.num_shards
         self.num_ranks: int = math.prod(group.size() for group in self._groups)
         self._hooks: list[RemovableHandle] = []
         self._is_on = False

@@ -70,7 +70,8 @@ class BatchPlan:
         for name, bound in bounds.items():
             if bound is not None:
                 check_positive(name, bound)
-        self.controller, self.keep_beta2 = controller, keep_beta2
+        self.controller = controller
+        self.keep_beta2 = keep_beta2
         self.lr_rule = _parse_lr_rule(lr_rule)
         self.samples_per_round = micro_batch * num_ranks  # samples in one micro-batch per rank
         self._num_ranks = num_ranks
@@ -101,7 +102,8 @@ class BatchPlan:
         self._max_parts = max(self._min_parts, math.floor(high / self.samples_per_round + 1e-9))
         self.batch = self._first = float(first)
         self._first = self.batch = float(self.parts * self.samples_per_round)
-        self.steps, self.samples = 0, 0.0
+        self.steps = 0
+        self.samples = 0.0
         self._trace = self._squared = 0.0
         self._largest_lr = 0.0
 
@@ -131,7 +133,8 @@ class BatchPlan:
             return growth
         if self.lr_rule == "adascale" and self._trace:
             # Johnson et al. 2020 (arXiv 2007.05105), equation 3
-            noise, squared = self._trace / self._first, max(self._squared, 0.0)
+            noise = self._trace / self._first
+            squared = max(self._squared, 0.0)
             return (noise + squared) / (noise / growth + squared)
         return 1.0
 

@@ -44,7 +44,8 @@ class GradientReducer:
     """
 
     def __init__(self, model: nn.Module, groups: Sequence[Any], device: torch.device) -> None:
-        self._groups, self._device = groups, device
+        self._groups = groups
+        self._device = device
         self.world_size: int = math.prod(group.size() for group in groups)
         self.wrapped_params: set[Tensor] = set()
         self._verified: set[Tensor] = set()
@@ -165,13 +166,15 @@ class GradientReducer:
             else:
                 grads[param] = self._sum_sparse(local, dense, layout)
         for tensors in by_dtype.values():
-            bucket, num_bytes = [], 0
+            bucket = []
+            num_bytes = 0
             for tensor in tensors:
                 bucket.append(tensor)
                 num_bytes += tensor.nbytes
                 if num_bytes >= ALL_REDUCE_BUCKET_BYTES or tensor is tensors[-1]:
                     self._sum_bucket(bucket)
-                    bucket, num_bytes = [], 0
+                    bucket = []
+                    num_bytes = 0
 
     def _sum_bucket(self, tensors: Sequence[Tensor]) -> None:
         flat = torch.cat([tensor.flatten().to(self._device) for tensor in tensors])

@@ -85,7 +85,8 @@ def run_and_print(
         MlscaleError: If the command or a gate fails. The result is printed first.
         SystemExit: If the result is incomplete, or another rank has already reported the error.
     """
-    reporter, stdout = TerminalReporter(quiet=quiet, plain=as_json), sys.stdout
+    reporter = TerminalReporter(quiet=quiet, plain=as_json)
+    stdout = sys.stdout
 
     def print_partial_result(finished: FinishedRun) -> None:
         reporter.close()

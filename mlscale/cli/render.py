@@ -162,7 +162,8 @@ class TerminalReporter:
             self._print_line(done, total, text)
 
     def _print_line(self, done: float, total: float | None, text: str) -> None:
-        now_s, phase = time.monotonic(), self._phase
+        now_s = time.monotonic()
+        phase = self._phase
         if phase is None or total != phase.total or done < phase.done:
             phase = self._phase = _Phase(total, now_s, initial_done=done, done=done)
         phase.done = done

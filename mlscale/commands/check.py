@@ -170,7 +170,8 @@ def _note_baseline_limits(document: Document, baseline: Document, run: Run) -> N
         name for name, metric in baseline["metrics"].items() if metric.get("failed_seeds")
     ]:
         run.note(f"the baseline omits failed seeds from {', '.join(names)}")
-    columns, baseline_columns = _list_used_columns(document), _list_used_columns(baseline)
+    columns = _list_used_columns(document)
+    baseline_columns = _list_used_columns(baseline)
     if columns and baseline_columns and columns != baseline_columns:
         run.note(
             f"{WARNING_PREFIX}the run read the columns {', '.join(columns)}, and the baseline read "
@@ -217,7 +218,8 @@ def _compare(
     metric_set: MetricSet, document: Document, baseline: Document, config: CheckConfig, run: Run
 ) -> list[GateOutcome]:
     """Evaluate one regression gate for each selected metric."""
-    tolerance, metrics = Tolerance.parse(config.tolerance or "0"), document["metrics"]
+    tolerance = Tolerance.parse(config.tolerance or "0")
+    metrics = document["metrics"]
     renamed = align_names(metric_set, metrics, baseline["metrics"])
     if renamed:
         old_name, new_name = next(iter(renamed.items()))
@@ -249,7 +251,8 @@ def _compare(
         run.note(f"not compared (no direction, timing, or no baseline): {', '.join(skipped)}")
     outcomes = []
     for name, direction in selected.items():
-        reference, num_samples = references.get(name, {}), metrics.get(name, {}).get("n")
+        reference = references.get(name, {})
+        num_samples = metrics.get(name, {}).get("n")
         if (
             name in metric_set.counts
             and reference

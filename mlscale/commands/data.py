@@ -22,8 +22,10 @@ MAX_SHOWN_CHARS = 200
 
 def summarize_inspection(document: Document) -> Iterator[SummaryBlock]:
     """Yield the splits, columns, token lengths, labels and examples of a dataset."""
-    protocol, tables = document["protocol"], document["tables"]
-    files, counts = protocol.get("files", {}), protocol["examples"]
+    protocol = document["protocol"]
+    tables = document["tables"]
+    files = protocol.get("files", {})
+    counts = protocol["examples"]
     yield f"read as: {protocol['kind']}"
     table = plain_table("", "examples", "files", right=("examples",))
     for name in dict.fromkeys([*counts, *files]):

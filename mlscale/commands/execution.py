@@ -234,7 +234,8 @@ def _has_saved_progress(command: Command[Any], config: Any, run_path: Path) -> b
 
 def _run_worker_rank(invocation: Invocation[Any]) -> FinishedRun:
     """Take part in a distributed run whose directory, output and gates belong to rank 0."""
-    command, config = invocation.command, _restore_stored_values(invocation)
+    command = invocation.command
+    config = _restore_stored_values(invocation)
     run = Run(command.name, config)
     with (
         exit_on_interrupt(),
@@ -262,7 +263,8 @@ def _restore_stored_values(invocation: Invocation[Any]) -> Any:
 
 def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Run:
     """Create the `Run`, with a directory if the command or the user asks for one."""
-    command, config = invocation.command, invocation.config
+    command = invocation.command
+    config = invocation.config
     if not command.creates_run_dir and invocation.out is None:
         return Run(command.name, config, reporter=reporter)
     overwritten = _get_overwritten_policy(invocation)

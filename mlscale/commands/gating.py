@@ -103,7 +103,8 @@ def annotate_metrics(result: Result, command: Command[Any], run: Run) -> Result:
     """Return the result with each metric's number of failed seeds and declared direction."""
     if command.metrics is None:
         return result
-    config, metrics = to_dict(run.config), {}
+    config = to_dict(run.config)
+    metrics = {}
     for name, metric in result.metrics.items():
         num_failed = command.metrics.count_failed_seeds(config, name, metric.n)
         metrics[name] = dataclasses.replace(
@@ -118,7 +119,8 @@ def add_outcomes(result: Result, gates: Sequence[Gate]) -> Result:
     """Return the result with the outcome of each gate."""
     if not gates:
         return result
-    metrics, status = metrics_to_json(result.metrics), get_final_status(result)
+    metrics = metrics_to_json(result.metrics)
+    status = get_final_status(result)
     outcomes = tuple(evaluate_gate(gate, metrics, status) for gate in gates)
     return dataclasses.replace(result, gates=outcomes)
 
@@ -138,7 +140,8 @@ def enforce_gates(command: Command[Any], document: Mapping[str, Any]) -> None:
         UserError: If a gate names a metric that only the result shows to be unknown.
         GateFailed: If a gate has failed.
     """
-    gates, hint = document.get("gates", ()), None
+    gates = document.get("gates", ())
+    hint = None
     if command.metrics is not None:
         check_result_names(command, document, [gate["metric"] for gate in gates])
         if any(gate["metric"] not in document["metrics"] for gate in gates):

@@ -27,7 +27,8 @@ RELEASED_DEFAULT_STRATEGIES = ["local", "pairwise", "3-wise", "end-to-end", "loc
 
 def _keep_stored_strategies(invocation: Invocation[BenchConfig]) -> Invocation[BenchConfig]:
     """Let the default command resume a run that has the default strategies of release 9c5f501."""
-    config, out = invocation.config, invocation.out
+    config = invocation.config
+    out = invocation.out
     if out is not None and not invocation.overwrite and config.strategies == DEFAULT_STRATEGIES:
         with contextlib.suppress(UserError):
             if read_run(out).config.get("strategies") == RELEASED_DEFAULT_STRATEGIES:

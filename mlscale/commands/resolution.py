@@ -97,9 +97,11 @@ def parse_count(text: str) -> int:
     Raises:
         ValueError: If the text is not a whole number.
     """
-    number, factor = text.strip(), 1
+    number = text.strip()
+    factor = 1
     if number[-1:] in COUNT_SUFFIXES:
-        number, factor = number[:-1], COUNT_SUFFIXES[number[-1]]
+        factor = COUNT_SUFFIXES[number[-1]]
+        number = number[:-1]
     try:
         value = Decimal(number) * factor
         if value == value.to_integral_value():

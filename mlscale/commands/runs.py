@@ -164,7 +164,8 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
     for number, document in enumerate(others, start=2):
         metric_set = _get_shared_metric_set(document, reference, number, run)
         for name, metric in document["metrics"].items():
-            value, before = metric["value"], reference["metrics"].get(name, {}).get("value")
+            value = metric["value"]
+            before = reference["metrics"].get(name, {}).get("value")
             if value is None or before is None:
                 continue
             direction = metric_set.get_direction(name, metric) if metric_set else "neither"
@@ -231,7 +232,8 @@ def summarize_compare(
     }
     changes = []
     for difference in document["tables"].get("differences", ()):
-        name, index = difference["metric"], difference["run"] - 1
+        name = difference["metric"]
+        index = difference["run"] - 1
         change = format_change(rows[index]["metrics"][name], rows[0]["metrics"][name])
         changes.append([name, headers[index], change, difference["verdict"]])
     tables = [named_table(["setting", *headers], settings, text_columns=headers)]

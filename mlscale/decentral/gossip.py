@@ -150,14 +150,16 @@ class Gossip(UnevenInputsJoinable):
             )
         check_optimizer_supported(optimizer, model, self._name, self._algorithm_class)
         gossip_group = resolve_gossip_group(group, model, sharding)
-        rank, num_ranks = dist.get_rank(gossip_group), dist.get_world_size(gossip_group)
+        rank = dist.get_rank(gossip_group)
+        num_ranks = dist.get_world_size(gossip_group)
         resolved_graph = resolve_graph(graph, num_ranks, weights, form, seed)
         graph_warnings = check_graph_compatible(self._algorithm_class, resolved_graph)
         for warning in graph_warnings if rank == 0 else ():
             warnings.warn(warning, stacklevel=2)
 
         # Flatten the parameters, and broadcast those of rank 0.
-        self.model, self.optimizer = model, optimizer
+        self.model = model
+        self.optimizer = optimizer
         self._flat = FlatModel(model) if sharding is None else ShardedFlatModel(model, sharding)
         if sharding is not None:  # stochastic rounding must be independent between shards
             seed = derive_seed(seed, "shard", sharding.shard_index)
@@ -407,7 +409,8 @@ def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
     The hook uses weak references, so the model can still be copied and garbage-collected. It
     communicates, so `torch.compile` must not trace it.
     """
-    gossip_ref, model = weakref.ref(gossip), weakref.ref(gossip.model)
+    gossip_ref = weakref.ref(gossip)
+    model = weakref.ref(gossip.model)
 
     def begin(module: nn.Module, inputs: Any) -> None:
         instance = gossip_ref()

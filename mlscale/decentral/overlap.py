@@ -62,14 +62,17 @@ def assign_buckets(sizes: Sequence[int], max_elements: int) -> list[ParameterBuc
         max_elements: Maximum number of elements per bucket. A larger tensor gets its own bucket.
     """
     buckets = []
-    end, last = len(sizes), sum(sizes)
+    end = len(sizes)
+    last = sum(sizes)
     bucket_size = 0
     for index in reversed(range(len(sizes))):
         bucket_size += sizes[index]
         next_size = sizes[index - 1] if index else max_elements
         if bucket_size + next_size > max_elements:
             buckets.append(ParameterBucket(range(index, end), slice(last - bucket_size, last)))
-            end, last, bucket_size = index, last - bucket_size, 0
+            end = index
+            last = last - bucket_size
+            bucket_size = 0
     return buckets
 
 
@@ -319,7 +322,8 @@ def _register_defer_hook(gossip: OverlappedGossip) -> RemovableHandle:
 
     The hook uses weak references, so the model can still be copied and garbage-collected.
     """
-    gossip_ref, model = weakref.ref(gossip), weakref.ref(gossip.model)
+    gossip_ref = weakref.ref(gossip)
+    model = weakref.ref(gossip.model)
 
     def check_inputs(module: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         instance = gossip_ref()
@@ -334,7 +338,8 @@ class _GradientReadyHook:
     """A gradient hook that notifies `OverlappedGossip` when a parameter's gradient is ready."""
 
     def __init__(self, gossip: OverlappedGossip, number: int) -> None:
-        self._gossip, self._number = gossip, number
+        self._gossip = gossip
+        self._number = number
 
     def __call__(self, parameter: Any) -> None:
         self._gossip.mark_gradient_ready(self._number)

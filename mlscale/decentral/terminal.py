@@ -44,7 +44,8 @@ TRAIN_METRIC_LABELS = {
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the final metrics and the configuration of a training run."""
-    metrics, protocol = document["metrics"], document["protocol"]
+    metrics = document["metrics"]
+    protocol = document["protocol"]
     if not metrics:
         return
     yield metrics_table(metrics, labels=TRAIN_METRIC_LABELS)
@@ -128,7 +129,8 @@ def _format_row_label(row: dict[str, Any], algorithm: str, *, with_algorithm: bo
 
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the predicted communication cost per step at each world size."""
-    protocol, config = document["protocol"], document["config"]
+    protocol = document["protocol"]
+    config = document["config"]
     megabytes = format_headline(protocol["model_bytes"] / 1e6)
     yield (
         f"{protocol['num_params']:,} parameters, {megabytes} MB; "

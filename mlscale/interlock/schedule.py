@@ -79,7 +79,8 @@ class StageQueue:
         """Record a finished micro-batch, and advance to the next batch after the last one."""
         self.num_finished += 1
         if self.num_finished == num_micro_batches:
-            self.num_finished, self.batch = 0, self.batch + 1
+            self.num_finished = 0
+            self.batch = self.batch + 1
             self.num_relayed.clear()
             for task in self.waiting.pop(self.batch, []):
                 heapq.heappush(self.ready, task)
@@ -105,7 +106,9 @@ def iter_enabled_tasks(
     finished: StageTask, stage: int, stage_routes: Sequence[GradientRoute]
 ) -> Iterator[tuple[int, StageTask]]:
     """Yield the (stage index, task) pairs that a finished task enables."""
-    route, batch, micro_batch = stage_routes[stage], finished.batch, finished.part
+    route = stage_routes[stage]
+    batch = finished.batch
+    micro_batch = finished.part
     if finished.kind == "forward":
         if route.has_head:
             yield stage, StageTask(_get_priority("head", route), batch, micro_batch, "head", stage)

@@ -83,12 +83,19 @@ class PipelineStage:
         ties: Sequence[TiedWeight] = (),
         feature_loss: FeatureLoss | None = None,
     ) -> None:
-        self.number, self.route, self.body, self.head = number, route, body, head
-        self.device, self.dtype, self.scaler = device, dtype, scaler
-        self.local_loss_weight, self.ties = local_loss_weight, tuple(ties)
+        self.number = number
+        self.route = route
+        self.body = body
+        self.head = head
+        self.device = device
+        self.dtype = dtype
+        self.scaler = scaler
+        self.local_loss_weight = local_loss_weight
+        self.ties = tuple(ties)
         self.losses: list[Tensor] = []
         self.activations = ActivationMonitor()
-        self._loss, self.feature_loss = loss, feature_loss
+        self._loss = loss
+        self.feature_loss = feature_loss
         self._scaling = LossScaler(scaler, device) if scaler and scaler.is_enabled() else None
         self._num_targets: Sequence[float] = [1] * num_micro_batches
         self._seed: int | None = None
@@ -120,7 +127,8 @@ class PipelineStage:
             seed: Makes dropout a function of the seed, the stage and the micro-batch only, and
                 thus independent of the engine and the order of tasks. None uses the global RNG.
         """
-        self._num_targets, self._seed = num_targets, seed
+        self._num_targets = num_targets
+        self._seed = seed
         if self._scaling is not None:
             self._scaling.begin_batch()
             self._stash = GradientStash(self.parameters())
@@ -254,10 +262,8 @@ class PipelineStage:
         if self._seed is None:
             yield
             return
-        seed, saved_states = (
-            derive_seed(self._seed, self.number, *names),
-            get_rng_states(self.device),
-        )
+        seed = derive_seed(self._seed, self.number, *names)
+        saved_states = get_rng_states(self.device)
         seeded_states = {
             key: torch.Generator(key.removeprefix(RNG_KEY_PREFIX)).manual_seed(seed).get_state()
             for key in saved_states

@@ -77,7 +77,8 @@ def format_model_card(
         boundary: The model's word-boundary method.
         finetuning: The `task`, `seed`, `epoch`, metric name `score` and validation score `dev`.
     """
-    title, description = "Masked language model", "Trained with `mlscale pretrain run`."
+    title = "Masked language model"
+    description = "Trained with `mlscale pretrain run`."
     if finetuning:
         title = str(finetuning["task"])
         description = (

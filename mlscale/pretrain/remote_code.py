@@ -60,10 +60,12 @@ def write_model_code(config: PreTrainedConfig, directory: Path, *, is_tagger: bo
     """Copy the code that a saved model uses into its directory, and register it in the config."""
     settings = json.loads((directory / CONFIG_FILE).read_text(encoding="utf-8"))
     auto_map = {}
-    config_module, config_name = type(config).__module__, type(config).__name__
+    config_module = type(config).__module__
+    config_name = type(config).__name__
     if hasattr(config, "boundary_rows"):
         config_class = BOUNDARY_CONFIG_CLASSES[config.model_type]
-        config_module, config_name = f".{MODEL_MODULE}", config_class.__name__
+        config_module = f".{MODEL_MODULE}"
+        config_name = config_class.__name__
         prefix = f"{MODEL_MODULE}.{config_name.removesuffix('Config')}"
         auto_map["AutoConfig"] = f"{prefix}Config"
         for suffix in AUTO_CLASS_SUFFIXES:

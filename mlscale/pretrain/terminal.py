@@ -50,7 +50,8 @@ PRETRAINING_METRIC_LABELS = {
 
 def summarize_run(document: Document) -> Iterator[SummaryBlock]:
     """Summarize a pretraining run's final metrics and model."""
-    metrics, protocol = document["metrics"], document["protocol"]
+    metrics = document["metrics"]
+    protocol = document["protocol"]
     if not metrics:
         return
     compared = [name for name in PRETRAINING_METRIC_LABELS if INITIAL_PREFIX + name in metrics]
@@ -103,7 +104,8 @@ def _build_probability_table(rows: Iterable[tuple[float, *tuple[str, ...]]]) -> 
 
 def summarize_finetune(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the scores of a fine-tuned model and compare them with its baselines."""
-    protocol, tables = document["protocol"], document["tables"]
+    protocol = document["protocol"]
+    tables = document["tables"]
     rows = [row for row in tables.get("models", ()) if row["scores"]]
     if not rows:
         return
@@ -132,7 +134,8 @@ def summarize_finetune(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_predict(document: Document) -> Iterator[SummaryBlock]:
     """List the prediction for each text, or all label probabilities for a single text."""
-    tables, protocol = document["tables"], document["protocol"]
+    tables = document["tables"]
+    protocol = document["protocol"]
     rows = tables["predictions"]
     total = int(document["metrics"]["texts"]["value"])
     if total == 1 and rows:
@@ -203,7 +206,8 @@ def _format_probabilities(value: Any) -> str:
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Show the score table and the finding for each task and model size."""
-    tables, protocol = document["tables"], document["protocol"]
+    tables = document["tables"]
+    protocol = document["protocol"]
     if not tables.get("cells"):
         return
     findings = {(entry["task"], entry["scale"]): entry for entry in tables["answers"]}

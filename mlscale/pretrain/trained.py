@@ -228,7 +228,8 @@ def load_encoder(
         UserError: The model was not found or cannot be loaded.
     """
     # Load the weights. Only the head's may be missing.
-    model_dir, name = find_model_dir(path, hint), parse_hub_model_id(path)
+    model_dir = find_model_dir(path, hint)
+    name = parse_hub_model_id(path)
     with _convert_load_errors(name or str(model_dir), hint), quiet_transformers():
         config: Any = read_model_config(model_dir)
         is_mlscale_model = hasattr(config, "mlscale_boundary")

@@ -56,7 +56,8 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_encode(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the token counts and the path of the token ID file."""
-    metrics, protocol = document["metrics"], document["protocol"]
+    metrics = document["metrics"]
+    protocol = document["protocol"]
     if not metrics:
         return
     bytes_per_token = metrics["text_bytes"]["value"] / max(metrics["tokens"]["value"], 1)
@@ -76,7 +77,8 @@ def summarize_export(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the boundary, corpus, classification and cross-lingual metrics."""
-    tables, protocol = document["tables"], document["protocol"]
+    tables = document["tables"]
+    protocol = document["protocol"]
     rows = tables.get("tokenizers", [])
     if not rows:
         return
@@ -146,7 +148,8 @@ def _summarize_languages(rows: Sequence[TokenizerRow]) -> Iterator[SummaryBlock]
 
 def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
     """Summarize boundary metrics by size, the largest size's corpus metrics, and the findings."""
-    tables, protocol = document["tables"], document["protocol"]
+    tables = document["tables"]
+    protocol = document["protocol"]
     if not tables:
         return
     rows = tables["tokenizers"]

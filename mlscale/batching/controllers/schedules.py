@@ -24,7 +24,8 @@ class FixedBatchSize(Controller):
 
     def __init__(self, multiple: float = 1.0, *, measures: bool = False) -> None:
         check_positive("the multiple of the first batch", multiple)
-        self.multiple, self.measures = multiple, measures
+        self.multiple = multiple
+        self.measures = measures
 
     def next_batch(self, state: ControllerInput) -> float:
         """Return the fixed multiple of the initial batch size."""

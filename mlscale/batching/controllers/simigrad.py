@@ -12,7 +12,8 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from mlscale.batching.controllers.base import ControllerInput
 
-BATCH_GROWTH_FACTOR, BATCH_SHRINK_FACTOR = 1.1, 0.9
+BATCH_GROWTH_FACTOR = 1.1
+BATCH_SHRINK_FACTOR = 0.9
 
 
 class SimiGradController(Controller):

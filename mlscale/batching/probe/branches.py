@@ -42,7 +42,10 @@ class BatchSizeBranches:
     def __init__(
         self, config: ProbeConfig, settings: TrainConfig, task: TrainingTask, run: Run
     ) -> None:
-        self._config, self._settings, self._task, self._run = config, settings, task, run
+        self._config = config
+        self._settings = settings
+        self._task = task
+        self._run = run
         self._multiples = tuple(dict.fromkeys((1, *config.branches)))
         last_step = count_training_samples(config, task)
         self._start = self._round_to_micro_batches(config.branch_at * last_step)
@@ -100,7 +103,8 @@ class BatchSizeBranches:
 
     def _train_branch(self, state: State, multiple: int, order: int) -> dict[str, Any]:
         """Return the test metrics of one branch, which are None if it diverges."""
-        config, num_sizes = self._config, len(self._multiples)
+        config = self._config
+        num_sizes = len(self._multiples)
         label = f"branch with batch size {multiple * config.batch}"
         earlier = (order * num_sizes + self._multiples.index(multiple)) * self._length
 

@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 
 def write_report(run: Run, result: Result) -> None:
     """Plot the noise scale and write `report.html` to the run directory."""
-    tables, metric = result.tables, result.metrics["noise_scale"]
+    tables = result.tables
+    metric = result.metrics["noise_scale"]
     svg = render_figure(
         run, "noise", lambda figure: plot_noise_scale(figure, tables["noise"]), height_in=3.0
     )

@@ -184,7 +184,8 @@ def compare_branches(
     baseline = _compute_mean([*losses.get(batch, {}).values()])
     rows: list[BatchSizeBranchRow] = []
     for size, loss_by_order in sorted(losses.items()):
-        loss, relative_ci = _compute_mean([*loss_by_order.values()]), None
+        loss = _compute_mean([*loss_by_order.values()])
+        relative_ci = None
         if size != batch and loss is not None and baseline:
             comparison = compute_paired_difference(loss_by_order, losses[batch])
             if comparison and comparison["ci95"] is not None:

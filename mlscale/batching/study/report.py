@@ -52,7 +52,8 @@ METHOD_FIELD: Field = (Column("method", short="method"), METHOD_KEY)
 
 def write_report(run: Run, result: Result, loss_unit: str) -> None:
     """Plot the training curves and write `report.html` to the run directory."""
-    tables, rows = result.tables, result.tables[METHODS_TABLE]
+    tables = result.tables
+    rows = result.tables[METHODS_TABLE]
     loss_label = "test loss (nats)" if loss_unit == "nats" else "test loss"
     loss = make_study_loss_column(rows)
     tradeoff = build_figure_block(

@@ -179,7 +179,8 @@ def _add_baseline_comparison(
     micro_batch_s = float(np.median([row["each_s"] for row in rows]))
     for row in rows:
         if row is baseline:
-            row["difference"], row["verdict"] = None, BASELINE_VERDICT
+            row["difference"] = None
+            row["verdict"] = BASELINE_VERDICT
         else:
             row["difference"], row["verdict"] = compare_losses(row, baseline)
         curve = row["curve"]
@@ -203,11 +204,13 @@ def describe_controller_findings(
     """Describe each controller's cost and final loss relative to the best fixed batch size."""
     loss = make_study_loss_column(rows).show(baseline["test_loss"]["mean"])
     findings = {BASELINE_VERDICT: f"{baseline[METHOD_KEY]}, test loss {loss}"}
-    baseline_steps, baseline_samples = baseline["steps_to_quality"], baseline["samples_to_quality"]
+    baseline_steps = baseline["steps_to_quality"]
+    baseline_samples = baseline["samples_to_quality"]
     for row in rows:
         if row[METHOD_KEY].startswith(FIXED_BATCH_NAME_PREFIX):
             continue
-        steps, samples = row["steps_to_quality"], row["samples_to_quality"]
+        steps = row["steps_to_quality"]
+        samples = row["samples_to_quality"]
         cost = "mean loss never reached the target"
         if steps and samples and baseline_steps and baseline_samples:
             cost = (

@@ -73,7 +73,8 @@ def run(config: StudyConfig, run: Run) -> Result:
     engine = make_job_engine(config, preload=("torch",))
     config, task = prepare_task(config, run)
     config = _drop_oversized_defaults(config, task, run)
-    sweep, metrics = make_batch_size_sweep(config), TaskMetrics.from_task(task)
+    sweep = make_batch_size_sweep(config)
+    metrics = TaskMetrics.from_task(task)
     estimate = make_training_estimator(config, task, engine.device or "cpu")
     jobs_per_seed = len(sweep.axes[METHOD_KEY]) * len(config.lrs)
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
@@ -147,7 +148,8 @@ def run_training_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
     yield None
     logged_keys = ("step", "steps", "batch", *task.metric_names)
     records: list[dict[str, Any]] = []
-    num_evaluations, reported_s = 0, -math.inf
+    num_evaluations = 0
+    reported_s = -math.inf
     with AdaptiveBatchTrainer(config, task, payload["device"], records.append) as trainer:
         try:
             while trainer.step < trainer.last_step:

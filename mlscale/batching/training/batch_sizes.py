@@ -54,7 +54,9 @@ def fit_batch_sizes(
         UserError: The batch sizes are inconsistent, or too large for a custom task's dataset.
     """
     count_training_samples(config, task)
-    batch, micro_batch, num_examples = config.batch, config.micro_batch, len(task.train)
+    batch = config.batch
+    micro_batch = config.micro_batch
+    num_examples = len(task.train)
     if batch < micro_batch * (2 if controller.measures else 1):
         smallest = "two micro-batches" if controller.measures else "a micro-batch"
         reason = "measuring gradient noise requires at least two; " * controller.measures

@@ -97,7 +97,10 @@ class AdaptiveBatchTrainer:
         controller: Controller | None = None,
     ) -> None:
         check_dtype_supported(config.dtype, device)
-        self._config, self._task, self._device, self._log = config, task, device, log
+        self._config = config
+        self._task = task
+        self._device = device
+        self._log = log
         self._is_on_cpu = device == "cpu"  # where reading a value costs nothing
         self.last_step = count_training_samples(config, task)
         self.model = task.make_model(config.seed, device)
@@ -132,8 +135,11 @@ class AdaptiveBatchTrainer:
         self._loader = BatchLoader(task, device, config.loader_workers)
         self._micro_batches: Iterator[Batch] | None = None
         self._unread: list[_UnreadStep] = []
-        self.step, self.until, self.data_seed = 0, self.last_step, config.seed
-        self.evaluates, self.is_evaluating = True, False
+        self.step = 0
+        self.until = self.last_step
+        self.data_seed = config.seed
+        self.evaluates = True
+        self.is_evaluating = False
         self.on_progress: Callable[[], None] | None = None
         self.seconds = 0.0
         self.rounds = dict.fromkeys(PROJECTED_WORKER_COUNTS, 0)
@@ -212,7 +218,8 @@ class AdaptiveBatchTrainer:
 
     def _train_batch(self) -> Iterator[None]:
         """Run one backward pass per micro-batch, and step the optimizer."""
-        config, size = self._config, self._config.micro_batch
+        config = self._config
+        size = self._config.micro_batch
         num_micro_batches = min(self.batching.plan.parts, (self.until - self.step) // size)
         middle = self.step + num_micro_batches * size / 2
         lr = config.lr * compute_warmup_decay_factor(
@@ -227,10 +234,12 @@ class AdaptiveBatchTrainer:
         self._optimizer.train()
 
         loss_sum: Tensor | None = None
-        total_weight, first_num_targets = 0.0, 0.0
+        total_weight = 0.0
+        first_num_targets = 0.0
         for index in range(num_micro_batches):
             batch = self._load_micro_batch()
-            start_s, is_last = time.perf_counter(), index == num_micro_batches - 1
+            start_s = time.perf_counter()
+            is_last = index == num_micro_batches - 1
             self.step += size
             # Relative weights are exactly 1 if all micro-batches have equally many targets.
             first_num_targets = first_num_targets or batch.num_targets
@@ -258,7 +267,8 @@ class AdaptiveBatchTrainer:
 
     def _load_micro_batch(self) -> Batch:
         if self._micro_batches is None:  # starting the loader does not count as training time
-            size, seed = self._config.micro_batch, self.data_seed
+            size = self._config.micro_batch
+            seed = self.data_seed
             order = EpochSampler(len(self._task.train), seed)
             self._micro_batches = self._loader.iterate(
                 BatchRequest(order.take(start, size), derive_seed(seed, "batch", start))
@@ -341,10 +351,12 @@ class AdaptiveBatchTrainer:
         set_rng_states(tensors, self._device)
         if self._scaler.is_enabled():
             self._scaler.load_state_dict(state["scaler"])
-        self.step, self.seconds = int(state["step"]), float(state["seconds"])
+        self.step = int(state["step"])
+        self.seconds = float(state["seconds"])
         self.rounds = dict(zip(PROJECTED_WORKER_COUNTS, state["rounds"], strict=True))
         self.batching.load_state_dict(state["batching"])
-        self._micro_batches, self._unread = None, []
+        self._micro_batches = None
+        self._unread = []
 
 
 def resolve_controller(name: str, last_step: int) -> Controller:

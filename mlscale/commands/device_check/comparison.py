@@ -57,7 +57,8 @@ def compare_quantity(
     workload: str, device: str, actual: Quantity, expected: Quantity
 ) -> DeviceCheck:
     """Compare a quantity on a device with the CPU's. Missing and non-finite values never pass."""
-    name, tolerance = f"{workload}: {actual.name}", actual.tolerance
+    name = f"{workload}: {actual.name}"
+    tolerance = actual.tolerance
     if actual.skip_reason:
         return DeviceCheck(device, name, "skipped", actual.skip_reason)
     difference, key = max(
@@ -79,7 +80,8 @@ def compare_quantity(
 
 
 def _compute_difference(actual: ArrayLike | None, expected: ArrayLike | None) -> float:
-    values, reference = np.asarray(actual, np.float64), np.asarray(expected, np.float64)
+    values = np.asarray(actual, np.float64)
+    reference = np.asarray(expected, np.float64)
     if values.shape != reference.shape:
         return math.inf
     with np.errstate(all="ignore"):

@@ -51,7 +51,8 @@ def _list_autocast_dtypes(device: str) -> list[str]:
 
 def check_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[Record]:
     """Yield the table rows of a workload; see `WorkFunction`."""
-    name, device = payload["workload"], payload["device"]
+    name = payload["workload"]
+    device = payload["device"]
     activate_device(device)
     torch.backends.cuda.matmul.allow_tf32 = False  # PyTorch's default; convolutions keep TF32
     if name == "gossip":

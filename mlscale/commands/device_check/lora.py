@@ -48,7 +48,8 @@ def run_lora(device: str, dtype: Any = "float32") -> Iterator[Quantity]:
         return
     # Windows cannot delete weights that are still memory-mapped.
     with tempfile.TemporaryDirectory(prefix="mlscale-doctor-", ignore_cleanup_errors=True) as name:
-        checkpoint, text = Path(name, "model"), Path(name, "text.txt")
+        checkpoint = Path(name, "model")
+        text = Path(name, "text.txt")
         _write_inputs(checkpoint, text)
         options = _Options(
             model=str(checkpoint),

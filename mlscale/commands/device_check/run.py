@@ -74,6 +74,7 @@ def _run_ranks(
                     fields: dict[str, Any] = dict(event.record)
                     yield DeviceCheck(**fields)
                 elif isinstance(event, JobFailed):
-                    device, message = event.job.key, event.error.message
+                    device = event.job.key
+                    message = event.error.message
                     yield DeviceCheck(device, workload, "error", message, traceback=event.traceback)
                     return

@@ -29,9 +29,12 @@ from mlscale.quant.schemes.gptq import factor_hessian
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-VOCAB_SIZE, SEQ_LEN, BATCH_SIZE = 256, 64, 4
+VOCAB_SIZE = 256
+SEQ_LEN = 64
+BATCH_SIZE = 4
 NUM_CLASSES = 16
-NUM_STEPS, LR = 3, 0.01
+NUM_STEPS = 3
+LR = 0.01
 ADAM_EPS = 0.01
 """With the usual value, Adam would turn the rounding error of a tiny gradient into a full step."""
 TOLERANCES = {"float32": 0.02, "float16": 0.02, "bfloat16": 0.1}
@@ -70,7 +73,8 @@ def run_gguf(device: str) -> Iterator[Quantity]:
     """Encode a matrix with and without GPTQ, and decode it with the `gguf` package."""
     w_OI = torch.randn(128, 256)
     x_NI = torch.randn(1024, 256) + torch.randn(1024, 8) @ torch.randn(8, 256)
-    weight, inputs = w_OI.to(device), x_NI.to(device)
+    weight = w_OI.to(device)
+    inputs = x_NI.to(device)
     factor = factor_hessian(inputs.T @ inputs)
     predicted = {
         name: predict_row_errors(weight, BLOCK_TYPES[name], factor).sum().sqrt().item()
@@ -104,7 +108,8 @@ def run_training(device: str, dtype: str = "float32") -> Iterator[Quantity]:
         ("cnn", _make_cnn(), _compute_image_loss, "sgd", {"momentum": 0.9}),
     ):
         initial = _copy_parameters(model, name)
-        params, fused = model.to(device).parameters(), device.startswith("cuda") or None
+        params = model.to(device).parameters()
+        fused = device.startswith("cuda") or None
         optimizer = ManagedOptimizer(
             build_optimizer(optimizer_name, params, lr=LR, fused=fused, **options), [model], dtype
         )
@@ -167,7 +172,8 @@ def _compute_text_loss(model: nn.Module, device: str) -> Tensor:
 
 def _compute_image_loss(model: nn.Module, device: str) -> Tensor:
     # With this batch size, the gradients stay well below 1, where float16 loss scaling overflows.
-    images, labels = torch.randn(32, 3, 9, 9), torch.randint(NUM_CLASSES, (32,))
+    images = torch.randn(32, 3, 9, 9)
+    labels = torch.randint(NUM_CLASSES, (32,))
     return nn.functional.cross_entropy(model(images.to(device)), labels.to(device))
 
 

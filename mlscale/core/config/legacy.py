@@ -44,7 +44,8 @@ def apply_legacy_values(config: T, stored: typing.Mapping[str, Any]) -> T:
     """Return `config` with defaults replaced by the `legacy` values that a stored run used."""
     changes = {}
     for field in dataclasses.fields(config):
-        value, legacy = getattr(config, field.name), field.metadata.get("legacy", REQUIRED)
+        value = getattr(config, field.name)
+        legacy = field.metadata.get("legacy", REQUIRED)
         if field.metadata.get("is_version"):
             legacy = stored.get(field.name, legacy)
         if legacy is not REQUIRED:
@@ -64,7 +65,8 @@ def inherit_stored_values(config: T, stored: typing.Mapping[str, Any]) -> T:
     """Return `config` with the stored value of each `inherit` field that is None, recursively."""
     changes = {}
     for field in dataclasses.fields(config):
-        value, stored_value = getattr(config, field.name), stored.get(field.name)
+        value = getattr(config, field.name)
+        stored_value = stored.get(field.name)
         if field.metadata.get("inherit") and value is None and stored_value is not None:
             changes[field.name] = stored_value
         elif dataclasses.is_dataclass(value) and isinstance(stored_value, dict):

@@ -88,7 +88,8 @@ def _coerce(value: Any, annotation: Any, where: str) -> Any:
     if value is None and type(None) in typing.get_args(annotation):
         return None
     annotation = unwrap_optional(annotation)
-    origin, args = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    args = typing.get_args(annotation)
     if origin is Literal:
         return value  # `validate_fields` validates choices and suggests close matches.
     if origin is tuple:

@@ -42,8 +42,10 @@ class InvalidOptionError(UserError):
     ) -> None:
         key = ".".join(path)
         super().__init__(f"{format_flag(cli_name or key) if has_flag else key} {problem}", hint)
-        self._path, self._problem = path, problem
-        self._has_flag, self._cli_name = has_flag, cli_name
+        self._path = path
+        self._problem = problem
+        self._has_flag = has_flag
+        self._cli_name = cli_name
 
     def __reduce__(self) -> tuple[type[UserError], tuple[str, str | None]]:
         """Pickle as a plain `UserError` with the same message and hint."""
@@ -67,7 +69,8 @@ def validate_fields(config: DataclassInstance) -> None:
         InvalidOptionError: If a value is out of bounds, is not finite, or is not a valid choice.
     """
     for field in dataclasses.fields(config):
-        annotation, value = get_field_types(type(config))[field.name], getattr(config, field.name)
+        annotation = get_field_types(type(config))[field.name]
+        value = getattr(config, field.name)
         items = value if isinstance(value, tuple) else (value,)
         if value is None and type(None) in typing.get_args(annotation):
             continue
@@ -80,7 +83,8 @@ def validate_fields(config: DataclassInstance) -> None:
 def _make_field_error(
     field: dataclasses.Field[Any], problem: str, hint: str | None = None
 ) -> InvalidOptionError:
-    has_flag, cli_name = field.metadata.get("flag", True), field.metadata.get("cli_name")
+    has_flag = field.metadata.get("flag", True)
+    cli_name = field.metadata.get("cli_name")
     return InvalidOptionError((field.name,), problem, hint, has_flag=has_flag, cli_name=cli_name)
 
 

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 PARQUET_BATCH_ROWS = 1_024
 """Larger batches are no faster and use a lot of memory when cells hold whole documents."""
-ARROW_FILE_MAGIC, ARROW_STREAM_MAGIC = b"ARROW1\0\0", b"\xff\xff\xff\xff"
+ARROW_FILE_MAGIC = b"ARROW1\0\0"
+ARROW_STREAM_MAGIC = b"\xff\xff\xff\xff"
 LEGACY_EXCEL_MAGIC = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1"
 
 
@@ -55,7 +56,9 @@ def iter_parquet_rows(
     """
     import pyarrow as pa  # type: ignore[import-untyped]
 
-    file, size, num_read = _open_parquet(path, name), path.stat().st_size, 0
+    file = _open_parquet(path, name)
+    size = path.stat().st_size
+    num_read = 0
     try:
         for batch in file.iter_batches(batch_size=PARQUET_BATCH_ROWS, columns=columns):
             chosen = batch.columns if columns is None else map(batch.column, columns)
@@ -106,7 +109,8 @@ def iter_arrow_rows(
     """
     num_rows = num_bytes = 0
     for path in paths:
-        size, num_read = path.stat().st_size, 0
+        size = path.stat().st_size
+        num_read = 0
         with _open_arrow(path) as (_, batches):
             for batch in batches:
                 for start in range(0, batch.num_rows, PARQUET_BATCH_ROWS):

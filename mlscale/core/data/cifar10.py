@@ -53,7 +53,8 @@ def load_cifar10(data_dir: Path | None) -> ImageDataset:
     else:
         splits = [load_hub_split(HUB_DATASET_ID, None, split) for split in ("train", "test")]
         train, test = (decode_split_images(split, "img", "label") for split in splits)
-        origin, version = f"hub {HUB_DATASET_ID}", get_split_version(splits[0])
+        origin = f"hub {HUB_DATASET_ID}"
+        version = get_split_version(splits[0])
     return make_image_dataset(
         train, test, CLASS_NAMES, name="CIFAR-10", origin=origin, version=version, licence=""
     )
@@ -69,7 +70,8 @@ def parse_python_batch(content: bytes) -> LabeledImages:
     if not isinstance(batch, dict):
         raise ValueError(f"expected a pickled dict, got {type(batch).__name__}")
     pixels, labels = (_get_entry(batch, key) for key in ("data", "labels"))
-    pixels_NV, labels_N = np.asarray(pixels), np.asarray(labels)
+    pixels_NV = np.asarray(pixels)
+    labels_N = np.asarray(labels)
     if pixels_NV.dtype != np.uint8 or pixels_NV.ndim != 2 or pixels_NV.shape[1] != BYTES_PER_IMAGE:
         raise ValueError(
             f"the batch's 'data' entry must be a uint8 array with rows of {BYTES_PER_IMAGE} bytes"

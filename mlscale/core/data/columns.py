@@ -41,7 +41,8 @@ def iter_column_blocks(
     import pyarrow as pa  # type: ignore[import-untyped]
     import pyarrow.csv as pa_csv  # type: ignore[import-untyped]
 
-    text, dialect = table.text, table.dialect
+    text = table.text
+    dialect = table.dialect
     if text is None or dialect is None or not text.encoding.startswith("utf-8"):
         raise IrregularTableError
     if (

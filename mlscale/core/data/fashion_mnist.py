@@ -55,19 +55,19 @@ def load_fashion_mnist(data_dir: Path | None) -> ImageDataset:
     """
     version = ""
     if data_dir is not None:
-        origin, train, test = f"folder {data_dir}", *_read_splits(data_dir)
+        origin = f"folder {data_dir}"
+        train, test = _read_splits(data_dir)
     elif DEBIAN_DATA_DIR.is_dir():
-        origin, train, test = (
-            f"package dataset-fashion-mnist ({DEBIAN_DATA_DIR})",
-            *_read_splits(DEBIAN_DATA_DIR),
-        )
+        origin = f"package dataset-fashion-mnist ({DEBIAN_DATA_DIR})"
+        train, test = _read_splits(DEBIAN_DATA_DIR)
     else:
         splits = [
             load_hub_split(HUB_DATASET_ID, None, split, FASHION_MNIST_INSTALL_HINT)
             for split in ("train", "test")
         ]
         train, test = (decode_split_images(split, "image", "label") for split in splits)
-        origin, version = f"hub {HUB_DATASET_ID}", get_split_version(splits[0])
+        origin = f"hub {HUB_DATASET_ID}"
+        version = get_split_version(splits[0])
     return make_image_dataset(
         train,
         test,
@@ -86,7 +86,8 @@ def _read_splits(folder: Path) -> tuple[LabeledImages, LabeledImages]:
 def _read_split(folder: Path, split: str) -> LabeledImages:
     images_path = _find_idx_file(folder, f"{split}-images-idx3-ubyte")
     labels_path = _find_idx_file(folder, f"{split}-labels-idx1-ubyte")
-    pixels_NHW, labels_N = read_idx(images_path), read_idx(labels_path)
+    pixels_NHW = read_idx(images_path)
+    labels_N = read_idx(labels_path)
     if (
         pixels_NHW.ndim != 3
         or pixels_NHW.shape[1:] != (IMAGE_SIZE, IMAGE_SIZE)
@@ -148,7 +149,8 @@ def parse_idx(content: bytes) -> NDArray[np.uint8]:
     """
     if len(content) < 4 or content[:2] != b"\0\0":
         raise ValueError("is not an IDX file")
-    type_code, num_axes = content[2], content[3]
+    type_code = content[2]
+    num_axes = content[3]
     if type_code != IDX_UINT8_TYPE_CODE:
         raise ValueError(f"has data type 0x{type_code:02x}, expected unsigned bytes (0x08)")
     data_offset = 4 + 4 * num_axes

@@ -49,12 +49,15 @@ def find_header(rows: Sequence[NumberedRow], known: Callable[[str], bool]) -> Ta
     non_empty = [(row_index, cells) for row_index, cells in non_empty if cells]
     if not non_empty:
         return None
-    header_index, max_known, max_width = _skip_titles([cells for _, cells in non_empty]), 0, 0
+    header_index = _skip_titles([cells for _, cells in non_empty])
+    max_known = 0
+    max_width = 0
     for number, (_, cells) in enumerate(non_empty):
         num_filled = sum(not is_blank_cell(cell) for cell in cells)
         num_known = sum(known(str(cell)) for cell in cells)
         if num_known > max_known and (num_filled > max_width or num_known == num_filled > 1):
-            header_index, max_known = number, num_known
+            header_index = number
+            max_known = num_known
         if not str(cells[0]).startswith("#"):
             max_width = max(max_width, num_filled)
     row_index, cells = non_empty[header_index]

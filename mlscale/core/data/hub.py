@@ -172,7 +172,8 @@ def decode_split_images(rows: Iterable[Mapping[str, Any]], image: str, label: st
         image: Name of the image column.
         label: Name of the label column.
     """
-    pixels, labels = [], []
+    pixels = []
+    labels = []
     for row in rows:
         pixels_HWx = np.asarray(row[image], np.uint8)
         pixels.append(pixels_HWx.reshape(*pixels_HWx.shape[:2], -1).transpose(2, 0, 1))

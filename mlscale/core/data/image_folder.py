@@ -88,7 +88,8 @@ def list_images(directory: Path) -> ImageFolder:
         raise UserError(
             f"{directory} is not a directory", "expected images in train/CLASS and val/CLASS"
         )
-    names, suffixes = [], tuple(IMAGE_SUFFIXES)
+    names = []
+    suffixes = tuple(IMAGE_SUFFIXES)
     subfolders = sorted(
         entry for entry in directory.iterdir() if entry.is_dir() and not entry.name.startswith(".")
     )

@@ -152,7 +152,8 @@ def _iter_array_items(
 ) -> Iterator[NumberedRecord]:
     """Stream the items of a JSON array, buffering only as much text as the next item needs."""
     with file.open(on_progress) as stream:
-        text, offset = stream.read(JSON_CHUNK_CHARS), 0
+        text = stream.read(JSON_CHUNK_CHARS)
+        offset = 0
         offset = text.index("[") + 1
         for number in itertools.count(1):
             separators = "" if number == 1 else ","
@@ -175,7 +176,8 @@ def _iter_array_items(
                 ):
                     cause = getattr(error, "msg", None) or _describe_json_error(error)
                     raise UserError(f"{file.name}, entry {number:,}: invalid JSON ({cause})")
-                text, offset = text[offset:] + more, 0
+                text = text[offset:] + more
+                offset = 0
             yield number, _require_object(value, file, number, "entry")
             offset = end
 
@@ -248,7 +250,8 @@ def _columns_to_records(document: JsonRecord) -> list[JsonRecord] | None:
 
     Accepts `{"a": [1, 2]}`, `{"a": {"0": 1}}` and `{"columns": [...], "data": [...]}`.
     """
-    data, names = document.get("data"), document.get("columns")
+    data = document.get("data")
+    names = document.get("columns")
     if isinstance(data, list) and isinstance(names, list):
         return [dict(zip(names, row, strict=False)) for row in data]
     if isinstance(data, list) and all(isinstance(row, dict) for row in data):

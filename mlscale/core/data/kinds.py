@@ -74,7 +74,8 @@ def infer_data_kind(data: str, columns: ColumnSelection, *, reads_records: bool 
     lines = [] if is_table else _read_first_lines(file)
     if is_table or _has_header(lines):
         with open_column_table(file, columns, max_scanned_bytes=MAX_SAMPLE_BYTES) as opened:
-            table, selection = opened.table, opened.selection
+            table = opened.table
+            selection = opened.selection
             if not opened.has_header and not selection.label:
                 return DataKind("text")
             return _infer_table_kind(

@@ -88,7 +88,8 @@ def qualify_model_name(name: Path | str, revision: str, subfolder: str) -> str:
     Raises:
         UserError: A local path has a revision, or the name contradicts an option.
     """
-    text, subfolder = str(name), subfolder.rstrip("/")
+    text = str(name)
+    subfolder = subfolder.rstrip("/")
     if not revision and not subfolder:
         return text
     model = parse_hub_model(text)

@@ -135,7 +135,8 @@ def _is_shard(path: Path) -> bool:
 
 
 def _resolve_saved_splits(path: Path, *, held_out: bool) -> DatasetFiles:
-    saved, (chosen, _) = list_saved_splits(path), select_saved_split(path, held_out=held_out)
+    saved = list_saved_splits(path)
+    chosen, _ = select_saved_split(path, held_out=held_out)
     files = DatasetFiles({"train": [chosen]})
     for split in () if held_out else HELD_OUT_SPLITS:
         if (name := find_split(saved, split)) and saved[name] != chosen:

@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-STATE_FILE, INFO_FILE, DATASET_DICT_FILE = "state.json", "dataset_info.json", "dataset_dict.json"
+STATE_FILE = "state.json"
+INFO_FILE = "dataset_info.json"
+DATASET_DICT_FILE = "dataset_dict.json"
 INPUT_IDS_COLUMN = "input_ids"
 INCOMPLETE_HINT = "check that the copy is complete, or save the dataset again with save_to_disk"
 

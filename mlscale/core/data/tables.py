@@ -318,7 +318,8 @@ def _apply_header(
         header = find_header(first, lambda cell: normalize_column_name(cell) in known)
         if header is None:
             raise UserError(f"{raw_table.name} is empty")
-        names, above = header.names, (header.num_rows, header.preamble)
+        names = header.names
+        above = (header.num_rows, header.preamble)
     num_above, preamble = above
 
     def rows(

@@ -113,7 +113,8 @@ class _RangeReader(io.FileIO):
         if begin:
             self.seek(begin)
         self._size = None if end is None else end - begin
-        self._on_progress, self._num_read = on_progress, 0
+        self._on_progress = on_progress
+        self._num_read = 0
 
     def read(self, size: int | None = -1) -> Any:
         return io.RawIOBase.read(self, -1 if size is None else size)  # Calls `readinto`.

@@ -38,7 +38,8 @@ HUB_DATASET_ID = "Salesforce/wikitext"
 HUB_CONFIGS: dict[WikiTextVariant, str] = {"raw": "wikitext-2-raw-v1", "tokens": "wikitext-2-v1"}
 WIKITEXT_BLANK_LINE = " \n"
 """A blank line in the WikiText-2 files. The Hub version has an empty row instead."""
-UNK_TOKEN, EOS_TOKEN = "<unk>", "<eos>"
+UNK_TOKEN = "<unk>"  # noqa: S105
+EOS_TOKEN = "<eos>"  # noqa: S105
 MAX_VOCAB_SIZE = 40_000
 """Vocabulary size limit. The tokens variant has about 33,000 words, the raw variant more."""
 
@@ -113,7 +114,8 @@ def load_wikitext2(data_dir: Path | None, prefer: WikiTextVariant = "raw") -> Te
 
     Source: Merity, Xiong, Bradbury and Socher 2016 (arXiv 1609.07843).
     """
-    version, variant = "", prefer
+    version = ""
+    variant = prefer
     if data_dir is not None:
         variant = _detect_variant(data_dir, prefer)
         track_inputs(_get_wikitext_path(data_dir, split, variant) for split in SPLIT_NAMES)
@@ -124,10 +126,8 @@ def load_wikitext2(data_dir: Path | None, prefer: WikiTextVariant = "raw") -> Te
             load_hub_split(HUB_DATASET_ID, HUB_CONFIGS[variant], split) for split in SPLIT_NAMES
         ]
         train, test = map(_join_rows, splits)
-        origin, version = (
-            f"hub {HUB_DATASET_ID} {HUB_CONFIGS[variant]}",
-            get_split_version(splits[0]),
-        )
+        origin = f"hub {HUB_DATASET_ID} {HUB_CONFIGS[variant]}"
+        version = get_split_version(splits[0])
     return _make_text_dataset(
         [train],
         [test],

@@ -246,7 +246,8 @@ def align_auto_tokenizer(directory: Path) -> None:
         return
     if not get_tokenizer_notes(tokenizer):
         return
-    spec, backend = read_json_config(directory / TOKENIZER_JSON), tokenizer.backend_tokenizer
+    spec = read_json_config(directory / TOKENIZER_JSON)
+    backend = tokenizer.backend_tokenizer
     if spec.get("post_processor") is None and backend.post_processor is not None:
         spec["post_processor"] = json.loads(backend.post_processor.__getstate__())
         write_atomic(directory / TOKENIZER_JSON, to_json(spec))

@@ -18,7 +18,8 @@ def quiet_transformers() -> Iterator[None]:
     from transformers.utils import logging as transformers_logging
 
     settings: Any = transformers_logging  # Partly untyped.
-    verbosity, bars = settings.get_verbosity(), settings.is_progress_bar_enabled()
+    verbosity = settings.get_verbosity()
+    bars = settings.is_progress_bar_enabled()
     settings.set_verbosity(logging.CRITICAL)
     settings.disable_progress_bar()
     try:

@@ -46,21 +46,26 @@ class CheckpointTimer:
         should_stop: Callable[[], bool] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._every_s, self._agree, self._should_stop = every_s, agree, should_stop
+        self._every_s = every_s
+        self._agree = agree
+        self._should_stop = should_stop
         self._clock = clock
         self._started_s = self._saved_s = self._decided_s = clock()
-        self._next_step, self._stride = 0, 0
+        self._next_step = 0
+        self._stride = 0
 
     def poll(self, step: int) -> CheckpointDecision:
         """Return the decision for a global step, which is the same on all ranks."""
         if step < self._next_step:
             return CheckpointDecision()
-        now_s, stop = self._clock(), self._should_stop is not None and self._should_stop()
+        now_s = self._clock()
+        stop = self._should_stop is not None and self._should_stop()
         save = stop or now_s - self._saved_s >= self._every_s
         if self._agree is not None:
             proposal = json.dumps([save, stop, self._choose_stride(now_s)])
             save, stop, self._stride = json.loads(self._agree(f"checkpoint/{step}", proposal))
-            self._next_step, self._decided_s = step + self._stride, now_s
+            self._next_step = step + self._stride
+            self._decided_s = now_s
         return CheckpointDecision(save, stop)
 
     def mark_saved(self) -> None:

@@ -45,7 +45,8 @@ def run_until_all_finish(work: Iterable[object], world: TorchrunWorld, timeout_s
             dist.all_reduce(num_busy)
         return bool(num_busy)
 
-    reported_s, pieces = time.monotonic(), iter(work)
+    reported_s = time.monotonic()
+    pieces = iter(work)
     try:
         while True:
             next(pieces)

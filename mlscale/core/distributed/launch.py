@@ -108,7 +108,8 @@ def report_startup_failure(world: TorchrunWorld, error: MlscaleError) -> None:
 
 def explain_missing_rank(session: RankSession, error: MissingRankError) -> MlscaleError:
     """Publish that a rank is missing, and return the first failure that any rank has published."""
-    world, rank = session.world, error.rank
+    world = session.world
+    rank = error.rank
     if rank is None and world.size == 2:
         rank = 1 - world.rank
     message = error.message if rank is None else error.describe(session.describe_rank(rank))

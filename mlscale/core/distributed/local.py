@@ -96,7 +96,9 @@ def _collect_until_stopped(
 ) -> None:
     """Collect the ranks' events. Once all ranks train, Ctrl-C asks them to save and exit."""
     stop_request = collector.logged_epochs.path.with_name(STOP_REQUEST_FILE)
-    interrupts, stopped, is_reported = None, set(), False
+    interrupts = None
+    stopped = set()
+    is_reported = False
 
     def forward_interrupts() -> Iterator[JobEvent]:
         nonlocal interrupts, is_reported
@@ -225,7 +227,8 @@ class EpochCollector(ABC):
     def __init__(self, directory: Path, world_size: int, start_epoch: int) -> None:
         self.logged_epochs = EpochCounter(directory / "logged-epochs")
         self.logged_epochs.count = start_epoch
-        self.alive, self.starting = set(range(world_size)), set(range(world_size))
+        self.alive = set(range(world_size))
+        self.starting = set(range(world_size))
         self._reports: dict[int, dict[int, dict[str, Any]]] = {}
 
     @abstractmethod

@@ -102,7 +102,8 @@ class RankMonitor:
     """
 
     def __init__(self, rank: int, num_ranks: int) -> None:
-        self._rank, self._ranks = rank, range(num_ranks)
+        self._rank = rank
+        self._ranks = range(num_ranks)
         self.num_exchanges = 0
         self.timeout_hint: str | None = None
 

@@ -60,7 +60,8 @@ class RankSession:
     """
 
     def __init__(self, store: Store, world: TorchrunWorld, timeout_s: float) -> None:
-        self.world, self.timeout_s = world, timeout_s
+        self.world = world
+        self.timeout_s = timeout_s
         self.prefix = None if world.rank else f"mlscale/{secrets.token_hex(16)}"
         self.device = "cpu"
         self._store = TimeoutStore(store, timeout_s)
@@ -224,7 +225,8 @@ class RankSession:
     ) -> dict[int, Any]:
         """Return the value of each rank's key. Any rank's heartbeat restarts the timeout."""
         values: dict[int, Any] = {}
-        deadline_s, last_beat = time.monotonic() + self.timeout_s, None
+        deadline_s = time.monotonic() + self.timeout_s
+        last_beat = None
         while True:
             if on_poll is not None:
                 on_poll()
@@ -236,7 +238,8 @@ class RankSession:
             self.raise_if_failed()
             beat = self._store.get(f"{self.prefix}/heartbeat") if self.prefix else None
             if beat != last_beat:
-                deadline_s, last_beat = time.monotonic() + self.timeout_s, beat
+                deadline_s = time.monotonic() + self.timeout_s
+                last_beat = beat
             if time.monotonic() >= deadline_s:
                 missing = sorted(keys.keys() - values.keys())
                 names = ", ".join(map(self.describe_rank, missing[:MAX_LISTED_RANKS]))

@@ -38,7 +38,8 @@ class TimeoutStore:
     """
 
     def __init__(self, store: Store, timeout_s: float) -> None:
-        self._store, self.timeout_s = store, timeout_s
+        self._store = store
+        self.timeout_s = timeout_s
         self._failure: str | None = None
 
     def set(self, key: str, value: str) -> None:

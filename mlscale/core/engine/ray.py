@@ -244,7 +244,8 @@ def _add_host_to_failure(event: JobEvent, worker: WorkerStarted | None) -> JobEv
         return event
     if not worker.has_cwd:
         location += f", where the working directory {Path.cwd()} does not exist"
-    message, hint = f"{location}: {event.error.message}", event.error.hint
+    message = f"{location}: {event.error.message}"
+    hint = event.error.hint
     if isinstance(event.error, UserError):  # The driver has already accepted the same input.
         return replace(event, error=UserError(message, hint or _MISSING_INPUT_HINT))
     return replace(event, error=WorkFailed(message, hint))

@@ -93,7 +93,8 @@ class _OutputTracker:
     """Finds the output files that a job has written since they were last sent to the driver."""
 
     def __init__(self, workspace: JobWorkspace, root: Path) -> None:
-        self._workspace, self._root = workspace, root
+        self._workspace = workspace
+        self._root = root
         self._versions = self._scan()
 
     def take_changes(self) -> JobFiles:

@@ -23,7 +23,8 @@ def find_mismatches(
     mismatches = []
     for label, sources in metric_set.conditions.items():
         for source in sources if isinstance(sources, tuple) else (sources,):
-            value, baseline_value = _read(source, document), _read(source, baseline)
+            value = _read(source, document)
+            baseline_value = _read(source, baseline)
             if value is not None and baseline_value is not None:
                 break
         if value != baseline_value:
@@ -35,7 +36,8 @@ def find_mismatches(
 
 def _compare_test_sets(document: Mapping[str, Any], baseline: Mapping[str, Any]) -> str:
     """Describe how the test examples differ, if both results record them and they do."""
-    own, other = document.get("test_set"), baseline.get("test_set")
+    own = document.get("test_set")
+    other = baseline.get("test_set")
     if not (own and other and isinstance(own, Mapping) and isinstance(other, Mapping)):
         return ""
     for key in ("selection", "examples"):
@@ -97,7 +99,8 @@ def list_differences(
     config: Mapping[str, Any], baseline_config: Mapping[str, Any]
 ) -> list[dict[str, Any]]:
     """Return one row for each setting that differs between a run and its baseline."""
-    settings, baseline_settings = flatten_config(config), flatten_config(baseline_config)
+    settings = flatten_config(config)
+    baseline_settings = flatten_config(baseline_config)
     return [
         {"setting": name, "run": value, "baseline": baseline_settings[name]}
         for name, value in settings.items()

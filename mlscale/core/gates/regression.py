@@ -193,7 +193,8 @@ def _parse_selector(selector: str) -> tuple[str, Direction | None]:
 
 def rescale_count(metric: Mapping[str, Any], num_samples: Any) -> dict[str, Any]:
     """Return a count of successes as the count that its rate gives over `num_samples` samples."""
-    value, own_samples = metric["value"], metric.get("n")
+    value = metric["value"]
+    own_samples = metric.get("n")
     if not all(map(is_finite_number, (value, own_samples, num_samples))) or not own_samples:
         return dict(metric)
     return {"value": value * num_samples / own_samples, "ci95": None, "n": num_samples}
@@ -216,7 +217,8 @@ def evaluate_regression(
     outcome["baseline"] = reference if has_reference else None
     outcome["baseline_ci95"] = baseline_metric.get("ci95")
     if not has_reference:
-        outcome["threshold"], outcome["passed"] = None, False
+        outcome["threshold"] = None
+        outcome["passed"] = False
         outcome["reason"] = "the baseline has no finite value"
     return outcome
 

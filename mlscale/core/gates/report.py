@@ -63,7 +63,8 @@ def summarize_gates(gates: Sequence[GateOutcome]) -> Iterator[SummaryBlock]:
 
 
 def _format_value_and_threshold(gate: GateOutcome) -> tuple[str, str]:
-    value, threshold = gate["value"], gate["threshold"]
+    value = gate["value"]
+    threshold = gate["threshold"]
     if value is None or threshold is None:
         return format_value(value), format_value(threshold)
     return format_distinct(value, threshold)

@@ -48,7 +48,8 @@ class Fingerprint:
 
 def get_input_name(path: Path) -> str:
     """Return the name under which a path is recorded. It survives moving the whole project."""
-    absolute, cwd = path.absolute(), Path.cwd()
+    absolute = path.absolute()
+    cwd = Path.cwd()
     return str(absolute.relative_to(cwd) if absolute.is_relative_to(cwd) else absolute)
 
 
@@ -102,7 +103,10 @@ def _fingerprint_directory(
 ) -> Fingerprint:
     names = sorted(_list_files(folder, suffixes, recursive, exclude))
     is_large = len(names) > MAX_HASHED_FILES
-    digests, digest_lines, mtime_lines, root = {}, _LineHash(), _LineHash(), str(folder)
+    digests = {}
+    digest_lines = _LineHash()
+    mtime_lines = _LineHash()
+    root = str(folder)
     for name in names:
         try:
             digest, mtime = _stat_file(f"{root}/{name}") if is_large else _hash_file(folder / name)
@@ -181,7 +185,8 @@ class _LineHash:
     def __init__(self) -> None:
         import xxhash
 
-        self.state, self.is_empty = xxhash.xxh3_128(), True
+        self.state = xxhash.xxh3_128()
+        self.is_empty = True
 
     def add(self, line: str) -> None:
         self.state.update(os.fsencode(line if self.is_empty else f"\n{line}"))

@@ -127,7 +127,8 @@ class InputRecorder:
         """In a worker, return the inputs that have not yet been reported to the driver."""
         if not self._unsaved:
             return None
-        names, self._unsaved = sorted(self._unsaved), set()
+        names = sorted(self._unsaved)
+        self._unsaved = set()
         return WorkerInputReport(
             socket.gethostname(),
             tuple(self.fingerprints[name] for name in names if name in self.fingerprints),

@@ -59,7 +59,8 @@ def watch_user_code(module_name: str = "") -> Iterator[None]:
     Raises:
         UserError: The name now resolves to other code than in the run that is resumed.
     """
-    recorder, package = get_active_recorder(), module_name.partition(".")[0]
+    recorder = get_active_recorder()
+    package = module_name.partition(".")[0]
     if recorder is None or package == "mlscale":
         yield
         return
@@ -116,7 +117,8 @@ def _library_prefixes() -> tuple[str, ...]:
 @contextlib.contextmanager
 def pause_file_tracking() -> Iterator[None]:
     """Ignore the files that this thread opens in the block."""
-    was_paused, _thread_state.is_paused = getattr(_thread_state, "is_paused", False), True
+    was_paused = getattr(_thread_state, "is_paused", False)
+    _thread_state.is_paused = True
     try:
         yield
     finally:

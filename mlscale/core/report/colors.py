@@ -7,7 +7,8 @@ from __future__ import annotations
 
 COLOR_MAP_STOPS = ("#fffbe3", "#fddc8a", "#f8a05c", "#de5465", "#96226c", "#3c0f52")
 """Evenly spaced colors, from light to dark."""
-BLACK, WHITE = "#000000", "#ffffff"
+BLACK = "#000000"
+WHITE = "#ffffff"
 
 
 def level_to_color(level: float) -> str:

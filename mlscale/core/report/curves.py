@@ -30,7 +30,8 @@ MAX_PANELS = 12
 """Keys without a declared panel are plotted until the figure has this many panels."""
 MAX_CURVE_POINTS = 200
 """Longer curves are downsampled by averaging consecutive records."""
-NUM_PANEL_COLUMNS, PANEL_HEIGHT_IN = 2, 1.9
+NUM_PANEL_COLUMNS = 2
+PANEL_HEIGHT_IN = 1.9
 MAX_TITLE_LINE_CHARS = 36
 
 
@@ -163,7 +164,8 @@ def _plot_panel(
     axes: Axes, panel: Panel, curves: Mapping[str, Sequence[Curve]], labels: Sequence[str]
 ) -> None:
     """Plot one panel, with its own legend if it shows several keys."""
-    is_shared, has_several_runs = len(panel.curves) > 1, len(labels) > 1
+    is_shared = len(panel.curves) > 1
+    has_several_runs = len(labels) > 1
     handles = []
     for index, (key, key_label) in enumerate(panel.curves.items()):
         key_style = get_series_style(index)

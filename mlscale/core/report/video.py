@@ -180,11 +180,9 @@ def compute_gif_durations(num_frames: int, fps: float) -> list[int]:
 
 MIN_CAPTIONED_WIDTH_PX = 480  # Narrower frames are upscaled by an integer factor.
 CAPTION_FONT_FRACTION = 0.038  # Font size as a fraction of the frame width.
-CAPTION_BACKGROUND, CAPTION_LEFT_COLOR, CAPTION_RIGHT_COLOR = (
-    (24, 24, 28),
-    (170, 170, 178),
-    (255, 255, 255),
-)
+CAPTION_BACKGROUND = (24, 24, 28)
+CAPTION_LEFT_COLOR = (170, 170, 178)
+CAPTION_RIGHT_COLOR = (255, 255, 255)
 
 
 def add_frame_caption(
@@ -210,7 +208,8 @@ def _render_caption(width: int, rows: Sequence[tuple[str, str]]) -> NDArray[np.u
     """Render the caption lines as an image that is `width` pixels wide."""
     size = round(width * CAPTION_FONT_FRACTION)
     font: Any = ImageFont.load_default(size)
-    margin, line_height = size // 2, round(1.4 * size)
+    margin = size // 2
+    line_height = round(1.4 * size)
     strip = Image.new("RGB", (width, line_height * len(rows) + margin), CAPTION_BACKGROUND)
     draw = ImageDraw.Draw(strip)
     for index, (left, right) in enumerate(

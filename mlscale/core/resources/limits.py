@@ -195,7 +195,8 @@ def _list_cgroup_dirs(controller: str) -> Iterator[Path]:
         if match[3] == "cgroup" and controller not in match[4].split(","):
             continue
         # Without a cgroup namespace, a container mounts only its own subtree of the hierarchy.
-        cgroup, subtree = cgroups[match[3]], _unescape_mount_path(match[1])
+        cgroup = cgroups[match[3]]
+        subtree = _unescape_mount_path(match[1])
         if cgroup.is_relative_to(subtree) and ".." not in cgroup.parts:
             mount_dir = SYSTEM_ROOT / _unescape_mount_path(match[2]).lstrip("/")
             relative = cgroup.relative_to(subtree)

@@ -38,7 +38,8 @@ def translate_out_of_memory(error: BaseException, hint: str = DEFAULT_HINT) -> W
         return None
     translated = WorkFailed(message, hint)
     if isinstance(error, MlscaleError):
-        translated.partial, translated.worker_traceback = error.partial, error.worker_traceback
+        translated.partial = error.partial
+        translated.worker_traceback = error.worker_traceback
     return translated
 
 

@@ -114,7 +114,8 @@ def fit_sweep(
     local_engine: Any = engine
     if engine.is_remote or settings.workers or (engine.device or "cpu").startswith("cuda"):
         return engine
-    capacity, job = Capacity(), list(estimate_job(config))
+    capacity = Capacity()
+    job = list(estimate_job(config))
     num_wanted = min(getattr(engine, "num_workers", 1), settings.seeds * jobs_per_seed)
     num_workers = _find_largest(
         lambda count: capacity.find_shortage(in_workers(job, count * margin)) is None, 1, num_wanted
@@ -170,12 +171,14 @@ class _Setting:
 
 def _find_setting(config: Any, key: str) -> _Setting | None:
     """Return the setting for a dotted key, or None if the config lacks it or leaves it unset."""
-    value, has_flag = config, True
+    value = config
+    has_flag = True
     for name in key.split("."):
         if name not in getattr(value, "__dataclass_fields__", ()):
             return None
         field: dataclasses.Field[Any] = value.__dataclass_fields__[name]
-        value, has_flag = getattr(value, name), has_flag and field.metadata.get("flag", True)
+        value = getattr(value, name)
+        has_flag = has_flag and field.metadata.get("flag", True)
     if not value:
         return None
     prefix = key.removesuffix(name)

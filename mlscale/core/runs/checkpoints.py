@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 NUM_KEPT_CHECKPOINTS = 2
-CHECKPOINT_TENSORS_FILE, CHECKPOINT_STATE_FILE = "tensors.safetensors", "state.json"
+CHECKPOINT_TENSORS_FILE = "tensors.safetensors"
+CHECKPOINT_STATE_FILE = "state.json"
 TEMPORARY_CHECKPOINT_PATTERN = re.compile(r"\.\d+\.(tmp|old)")
 SAFETENSORS_DTYPES = {
     "bool": "BOOL",
@@ -65,7 +66,8 @@ def save_checkpoint(
         WorkFailed: The disk is full. Earlier checkpoints are unaffected.
         UserError: The checkpoint cannot be written, e.g. because another file has its name.
     """
-    target, temporary = directory / str(step), directory / f".{step}.tmp"
+    target = directory / str(step)
+    temporary = directory / f".{step}.tmp"
     with translate_write_errors(target):
         _remove_leftovers(directory)
         temporary.mkdir(parents=True)
@@ -94,7 +96,8 @@ def _write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> None:
     import torch
 
     names = sorted(tensors, key=lambda name: -tensors[name].element_size())  # keeps them aligned
-    entries, end = {}, 0
+    entries = {}
+    end = 0
     for name in names:
         tensor = tensors[name]
         dtype = SAFETENSORS_DTYPES.get(str(tensor.dtype).removeprefix("torch."))

@@ -86,7 +86,8 @@ def verify_inputs(run_path: Path, manifest: RunManifest, *, allow_missing: bool)
     Raises:
         UserError: An input has changed.
     """
-    changes, missing = [], []
+    changes = []
+    missing = []
     for stored in manifest.inputs:
         if stored.kind == "digest":
             continue

@@ -139,7 +139,8 @@ def _create_default_run_dir(study: str, name: str, seed: int) -> Path:
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     label = re.sub(r"[^A-Za-z0-9_.]+", "-", name).strip("-")[:40] or "run"
     base = DEFAULT_RUNS_DIR / study / f"{stamp}-{label}-s{seed}"
-    path, number = base, 1
+    path = base
+    number = 1
     with translate_write_errors(base):
         while True:
             try:
@@ -181,10 +182,12 @@ def find_changed_fields(config: DataclassInstance, earlier: Mapping[str, Any]) -
     `trust` and fields marked `may_change` are ignored. Nested fields have dotted names, like their
     flags. A field missing from `earlier`, which an older version wrote, takes its default.
     """
-    now, earlier = to_dict(config), fill_missing_defaults(type(config), earlier)
+    now = to_dict(config)
+    earlier = fill_missing_defaults(type(config), earlier)
     changed = []
     for field in dataclasses.fields(config):
-        value, before = getattr(config, field.name), earlier.get(field.name)
+        value = getattr(config, field.name)
+        before = earlier.get(field.name)
         may_change = field.metadata.get("may_change") or field.name == TRUST_FIELD
         if now[field.name] == before or may_change:
             continue

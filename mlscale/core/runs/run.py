@@ -119,10 +119,8 @@ class Run:
 
     def keep_manifest(self, policy: RunPolicy, stored: RunManifest) -> None:
         """Maintain `run_manifest.json` from now on, starting from the stored content."""
-        self._policy, self._manifest = (
-            policy,
-            dataclasses.replace(stored, launch_id=get_launch_id()),
-        )
+        self._policy = policy
+        self._manifest = dataclasses.replace(stored, launch_id=get_launch_id())
         if not policy.recomputes:
             self.inputs = InputRecorder(
                 self.path, stored.inputs, self._save_manifest, stored.user_entries

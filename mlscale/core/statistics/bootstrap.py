@@ -247,7 +247,10 @@ def _build_improvement_statistic(
     """
     if len(x) != len(y):
         raise ValueError(f"expected the same games on both sides, got {len(x)} and {len(y)}")
-    codes_x, codes_y, weights, offsets = [], [], [], []
+    codes_x = []
+    codes_y = []
+    weights = []
+    offsets = []
     num_codes = num_y = 0
     for x_R, y_S in zip(x, y, strict=True):
         distinct_D, codes = np.unique(np.concatenate([x_R, y_S]), return_inverse=True)
@@ -257,7 +260,8 @@ def _build_improvement_statistic(
         offsets.append(np.full(distinct_D.size, num_y))
         num_codes += distinct_D.size
         num_y += y_S.size
-    weight_D, offset_D = np.concatenate(weights), np.concatenate(offsets)
+    weight_D = np.concatenate(weights)
+    offset_D = np.concatenate(offsets)
     num_x = sum(x_R.size for x_R in x)
 
     def statistic(codes_BN: FloatArray) -> FloatArray:

@@ -92,7 +92,9 @@ def ratio_interval(numerators_N: ArrayLike, denominators_N: ArrayLike) -> Confid
     form_22 = (
         np.outer(means_2, means_2) - t_quantile(num_units - 1) ** 2 * np.cov(pairs_2N) / num_units
     )
-    a, b, c = float(form_22[1, 1]), float(form_22[0, 1]), float(form_22[0, 0])
+    a = float(form_22[1, 1])
+    b = float(form_22[0, 1])
+    c = float(form_22[0, 0])
     root = math.sqrt(max(b * b - a * c, 0.0))
     low = c / (b + root) if c > 0 and b + root > 0 else 0.0
     return low, max((b + root) / a, low) if a > 0 else math.inf

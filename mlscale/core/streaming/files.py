@@ -51,7 +51,8 @@ class WeightsReader:
     def __init__(self, path: Path) -> None:
         self._path = path.resolve()
         status = self._path.stat()
-        self.size, self._modified = status.st_size, status.st_mtime_ns
+        self.size = status.st_size
+        self._modified = status.st_mtime_ns
 
     def read_into(self, buffer: memoryview, offset: int) -> None:
         """Fill the buffer with the bytes that start at `offset`.
@@ -92,7 +93,8 @@ def read_safetensors_lazily(path: Path) -> tuple[dict[str, Tensor], dict[str, st
     for name, entry in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
         if entry["dtype"] not in SAFETENSORS_DTYPES:
             raise ValueError(f"{name} has the unsupported dtype {entry['dtype']}")
-        dtype, (start, stop) = SAFETENSORS_DTYPES[entry["dtype"]], entry["data_offsets"]
+        dtype = SAFETENSORS_DTYPES[entry["dtype"]]
+        start, stop = entry["data_offsets"]
         if data_start + start != end or stop - start != math.prod(entry["shape"]) * dtype.itemsize:
             raise ValueError(f"{name} has invalid offsets")
         tensors[name] = LazyTensor.from_source(FileSource(reader, end, dtype), entry["shape"])
@@ -175,7 +177,8 @@ def attach_torch_file(state: Mapping[str, Tensor], path: Path) -> dict[str, Tens
             tensors[name] = torch.empty(tensor.shape, dtype=tensor.dtype)
             continue
         # Tensors may be views of one flat buffer, as in FSDP. Each gets only its own range.
-        numel, start = compute_span(tensor.shape, tensor.stride()), int(tensor.storage_offset())
+        numel = compute_span(tensor.shape, tensor.stride())
+        start = int(tensor.storage_offset())
         if (start + numel) * tensor.element_size() > tensor.untyped_storage().nbytes():
             return None
         source = FileSource(reader, offset + start * tensor.element_size(), tensor.dtype)

@@ -13,11 +13,13 @@ if TYPE_CHECKING:
 
 class _ReadCache:
     def __init__(self, max_bytes: int) -> None:
-        self.max_bytes, self.num_bytes = max_bytes, 0
+        self.max_bytes = max_bytes
+        self.num_bytes = 0
         self.values: dict[Hashable, Tensor] = {}
 
     def clear(self) -> None:
-        self.values, self.num_bytes = {}, 0
+        self.values = {}
+        self.num_bytes = 0
 
 
 _caches = [_ReadCache(0)]

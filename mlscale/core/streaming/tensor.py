@@ -231,7 +231,8 @@ def _take_snapshot(tensor: LazyTensor) -> _Snapshot:
 
 def _read(tensor: LazyTensor, *, copy: bool = False) -> Tensor:
     """Return the values of a tensor. Without `copy`, they may be shared with the read cache."""
-    view, device = _take_snapshot(tensor), tensor.device
+    view = _take_snapshot(tensor)
+    device = tensor.device
 
     def read() -> Tensor:
         enforce_memory_limit()  # Otherwise, heap fragmentation grows with the depth of the model.
@@ -295,16 +296,21 @@ def _copy(func: Any, tensor: LazyTensor, options: dict[str, Any]) -> Any:
 
 def _convert(tensor: LazyTensor, **options: Any) -> Tensor:
     """Copy a tensor to another dtype or device, as `_to_copy` does, without reading it."""
-    dtype, device = options.get("dtype") or tensor.dtype, options.get("device") or tensor.device
+    dtype = options.get("dtype") or tensor.dtype
+    device = options.get("device") or tensor.device
     if device.type == "meta":
         return _to_meta(tensor).to(dtype)
-    snapshot, layout, numel = _take_snapshot(tensor), _to_meta(tensor), tensor.lazy_storage.numel
-    source, copy_layout = snapshot.source, layout.clone()
+    snapshot = _take_snapshot(tensor)
+    layout = _to_meta(tensor)
+    numel = tensor.lazy_storage.numel
+    source = snapshot.source
+    copy_layout = layout.clone()
     if _is_repacked(options):
         copy_layout = copy_layout.contiguous()
     if copy_layout.stride() != layout.stride():
         source = ComputedSource(snapshot.read, tensor.dtype)
-        layout, numel = copy_layout.contiguous(), tensor.numel()
+        layout = copy_layout.contiguous()
+        numel = tensor.numel()
     if dtype != tensor.dtype:
         source = ConvertedSource(source, dtype)
     return LazyTensor(LazyStorage(source, numel), layout, device)
@@ -418,7 +424,8 @@ def _is_like(other: Any, tensor: LazyTensor) -> bool:
 
 def _record_edit(tensor: LazyTensor, edit: Callable[[Tensor], object]) -> None:
     """Make every later read apply an in-place function to the values that `tensor` views."""
-    view, storage = _take_snapshot(tensor), tensor.lazy_storage
+    view = _take_snapshot(tensor)
+    storage = tensor.lazy_storage
     # Only a contiguous view's own range is recomputed, e.g. one expert of a fused weight.
     is_compact = _to_meta(tensor).clone().stride() == tensor.stride()
     start, length = (view.offset, tensor.numel()) if is_compact else (0, storage.numel)

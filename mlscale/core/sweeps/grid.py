@@ -236,7 +236,8 @@ class GridProgress:
         if event.job.key in self._resumed_keys:
             self._resumed_keys.remove(event.job.key)
             self._initial_done += self._done[event.job.key]
-        done, total = sum(self._done.values()), sum(self._sizes.values())
+        done = sum(self._done.values())
+        total = sum(self._sizes.values())
         rate = (done - self._initial_done) / max(time.monotonic() - self._start_s, 1e-3)
         speed = f", {rate:,.0f} {self._unit.removesuffix('s')}s/s" if rate >= 1 else ""
         self._reporter.progress(done, total, f"{event.job.key}{speed}")

@@ -40,7 +40,8 @@ def run_tuned_sweep(
     if num_tuning_seeds is None or num_tuning_seeds >= len(sweep.seeds):
         return run_jobs(grid)
     (method_axis,) = sweep.axes.keys() - {LR_AXIS}
-    methods, lrs = sweep.axes[method_axis], sweep.axes[LR_AXIS]
+    methods = sweep.axes[method_axis]
+    lrs = sweep.axes[LR_AXIS]
     tuning = replace(sweep, seeds=sweep.seeds[:num_tuning_seeds])
 
     def get_keys(method: str, lr: float, seeds: range) -> set[str]:

@@ -68,7 +68,9 @@ class SweepModels:
     """
 
     def __init__(self, run: Run, grid: JobGrid, selection: ModelSelection) -> None:
-        self._run, self._grid, self._selection = run, grid, selection
+        self._run = run
+        self._grid = grid
+        self._selection = selection
         self._dirs: dict[str, str] = {}
         if run.path is None or selection.mode == "none":
             return

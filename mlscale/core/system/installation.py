@@ -42,7 +42,8 @@ def find_installation_mismatch(actual: Mapping[str, str], expected: Mapping[str,
 @functools.cache
 def _compute_source_digest() -> str:
     """Hash the package's Python files: two checkouts can differ under one version number."""
-    root, digest = Path(__file__).parents[2], hashlib.sha256()
+    root = Path(__file__).parents[2]
+    digest = hashlib.sha256()
     for name in sorted(path.relative_to(root).as_posix() for path in root.rglob("[!.]*.py")):
         source = (root / name).read_bytes().replace(b"\r\n", b"\n")
         digest.update(f"{name}\0{len(source)}\0".encode() + source)

@@ -28,7 +28,8 @@ TERMINATION_SIGNALS = (signal.SIGTERM, *NOTIFICATION_SIGNALS)
 INTERRUPT_SIGNALS = (signal.SIGINT, *TERMINATION_SIGNALS)
 # Wrappers such as `timeout` forward a signal that the whole process group already received.
 SIGNAL_DEBOUNCE_S = 0.5
-STDOUT_DESCRIPTOR, STDERR_DESCRIPTOR = 1, 2
+STDOUT_DESCRIPTOR = 1
+STDERR_DESCRIPTOR = 2
 
 _deferrals: list[InterruptState] = []
 
@@ -57,7 +58,8 @@ class InterruptState:
         discard_disconnected_output()
         now_s = time.monotonic()
         if not self.pending:
-            self.pending, self._received_s = True, now_s
+            self.pending = True
+            self._received_s = now_s
             if self._on_interrupt is not None:
                 self._on_interrupt()
         elif signum == signal.SIGINT and now_s - self._received_s >= SIGNAL_DEBOUNCE_S:

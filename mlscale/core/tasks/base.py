@@ -223,7 +223,8 @@ class TrainingTask:
         Raises:
             UserError: An example cannot be read.
         """
-        dataset, size = self.train if split == "train" else self.test, len(indices)
+        dataset = self.train if split == "train" else self.test
+        size = len(indices)
         if not self.is_custom and not self.has_random_transforms:
             inputs, targets = dataset.take(indices)
             return Batch(inputs, targets, size, targets.numel())

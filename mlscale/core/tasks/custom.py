@@ -163,7 +163,8 @@ def _check_field_types(definition: Task) -> None:
 
 
 def _wrap_dataset(definition: Task, split: str, model: nn.Module) -> CollatedDataset:
-    dataset, name = getattr(definition, split), f"Task.{split}"
+    dataset = getattr(definition, split)
+    name = f"Task.{split}"
     is_map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     is_other = isinstance(dataset, IterableDataset | DataLoader | str | torch.Tensor)
     if is_other or not is_map_style:
@@ -197,7 +198,8 @@ def _hash_examples(*datasets: CollatedDataset) -> tuple[str, bool]:
                 values = tensor.to_dense().flatten()[:NUM_HASHED_VALUES].tolist()
                 yield " ".join(f"{value:.3g}" for value in values)
 
-    sizes, examples = [str(len(dataset)) for dataset in datasets], list(describe_examples())
+    sizes = [str(len(dataset)) for dataset in datasets]
+    examples = list(describe_examples())
     is_reproducible = examples == list(describe_examples())
     return hash_texts(sizes + examples if is_reproducible else sizes), is_reproducible
 

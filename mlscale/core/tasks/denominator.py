@@ -120,7 +120,8 @@ def split_on_random_logits(
     Returns:
         An empty list if the loss needs the model's other outputs, or values in another range.
     """
-    loss, targets = objective.logits_loss, list_tensors(batch.targets)
+    loss = objective.logits_loss
+    targets = list_tensors(batch.targets)
     if loss is None or example_logits is None or not targets or batch.size < 2:
         return []
     if any(target.shape[:1] != (batch.size,) for target in targets):

@@ -99,7 +99,8 @@ def iter_test_batches(
     task: TrainingTask, device: str, loader_workers: int | None
 ) -> Generator[Batch]:
     """Yield the test set in batches on a device. Nothing is loaded before the first `next`."""
-    size, batch_size = len(task.test), _choose_batch_size(task)
+    size = len(task.test)
+    batch_size = _choose_batch_size(task)
     requests = [
         BatchRequest(np.arange(start, min(start + batch_size, size)), derive_seed(0, "test", start))
         for start in range(0, size, batch_size)
@@ -155,7 +156,8 @@ class LossAccumulator:
         num_correct: Tensor | None = None,
     ) -> None:
         """Add a batch's mean loss, given its denominator. NaN predictions make the loss NaN."""
-        layout, loss = self._objective.labels, loss.float()
+        layout = self._objective.labels
+        loss = loss.float()
         if logits is not None and not self._objective.is_cross_entropy:  # which propagates them
             is_nan = logits.isnan()
             if layout is not None:
@@ -190,7 +192,8 @@ class _ModelScores:
     """One model's loss and metrics."""
 
     def __init__(self, task: TrainingTask, max_stored: int) -> None:
-        self._task, self._losses = task, LossAccumulator(task.objective)
+        self._task = task
+        self._losses = LossAccumulator(task.objective)
         self._metrics = MetricAccumulator(task.metrics, task.objective.labels, max_stored)
         self._metric_error: UserError | None = None
 

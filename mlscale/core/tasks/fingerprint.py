@@ -55,7 +55,8 @@ def compute_fingerprint(dataset: CollatedDataset, reporter: Reporter) -> dict[st
     Raises:
         UserError: An example cannot be read.
     """
-    total_hash, terms = 0, []
+    total_hash = 0
+    terms = []
     with seed_global_rngs(0), pause_file_tracking():
         for start in range(0, len(dataset), CHUNK_SIZE):
             indices = np.arange(start, min(start + CHUNK_SIZE, len(dataset)))
@@ -101,7 +102,8 @@ def _iter_leaves(value: Any) -> Iterator[NDArray[Any] | None]:
 
 def _summarize_example(leaves: list[Any]) -> tuple[int, float]:
     """Return the hash of an example's exact values, and its term of the checksum."""
-    digest, projection = hashlib.blake2b(digest_size=NUM_HASH_BYTES), 0.0
+    digest = hashlib.blake2b(digest_size=NUM_HASH_BYTES)
+    projection = 0.0
     for position, array in enumerate(leaves):
         digest.update(repr(array.shape).encode())
         if array.dtype.kind in "biu":

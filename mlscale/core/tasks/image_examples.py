@@ -59,7 +59,8 @@ class NormalizedImages:
     """
 
     def __init__(self, pixels: IndexedDataset, normalize: PixelNormalizer) -> None:
-        self.pixels, self.normalize = pixels, normalize
+        self.pixels = pixels
+        self.normalize = normalize
 
     @property
     def labels(self) -> NDArray[np.int64] | None:
@@ -113,7 +114,8 @@ class InMemoryImageDataset:
 
         self.x_N = torch.tensor(images.pixels_NCHW)  # Copy, since the source may be read-only.
         self.y_N = torch.tensor(images.labels_N)
-        self._labels_N, self._scale = images.labels_N, scale
+        self._labels_N = images.labels_N
+        self._scale = scale
 
     @property
     def labels(self) -> NDArray[np.int64]:

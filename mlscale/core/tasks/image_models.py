@@ -119,10 +119,8 @@ class BasicBlock(nn.Module):
 
     def __init__(self, in_channels: int, out_channels: int) -> None:
         super().__init__()
-        self.stride, self.num_new = (
-            1 if in_channels == out_channels else 2,
-            out_channels - in_channels,
-        )
+        self.stride = 1 if in_channels == out_channels else 2
+        self.num_new = out_channels - in_channels
         self.first = ConvBatchNorm(in_channels, out_channels, 3, self.stride)
         self.second = ConvBatchNorm(out_channels, out_channels, 3)
 

@@ -72,8 +72,11 @@ class LazyImageDataset:
         size: int,
         transform: Callable[..., Image.Image],
     ) -> None:
-        self._images, self._indices, self._size = images, indices, size
-        self._transform, self._labels_N = transform, images.labels_N[indices]
+        self._images = images
+        self._indices = indices
+        self._size = size
+        self._transform = transform
+        self._labels_N = images.labels_N[indices]
 
     @property
     def labels(self) -> NDArray[np.int64]:
@@ -154,7 +157,8 @@ def make_imagenet_task(
 
 
 def _load_from_directory(folder: Path) -> tuple[LabelledImages, LabelledImages, DataSource]:
-    train, test = list_images(folder / "train"), list_images(folder / "val")
+    train = list_images(folder / "train")
+    test = list_images(folder / "val")
     unmatched = sorted({*train.classes} ^ {*test.classes})
     if unmatched:
         raise UserError(

@@ -70,8 +70,10 @@ class BatchLoader:
         self._normalize = None
         if isinstance(images := getattr(task, split), NormalizedImages):
             raw: dict[str, Any] = {split: images.pixels}
-            task, self._normalize = replace(task, **raw), images.normalize
-        self._dataset, self._device = _RequestedBatches(task, split), device
+            task = replace(task, **raw)
+            self._normalize = images.normalize
+        self._dataset = _RequestedBatches(task, split)
+        self._device = device
         self.num_workers = choose_num_workers(task, device) if num_workers is None else num_workers
         self._requests = _RequestSampler()
         self._loader: DataLoader[Any] | None = None
@@ -167,7 +169,8 @@ class _RequestedBatches(Dataset[Any]):
     """A dataset that maps each `BatchRequest` to a batch."""
 
     def __init__(self, task: TrainingTask, split: Split) -> None:
-        self._task, self._split = task, split
+        self._task = task
+        self._split = split
 
     def __getitem__(self, request: BatchRequest) -> Batch | MlscaleError:
         try:

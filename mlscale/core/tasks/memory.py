@@ -51,7 +51,8 @@ class TaskFootprint:
 
     def count_model_bytes(self, config: TaskOptions, num_copies: int) -> int:
         """Return the size of the frozen weights and of `num_copies` of the trainable ones."""
-        trainable, frozen = self.trainable_bytes, self.frozen_bytes
+        trainable = self.trainable_bytes
+        frozen = self.frozen_bytes
         if self.causal is not None:
             trainable, frozen = self.causal.count_weight_bytes(config)
         return num_copies * trainable + frozen
@@ -107,7 +108,8 @@ def measure_task(
             task.causal_models, has_micro_batches=has_micro_batches
         )
         model = task.make_skeleton(0)
-    is_temporary, example_bytes = model is None, 0
+    is_temporary = model is None
+    example_bytes = 0
     model = task.make_model(0) if model is None else model
     if is_temporary and device == "cpu" and batch_size >= MIN_MEASURED_BATCH_SIZE:
         # Training reports the faults of a task, with more context.

@@ -60,7 +60,8 @@ class MetricAccumulator:
         layout: LabelLayout | None = None,
         max_stored: int = MAX_STORED_OUTPUTS,
     ) -> None:
-        self._names, self._max_stored = list(metrics), max_stored
+        self._names = list(metrics)
+        self._max_stored = max_stored
         self._stateful = {
             name: copy_stateful_metric(metric)
             for name, metric in metrics.items()
@@ -107,7 +108,8 @@ class MetricAccumulator:
         return {name: values[name] for name in self._names}
 
     def _compute_functions(self) -> dict[str, float]:
-        stored, functions = self._stored, self._functions
+        stored = self._stored
+        functions = self._functions
         if not stored:
             return {name: function.get_mean() for name, function in functions.items()}
         with contextlib.suppress(ShapeMismatchError):
@@ -130,11 +132,15 @@ class _MetricFunction:
     """A metric that is a function of outputs and targets."""
 
     def __init__(self, name: str, function: Callable[[Any, Any], Any], layout: LabelLayout) -> None:
-        self._name, self._function, self._layout = name, function, layout
+        self._name = name
+        self._function = function
+        self._layout = layout
         # The sums of values and weights, for each weighting that has not been refuted.
         self._sums = {unit: [0.0, 0.0] for unit in ("labels", "examples", "values")}
         self._previous: tuple[StoredOutputs, float] | None = None
-        self._is_verified, self._num_batches, self._problem = False, 0, ""
+        self._is_verified = False
+        self._num_batches = 0
+        self._problem = ""
 
     def evaluate(self, batch: StoredOutputs) -> float:
         """Return the function's value, or raise `UserError`."""
@@ -204,9 +210,11 @@ class _MetricFunction:
 
     def _verify_mean(self, batch: StoredOutputs, value: float) -> None:
         """Drop the weightings under which two parts do not average to their union."""
-        parts, expected = [], None
+        parts = []
+        expected = None
         if self._previous is not None:
-            parts, pair = [self._previous, (batch, value)], [self._previous[0], batch]
+            parts = [self._previous, (batch, value)]
+            pair = [self._previous[0], batch]
             try:
                 expected = self.evaluate(concatenate(pair))
             except ShapeMismatchError:
@@ -215,7 +223,8 @@ class _MetricFunction:
             middle = batch.size // 2
             halves = (batch.select(slice(middle)), batch.select(slice(middle, None)))
             labeled = [half for half in halves if half.size and self._get_weight(half, "labels")]
-            parts, expected = [(half, self._try_evaluate(half)) for half in labeled], value
+            parts = [(half, self._try_evaluate(half)) for half in labeled]
+            expected = value
         if len(parts) < 2 or any(math.isnan(part_value) for _, part_value in parts):
             return
         self._is_verified = True

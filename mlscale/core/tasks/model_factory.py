@@ -49,7 +49,8 @@ class ModelFactory:
             elif self._has_surviving_parameters(model):
                 model = copy.deepcopy(model)
             if any(param.dtype in HALF_DTYPES for param in model.parameters()):
-                model, self.has_half_weights = model.float(), True
+                model = model.float()
+                self.has_half_weights = True
             for module in model.modules():
                 if isinstance(module, nn.Embedding | nn.EmbeddingBag):
                     module.sparse = False  # the studies accumulate and exchange dense gradients

@@ -89,7 +89,8 @@ def _find_differentiable_scalars(outputs: Any) -> dict[str, Tensor]:
 
 
 def _detect_objective(call: ModelCall, targets: Any, loss: Loss | None) -> Objective:
-    outputs, logits = call.outputs, get_logits(call.outputs)
+    outputs = call.outputs
+    logits = get_logits(call.outputs)
     layout = _find_label_layout(logits, targets)
     objective = Objective(label_key=call.label_key, labels=layout)
     if loss is None and (call.label_key or targets is None):
@@ -127,7 +128,8 @@ def _add_denominator(
     """Set the most likely denominator, given the options of any cross-entropy in the loss."""
     if not is_integer_tensor(targets):
         return replace(objective, denominator=count_examples)
-    layout, weight = objective.labels or CLASSES_LAST, options.weight if options else None
+    layout = objective.labels or CLASSES_LAST
+    weight = options.weight if options else None
     if options is not None and options.ignore_index != IGNORE_INDEX:
         layout = replace(layout, ignore_index=options.ignore_index)
     denominator = LabelWeight(layout, None if weight is None else weight.detach().cpu().clone())
@@ -158,7 +160,8 @@ def _use_model_loss(
 ) -> Objective:
     """Use the model's own loss, and find the standard loss of its logits that equals it."""
     model_loss = _check_scalar(get_model_loss(outputs), "the model's loss")
-    logits, layout = get_logits(outputs), objective.labels
+    logits = get_logits(outputs)
+    layout = objective.labels
     candidates: list[tuple[Loss, LabelLayout | None]] = []
     if layout is not None:
         layout = replace(layout, ignore_index=options.ignore_index) if options else layout
@@ -190,7 +193,8 @@ def _make_cross_entropy(layout: LabelLayout, options: CrossEntropyOptions | None
 def _infer_shift(layout: LabelLayout, outputs: Any, labels: Tensor) -> LabelLayout | None:
     """Return the alignment whose labeled positions are those that affect the model's loss."""
     with contextlib.suppress(RuntimeError):
-        loss, logits = _read_model_loss(outputs, labels), cast("Tensor", get_logits(outputs))
+        loss = _read_model_loss(outputs, labels)
+        logits = cast("Tensor", get_logits(outputs))
         (gradient,) = torch.autograd.grad(loss, logits, retain_graph=True)
         affects_loss = (gradient != 0).any(layout.class_dim)
         for candidate in (replace(layout, shift=False), replace(layout, shift=True)):
@@ -325,7 +329,8 @@ def _check_no_broadcast(loss: Loss, logits: Tensor, targets: Any) -> None:
         return
     # A loss that broadcasts does not depend on which target belongs to which prediction.
     ramp = torch.linspace(0.1, 0.9, targets.numel(), dtype=targets.dtype)
-    predictions, ordered = ramp.reshape(logits.shape), ramp.reshape(targets.shape)
+    predictions = ramp.reshape(logits.shape)
+    ordered = ramp.reshape(targets.shape)
     value = _try_loss(loss, predictions, ordered)
     if math.isfinite(value) and _is_same(value, _try_loss(loss, predictions, ordered.flip(0))):
         raise UserError(
@@ -363,7 +368,8 @@ def _check_scalar(loss: Any, name: str) -> float:
 
 def check_labels(objective: Objective, outputs: Any, targets: Any) -> int | None:
     """Return the number of classes if the loss is a plain cross-entropy, and check the labels."""
-    layout, logits = objective.labels, get_logits(outputs)
+    layout = objective.labels
+    logits = get_logits(outputs)
     if layout is None or logits is None or not objective.is_cross_entropy:
         return None
     check_label_range(targets, logits.shape[layout.class_dim], "Task.train")

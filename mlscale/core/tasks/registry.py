@@ -123,7 +123,8 @@ def load_task(config: TaskOptions, *, lazy: bool = False) -> TrainingTask:
         UserError: The task is unknown or invalid, or its data is unavailable.
     """
     settings: Any = config  # The subclass declares `task`, `data_dir`, `max_train` and `seed`.
-    name, subset = settings.task, {"max_train": settings.max_train, "seed": settings.seed}
+    name = settings.task
+    subset = {"max_train": settings.max_train, "seed": settings.seed}
     if config.model is not None:
         from mlscale.core.tasks.pretrained.load import load_pretrained_task
 

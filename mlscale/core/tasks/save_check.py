@@ -49,7 +49,8 @@ def find_reload_problem(task: TrainingTask, model: Any, directory: Path) -> str 
         ]
         if changed:
             return f"it omits {format_truncated_list(changed, MAX_LISTED_TENSORS)}"
-        loss, reloaded_loss = _compute_loss(task, model), _compute_loss(task, reloaded)
+        loss = _compute_loss(task, model)
+        reloaded_loss = _compute_loss(task, reloaded)
     if math.isfinite(loss) and not math.isclose(
         loss, reloaded_loss, rel_tol=LOSS_TOLERANCE, abs_tol=1e-4
     ):
@@ -108,7 +109,8 @@ def _iter_rows(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
 
 def _compute_loss(task: TrainingTask, model: nn.Module) -> float:
     indices = np.arange(min(NUM_CHECKED_EXAMPLES, len(task.test)))
-    batch, dtype = task.get_batch(indices, split="test"), "float32"
+    batch = task.get_batch(indices, split="test")
+    dtype = "float32"
     if (models := task.causal_models) is not None:  # whole examples may not fit in one batch
         batch = models.make_probe_batch()
         dtype = models.options.dtype if models.checkpoint.has_adapter else dtype

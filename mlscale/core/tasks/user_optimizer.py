@@ -65,7 +65,8 @@ def describe_user_optimizer(
     optimizer: Optimizer, named_params: Sequence[tuple[str, Tensor]]
 ) -> Iterator[str]:
     """Yield notes on how the studies use the optimizer."""
-    name, lr = type(optimizer).__name__, optimizer.param_groups[0]["lr"]
+    name = type(optimizer).__name__
+    lr = optimizer.param_groups[0]["lr"]
     yield f"the task's optimizer replaces --optimizer: {name}, default lr {lr:g}"
     if any("initial_lr" in group for group in optimizer.param_groups):
         yield (

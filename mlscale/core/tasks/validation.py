@@ -63,7 +63,8 @@ def verify_loss_weights(
     Returns:
         The objective with that denominator, and a note if there is none.
     """
-    indices, logits = spread_indices(len(train), NUM_COLLATED_EXAMPLES), get_logits(example_outputs)
+    indices = spread_indices(len(train), NUM_COLLATED_EXAMPLES)
+    logits = get_logits(example_outputs)
     full_batch = Batch(*train.take(indices), len(indices), len(indices))
     loss_splits = []
     if not objective.is_cross_entropy:

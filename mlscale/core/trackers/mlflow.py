@@ -24,8 +24,10 @@ if TYPE_CHECKING:
 
     from mlscale.core.trackers.base import Point, RunInfo
 
-MAX_BATCH_METRICS, MAX_BATCH_PARAMS = 1000, 100
-MAX_KEY_LENGTH, MAX_VALUE_LENGTH = 250, 6000
+MAX_BATCH_METRICS = 1000
+MAX_BATCH_PARAMS = 100
+MAX_KEY_LENGTH = 250
+MAX_VALUE_LENGTH = 6000
 RUN_STATUSES = {"complete": "FINISHED", "interrupted": "KILLED", "unfinished": "KILLED"}
 COMMAND_TAG = "mlscale_command"
 RETRIES_ENV_VAR = "MLFLOW_HTTP_REQUEST_MAX_RETRIES"
@@ -65,7 +67,8 @@ class MlflowTracker:
         """
         state_file = Path(info.path, TRACKER_STATE_DIR, "mlflow.json")
         tags = {COMMAND_TAG: info.study, "mlscale_run_dir": info.path}
-        run, name = self._get_active_run(read_state(state_file).get("id")), Path(info.path).name
+        run = self._get_active_run(read_state(state_file).get("id"))
+        name = Path(info.path).name
         if run is None and (preset := self._get_active_run(os.environ.get("MLFLOW_RUN_ID"))):
             if COMMAND_TAG in preset.data.tags or preset.data.metrics:
                 tags["mlflow.parentRunId"] = preset.info.run_id
@@ -150,7 +153,8 @@ class MlflowTracker:
     def _log_metrics(self, values: Iterable[tuple[str, float, int]]) -> None:
         from mlflow.entities import Metric
 
-        metrics, seen = [], set()
+        metrics = []
+        seen = set()
         self._timestamp_ms = max(self._timestamp_ms + 1, time.time_ns() // 1_000_000)
         for key, value, step in values:
             if (key, step) in seen:  # A database merges equal values with equal timestamps.

@@ -61,7 +61,8 @@ class TrackerListener:
     """
 
     def __init__(self, name: str, run: Run) -> None:
-        self._name, self._run = name, run
+        self._name = name
+        self._run = run
         self._tracker: Tracker | None = None
         self._has_failed = False
         self._num_sent = 0
@@ -78,7 +79,9 @@ class TrackerListener:
         if num_records < self._num_sent and self._tracker is not None and not self._has_failed:
             with self._drop_on_failure():
                 self._tracker.finish("unfinished", {})
-            self._tracker, self._num_sent, self._steps_by_series = None, 0, {}
+            self._tracker = None
+            self._num_sent = 0
+            self._steps_by_series = {}
 
     def finish(self) -> None:
         """Send the remaining records and the run's result, and wait until they are stored."""
@@ -104,13 +107,15 @@ class TrackerListener:
         return self._tracker
 
     def _to_point(self, position: int, record: Mapping[str, Any]) -> Point:
-        series, values = "", _select_numbers(record)
+        series = ""
+        values = _select_numbers(record)
         if self._run.get_series is not None:
             with contextlib.suppress(KeyError):
                 series = f"{self._run.get_series(record)}/".lstrip("/")
         step, has_steps = self._steps_by_series.get(series, (-1, False))
         if step_key := next((key for key in STEP_KEYS if key in values), None):
-            step, has_steps = int(values[step_key]), True
+            step = int(values[step_key])
+            has_steps = True
         elif not has_steps:  # Otherwise this is a job's outcome, which belongs to its last step.
             step += 1
         self._steps_by_series[series] = step, has_steps

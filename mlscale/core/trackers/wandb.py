@@ -75,7 +75,9 @@ class WandbTracker:
         """Write the summary, and end the attempt as finished, preempted or failed."""
         summary = {FINAL_METRIC_PREFIX + name: value for name, value in metrics.items()}
         self._run.summary.update({**summary, "status": status})
-        directory, run_id, is_offline = Path(self._run.dir).parent, self._run.id, self._run.offline
+        directory = Path(self._run.dir).parent
+        run_id = self._run.id
+        is_offline = self._run.offline
         if status == "interrupted":
             self._run.mark_preempting()
         self._run.finish(exit_code=0 if status == "complete" else 1)

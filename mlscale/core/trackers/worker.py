@@ -29,8 +29,10 @@ POLL_INTERVAL_S = 0.2
 def main() -> None:
     """Pass the training process's messages to the tracker that the first argument names."""
     ignore_signals(INTERRUPT_SIGNALS)  # A scheduler signals every process of the job.
-    reference, parent_pid = sys.argv[1], int(sys.argv[2])
-    requests, errors = os.fdopen(os.dup(0), "rb"), os.dup(1)
+    reference = sys.argv[1]
+    parent_pid = int(sys.argv[2])
+    requests = os.fdopen(os.dup(0), "rb")
+    errors = os.dup(1)
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, 0)  # The client must neither prompt nor print.
     os.dup2(null, 1)

@@ -66,7 +66,8 @@ class FusedAttention:
             query, key, value = query.to(dtype), key.to(dtype), value.to(dtype)  # as autocast would
         if num_groups == 1 or _can_use_flash_attention(query, key, value):
             return self._attend(module, query, key, value, *args, **kwargs)
-        key, value = _repeat_heads(key, num_groups), _repeat_heads(value, num_groups)
+        key = _repeat_heads(key, num_groups)
+        value = _repeat_heads(value, num_groups)
         return self._attend(_UngroupedModule(module), query, key, value, *args, **kwargs)
 
 
@@ -84,7 +85,10 @@ class _UngroupedModule:
 
 def _can_use_flash_attention(query: Tensor, key: Tensor, value: Tensor) -> bool:
     # With a mask, Transformers repeats the heads itself. Only positional arguments are accepted.
-    mask, dropout, is_causal, enable_gqa = None, 0.0, False, True
+    mask = None
+    dropout = 0.0
+    is_causal = False
+    enable_gqa = True
     params = torch.backends.cuda.SDPAParams(query, key, value, mask, dropout, is_causal, enable_gqa)
     return torch.backends.cuda.can_use_flash_attention(params)
 

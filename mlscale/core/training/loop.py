@@ -51,7 +51,8 @@ class CheckpointManager:
     """
 
     def __init__(self, run: Run, unit: str = "step") -> None:
-        self._run, self._unit = run, unit
+        self._run = run
+        self._unit = unit
         self._saved_at = 0
 
     def steps(self) -> list[int]:
@@ -64,7 +65,8 @@ class CheckpointManager:
 
     def resume(self, trainable: Trainable) -> None:
         """Restore the latest checkpoint, if any, and roll the metrics log back to it."""
-        run, steps = self._run, self.steps()
+        run = self._run
+        steps = self.steps()
         if run.path is None or not steps:
             run.rewind(0)
             return
@@ -109,7 +111,8 @@ def run_training_loop(
     """
     checkpoints = CheckpointManager(run, unit)
     checkpoints.resume(trainable)
-    saved_at, saved_s = trainable.step, time.monotonic()
+    saved_at = trainable.step
+    saved_s = time.monotonic()
     with defer_interrupts() as interrupts:
         while trainable.step < last_step and not interrupts.pending:
             try:
@@ -127,7 +130,8 @@ def run_training_loop(
             by_steps = every_steps is not None and trainable.step - saved_at >= every_steps
             if by_steps or (every_s is not None and time.monotonic() - saved_s >= every_s):
                 checkpoints.save(trainable)
-                saved_at, saved_s = trainable.step, time.monotonic()
+                saved_at = trainable.step
+                saved_s = time.monotonic()
         if interrupts.pending:
             run.reporter.note(
                 f"interrupted at {unit} {trainable.step:,}: saving a checkpoint (press Ctrl-C "

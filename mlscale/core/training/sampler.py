@@ -16,7 +16,8 @@ class EpochSampler:
     """An endless stream of example indices that is reshuffled every epoch."""
 
     def __init__(self, num_examples: int, seed: int) -> None:
-        self._num_examples, self._seed = num_examples, seed
+        self._num_examples = num_examples
+        self._seed = seed
         self._shuffled: tuple[int, NDArray[np.int64]] = (-1, np.empty(0, np.int64))
 
     def take(self, begin: int, size: int) -> NDArray[np.int64]:
@@ -28,5 +29,6 @@ class EpochSampler:
                 order = make_rng(self._seed, "order", epoch).permutation(self._num_examples)
                 self._shuffled = epoch, order
             chunks.append(self._shuffled[1][offset : offset + size])
-            begin, size = begin + len(chunks[-1]), size - len(chunks[-1])
+            begin = begin + len(chunks[-1])
+            size = size - len(chunks[-1])
         return np.concatenate(chunks)

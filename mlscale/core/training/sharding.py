@@ -97,10 +97,12 @@ class Sharding:
     """
 
     def __init__(self, modules: list[Any], mesh: DeviceMesh) -> None:
-        self.modules, self.mesh = modules, mesh
+        self.modules = modules
+        self.mesh = mesh
         self.device = torch.device(mesh.device_type)
         self.shard_group = mesh.get_group(mesh.ndim - 1)
-        self.shard_index, self.num_shards = self.shard_group.rank(), self.shard_group.size()
+        self.shard_index = self.shard_group.rank()
+        self.num_shards = self.shard_group.size()
 
     def reshard(self) -> None:
         """Free unsharded parameters, which FSDP would keep using after their shards changed."""

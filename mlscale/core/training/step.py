@@ -78,7 +78,8 @@ class ManagedOptimizer:
     def __init__(
         self, optimizer: Optimizer, modules: Iterable[nn.Module] = (), dtype: str = "float32"
     ) -> None:
-        self.optimizer, self._modes = optimizer, TrainingModes(modules)
+        self.optimizer = optimizer
+        self._modes = TrainingModes(modules)
         self._params = list_optimized_parameters(optimizer)
         self.scaler = make_grad_scaler(dtype, self._params[0].device)
         self.has_modes = all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))

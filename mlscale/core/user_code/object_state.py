@@ -99,7 +99,8 @@ class ObjectState:
         excluded: Collection[str] = (),
         base: Tensor | None = None,
     ) -> None:
-        self._instance, self._excluded = instance, excluded
+        self._instance = instance
+        self._excluded = excluded
         self._converters = {**CONVERTERS, **converters}
         self._base = torch.zeros(1) if base is None else base
 
@@ -157,7 +158,8 @@ class ObjectState:
                 "define state_dict and load_state_dict, with a state of tensors and plain values",
             )
         view = {"shape": list(value.shape), "stride": value.stride()}
-        offset, key = value.storage_offset(), _identify_storage(value)
+        offset = value.storage_offset()
+        key = _identify_storage(value)
         if key == _identify_storage(self._base):
             return view | {"offset": offset - self._base.storage_offset()}
         size = value.untyped_storage().nbytes() // value.element_size()

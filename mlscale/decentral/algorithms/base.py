@@ -55,7 +55,8 @@ class Algorithm:
     """Whether the algorithm gossips with neighbors, rather than only taking global averages."""
 
     def __init__(self, x: Tensor, mixer: Any) -> None:
-        self.x, self.mixer = x, mixer
+        self.x = x
+        self.mixer = mixer
         self.step = 0
 
     @classmethod

@@ -83,7 +83,8 @@ def check_graph_compatible(choice: AlgorithmChoice, graph: Graph) -> list[str]:
         UserError: The algorithm diverges or is biased on this graph.
     """
     cls = find_algorithm(choice)
-    algorithm, needs_symmetry = get_algorithm_name(cls), issubclass(cls, DecentLaM | D2)
+    algorithm = get_algorithm_name(cls)
+    needs_symmetry = issubclass(cls, DecentLaM | D2)
     if not cls.uses_graph:
         return []
     rounds = [graph.at(step) for step in range(graph.period or NUM_RANDOM_ROUNDS_CHECKED)]

@@ -56,7 +56,8 @@ class CustomAlgorithm(Algorithm):
         is_guarded: bool = False,
     ) -> None:
         super().__init__(x, mixer)
-        self.user_class, self._options = user_class, options
+        self.user_class = user_class
+        self._options = options
         self._guard = ShardGuard(user_class.__name__) if is_guarded else contextlib.nullcontext()
         self._rows = _get_rows(x)
         self._lockstep = Lockstep(len(x), x.device) if x.ndim == 2 else None
@@ -150,7 +151,8 @@ class CustomAlgorithm(Algorithm):
 
     def _call_hook(self, hook: str, values: list[Any] | None = None) -> None:
         def call(index: int) -> None:
-            instance, arguments = self._instances[index], [values[index]] if values else []
+            instance = self._instances[index]
+            arguments = [values[index]] if values else []
             instance.step = self.step
             returned = getattr(instance, hook)(*arguments)
             if torch.is_tensor(returned) and all(

@@ -41,7 +41,9 @@ class DiLoCo(Algorithm):
         outer_momentum: float = DEFAULT_OUTER_MOMENTUM,
     ) -> None:
         super().__init__(x, mixer)
-        self._inner_steps, self._lr, self._beta = inner_steps, outer_lr, outer_momentum
+        self._inner_steps = inner_steps
+        self._lr = outer_lr
+        self._beta = outer_momentum
         self._old = x.clone()
         self._momentum = x.new_zeros(x.shape)
 

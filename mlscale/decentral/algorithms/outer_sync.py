@@ -77,15 +77,20 @@ class OuterSync(Algorithm):
     ) -> None:
         super().__init__(x, mixer)
         self.peers: AllToAll = mixer
-        self._options, self._inner_steps = options, inner_steps
-        self._lr, self._beta = outer_lr, outer_momentum
+        self._options = options
+        self._inner_steps = inner_steps
+        self._lr = outer_lr
+        self._beta = outer_momentum
         self._num_fragments = options.count_fragments(inner_steps)
         self._fragment_size = math.ceil(x.shape[-1] / self._num_fragments)
         self.intervals_per_round = 2 * self._num_fragments if options.overlap else 1
         self.is_automatic = options.round_seconds is None
-        self.outer, self.momentum = x.clone(), torch.zeros_like(x)
+        self.outer = x.clone()
+        self.momentum = torch.zeros_like(x)
         self._error = None if options.dtype == "float32" else torch.zeros_like(x)
-        self._num_intervals, self._phase, self._fragment = 0, _Phase.IDLE, 0
+        self._num_intervals = 0
+        self._phase = _Phase.IDLE
+        self._fragment = 0
         self._own_examples_F = [0.0] * self._num_fragments
         self._all_examples_F = [0.0] * self._num_fragments
         self._receive: Callable[[], Tensor] | None = None
@@ -170,7 +175,9 @@ class OuterSync(Algorithm):
             self._scatter(0)
             self.flush()
         except BaseException:
-            self._error, self._phase, self._receive = error, _Phase.IDLE, None
+            self._error = error
+            self._phase = _Phase.IDLE
+            self._receive = None
             raise
 
     def _scatter(self, fragment: int) -> None:
@@ -182,7 +189,8 @@ class OuterSync(Algorithm):
         update_RL = (self._select(self.outer) - x_RL).mul_(weight).float()
         if self._error is not None:
             update_RL += self._select(self._error)
-        shard, num_ranks = self._get_format(), self.peers.locate(self.x)[1]
+        shard = self._get_format()
+        num_ranks = self.peers.locate(self.x)[1]
         padded_RL = F.pad(update_RL, (0, num_ranks * shard.num_values - x_RL.shape[1]))
         sent_RNS = shard.encode(padded_RL.view(len(x_RL), num_ranks, shard.num_values))
         if self._error is not None:
@@ -190,21 +198,25 @@ class OuterSync(Algorithm):
             self._select(self._error).copy_(update_RL - decoded_RL)
         if self._options.overlap:
             self._sent_RL = x_RL.clone()
-        self._receive, self._phase = self.peers.start_all_to_all(sent_RNS), _Phase.SCATTER
+        self._receive = self.peers.start_all_to_all(sent_RNS)
+        self._phase = _Phase.SCATTER
 
     def _gather(self) -> None:
         """Sum the received shards, and send the sum to all replicas."""
         self.wait()
-        shard, (ranks, num_ranks) = self._get_format(), self.peers.locate(self.x)
+        shard = self._get_format()
+        ranks, num_ranks = self.peers.locate(self.x)
         sum_RC = shard.decode(self._received_RNS).sum(dim=1)
         sent_RS = shard.encode(sum_RC)
         if self._error is not None:
-            errors_RL, residual_RC = self._select(self._error), sum_RC - shard.decode(sent_RS)
+            errors_RL = self._select(self._error)
+            residual_RC = sum_RC - shard.decode(sent_RS)
             for row, rank in enumerate(ranks):
                 error_C = errors_RL[row, rank * shard.num_values : (rank + 1) * shard.num_values]
                 error_C += residual_RC[row, : len(error_C)]
         sent_RNS = sent_RS.unsqueeze(1).repeat(1, num_ranks, 1)
-        self._receive, self._phase = self.peers.start_all_to_all(sent_RNS), _Phase.GATHER
+        self._receive = self.peers.start_all_to_all(sent_RNS)
+        self._phase = _Phase.GATHER
 
     def _apply(self) -> None:
         """Take the outer step of the current fragment."""
@@ -218,7 +230,8 @@ class OuterSync(Algorithm):
             x_RL.sub_(self._sent_RL).add_(outer_RL)
         else:
             x_RL.copy_(outer_RL)
-        self._phase, self._received_RNS = _Phase.IDLE, torch.empty(0, dtype=torch.uint8)
+        self._phase = _Phase.IDLE
+        self._received_RNS = torch.empty(0, dtype=torch.uint8)
 
     def _get_format(self) -> ShardFormat:
         shard_size = math.ceil(self._fragment_size / self.peers.locate(self.x)[1])

@@ -90,7 +90,8 @@ def plot_metric_curves(
     """
 
     def plot_row(axes: Axes, row: BenchCellRow, k: int) -> Any:
-        style, curve = get_series_style(k), get_row_value(row, "curves")[metric]
+        style = get_series_style(k)
+        curve = get_row_value(row, "curves")[metric]
         epochs = get_row_value(row, "curves")["epoch"]
         shown = [y is not None and y > MIN_PLOTTED_DISTANCE for y in curve["mean"]]
         if curve["low"] is not None and any(shown):

@@ -94,7 +94,8 @@ def compare_training_runs(
 ) -> Result:
     """Compare training runs: one row per configuration, rank correlations and findings."""
     rows = build_bench_cell_rows(training_runs)
-    correlated, key = compute_correlations(rows), choose_quality_metric(rows).key
+    correlated = compute_correlations(rows)
+    key = choose_quality_metric(rows).key
     metrics = {}
     for row in rows:
         names = (key, f"local_{key}", *HEADLINE_METRICS)
@@ -128,7 +129,8 @@ def build_findings(
     rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
 ) -> list[dict[str, Any]]:
     """Summarize each group of compared topologies in a sentence or two per topic."""
-    findings, quality = [], choose_quality_metric(rows)
+    findings = []
+    quality = choose_quality_metric(rows)
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
         names = {"variant": variant, "n": n, "algorithm": algorithm}
         rhos = {
@@ -177,7 +179,8 @@ def _describe_degree_effect(
     ordered = sorted(
         group_rows, key=lambda row: float(get_metric_summary(row, "neighbours")["mean"])
     )
-    sparsest, densest = ordered[0], ordered[-1]
+    sparsest = ordered[0]
+    densest = ordered[-1]
     gap = compute_quality_difference(densest, sparsest, quality)
     if gap is None:
         return sentence

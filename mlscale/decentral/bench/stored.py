@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from mlscale.core.runs.run import Run
     from mlscale.decentral.bench.config import ReportConfig
 
-BENCH_STUDY, TRAIN_STUDY = "decentral.bench", "decentral.train"
+BENCH_STUDY = "decentral.bench"
+TRAIN_STUDY = "decentral.train"
 IGNORED_OPTIONS = {"seed", "data_dir", "device", "silence_limit_s"} | {
     "checkpoint_every_s",
     "gradient_checkpointing",
@@ -97,7 +98,8 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     if not any("epoch" in record for record in records):
         resume = format_resume_command(path, stored.config)
         raise UserError(f"{path} has no finished epoch", f"resume with: {resume}")
-    where, settings = str(path / "config.json"), dict(stored.config)
+    where = str(path / "config.json")
+    settings = dict(stored.config)
     if settings.get("use_task_lr") and (lr := stored.result.get("protocol", {}).get("lr")):
         settings["lr"] = lr  # the task's optimizer replaced the default
     if stored.study == BENCH_STUDY:

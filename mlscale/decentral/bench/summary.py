@@ -113,7 +113,8 @@ def compute_correlations(rows: Sequence[BenchCellRow]) -> list[CorrelationRow]:
     Only seeds that finished on every topology are used. A seed is excluded if the metric is
     identical on all topologies.
     """
-    results, quality = [], choose_quality_metric(rows)
+    results = []
+    quality = choose_quality_metric(rows)
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
         if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
             continue

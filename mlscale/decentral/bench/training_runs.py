@@ -117,7 +117,8 @@ def build_bench_cells(
     Raises:
         UserError: All topologies were skipped.
     """
-    cells, errors = [], []
+    cells = []
+    errors = []
     used = {
         name for item in config.algorithms for name in list_algorithm_options(find_algorithm(item))
     }

@@ -51,7 +51,9 @@ class ShardedSignCodec:
         self, codec: SignCodec, num_parameters: int, shard_group: dist.ProcessGroup
     ) -> None:
         self.consensus_step = codec.consensus_step
-        self._codec, self._num_parameters, self._shard_group = codec, num_parameters, shard_group
+        self._codec = codec
+        self._num_parameters = num_parameters
+        self._shard_group = shard_group
 
     def num_bytes(self, num_parameters: int) -> int:
         """Return the encoded size S in bytes."""
@@ -82,8 +84,10 @@ class ShardedTopKCodec:
         gossip_group: dist.ProcessGroup | None,
     ) -> None:
         self.consensus_step = codec.consensus_step
-        self._codec, self._k = codec, codec.count_values(num_parameters)
-        self._shard_group, self._gossip_group = shard_group, gossip_group
+        self._codec = codec
+        self._k = codec.count_values(num_parameters)
+        self._shard_group = shard_group
+        self._gossip_group = gossip_group
 
     def num_bytes(self, num_parameters: int) -> int:
         """Return the maximum encoded size S in bytes."""
@@ -108,9 +112,11 @@ class ShardedTopKCodec:
 
         This is a radix select on the bit patterns, which sort like the non-negative floats.
         """
-        num_bits, device = 8 * magnitudes_K.element_size(), magnitudes_K.device
+        num_bits = 8 * magnitudes_K.element_size()
+        device = magnitudes_K.device
         bits_K = magnitudes_K.flip(0).view(torch.int64 if num_bits == 64 else torch.int32).long()
-        digits_C, threshold = torch.arange(2**RADIX_BITS, device=device), bits_K.new_zeros(())
+        digits_C = torch.arange(2**RADIX_BITS, device=device)
+        threshold = bits_K.new_zeros(())
         for shift in reversed(range(0, num_bits - 1, RADIX_BITS)):
             counts_C = len(bits_K) - torch.searchsorted(bits_K, threshold + digits_C * 2**shift)
             dist.all_reduce(counts_C, group=self._shard_group)

@@ -72,7 +72,8 @@ def admit_replicas(
             known[member]["round"],
         ),
     )
-    pair, names = (known[reference], known[replica_id]), (f"replica {reference}", "this replica")
+    pair = (known[reference], known[replica_id])
+    names = (f"replica {reference}", "this replica")
     check_launch_configs_match([report["launch"] for report in pair], names)
     check_inputs([report["inputs"] for report in pair], names)
     expected, actual = (report.get("parameters", [0, 0]) for report in pair)

@@ -34,7 +34,8 @@ class ElasticEngine:
     """Trains this machine's replica of an elastic run."""
 
     def __init__(self, setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> None:
-        self._setup, self._run = setup, run
+        self._setup = setup
+        self._run = run
         self._replica = ElasticReplica(setup, run, observer)
         self._num_reported_changes = 0
 
@@ -86,9 +87,13 @@ class ElasticEngine:
         replica.load_final_model()
 
     def _train_rounds(self, check_interrupt: Callable[[], None], watchdog: Watchdog) -> None:
-        setup, run, replica = self._setup, self._run, self._replica
-        config, timeout_s = setup.config, setup.config.timeout_s
-        coordinator, address = parse_coordinator(config.coordinator or ""), config.address or ""
+        setup = self._setup
+        run = self._run
+        replica = self._replica
+        config = setup.config
+        timeout_s = setup.config.timeout_s
+        coordinator = parse_coordinator(config.coordinator or "")
+        address = config.address or ""
         peers = PeerGroup(
             address, PEER_TIMEOUT_FRACTION * timeout_s, replica.traffic, check_interrupt
         )

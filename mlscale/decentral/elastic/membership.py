@@ -107,8 +107,10 @@ class Membership:
         check_interrupt: Callable[[], None],
         is_stalled: Callable[[], bool],
     ) -> None:
-        self._torchft, self._url = import_torchft(), f"http://{coordinator}"
-        self._check_interrupt, self._is_stalled = check_interrupt, is_stalled
+        self._torchft = import_torchft()
+        self._url = f"http://{coordinator}"
+        self._check_interrupt = check_interrupt
+        self._is_stalled = is_stalled
         self._acknowledged_s = -math.inf
         self.replica_id = f"{address}/{uuid.uuid4().hex[:6]}"
         self._client: Any = None
@@ -131,7 +133,8 @@ class Membership:
                 limit.total_seconds(),
                 self._check_interrupt,
             )
-        client, deadline_s = self._client, time.monotonic() + limit.total_seconds()
+        client = self._client
+        deadline_s = time.monotonic() + limit.total_seconds()
         try:
             quorum = call_peer(
                 lambda: client.quorum(self.replica_id, limit, data=report),
@@ -139,7 +142,8 @@ class Membership:
                 self._check_interrupt,
             )
         except ConnectionLostError:
-            self._client, now_s = None, time.monotonic()
+            self._client = None
+            now_s = time.monotonic()
             has_timed_out = now_s >= deadline_s - HEARTBEAT_INTERVAL_S
             if has_timed_out and now_s - self._acknowledged_s < CONNECT_TIMEOUT_S:
                 raise NoQuorumError from None

@@ -59,7 +59,8 @@ class PeerGroup:
         traffic: TrafficStats,
         check_interrupt: Callable[[], None],
     ) -> None:
-        self._timeout, self._traffic = timedelta(seconds=timeout_s), traffic
+        self._timeout = timedelta(seconds=timeout_s)
+        self._traffic = traffic
         self._check_interrupt = check_interrupt
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         try:
@@ -84,22 +85,28 @@ class PeerGroup:
     def connect(self, name: str, members: Sequence[str], rank: int, store: Endpoint) -> None:
         """Replace the group. All members must pass the same name, members and store."""
         self.disconnect()
-        address, timeout = self.store_endpoint.host, self._timeout
+        address = self.store_endpoint.host
+        timeout = self._timeout
 
         def create_group() -> Any:
             gloo: Any = dist.ProcessGroupGloo  # Only its private options select an address.
             options = gloo._Options()
-            options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
+            options._devices = [gloo.create_device(hostname=address)]
+            options._timeout = timeout
             client = dist.TCPStore(*store, timeout=timeout, wait_for_workers=False)  # type: ignore[attr-defined]
             return gloo(dist.PrefixStore(name, client), rank, len(members), options)  # type: ignore[attr-defined]
 
         with discard_native_stdout():
             self._group = self._call(create_group)
-        self.name, self.members, self._rank = name, members, rank
+        self.name = name
+        self.members = members
+        self._rank = rank
 
     def disconnect(self) -> None:
         """Close the connections, so that members that wait for this one fail at once."""
-        self._group, self.name, self.members = None, "", ()
+        self._group = None
+        self.name = ""
+        self.members = ()
 
     def locate(self, x: Tensor) -> tuple[Sequence[int], int]:
         """Return this replica's rank, and the number of members."""
@@ -107,7 +114,8 @@ class PeerGroup:
 
     def start_all_to_all(self, sent_1NS: Tensor) -> Callable[[], Tensor]:
         """Exchange one row with each member. Unlike a mixer, this blocks."""
-        group, parts = self._group, []
+        group = self._group
+        parts = []
         for part_NS in sent_1NS[0].cpu().split(MESSAGE_BYTES, dim=1):  # type: ignore[no-untyped-call]
             parts.append(torch.empty_like(part_NS, memory_format=torch.contiguous_format))
             self._call(group.alltoall_base(parts[-1], part_NS.contiguous(), [], []).wait)

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from mlscale.decentral.training.observer import EpochEvaluator
     from mlscale.decentral.training.setup import TrainingSetup
 
-SHARED_PREFIX, BUFFER_PREFIX = "shared/", "buffers/"
+SHARED_PREFIX = "shared/"
+BUFFER_PREFIX = "buffers/"
 
 
 class ElasticReplica:
@@ -42,17 +43,21 @@ class ElasticReplica:
     """
 
     def __init__(self, setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> None:
-        self._setup, self._run, self._observer = setup, run, observer
+        self._setup = setup
+        self._run = run
+        self._observer = observer
         mixer = SimulatedMixer(setup.get_mixing)  # The engine replaces it as the algorithm's peers.
         self._trainer = build_rank_trainer(setup, 0, mixer, run.device)
         self.rounds = RoundTrainer(setup, self._trainer)
-        replicas, specs = self._trainer.replicas, self._trainer.parameter_specs
+        replicas = self._trainer.replicas
+        specs = self._trainer.parameter_specs
         check_same_tensors(
             [observer.mean_model.parameter_specs, specs], ["the mean model", "the replica"]
         )
         self.parameter_digests = [hash_specs(sorted(specs)), hash_specs(specs)]
         self.settings = get_run_settings(setup, replicas.get_parameter_sets()[0][0])
-        self.state, self.traffic = SharedState(self.rounds, SharedBuffers(replicas)), mixer.traffic
+        self.state = SharedState(self.rounds, SharedBuffers(replicas))
+        self.traffic = mixer.traffic
         self._epoch_start_s = self._saved_s = time.monotonic()
 
     @property
@@ -67,7 +72,8 @@ class ElasticReplica:
         assignment = None if self.is_finished else self.state.assign().get(replica_id)
         if assignment is None:
             return RoundWork()
-        progress, steps = self.state.progress, self.rounds.train(assignment, loader)
+        progress = self.state.progress
+        steps = self.rounds.train(assignment, loader)
         status = f"round {progress.round + 1:,}, {len(progress.speeds)} replicas"
         while True:
             try:
@@ -146,15 +152,11 @@ class ElasticReplica:
         self._run.note(f"resuming from the checkpoint of round {numbers[-1]:,}")
 
     def _log_epoch(self) -> None:
-        schedule, progress, replicas = (
-            self.rounds.schedule,
-            self.state.progress,
-            self._trainer.replicas,
-        )
-        loss, seconds = (
-            progress.loss_sum / len(schedule.is_done_B),
-            time.monotonic() - self._epoch_start_s,
-        )
+        schedule = self.rounds.schedule
+        progress = self.state.progress
+        replicas = self._trainer.replicas
+        loss = progress.loss_sum / len(schedule.is_done_B)
+        seconds = time.monotonic() - self._epoch_start_s
         reports = [
             ReplicaEpochReport(
                 rank, loss, None, self.traffic.sent_bytes, self.traffic.waited_s, seconds

@@ -42,8 +42,10 @@ class SharedState:
     """The outer optimizer, buffers, processed batches and members. Only `commit` changes it."""
 
     def __init__(self, rounds: RoundTrainer, buffers: SharedBuffers) -> None:
-        self._sync, self._schedule = rounds.sync, rounds.schedule
-        self.progress, self.buffers = SharedProgress(), buffers
+        self._sync = rounds.sync
+        self._schedule = rounds.schedule
+        self.progress = SharedProgress()
+        self.buffers = buffers
 
     def assign(self) -> dict[str, Assignment]:
         """Return each member's work in the current round, by replica ID."""
@@ -92,7 +94,8 @@ class SharedState:
 
     def hash_parameters(self) -> str:
         """Return the SHA-256 of the outer parameters and the shared buffers."""
-        digest, buffers = hashlib.sha256(), self.buffers.values
+        digest = hashlib.sha256()
+        buffers = self.buffers.values
         for tensor in (self._sync.outer.cpu(), *(buffers[name] for name in sorted(buffers))):
             if tensor.numel():
                 digest.update(tensor.flatten().view(torch.uint8).numpy().data)

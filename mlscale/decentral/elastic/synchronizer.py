@@ -56,13 +56,19 @@ class Synchronizer:
         peers: PeerGroup,
         check_interrupt: Callable[[], None],
     ) -> None:
-        self._config, self._run, self._replica = setup.config, run, replica
-        self._membership, self._peers, self._check_interrupt = membership, peers, check_interrupt
+        self._config = setup.config
+        self._run = run
+        self._replica = replica
+        self._membership = membership
+        self._peers = peers
+        self._check_interrupt = check_interrupt
         self._launch = describe_launch(run.study, replica.settings, self._config.gpus)
         source = setup.task.source
         self._inputs = [[item.name, item.digest] for item in get_current_fingerprints()]
         self._inputs.append([f"{source.name} from {source.origin}", source.sha256])
-        self._work, self._buffer_update, self._is_member = RoundWork(), b"", False
+        self._work = RoundWork()
+        self._buffer_update = b""
+        self._is_member = False
         self._rejected: set[str] = set()
 
     def end_round(self, work: RoundWork) -> bool:
@@ -72,11 +78,14 @@ class Synchronizer:
             UserError: This replica's versions, settings or inputs differ from those of the run.
             WorkFailed: The round could not be ended within the timeout.
         """
-        self._work, timeout_s = work, self._config.timeout_s
+        self._work = work
+        timeout_s = self._config.timeout_s
         self._buffer_update = (
             self._replica.state.buffers.encode_update() if work.num_batches else b""
         )
-        deadline_s, reason, cause = time.monotonic() + timeout_s, "", ""
+        deadline_s = time.monotonic() + timeout_s
+        reason = ""
+        cause = ""
         while (remaining_s := deadline_s - time.monotonic()) > 0:
             try:
                 return self._attempt(remaining_s)
@@ -85,7 +94,8 @@ class Synchronizer:
                 if not reason or remaining_s > CONNECT_TIMEOUT_S:
                     if error.reason != reason and time.monotonic() < deadline_s:
                         self._run.reporter.note(f"waiting: {error.reason}")
-                    reason, cause = error.reason, str(error)
+                    reason = error.reason
+                    cause = str(error)
             if self._replica.is_finished:
                 return True
             self._check_interrupt()
@@ -93,7 +103,8 @@ class Synchronizer:
         raise WorkFailed(f"training cannot continue after waiting {timeout_s:g} s: {cause}")
 
     def _attempt(self, timeout_s: float) -> bool:
-        replica_id, quorum = self._membership.replica_id, self._join(timeout_s)
+        replica_id = self._membership.replica_id
+        quorum = self._join(timeout_s)
         members = admit_replicas(quorum.reports, replica_id)
         source = choose_source(members)
         current = [key for key in members if members[key]["digest"] == members[source]["digest"]]
@@ -138,7 +149,8 @@ class Synchronizer:
 
     def _exchange_buffers(self, senders: Sequence[str]) -> dict[str, bytes]:
         """Return the buffers that each of the senders has changed in this round."""
-        peers, update = self._peers, self._buffer_update
+        peers = self._peers
+        update = self._buffer_update
         self._replica.traffic.sent_bytes += len(update) * (len(peers.members) - 1)
         return {key: peers.broadcast(update, peers.members.index(key)) for key in senders}
 
@@ -161,13 +173,12 @@ class Synchronizer:
     def _check_enough_replicas(
         self, members: Mapping[str, ReplicaReport], quorum: Quorum, *, is_starting: bool
     ) -> None:
-        required, flag = (
-            max(report["min_replicas"] for report in members.values()),
-            "--min-replicas",
-        )
+        required = max(report["min_replicas"] for report in members.values())
+        flag = "--min-replicas"
         has_started = any(report["is_member"] for report in members.values())
         if is_starting and not has_started and self._config.gpus > required:
-            required, flag = self._config.gpus, "--gpus"
+            required = self._config.gpus
+            flag = "--gpus"
         if len(members) < required:
             reason = f"{format_count(len(members), 'replica')} present, but {flag} is {required}"
             previous = self._replica.state.progress.speeds if self._is_member else {}
@@ -183,7 +194,8 @@ class Synchronizer:
 
     def _connect(self, name: str, members: Mapping[str, ReplicaReport]) -> None:
         """Build a new group, unless all members are still connected to the same one."""
-        ids, peers = list(members), self._peers
+        ids = list(members)
+        peers = self._peers
         if ids != peers.members or {report["group"] for report in members.values()} != {peers.name}:
             rank = ids.index(self._membership.replica_id)
             peers.connect(name, ids, rank, Endpoint(*members[ids[0]]["store"]))
@@ -200,6 +212,7 @@ class Synchronizer:
         if is_outdated:
             received: dict[str, Any] = json.loads(value_bytes)
             self._replica.import_state(safetensors.torch.load(tensor_bytes), received)
-            self._work, self._buffer_update = RoundWork(), b""
+            self._work = RoundWork()
+            self._buffer_update = b""
             number = self._replica.state.progress.round
             self._run.note(f"received the state of round {number:,} from replica {source}")

@@ -17,8 +17,10 @@ class Watchdog:
     """A reporter that records when a step, an evaluation batch or a network wait last advanced."""
 
     def __init__(self, reporter: Reporter, limit_s: float) -> None:
-        self.reporter, self._limit_s = reporter, limit_s
-        self._progress_s, self._was_stalled = time.monotonic(), False
+        self.reporter = reporter
+        self._limit_s = limit_s
+        self._progress_s = time.monotonic()
+        self._was_stalled = False
 
     def note(self, text: str) -> None:
         """Forward a note."""

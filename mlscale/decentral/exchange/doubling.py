@@ -108,7 +108,8 @@ def find_doubling_plan(mixing: MixingMatrix) -> DoublingPlan | None:
     if distances_E.max() >= window:
         return None
     is_self_E = distances_E == before
-    self_weights, peer_weights = mixing.weights_E[is_self_E], mixing.weights_E[~is_self_E]
+    self_weights = mixing.weights_E[is_self_E]
+    peer_weights = mixing.weights_E[~is_self_E]
     if len(self_weights) < num_ranks or np.ptp(self_weights) or np.ptp(peer_weights):
         return None
     return DoublingPlan(

@@ -125,7 +125,8 @@ class FlatModel:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._model, self.layout = model, ParameterLayout.from_model(model)
+        self._model = model
+        self.layout = ParameterLayout.from_model(model)
         self.x = self.layout.flatten(model)
         self.parameters: list[Tensor] = [param for _, param in get_trainable_parameters(model)]
         self._frozen = [param for param in model.parameters() if not param.requires_grad]
@@ -251,7 +252,8 @@ class MasterWeights:
     """
 
     def __init__(self, x_P: Tensor, *, enabled: bool) -> None:
-        self.x, self._rounded_P = upcast_half(x_P) if enabled else x_P, x_P
+        self.x = upcast_half(x_P) if enabled else x_P
+        self._rounded_P = x_P
 
     def sync_from_model(self) -> None:
         """Add updates of the half-precision parameters to the master copy."""

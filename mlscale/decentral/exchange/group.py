@@ -100,7 +100,8 @@ class NcclMixer(DoublingMixer):
 
     def _post(self, x_P: Tensor, part: slice, sources: list[int], targets: list[int]) -> _Bucket:
         received = {source: self._get_buffer(x_P[part]) for source in sources}
-        ranks, group = self._global_ranks, self.group
+        ranks = self._global_ranks
+        group = self.group
         ops = [
             dist.P2POp(dist.irecv, buffer, ranks[peer], group) for peer, buffer in received.items()
         ]

@@ -120,7 +120,9 @@ class LockstepMixer:
     """One replica's view of a simulated mixer, for flat tensors (P,). See `GossipMixer`."""
 
     def __init__(self, mixer: GossipMixer, lockstep: Lockstep, rank: int) -> None:
-        self._mixer, self._lockstep, self._rank = mixer, lockstep, rank
+        self._mixer = mixer
+        self._lockstep = lockstep
+        self._rank = rank
 
     def start(self, x_P: Tensor, step: int) -> ExchangeHandle:
         """Run a gossip round, and return a handle for its result."""

@@ -101,8 +101,11 @@ class ProcessMixer:
         tolerate_failures: bool = False,
         group: dist.ProcessGroup | None = None,
     ) -> None:
-        self._rank, self._num_ranks = rank, num_ranks
-        self._get_mixing, self._seed, self._tolerate_failures = get_mixing, seed, tolerate_failures
+        self._rank = rank
+        self._num_ranks = num_ranks
+        self._get_mixing = get_mixing
+        self._seed = seed
+        self._tolerate_failures = tolerate_failures
         self.traffic = TrafficStats()
         self.group = group
         self._global_ranks = (
@@ -169,7 +172,8 @@ class ProcessMixer:
         Raises:
             LostRankError: From the returned handle, if a neighbor exited.
         """
-        mixing, num_parameters = self._get_mixing(step), len(x_P)
+        mixing = self._get_mixing(step)
+        num_parameters = len(x_P)
         sent_S = codec.encode(x_P, make_codec_rng(self._seed, self._rank, step, x_P.device))
         local_P = codec.decode(sent_S, num_parameters).to(x_P)
         buckets = self._post_round(sent_S, mixing)
@@ -353,7 +357,8 @@ class DoublingMixer(ProcessMixer):
 
         def wait(into: Tensor | None = None) -> Tensor:
             # The window sum doubles in width each round. Extra partial sums go into the result.
-            sum_P, posted = upcast_half(x_P.clone()), buckets
+            sum_P = upcast_half(x_P.clone())
+            posted = buckets
             result_P = torch.empty_like(x_P) if into is None else into
             total_P = upcast_half(result_P)
             for next_round in (*others, None):

@@ -23,7 +23,8 @@ class PendingExchange:
 
     def __call__(self, into: Tensor | None = None) -> Tensor:
         """Wait for the weighted average, and return it. This may be called only once."""
-        result, self._result = self.complete(), None
+        result = self.complete()
+        self._result = None
         if result is None:
             raise RuntimeError("the result of this exchange was already used")
         return result if into is None else into.copy_(result)
@@ -64,9 +65,12 @@ class ReplicaMixer:
         uses_graph: bool,
         after_exchange: Callable[[], None],
     ) -> None:
-        self.rank, self.num_replicas = rank, num_replicas
-        self._mixer, self._device = mixer, device
-        self._uses_graph, self._after_exchange = uses_graph, after_exchange
+        self.rank = rank
+        self.num_replicas = num_replicas
+        self._mixer = mixer
+        self._device = device
+        self._uses_graph = uses_graph
+        self._after_exchange = after_exchange
         self._pending: list[PendingExchange] = []
 
     def average(self, x: Tensor, step: int, *, into: Tensor | None = None) -> Tensor:
@@ -116,7 +120,8 @@ class ReplicaMixer:
 
     def _track(self, wait: Callable[[], Tensor], x: Tensor) -> PendingExchange:
         self._after_exchange()
-        shape, device = x.shape, x.device
+        shape = x.shape
+        device = x.device
         exchange = PendingExchange(lambda: wait().view(shape).to(device))
         self._pending = [*(item for item in self._pending if item.is_in_flight), exchange]
         return exchange

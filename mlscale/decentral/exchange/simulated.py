@@ -41,7 +41,8 @@ class SimulatedMixer:
     """
 
     def __init__(self, get_mixing: Callable[[int], MixingMatrix], seed: int = 0) -> None:
-        self._get_mixing, self._seed = get_mixing, seed
+        self._get_mixing = get_mixing
+        self._seed = seed
         self.traffic = TrafficStats()
         self._last: tuple[MixingMatrix, Tensor] | None = None
 

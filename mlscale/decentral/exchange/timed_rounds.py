@@ -30,7 +30,8 @@ class TimedRounds:
     """
 
     def __init__(self, sync: OuterSync, round_seconds: float) -> None:
-        self._sync, self._interval_s = sync, round_seconds / sync.intervals_per_round
+        self._sync = sync
+        self._interval_s = round_seconds / sync.intervals_per_round
         self._start_s = time.monotonic()
         self.num_examples = 0.0
 
@@ -50,5 +51,6 @@ class TimedRounds:
         rows = gather_values(self._sync, (self.num_examples, is_finished))
         if total := sum(count for count, _ in rows):
             self._sync.end_interval(self.num_examples, total)
-        self.num_examples, self._start_s = 0.0, time.monotonic()
+        self.num_examples = 0.0
+        self._start_s = time.monotonic()
         return all(finished for _, finished in rows)

@@ -86,7 +86,8 @@ def _build_simple_rounds(ranks: Sequence[int], max_degree: int) -> list[Weighted
 def _partition_by_digits(ranks: Sequence[int], base: int) -> list[list[Sequence[int]]]:
     """Partition the ranks into parts of a_l subgroups with base^p_l ranks each, largest first."""
     parts: list[list[Sequence[int]]] = []
-    start, size = 0, 1
+    start = 0
+    size = 1
     while size * base <= len(ranks):
         size *= base
     while start < len(ranks):
@@ -94,7 +95,8 @@ def _partition_by_digits(ranks: Sequence[int], base: int) -> list[list[Sequence[
         if digit:
             subgroups = [ranks[start + i * size : start + (i + 1) * size] for i in range(digit)]
             parts.append(subgroups)
-        start, size = start + digit * size, size // base
+        start = start + digit * size
+        size = size // base
     return parts
 
 
@@ -182,8 +184,10 @@ def _edges_to_mixing(num_ranks: int, edges: WeightedEdges) -> MixingMatrix:
     """Build a mixing matrix from weighted edges, with self-weights that complete each row."""
     first, second = np.array(list(edges), np.int64).reshape(-1, 2).T
     weights = np.array(list(edges.values()))
-    rows, sources = np.concatenate([first, second]), np.concatenate([second, first])
-    ranks, both_directions = np.arange(num_ranks), np.concatenate([weights, weights])
+    rows = np.concatenate([first, second])
+    sources = np.concatenate([second, first])
+    ranks = np.arange(num_ranks)
+    both_directions = np.concatenate([weights, weights])
     self_weights = 1 - np.bincount(rows, both_directions, num_ranks)
     return MixingMatrix.from_entries(
         num_ranks,

@@ -191,7 +191,8 @@ def parse_edges(text: str, num_ranks: int, file: str) -> list[Edge]:
     self_loops = [edge for edge in raw_edges if edge.first == edge.second]
     raw_edges = [edge for edge in raw_edges if edge.first != edge.second]
     if _are_adjacency_flags(raw_edges, num_ranks):
-        self_loops, raw_edges = [], [dataclasses.replace(edge, weight=None) for edge in raw_edges]
+        self_loops = []
+        raw_edges = [dataclasses.replace(edge, weight=None) for edge in raw_edges]
     _check_weights(raw_edges)
     if parsed.is_directed or _infer_directed(raw_edges, self_loops):
         raw_edges = _resolve_directions(raw_edges)
@@ -281,7 +282,8 @@ def _resolve_directions(raw_edges: Sequence[RawEdge]) -> list[RawEdge]:
         if edge.is_directed is not None:
             resolved.append(edge)
             continue
-        pair, back = (edge.first, edge.second), (edge.second, edge.first)
+        pair = (edge.first, edge.second)
+        back = (edge.second, edge.first)
         is_mirrored = back in weights and weights[back] == edge.weight
         if is_mirrored and back in seen and pair not in seen:
             seen.add(pair)

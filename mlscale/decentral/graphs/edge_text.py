@@ -114,7 +114,9 @@ class TokenizedEdgeList:
         return [self._parse_edge(line, num_ranks) for line in self.lines]
 
     def _parse_edge(self, line: TokenizedLine, num_ranks: int) -> RawEdge:
-        cells, columns, one_way = line.cells, self.columns, line.is_directed
+        cells = line.cells
+        columns = self.columns
+        one_way = line.is_directed
         if columns:
             if max(columns["one"], columns["other"]) >= len(cells):
                 raise line.make_error()
@@ -125,13 +127,15 @@ class TokenizedEdgeList:
             if columns.get("kind", len(cells)) < len(cells):
                 one_way = normalize_column_name(cells[columns["kind"]]) == "directed"
         elif len(cells) in (2, 3):
-            one, other, weight = *cells[:2], cells[2] if len(cells) == 3 else ""
+            one, other = cells[:2]
+            weight = cells[2] if len(cells) == 3 else ""
         else:
             raise line.make_error()
         first, second = (self._parse_rank(cell, line, num_ranks) for cell in (one, other))
         if line.attributes is not None and "weight" in line.attributes:
             weight = str(line.attributes["weight"])
-        value, is_networkx = self._parse_weight(weight, line), line.attributes is not None
+        value = self._parse_weight(weight, line)
+        is_networkx = line.attributes is not None
         return RawEdge(line.where, line.line, first, second, one_way, value, is_networkx)
 
     def _parse_rank(self, cell: str, line: TokenizedLine, num_ranks: int) -> int:

@@ -37,7 +37,8 @@ class EdgeSet:
     @classmethod
     def from_pairs(cls, num_ranks: int, receivers: ArrayLike, senders: ArrayLike) -> EdgeSet:
         """Build an edge set from (receiver, sender) pairs, dropping duplicates and self-loops."""
-        receivers_E, senders_E = np.asarray(receivers, np.int64), np.asarray(senders, np.int64)
+        receivers_E = np.asarray(receivers, np.int64)
+        senders_E = np.asarray(senders, np.int64)
         others = receivers_E != senders_E
         # Sort and deduplicate manually: np.unique hashes, which is much slower for 1e6 edges.
         keys = np.sort(receivers_E[others] * num_ranks + senders_E[others], kind="stable")
@@ -47,7 +48,8 @@ class EdgeSet:
     @classmethod
     def from_undirected(cls, num_ranks: int, ends: ArrayLike, other_ends: ArrayLike) -> EdgeSet:
         """Build an edge set that contains each given edge in both directions."""
-        ends_E, other_ends_E = np.asarray(ends, np.int64), np.asarray(other_ends, np.int64)
+        ends_E = np.asarray(ends, np.int64)
+        other_ends_E = np.asarray(other_ends, np.int64)
         return cls.from_pairs(
             num_ranks,
             np.concatenate([ends_E, other_ends_E]),
@@ -141,7 +143,8 @@ def get_grid_shape(num_ranks: int) -> tuple[int, int]:
 def build_torus_graph(num_ranks: int) -> EdgeSet:
     """Build an a x b torus, a grid with wraparound. It is a ring if a = 1."""
     ranks_AB = np.arange(num_ranks).reshape(get_grid_shape(num_ranks))
-    down, right = np.roll(ranks_AB, -1, 0), np.roll(ranks_AB, -1, 1)
+    down = np.roll(ranks_AB, -1, 0)
+    right = np.roll(ranks_AB, -1, 1)
     return EdgeSet.from_undirected(
         num_ranks, np.tile(ranks_AB.ravel(), 2), np.concatenate([down.ravel(), right.ravel()])
     )

@@ -262,7 +262,8 @@ def _reaches_all(
     senders_E: NDArray[np.int64], receivers_E: NDArray[np.int64], num_ranks: int
 ) -> bool:
     """Return whether every rank is reachable from rank 0."""
-    seen_N, num_seen = np.zeros(num_ranks, bool), 0
+    seen_N = np.zeros(num_ranks, bool)
+    num_seen = 0
     seen_N[0] = True
     while int(seen_N.sum()) > num_seen:
         num_seen = int(seen_N.sum())

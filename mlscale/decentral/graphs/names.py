@@ -146,7 +146,8 @@ def _parse_parameter(name: str, family: TopologyFamily, text: str) -> int:
     hint = f"e.g. {family.format_name()}: {family.description}"
     if not re.fullmatch("[0-9]{1,9}", text):
         raise UserError(f"graph {name!r} needs an integer after {family.stem}-", hint)
-    number, minimum = int(text), family.min_parameter or 0
+    number = int(text)
+    minimum = family.min_parameter or 0
     if number < minimum:
         raise UserError(f"graph {name!r} needs an integer >= {minimum} after {family.stem}-", hint)
     if family.stem == "lattice" and number % 2:

@@ -138,7 +138,8 @@ def _plot_circle(axes: Axes, mixing: MixingMatrix) -> None:
     )
     axes.add_collection(lines)
     if len(one_way_E2):
-        from_E2, to_E2 = points_N2[one_way_E2[:, 0]], points_N2[one_way_E2[:, 1]]
+        from_E2 = points_N2[one_way_E2[:, 0]]
+        to_E2 = points_N2[one_way_E2[:, 1]]
         axes.quiver(
             *from_E2.T,
             *(to_E2 - from_E2).T * 0.97,
@@ -181,7 +182,8 @@ def split_edges_by_direction(mixing: MixingMatrix) -> tuple[NDArray[np.int64], N
 
 def _plot_heat_map(axes: Axes, mixing: MixingMatrix) -> None:
     """Plot the mixing matrix as a heat map of its nonzero weights."""
-    num_cells, last = min(mixing.num_ranks, MAX_HEAT_MAP_CELLS), mixing.num_ranks - 1
+    num_cells = min(mixing.num_ranks, MAX_HEAT_MAP_CELLS)
+    last = mixing.num_ranks - 1
     matrix_NN = np.zeros((num_cells, num_cells))
     cells = [
         ranks * num_cells // mixing.num_ranks for ranks in (mixing.entry_rows, mixing.sources_E)

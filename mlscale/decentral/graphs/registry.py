@@ -100,7 +100,8 @@ def _build_rounds(
     name: str, parsed: ParsedGraphName, num_ranks: int, weights: WeightingRuleName, seed: int
 ) -> list[MixingMatrix]:
     """Build the mixing matrices of a built-in periodic topology."""
-    family, number = parsed.family, parsed.number
+    family = parsed.family
+    number = parsed.number
     if family.weights == "own":
         if weights != "default":
             raise UserError(

@@ -182,7 +182,8 @@ class SparseOperator:
 
     def _apply(self, x_NN: NDArray[np.float64], axis: int) -> NDArray[np.float64]:
         """Apply the sparse operator along an axis: A X for axis 0, or X A^T for axis 1."""
-        mixed_NN, taken_NN = np.zeros_like(x_NN), np.empty_like(x_NN)
+        mixed_NN = np.zeros_like(x_NN)
+        taken_NN = np.empty_like(x_NN)
         for sources_N, weights_N in zip(self.sources_DN, self.weights_DN, strict=True):
             # Reuse one buffer, because allocating large arrays dominates the cost.
             np.take(x_NN, sources_N, axis, out=taken_NN, mode="clip")

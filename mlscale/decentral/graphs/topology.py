@@ -35,7 +35,8 @@ class TopologySchedule:
     """
 
     def __init__(self, stages: list[tuple[int, Graph]], steps_per_epoch: int) -> None:
-        self.stages, self._steps_per_epoch = stages, steps_per_epoch
+        self.stages = stages
+        self._steps_per_epoch = steps_per_epoch
 
     def get_epoch_graph(self, epoch: int) -> Graph:
         """Return the graph of a zero-based epoch."""

@@ -51,7 +51,8 @@ def build_outer_sync_rows(
 def _build_row(
     config: PlanConfig, num_ranks: int, inner_steps: int, options: SyncOptions
 ) -> OuterSyncRow:
-    is_timed, latency_s = options.round_seconds is not None, config.latency_s * (num_ranks > 1)
+    is_timed = options.round_seconds is not None
+    latency_s = config.latency_s * (num_ranks > 1)
     num_fragments = options.count_fragments(inner_steps)
     shard_size = math.ceil(math.ceil(config.num_params / num_fragments) / num_ranks)
     shard_bytes = ShardFormat.for_size(options.dtype, shard_size).num_bytes
@@ -81,6 +82,7 @@ def _build_row(
         if is_timed:  # Each interval ends with an exchange of the numbers of examples.
             round_s += (2 * num_fragments if options.overlap else 1) * latency_s
         total_speed = num_ranks - 1 + speed
-        row["round_ms"], row["waiting"] = 1e3 * round_s, 1 - compute_s / round_s
+        row["round_ms"] = 1e3 * round_s
+        row["waiting"] = 1 - compute_s / round_s
         row["throughput"] = compute_s / round_s * (1 if is_timed else num_ranks / total_speed)
     return row

@@ -80,7 +80,8 @@ def run(config: PlanConfig, run: Run) -> Result:
 def build_cost_rows(config: PlanConfig, num_ranks: int, run: Run) -> list[CommunicationCostRow]:
     """Build a cost row for all-reduce and for each topology, fastest first."""
     names = config.graph or [family.format_name() for family in TOPOLOGY_FAMILIES]
-    size, bandwidth = config.model_bytes, config.bandwidth_bytes_per_s
+    size = config.model_bytes
+    bandwidth = config.bandwidth_bytes_per_s
     seconds = estimate_all_reduce_s(
         size, num_ranks, latency_s=config.latency_s, bandwidth=bandwidth
     )
@@ -137,7 +138,8 @@ def _build_gossip_row(
     }
     seconds = estimate_gossip_s(size, sends.busiest, latency_s=config.latency_s, **network)
     row = _build_row(config, num_ranks, name, sends.mean * size, seconds)
-    row["sends"], row["most_sends"] = sends.mean, sends.maximum
+    row["sends"] = sends.mean
+    row["most_sends"] = sends.maximum
     if num_ranks > 1:
         row["faster_from_us"] = 1e6 * compute_break_even_latency_s(
             size, num_ranks, sends.busiest, **network
@@ -149,7 +151,8 @@ def _build_row(
     config: PlanConfig, num_ranks: int, name: str, num_bytes: float, seconds: float
 ) -> CommunicationCostRow:
     """Build a row with the communication time and the sequential and overlapped step times."""
-    ms, compute_ms = 1e3 * seconds, config.compute_ms
+    ms = 1e3 * seconds
+    compute_ms = config.compute_ms
     baseline_bytes = count_all_reduce_bytes(config.model_bytes, num_ranks)
     return {
         "n": num_ranks,

@@ -73,8 +73,10 @@ class BucketedAllReduce(GlobalBatchAllReduce):
 
     def __init__(self, replicas: ModuleReplicas, mixer: ProcessMixer, *, is_uniform: bool) -> None:
         super().__init__(replicas.x, mixer)
-        self._g_P, self._names = replicas.g, replicas.layout.names
-        self._monitor, self._is_uniform = mixer.monitor, is_uniform
+        self._g_P = replicas.g
+        self._names = replicas.layout.names
+        self._monitor = mixer.monitor
+        self._is_uniform = is_uniform
         self._num_ranks = dist.get_world_size()
         sizes = [math.prod(shape) for shape in replicas.layout.shapes]
         self._buckets = assign_buckets(sizes, BUCKET_BYTES // replicas.g.element_size())
@@ -83,7 +85,8 @@ class BucketedAllReduce(GlobalBatchAllReduce):
         }
         # Reentrant activation checkpointing delivers a reused parameter's gradient in parts. The
         # first step counts them, and sends nothing early.
-        self._expected_counts, self._is_first_step = [1] * len(sizes), True
+        self._expected_counts = [1] * len(sizes)
+        self._is_first_step = True
         self._num_missing: list[int] = []
         self._works: list[dist.Work] = []
         self._total_1 = torch.zeros(1, dtype=torch.float64)
@@ -104,7 +107,8 @@ class BucketedAllReduce(GlobalBatchAllReduce):
             self._send_next_bucket()
         for work in self._works:
             self._wait(work)
-        self._works, self._is_first_step = [], False
+        self._works = []
+        self._is_first_step = False
         self.mixer.traffic.sent_bytes += count_all_reduce_bytes(g.nbytes, self._num_ranks)
         g.div_(self._num_ranks)
 

@@ -84,8 +84,11 @@ class EpochLoop:
         timer: CheckpointTimer,
         checkpoints: ReplicaCheckpoints | None,
     ) -> None:
-        self._setup, self.trainer, self._ranks = setup, trainer, ranks
-        self._timer, self._checkpoints = timer, checkpoints
+        self._setup = setup
+        self.trainer = trainer
+        self._ranks = ranks
+        self._timer = timer
+        self._checkpoints = checkpoints
         self._device = str(trainer.replicas.x.device)
         # The progress within the current epoch.
         self._losses_SN = torch.zeros(setup.steps_per_epoch, len(ranks), device=self._device)
@@ -107,7 +110,8 @@ class EpochLoop:
         if point.step is not None:
             self._load_progress(tensors)
             traffic = self.trainer.algorithm.mixer.traffic
-            traffic.sent_bytes, traffic.waited_s = state["sent_bytes"], state["waited_s"]
+            traffic.sent_bytes = state["sent_bytes"]
+            traffic.waited_s = state["waited_s"]
             self._seconds = state["seconds"]
 
     def train(self) -> Generator[int | TrainedEpoch]:
@@ -117,7 +121,8 @@ class EpochLoop:
             DivergenceError: A loss is NaN or infinite.
             MissingRankError: Another replica exited or timed out.
         """
-        setup, config = self._setup, self._setup.config
+        setup = self._setup
+        config = self._setup.config
         with BatchLoader(setup.task, self._device, config.loader_workers) as loader:
             self._batches = None
             for epoch in range(self.step_number // setup.steps_per_epoch, config.epochs):
@@ -128,7 +133,8 @@ class EpochLoop:
 
     def evaluate(self, trained: TrainedEpoch) -> Generator[None, None, list[ReplicaEpochReport]]:
         """Evaluate the replicas that are due, yielding after each batch, and report on all."""
-        setup, config = self._setup, self._setup.config
+        setup = self._setup
+        config = self._setup.config
         due = set(setup.get_evaluated_ranks(trained.epoch))
         if setup.mean_model_equals_replicas:
             due.clear()
@@ -167,7 +173,8 @@ class EpochLoop:
         self, epoch: int, loader: BatchLoader
     ) -> Generator[int, None, TrainedEpoch | None]:
         """Train the remaining steps of an epoch. Return None after a stop request."""
-        setup, trainer = self._setup, self.trainer
+        setup = self._setup
+        trainer = self.trainer
         num_steps = setup.steps_per_epoch
         first = trainer.step_number - epoch * num_steps
         if self._batches is None:

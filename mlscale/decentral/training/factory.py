@@ -31,7 +31,8 @@ def build_rank_trainer(
     setup: TrainingSetup, rank: int, mixer: GossipMixer, device: str = "cpu"
 ) -> Trainer:
     """Build the trainer of a replica that has its own process."""
-    config, task = setup.config, setup.task
+    config = setup.config
+    task = setup.task
     model = task.make_model(config.seed, device)
     # In timed rounds, the step is the index of the batch, which any replica may process.
     seeds = [derive_seed(config.seed, "dropout", 0 if config.round_seconds else rank)]
@@ -50,7 +51,8 @@ def build_simulated_trainer(
     setup: TrainingSetup, mixer: GossipMixer, device: str = "cpu"
 ) -> Trainer:
     """Build the trainer of all replicas of a simulation."""
-    config, task = setup.config, setup.task
+    config = setup.config
+    task = setup.task
     replicas: Replicas
     if task.is_custom or config.micro_batch or config.dtype != "float32":
         seeds = [derive_seed(config.seed, "dropout", rank) for rank in range(config.gpus)]

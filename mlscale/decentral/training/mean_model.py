@@ -63,7 +63,8 @@ class SimulatedStates:
     """The states of replicas that are all in this process. See `ReplicaStates`."""
 
     def __init__(self, replicas: Replicas) -> None:
-        self._x_NP, self._buffers = replicas.x.detach(), replicas.buffers()
+        self._x_NP = replicas.x.detach()
+        self._buffers = replicas.buffers()
         if self._x_NP.ndim == 1:  # a single replica
             self._x_NP = self._x_NP.unsqueeze(0)
             self._buffers = {name: value.unsqueeze(0) for name, value in self._buffers.items()}
@@ -95,7 +96,8 @@ class CheckpointStates:
     def __init__(
         self, directories: Sequence[Path], num_replicas: int, *, stacked: bool = False
     ) -> None:
-        self._directories, self._stacked = directories, stacked
+        self._directories = directories
+        self._stacked = stacked
         self.num_replicas = num_replicas
 
     def read_parameters(self, part: slice) -> Tensor:
@@ -177,7 +179,8 @@ class MeanModel:
 
     def __init__(self, setup: TrainingSetup, model: nn.Module, device: str = "cpu") -> None:
         self.parameter_specs = describe_parameters(model)
-        self._setup, self._device = setup, device
+        self._setup = setup
+        self._device = device
         self.layout = ParameterLayout.from_model(model)
         self._model = None if next(model.parameters()).is_meta else self._bind(model.to(device))
 
@@ -191,12 +194,15 @@ class MeanModel:
 
     def _bind(self, model: nn.Module) -> nn.Module:
         flat = FlatModel(model)
-        self._modes, self._x_P, self._parameters = TrainingModes([model]), flat.x, flat.parameters
+        self._modes = TrainingModes([model])
+        self._x_P = flat.x
+        self._parameters = flat.parameters
         return model
 
     def load(self, states: ReplicaStates) -> Generator[None, None, float]:
         """Load the replicas' average, yielding regularly. Return their consensus distance."""
-        model, distance = self.model, 0.0
+        model = self.model
+        distance = 0.0
         for part in split_into_chunks(self.layout.num_parameters, states.num_replicas):
             x_NC = upcast_half(states.read_parameters(part)).numpy()
             with np.errstate(invalid="ignore", over="ignore"):  # replicas may be about to diverge
@@ -213,7 +219,8 @@ class MeanModel:
 
     def recompute_statistics(self) -> Generator[None]:
         """Recompute the batch norm statistics if that is needed, yielding after each batch."""
-        setup, model = self._setup, self.model
+        setup = self._setup
+        model = self.model
         self._modes.train()
         norms = [
             module
@@ -256,7 +263,8 @@ class MeanModel:
         return metrics
 
     def _forward_training_examples(self) -> Iterator[None]:
-        config, task = self._setup.config, self._setup.task
+        config = self._setup.config
+        task = self._setup.task
         count = min(BATCH_NORM_CALIBRATION_EXAMPLES, len(task.train))
         size = self._setup.batch if task.is_custom else BATCH_NORM_CALIBRATION_BATCH_SIZE
         indices = np.linspace(0, len(task.train) - 1, count).astype(np.int64)

@@ -51,7 +51,8 @@ class EpochEvaluator:
     rejects_any_divergence = False
 
     def __init__(self, setup: TrainingSetup, run: Run, model: nn.Module) -> None:
-        self._setup, self._run = setup, run
+        self._setup = setup
+        self._run = run
         self.mean_model = MeanModel(setup, model, run.device)
         self._has_model = False
         self.final_files: dict[str, bytes] = {}
@@ -125,13 +126,15 @@ class EpochEvaluator:
         norms_NK: NDArray[np.floating],
     ) -> dict[str, Any]:
         """Log and return a record, given the mean model's metrics and the consensus distance."""
-        setup, key = self._setup, self._setup.score_key
+        setup = self._setup
+        key = self._setup.score_key
         scores = [report.score for report in reports if report.score is not None]
         if setup.mean_model_equals_replicas:
             scores = [metrics[key]] * len(setup.get_evaluated_ranks(epoch))
         # Maximum in-degree of each gossip round.
         steps = setup.steps_per_epoch
-        get_mixing, first_step = setup.get_mixing, epoch * steps
+        get_mixing = setup.get_mixing
+        first_step = epoch * steps
         num_rounds = min(
             steps, setup.topology.get_epoch_graph(epoch).period or NUM_RANDOM_ROUNDS_CHECKED
         )
@@ -193,7 +196,8 @@ class EpochEvaluator:
         return {}
 
     def _read_last_checkpoint(self) -> CheckpointStates:
-        config, root = self._setup.config, self._run.path
+        config = self._setup.config
+        root = self._run.path
         assert root is not None  # noqa: S101 - checked by the caller
         is_simulated = config.engine == "simulate"
         directories = [
@@ -215,7 +219,8 @@ class EpochEvaluator:
 
     def _show_progress(self, record: dict[str, Any]) -> None:
         key = self._setup.score_key
-        mean, local = record[key], record[f"local_{key}"]
+        mean = record[key]
+        local = record[f"local_{key}"]
         if key == "accuracy":
             score = f"accuracy {100 * mean:.1f}%"
             score += "" if local is None else f" (replicas {100 * local:.1f})"

@@ -49,7 +49,8 @@ class Replica:
         self.parameters: list[Tensor] = [param for _, param in get_trainable_parameters(model)]
         self.gradient_counts = [0] * len(self.parameters)
         self.on_gradient: Callable[[int, int], None] | None = None
-        self._views, self._gradients = layout.views(x_P), layout.views(g_P)
+        self._views = layout.views(x_P)
+        self._gradients = layout.views(g_P)
         self._data_ptrs = [view.data_ptr() for view in self._views]
         self.restore_views()
         for index, parameter in enumerate(self.parameters):
@@ -107,8 +108,11 @@ class ModuleReplicas:
         split_batch: Callable[[Batch], list[Batch]] | None = None,
     ) -> None:
         self.layout = ParameterLayout.from_model(models[0])
-        self._seeds, self._compute_loss, self._dtype = seeds, compute_loss, dtype
-        self._stacked, self._split_batch = stacked, split_batch
+        self._seeds = seeds
+        self._compute_loss = compute_loss
+        self._dtype = dtype
+        self._stacked = stacked
+        self._split_batch = split_batch
         _, first = get_trainable_parameters(models[0])[0]
         x_NP = first.detach().new_empty(len(models), self.layout.num_parameters)
         g_NP = torch.empty_like(x_NP)
@@ -125,7 +129,8 @@ class ModuleReplicas:
     ) -> Tensor:
         """Write each replica's batch gradient to `g`, and return the losses (N,)."""
         self.g.zero_()
-        device, losses = str(self.x.device), []
+        device = str(self.x.device)
+        losses = []
         for index, (replica, batch) in enumerate(zip(self.members, batches, strict=True)):
             replica.start_step()
             with seed_model_rngs(derive_seed(self._seeds[index], step), device):

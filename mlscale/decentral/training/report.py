@@ -58,7 +58,8 @@ def plot_time(figure: Figure, records: Sequence[Mapping[str, Any]]) -> None:
     times_s = list(itertools.accumulate(record["seconds"] for record in records))
     handles = []
     for series, key in enumerate(("train_loss", "test_loss")):
-        style, losses = get_series_style(series), [record[key] for record in records]
+        style = get_series_style(series)
+        losses = [record[key] for record in records]
         label = key.replace("_", " ")
         handles += left.plot(times_s, losses, color=style.color, marker=style.marker, label=label)
     waiting = [100 * record["waited_s"] / (record["seconds"] or 1) for record in records]
@@ -105,7 +106,8 @@ def build_graph_sections(config: TrainConfig, run: Run, result: Result) -> Seque
         return [_build_text_section(f"{config.graph} cannot be plotted: {error.message}")]
     first_graph = schedule[0][1]
     if len(schedule) == 1:
-        svg, subject = plot_graph(first_graph, run), f"The {first_graph.name} topology"
+        svg = plot_graph(first_graph, run)
+        subject = f"The {first_graph.name} topology"
     else:
         titles = format_schedule_titles(schedule, config.epochs, len(run.records))
         # Only Ada has several graphs, and each of them is static.

@@ -51,7 +51,8 @@ class RoundSchedule:
     """
 
     def __init__(self, num_batches: int, inner_steps: int, seconds: float | None) -> None:
-        self._inner_steps, self._seconds = inner_steps, seconds
+        self._inner_steps = inner_steps
+        self._seconds = seconds
         self.epoch = 0
         self.is_done_B = np.zeros(num_batches, dtype=np.bool_)
 
@@ -77,7 +78,8 @@ class RoundSchedule:
             speeds: Each replica's batches per second, or 0 if that is unknown.
         """
         pending = np.flatnonzero(~self.is_done_B)
-        rates, limit_s = np.ones(len(speeds)), self._seconds
+        rates = np.ones(len(speeds))
+        limit_s = self._seconds
         if self._seconds is None:
             full_size = self._inner_steps * len(speeds)
             if len(pending) > LAST_ROUND_LENGTH * full_size:

@@ -50,7 +50,9 @@ class RoundTrainer:
 
     def __init__(self, setup: TrainingSetup, trainer: Trainer) -> None:
         assert isinstance(trainer.algorithm, OuterSync)  # noqa: S101 - the config checks it
-        config, self._setup, self._trainer = setup.config, setup, trainer
+        config = setup.config
+        self._setup = setup
+        self._trainer = trainer
         self.sync = trainer.algorithm
         self.sync.is_automatic = False
         seconds = config.round_seconds and config.round_seconds / self.sync.intervals_per_round
@@ -64,9 +66,13 @@ class RoundTrainer:
         Raises:
             DivergenceError: A loss or a parameter is NaN or infinite.
         """
-        setup, schedule, start_s = self._setup, self.schedule, time.monotonic()
-        first_index, num_done = schedule.epoch * len(schedule.is_done_B), schedule.num_done
-        positions, last_index = assignment.batches_Q.tolist(), first_index + len(schedule.is_done_B)
+        setup = self._setup
+        schedule = self.schedule
+        start_s = time.monotonic()
+        first_index = schedule.epoch * len(schedule.is_done_B)
+        num_done = schedule.num_done
+        positions = assignment.batches_Q.tolist()
+        last_index = first_index + len(schedule.is_done_B)
         losses: list[Tensor] = []
         batches = loader.iterate(map(self._make_request, positions))
         for position, batch in zip(positions, batches, strict=False):
@@ -104,7 +110,9 @@ class TimedEpochLoop(EpochLoop):
     ) -> None:
         super().__init__(setup, trainer, ranks, timer, checkpoints)
         self._rounds = RoundTrainer(setup, trainer)
-        self._speeds, self._loss_sum, self._num_intervals = [0.0] * setup.config.gpus, 0.0, 0
+        self._speeds = [0.0] * setup.config.gpus
+        self._loss_sum = 0.0
+        self._num_intervals = 0
 
     @property
     def step_number(self) -> int:
@@ -129,11 +137,14 @@ class TimedEpochLoop(EpochLoop):
     def _train_epoch(
         self, epoch: int, loader: BatchLoader
     ) -> Generator[int, None, TrainedEpoch | None]:
-        schedule, replicas, (rank,) = self._rounds.schedule, self.trainer.replicas, self._ranks
+        schedule = self._rounds.schedule
+        replicas = self.trainer.replicas
+        (rank,) = self._ranks
         if not schedule.is_done_B.any():
             self._start_epoch(epoch)
             self._loss_sum = 0.0
-        start_s, saved_step = time.monotonic() - self._seconds, self.step_number
+        start_s = time.monotonic() - self._seconds
+        saved_step = self.step_number
         while not schedule.is_epoch_complete:
             decision = self._timer.poll(self._num_intervals)
             if decision.save and self.step_number > saved_step:

@@ -70,7 +70,8 @@ def run(config: TrainConfig, run: Run) -> Result:
     check_sizes(config, estimate_topology)
     with contextlib.ExitStack() as stack:
         # Replicas run either on this machine or in one torchrun process each.
-        world, session = torchrun_world(), None
+        world = torchrun_world()
+        session = None
         if config.elastic:
             run.device = _prepare_elastic_replica(config)
         elif world is None:

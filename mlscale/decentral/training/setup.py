@@ -54,7 +54,8 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.loader import BatchLoader
     from mlscale.decentral.graphs.mixing import MixingMatrix
 
-STEP_SCHEDULE_EPOCHS, STEP_SCHEDULE_MILESTONES = 90, (30, 60, 80)
+STEP_SCHEDULE_EPOCHS = 90
+STEP_SCHEDULE_MILESTONES = (30, 60, 80)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -119,7 +120,8 @@ class TrainingSetup:
 
     def get_lr(self, step: float) -> float:
         """Return the learning rate of a zero-based step: linear warmup, then the schedule."""
-        config, epoch = self.config, step / self.steps_per_epoch
+        config = self.config
+        epoch = step / self.steps_per_epoch
         growth = config.gpus * self.batch / (config.lr_batch_size or self.batch)
         peak_lr = scale_lr(config.lr, growth, config.lr_scaling)
         warmup = 0.0 if config.lr_batch_size and growth <= 1 else config.warmup_epochs
@@ -142,7 +144,8 @@ class TrainingSetup:
 
     def iter_batch_requests(self, rank: int, first_step: int = 0) -> Iterator[BatchRequest]:
         """Yield a replica's batch requests from a global step until the end of training."""
-        seed, num_steps = self.config.seed, self.steps_per_epoch
+        seed = self.config.seed
+        num_steps = self.steps_per_epoch
         for epoch in range(first_step // num_steps, self.config.epochs):
             parts = self.parts
             if self.config.reshuffle and self.config.split == "iid":
@@ -255,7 +258,8 @@ def build_topology_schedule(config: TrainConfig, steps_per_epoch: int = 1) -> To
     Raises:
         UserError: The topology is unknown or not strongly connected.
     """
-    num_ranks, num_epochs = config.gpus, config.epochs
+    num_ranks = config.gpus
+    num_epochs = config.epochs
     graph_names: Sequence[tuple[int, str]] = [(0, config.graph)]
     if config.graph == ADA_GRAPH_NAME:
         k0 = get_default_ada_k0(num_ranks) if config.k0 is None else config.k0

@@ -61,7 +61,8 @@ class StackedReplicas:
         *,
         vmap_safe: bool = False,
     ) -> None:
-        self.model, self._loss = model.to(device), loss
+        self.model = model.to(device)
+        self._loss = loss
         self.layout = ParameterLayout.from_model(self.model)
         self.x = self.layout.flatten(self.model).expand(num_replicas, -1).clone()
         self.g = torch.zeros_like(self.x)

@@ -116,8 +116,11 @@ class Trainer:
         max_grad_norm: float | None = None,
         seed: int = 0,
     ) -> None:
-        self.replicas, self.algorithm = replicas, algorithm
-        self._optimizers, self._max_grad_norm, self._seed = optimizers, max_grad_norm, seed
+        self.replicas = replicas
+        self.algorithm = algorithm
+        self._optimizers = optimizers
+        self._max_grad_norm = max_grad_norm
+        self._seed = seed
         self._monitor = LossMonitor()
         self._trained_parameters = [
             (model, [param for _, param in get_trainable_parameters(model)])
@@ -150,7 +153,9 @@ class Trainer:
         Raises:
             DivergenceError: A loss is NaN or infinite. On an accelerator, it can be an earlier one.
         """
-        replicas, algorithm, step = self.replicas, self.algorithm, self.step_number
+        replicas = self.replicas
+        algorithm = self.algorithm
+        step = self.step_number
         if isinstance(algorithm, GlobalBatchAllReduce):
             algorithm.set_num_targets([batch.num_targets for batch in batches])
         algorithm.before_forward()
@@ -265,7 +270,8 @@ class Trainer:
 
     def _prepare_gradients(self) -> list[set[int]]:
         """Unscale, clip and transform the gradients. Return the indices that optimizers skip."""
-        algorithm, g = self.algorithm, self.replicas.g
+        algorithm = self.algorithm
+        g = self.replicas.g
         unused = self.replicas.find_unused_parameters()
         averages_gradients = self._algorithm_class.averages_gradients
         if averages_gradients:
@@ -301,7 +307,8 @@ def _group_tensors(tensors: Mapping[str, Tensor]) -> dict[str, dict[str, Tensor]
     for key, tensor in tensors.items():
         prefix, _, name = key.partition("/")
         if prefix == "optimizer":  # the format of earlier releases: optimizer/INDEX/NAME
-            prefix, name = "optimizer-0", "/".join(reversed(name.split("/", 1)))
+            prefix = "optimizer-0"
+            name = "/".join(reversed(name.split("/", 1)))
         groups.setdefault(prefix, {})[name] = tensor
     return groups
 

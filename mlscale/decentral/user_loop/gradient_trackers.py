@@ -53,7 +53,8 @@ class StaleGradientTracker:
 
     def mark_accumulated(self, index: int) -> None:
         """Record that a backward pass has accumulated a parameter's gradient."""
-        old, gradient = self._stale.pop(index, None), self._parameters[index].grad
+        old = self._stale.pop(index, None)
+        gradient = self._parameters[index].grad
         if old is not None and gradient is not None and old.matches(gradient, num_changes=1):
             self._stale[index] = _GradientSnapshot(old.gradient, get_version(gradient))
 

@@ -54,7 +54,8 @@ class UnevenInputsJoinable(Joinable):
         Raises:
             MissingRankError: A rank exited or timed out.
         """
-        joined, self._is_in_join_block = Join([self]), True
+        joined = Join([self])
+        self._is_in_join_block = True
         try:
             yield
             with self.monitor.watch():

@@ -65,9 +65,14 @@ class AlgorithmStepper:
         sync: SyncOptions,
         settings: Mapping[str, Any],
     ) -> None:
-        self.name, self._algorithm_class = get_algorithm_name(algorithm_class), algorithm_class
-        self._model, self.flat, self._mixer = model, flat, mixer
-        self.sharding, self.sync, self._settings = sharding, sync, settings
+        self.name = get_algorithm_name(algorithm_class)
+        self._algorithm_class = algorithm_class
+        self._model = model
+        self.flat = flat
+        self._mixer = mixer
+        self.sharding = sharding
+        self.sync = sync
+        self._settings = settings
         self.algorithm: Algorithm | None = None
         self.rounds: TimedRounds | None = None
         self.is_in_step = False
@@ -136,7 +141,9 @@ class AlgorithmStepper:
             max_grad_norm: Clipping threshold of the gradient.
             samples: The number of examples in the step.
         """
-        algorithm, algorithm_class, flat = self.begin_step(), self._algorithm_class, self.flat
+        algorithm = self.begin_step()
+        algorithm_class = self._algorithm_class
+        flat = self.flat
         if max_grad_norm is not None and not algorithm_class.averages_gradients:
             flat.clip_gradients(max_grad_norm)
         if overrides_hook(algorithm_class, "transform_gradient"):

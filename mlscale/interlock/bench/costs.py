@@ -89,8 +89,10 @@ class ActivationMemoryTracker:
         return saved_tensors_hooks(self._pack, lambda held: held.values)
 
     def _pack(self, values: Tensor) -> _SavedTensor:
-        saved, storage = _SavedTensor(values.detach()), values.untyped_storage()
-        address, size = storage.data_ptr(), storage.nbytes()
+        saved = _SavedTensor(values.detach())
+        storage = values.untyped_storage()
+        address = storage.data_ptr()
+        size = storage.nbytes()
         if address not in self._weights:
             self.current_bytes += 0 if self._ref_counts[address] else size
             self.peak_bytes = max(self.peak_bytes, self.current_bytes)
@@ -144,10 +146,8 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[Strategy
     rows: list[StrategyCostRow] = []
     for name in [*names, CHECKPOINTED_STRATEGY]:
         strategy = "end-to-end" if name == CHECKPOINTED_STRATEGY else name
-        reach, num_micro_batches = (
-            parse_strategy_reach(strategy, config.stages),
-            config.micro_batches,
-        )
+        reach = parse_strategy_reach(strategy, config.stages)
+        num_micro_batches = config.micro_batches
         settings = config.training(strategy, config.lrs[0], config.seed, num_micro_batches)
         strategy_pipeline = pipeline._replace(
             config=dataclasses.replace(settings, loader_workers=0)
@@ -170,7 +170,8 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[Strategy
                 head=config.head,
                 num_batches=WARMUP_BATCHES + 1,
             )
-            period, busy = timeline.period, sum(timeline.utilization) / config.stages
+            period = timeline.period
+            busy = sum(timeline.utilization) / config.stages
             order = [
                 (event.stage, event.task)
                 for event in timeline.tasks
@@ -192,7 +193,8 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[Strategy
 
 def make_1f1b_schedule(num_stages: int, num_parts: int) -> Schedule:
     """Return the (stage, task) execution order of one batch in a 1F1B pipeline."""
-    last, times = num_stages - 1, []
+    last = num_stages - 1
+    times = []
     for stage, part in itertools.product(range(num_stages), range(num_parts)):
         # Time slots since the batch began. A stage warms up with one forward per remaining stage.
         begin = stage + part * (1 if part <= last - stage else 2)
@@ -221,7 +223,9 @@ def measure_batch_costs(
     for stage in stages:
         stage.begin_batch([batch.num_targets for batch in parts])
     for index, task in order:
-        stage, part, output = stages[index], task.part, None
+        stage = stages[index]
+        part = task.part
+        output = None
         with trackers[index].track():
             if task.kind == "forward":
                 output = stage.forward(part, inbox.pop((index, part, -1)))

@@ -43,7 +43,8 @@ STRATEGY_FIELD: Field = (Column("strategy", short="strategy"), "strategy")
 
 def write_report(run: Run, result: Result) -> None:
     """Plot accuracy and loss, and write `report.html` to the run directory."""
-    tables, protocol = result.tables, result.protocol
+    tables = result.tables
+    protocol = result.protocol
     rows = tables["strategies"]
     metric = "Accuracy" if "accuracy" in rows[0] else "Test loss"
     block = build_figure_block(
@@ -74,7 +75,8 @@ def write_report(run: Run, result: Result) -> None:
 
 def _make_card(row: StrategyRow) -> MetricCard:
     """Create the card with a strategy's accuracy, or its test loss if there is no accuracy."""
-    name, speed = row["strategy"], f"at {format_fixed(row['speedup'])}x the speed of 1F1B"
+    name = row["strategy"]
+    speed = f"at {format_fixed(row['speedup'])}x the speed of 1F1B"
     if "accuracy" in row:
         return make_mean_card(name, row["accuracy"], ACCURACY_COLUMN, unit=f"accuracy {speed}")
     loss = Column("test loss", "magnitude", 4)
@@ -89,7 +91,8 @@ def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
 
     left, right = figure.subplots(1, 2)
     has_accuracy = "accuracy" in rows[0]
-    handles, scale = [], 100 if has_accuracy else 1
+    handles = []
+    scale = 100 if has_accuracy else 1
     for series, row in enumerate(rows):
         summary = row.get("accuracy", row["test_loss"])
         plot_mean_with_ci(left, series, row["strategy"], row["speedup"], summary, scale)

@@ -259,7 +259,8 @@ def _make_metrics(row: StrategyRow, loss_unit: str) -> dict[str, Metric]:
 
 def _describe_blowup(row: StrategyRow, config: BenchConfig) -> str:
     """Return the warning about a strategy whose activations are exploding."""
-    name, method = row["strategy"], parse_method(row["strategy"])
+    name = row["strategy"]
+    method = parse_method(row["strategy"])
     advice = "try lower --lrs"
     if config.training(name, row["lr"], config.seed).would_use_local_loss:
         advice = f"compare with {'+'.join(method.strategies)}@1, which adds each stage's own loss"
@@ -277,7 +278,9 @@ def _add_baseline_comparison(row: StrategyRow, baseline: StrategyRow, margin: fl
     For a task without accuracy, `margin` is a fraction of the baseline's mean test loss.
     """
     if row is baseline:
-        row["difference"], row["verdict"], row["noninferiority"] = None, BASELINE_VERDICT, None
+        row["difference"] = None
+        row["verdict"] = BASELINE_VERDICT
+        row["noninferiority"] = None
         return
     has_accuracy = "accuracy" in row
     candidate, reference = (
@@ -291,7 +294,9 @@ def _add_baseline_comparison(row: StrategyRow, baseline: StrategyRow, margin: fl
     # Diverged seeds are excluded from the interval, which would then favor the survivors.
     if noninferiority == "non-inferior" and (row["missing_seeds"] or baseline["missing_seeds"]):
         noninferiority = "inconclusive"
-    row["difference"], row["verdict"], row["noninferiority"] = paired, verdict, noninferiority
+    row["difference"] = paired
+    row["verdict"] = verdict
+    row["noninferiority"] = noninferiority
 
 
 def recommend_strategy(
@@ -336,7 +341,8 @@ def _describe_strategy(row: StrategyRow) -> str:
         change = format_mean_with_ci(row["difference"], format_percentage_points, " points")
         quality = f"accuracy {change}, {row['noninferiority']}"
     else:
-        reduction, ci95 = row["difference"]["mean"], row["difference"]["ci95"]
+        reduction = row["difference"]["mean"]
+        ci95 = row["difference"]["ci95"]
         increase = {"mean": -reduction, "ci95": ci95 and (-ci95[1], -ci95[0])}
         change = format_mean_with_ci(increase, _format_signed)
         quality = f"test loss {change}, {row['noninferiority']}"

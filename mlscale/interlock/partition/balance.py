@@ -71,7 +71,8 @@ def balance_split_points(layer_costs: Sequence[float], num_stages: int) -> tuple
             row.append(min(candidates, default=(float("inf"), 0)))
         starts.append([start for _, start in row])
         best = row
-    split_points, end = [], len(layer_costs)
+    split_points = []
+    end = len(layer_costs)
     for stage_starts in reversed(starts):
         end = stage_starts[end]
         split_points.append(end)
@@ -85,7 +86,8 @@ def estimate_layer_costs(layers: Sequence[nn.Module], example: Any, balance: str
     measured.
     """
     measure = _time_forward if balance == "time" else _count_flops
-    layer_costs, activations = [], clone_tensors(example)
+    layer_costs = []
+    activations = clone_tensors(example)
     with dry_run(layers, training=False), torch.no_grad():
         for layer in layers:
             cost, activations = measure(layer, activations)

@@ -63,13 +63,16 @@ class SequenceHead(nn.Module):
         is_pooled: bool,
     ) -> None:
         super().__init__()
-        self.blocks, self.output = nn.ModuleList(blocks), output
-        self.mask, self.is_pooled = mask, is_pooled
+        self.blocks = nn.ModuleList(blocks)
+        self.output = output
+        self.mask = mask
+        self.is_pooled = is_pooled
         self.returns_features = False
 
     def forward(self, activations: Any) -> Any:
         """Return the logits of each token, or of each sequence."""
-        hidden_BTD, is_token_BT = get_hidden_state(activations), None
+        hidden_BTD = get_hidden_state(activations)
+        is_token_BT = None
         if self.mask is not None and activations[self.mask.position] is not None:
             is_token_BT = activations[self.mask.position].bool() ^ self.mask.is_inverted
         for block in self.blocks:
@@ -129,7 +132,8 @@ class MoveDim(nn.Module):
 
     def __init__(self, source: int, destination: int) -> None:
         super().__init__()
-        self.source, self.destination = source, destination
+        self.source = source
+        self.destination = destination
 
     def forward(self, x: Tensor) -> Tensor:
         """Return a view with the dimension moved."""

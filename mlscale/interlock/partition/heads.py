@@ -226,7 +226,8 @@ def _build_sequence_head(
 ) -> nn.Module | None:
     """Build a head for sequences (B, T, D), which predicts per token if the model does."""
     hidden = get_hidden_state(activations)
-    width, token_dim = hidden.shape[-1], _find_token_dim(remainder, activations, logits)
+    width = hidden.shape[-1]
+    token_dim = _find_token_dim(remainder, activations, logits)
     if token_dim is None and logits.ndim > 2:
         return None
     if token_dim == 1 and logits.ndim == 3 and isinstance(activations, Tensor):
@@ -295,7 +296,8 @@ def _copy_model_head(
     head = copy.deepcopy(head).requires_grad_().train()
     if logits.ndim == 3:
         if is_token_BT is not None:
-            predictions, logits = predictions[is_token_BT], logits[is_token_BT]
+            predictions = predictions[is_token_BT]
+            logits = logits[is_token_BT]
         scale = _choose_logit_scale(predictions.flatten(0, -2), logits.flatten(0, -2))
         head.append(ScaleLogits(scale))
     return head

@@ -49,7 +49,8 @@ class TokenAndPositionEmbedding(nn.Module):
 
     def __init__(self, embed: nn.Embedding, position: nn.Embedding) -> None:
         super().__init__()
-        self.embed, self.position = embed, position
+        self.embed = embed
+        self.position = position
 
     def forward(self, x_BT: Tensor) -> Tensor:
         """Return the input of the first transformer block, (B, T, D)."""
@@ -158,7 +159,8 @@ def _group_layers(
     activations = clone_tensors(example)
     with dry_run(modules):
         for number, module in enumerate(modules, 1):
-            inputs, can_start = activations, has_parameters(module) and has_parameters(groups[-1])
+            inputs = activations
+            can_start = has_parameters(module) and has_parameters(groups[-1])
             problem = describe_invalid_activations(inputs) if can_start else None
             if problem and is_strict:
                 raise SplitError(f"layer {number - 1} returns {problem}")

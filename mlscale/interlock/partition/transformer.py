@@ -116,7 +116,9 @@ class TransformerSlice(nn.Module):
 
     def __init__(self, structure: ModelStructure, start: int, end: int) -> None:
         super().__init__()
-        self.structure, self.start, self.end = structure, start, end
+        self.structure = structure
+        self.start = start
+        self.end = end
         self.training = structure.model.training
         self.output_layer: str | None = None
         names = [*structure.shared, *structure.blocks[max(start - 1, 0) : end - 1]]
@@ -137,7 +139,8 @@ class TransformerSlice(nn.Module):
         """Map the batch's inputs or `(hidden, *input_tensors)` to the same tuple or the logits."""
         structure = self.structure
         if self.start == 0:
-            hidden, tensors = None, self._get_input_tensors(inputs)
+            hidden = None
+            tensors = self._get_input_tensors(inputs)
         else:
             hidden, *tensors = inputs
         arguments = structure.constants | dict(zip(structure.input_keys, tensors, strict=True))
@@ -153,7 +156,8 @@ class TransformerSlice(nn.Module):
         return logits
 
     def _get_input_tensors(self, inputs: Any) -> list[Tensor]:
-        arguments, keys = _get_arguments(inputs), self.structure.input_keys
+        arguments = _get_arguments(inputs)
+        keys = self.structure.input_keys
         actual = [key for key, value in arguments.items() if isinstance(value, Tensor)]
         if set(actual) != set(keys):
             raise UserError(
@@ -351,13 +355,15 @@ def _trace_calls(model: nn.Module, example: Any) -> tuple[list[str], dict[str, i
 
 def _find_blocks(model: nn.Module, calls: list[str]) -> tuple[str, list[str]]:
     """Return the names of the largest `ModuleList` whose items run once, in order, and of these."""
-    best_size, best = 0, None
+    best_size = 0
+    best = None
     for name, module in model.named_modules():
         if isinstance(module, nn.ModuleList):
             items = [f"{name}.{index}" for index in range(len(module))]
             size = sum(param.numel() for param in module.parameters())
             if size > best_size and [call for call in calls if call in items] == items:
-                best_size, best = size, (name, items)
+                best_size = size
+                best = (name, items)
     if best is None:
         raise SplitError("it has no list of blocks that each run once")
     return best

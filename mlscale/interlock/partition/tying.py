@@ -68,7 +68,8 @@ def resolve_tied_weights(
     if mode not in TIE_MODES:
         raise UserError(f"invalid tied embeddings mode {mode!r}", "use auto, tie or untie")
     _check_shared_statistics(model, stages)
-    tied, notes = find_tied_weights(model, stages), []
+    tied = find_tied_weights(model, stages)
+    notes = []
     if mode == "untie" or (mode == "auto" and not is_end_to_end):
         declared = _get_declared_ties(model)
         embeddings = [weight for weight in tied if set(weight.names) <= declared]

@@ -14,7 +14,9 @@ from typing import NamedTuple
 from mlscale.interlock.routing import compute_gradient_routes
 from mlscale.interlock.schedule import StageQueue, StageTask, iter_enabled_tasks, make_forward_task
 
-FORWARD_TIME, INPUT_GRAD_TIME, FULL_BACKWARD_TIME = 1.0, 1.0, 2.0
+FORWARD_TIME = 1.0
+INPUT_GRAD_TIME = 1.0
+FULL_BACKWARD_TIME = 2.0
 EVENT_TIME_TOLERANCE = 1e-9
 """Events that are closer than this are simultaneous."""
 NUM_WARMUP_BATCHES = 4
@@ -85,7 +87,8 @@ class PipelineSimulator:
     ) -> None:
         self._routes = compute_gradient_routes(num_stages, reach)
         self.workers = [StageQueue(route) for route in self._routes]
-        self._num_micro_batches, self._transfer_time = num_parts, hop
+        self._num_micro_batches = num_parts
+        self._transfer_time = hop
         self._durations = {
             "forward": FORWARD_TIME,
             "head": head,

@@ -66,7 +66,8 @@ class ActivationMonitor:
 
     def load_state_dict(self, state: Mapping[str, float | None]) -> None:
         """Restore the result of `state_dict`."""
-        self._latest, self._initial = state["rms"], state["initial_rms"]
+        self._latest = state["rms"]
+        self._initial = state["initial_rms"]
         self._peak = state.get("peak_rms") or 0.0
 
 

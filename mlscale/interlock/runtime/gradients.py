@@ -58,7 +58,8 @@ class LossScaler:
     """
 
     def __init__(self, scaler: torch.amp.GradScaler, device: str) -> None:
-        self._scaler, self.scale = scaler, scaler.get_scale()
+        self._scaler = scaler
+        self.scale = scaler.get_scale()
         # GradScaler detects overflow only in the gradients of an optimizer.
         self._probe = nn.Parameter(torch.zeros(1, device=device))
         self._probe_optimizer = torch.optim.SGD([self._probe], lr=0.0)

@@ -52,7 +52,8 @@ class StageLinks:
     """
 
     def __init__(self, transport: Transport) -> None:
-        self._transport, self._rank = transport, transport.rank
+        self._transport = transport
+        self._rank = transport.rank
         self.waited_s = 0.0
         self._inbox: queue.SimpleQueue[_Arrival] = queue.SimpleQueue()
         self._requests: dict[int, queue.SimpleQueue[_Request | None]] = {}
@@ -107,9 +108,12 @@ class StageLinks:
     def finish_batch(self, *, has_next: bool) -> None:
         """Wait for the previous batch's sends, and for this batch's too unless another follows."""
         start_s = time.perf_counter()
-        sends, self._previous_sends, self._sends = self._previous_sends, self._sends, []
+        sends = self._previous_sends
+        self._previous_sends = self._sends
+        self._sends = []
         if not has_next:
-            sends, self._previous_sends = sends + self._previous_sends, []
+            sends = sends + self._previous_sends
+            self._previous_sends = []
         self._transport.wait(sends)
         self.waited_s += time.perf_counter() - start_s
 
@@ -148,7 +152,8 @@ def _serve_requests(
 ) -> None:
     """Receive the requested messages of one neighbor, in a background thread."""
     while (request := requests.get()) is not None:
-        num_received, is_done = 0, False
+        num_received = 0
+        is_done = False
         while not is_done:
             try:
                 message = transport.receive_header(peer, STREAM_TAG)

@@ -54,7 +54,8 @@ class PipelineRunner:
         routes: Sequence[GradientRoute],
         transport: Transport | None = None,
     ) -> None:
-        self.stage, self.transport = stage, transport or Transport(stage.device)
+        self.stage = stage
+        self.transport = transport or Transport(stage.device)
         self.bytes_sent = 0
         self._links = StageLinks(self.transport)
         self._traces: deque[list[TraceSpan]] = deque(maxlen=NUM_TRACED_BATCHES)
@@ -84,7 +85,8 @@ class PipelineRunner:
 
     def set_routes(self, routes: Sequence[GradientRoute]) -> None:
         """Switch to another strategy. All stages must do so before the same batch."""
-        self._routes, self.stage.route = tuple(routes), routes[self.stage.number]
+        self._routes = tuple(routes)
+        self.stage.route = routes[self.stage.number]
 
     def run_batch(
         self,
@@ -130,7 +132,8 @@ class PipelineRunner:
         Stages that wait for each other anyway also skip a float16 step together, as one model
         would. Otherwise, an overflow affects only the stages that its gradient reaches.
         """
-        stage, has_overflow = self.stage, self.stage.unscale_gradients()
+        stage = self.stage
+        has_overflow = self.stage.unscale_gradients()
         start_s = time.perf_counter()
         for tie in stage.ties:
             if stage.number in tie.stages:
@@ -155,7 +158,8 @@ class PipelineRunner:
     def _enqueue_received(self) -> None:
         """Enqueue the tasks of new messages, and wait for one if no task is ready."""
         for message in self._links.receive(block=not self._queue.ready):
-            micro_batch, loss = message.meta["micro_batch"], message.meta["loss"]
+            micro_batch = message.meta["micro_batch"]
+            loss = message.meta["loss"]
             if loss == ACTIVATIONS:
                 self._num_targets = message.meta["num_targets"]
             self._enqueue(make_task_for_message(0, micro_batch, loss, self.stage.route), message)

@@ -80,7 +80,9 @@ class Transport:
     """
 
     def __init__(self, device: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> None:
-        self.device, self.rank, self.world_size = device, dist.get_rank(), dist.get_world_size()
+        self.device = device
+        self.rank = dist.get_rank()
+        self.world_size = dist.get_world_size()
         self.monitor = RankMonitor(self.rank, self.world_size)
         backends = dist.get_backend_config()
         self.uses_nccl = device.startswith("cuda") and "nccl" in backends

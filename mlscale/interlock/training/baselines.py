@@ -46,7 +46,8 @@ class BaselineRunner(PipelineRunner):
 
     def __init__(self, pipeline: PipelineSetup, stage: PipelineStage) -> None:
         super().__init__(stage, pipeline.get_routes(0))
-        config, self._pipeline = pipeline.config, pipeline
+        config = pipeline.config
+        self._pipeline = pipeline
         boundaries = self._exchange_examples()
         self._examples = [get_hidden_state(boundary) for boundary in boundaries]
         self._has_side_inputs = isinstance(boundaries[0], tuple)
@@ -73,7 +74,8 @@ class BaselineRunner(PipelineRunner):
 
     def _exchange_examples(self) -> list[Any]:
         """Return zeros like the stage's input and output, or placeholders at both ends."""
-        stage, task = self.stage, self._pipeline.task
+        stage = self.stage
+        task = self._pipeline.task
         examples: list[Any] = [torch.zeros(1), torch.zeros(1)]
         if stage.number:
             inputs = self.transport.receive(stage.number - 1)
@@ -101,8 +103,10 @@ class BaselineRunner(PipelineRunner):
             UserError: The shape of the activations differs from that of the first micro-batch.
             MissingRankError: Another stage exited or timed out.
         """
-        stage, last = self.stage, self._pipeline.config.stages - 1
-        self._micro_batches, self._indices = micro_batches or (), itertools.count()
+        stage = self.stage
+        last = self._pipeline.config.stages - 1
+        self._micro_batches = micro_batches or ()
+        self._indices = itertools.count()
         if stage.number == 0:
             labels = [(batch.targets, batch.num_targets) for batch in self._micro_batches]
             self.transport.send(last, labels)
@@ -128,7 +132,8 @@ class BaselineRunner(PipelineRunner):
 
     def _run_micro_batch(self, hidden: Tensor) -> Tensor:
         """Return the stage's hidden state, or on the last stage the weighted loss."""
-        stage, index = self.stage, next(self._indices)
+        stage = self.stage
+        index = next(self._indices)
         inputs: Any = hidden
         if stage.number == 0:
             inputs = self._micro_batches[index].inputs
@@ -138,7 +143,8 @@ class BaselineRunner(PipelineRunner):
             outputs = stage.body(clone_tensors(inputs))
         if stage.route.is_last:
             return self._compute_loss(outputs, index)
-        hidden, expected = get_hidden_state(outputs), self._examples[1]
+        hidden = get_hidden_state(outputs)
+        expected = self._examples[1]
         if hidden.shape != expected.shape:
             raise _make_shape_error(self._pipeline, [expected.shape], [hidden.shape])
         stage.activations.record(hidden)
@@ -151,7 +157,8 @@ class BaselineRunner(PipelineRunner):
 
     def _compute_loss(self, logits: Tensor, index: int) -> Tensor:
         """Return a micro-batch's loss (1,), weighted so that the schedule's mean is exact."""
-        stage, (targets, num_targets) = self.stage, self._labels[index]
+        stage = self.stage
+        targets, num_targets = self._labels[index]
         if num_targets:
             with stage.seed_rng("head", index), autocast(stage.dtype, stage.device):
                 loss = stage.apply_loss(logits, targets, num_targets)
@@ -168,7 +175,8 @@ class _ScheduledModule(nn.Module):
 
     def __init__(self, body: nn.Module, forward: Callable[[Tensor], Tensor]) -> None:
         super().__init__()
-        self.body, self._forward = body, forward
+        self.body = body
+        self._forward = forward
 
     def forward(self, hidden: Tensor) -> Tensor:
         return self._forward(hidden)

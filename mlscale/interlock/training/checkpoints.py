@@ -27,7 +27,8 @@ class StageCheckpoints:
     """The checkpoint directory of a pipeline, addressed by the number of finished steps."""
 
     def __init__(self, pipeline: PipelineSetup, directory: Path) -> None:
-        self._pipeline, self.directory = pipeline, directory
+        self._pipeline = pipeline
+        self.directory = directory
 
     def locate(self, stage_index: int, num_steps: int) -> tuple[Path, int]:
         """Return the directory and the number of a stage's checkpoint."""
@@ -62,7 +63,8 @@ def find_resume_step(pipeline: PipelineSetup, run: Run) -> int:
     """Return the last step that every stage has saved and whose earlier epochs are logged, or 0."""
     if run.path is None:
         return 0
-    num_stages, num_batches = pipeline.config.stages, pipeline.num_batches
+    num_stages = pipeline.config.stages
+    num_batches = pipeline.num_batches
     timed_steps = set.intersection(
         *(
             set(list_checkpoint_steps(_get_timed_dir(run.path / CHECKPOINTS_DIR, stage_index)))

@@ -45,7 +45,8 @@ def place_stages(config: TrainConfig) -> StagePlacement:
 
 
 def _choose_placement(config: TrainConfig) -> StagePlacement:
-    device, num_stages = resolve_device(config.device), config.stages
+    device = resolve_device(config.device)
+    num_stages = config.stages
     num_gpus = torch.cuda.device_count() if device == "cuda" else 1
     if device == "cpu" or config.engine == "one":
         return StagePlacement(("cuda:0" if device == "cuda" else device,) * num_stages)

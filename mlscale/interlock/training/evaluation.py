@@ -42,8 +42,10 @@ def evaluate_stages(
     """
     if needs_whole_model(pipeline):
         return {}
-    task, stages = pipeline.task, [learner.stage for learner in learners]
-    last, losses = stages[-1], LossAccumulator(task.objective)
+    task = pipeline.task
+    stages = [learner.stage for learner in learners]
+    last = stages[-1]
+    losses = LossAccumulator(task.objective)
     batches = iter_test_batches(task, last.device, pipeline.config.loader_workers)
     with contextlib.closing(batches), contextlib.ExitStack() as stack:
         for learner in learners:

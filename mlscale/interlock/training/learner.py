@@ -77,7 +77,8 @@ class StageTrainer:
         head: nn.Module | None,
         device: str = "cpu",
     ) -> None:
-        config, self._pipeline = pipeline.config, pipeline
+        config = pipeline.config
+        self._pipeline = pipeline
         self.network_specs = network.describe()
         modes = TrainingModes([network.model])
         network = network.load_stage(stage_index, device)
@@ -123,7 +124,8 @@ class StageTrainer:
         Raises:
             DivergenceError: The loss of this or an earlier step is NaN or infinite.
         """
-        config, stage = self._pipeline.config, self.stage
+        config = self._pipeline.config
+        stage = self.stage
         if self._optimizer is not None:
             progress = (step + 0.5) / self._pipeline.num_steps
             factor = compute_warmup_decay_factor(
@@ -294,8 +296,10 @@ def _make_optimizer(
     pipeline: PipelineSetup, model: nn.Module, body: nn.Module, head: nn.Module | None
 ) -> Optimizer | None:
     """Build a stage's optimizer, or return None if it has nothing to train."""
-    config, task = pipeline.config, pipeline.task
-    body_params, head_params = _list_trainable(body), [] if head is None else _list_trainable(head)
+    config = pipeline.config
+    task = pipeline.task
+    body_params = _list_trainable(body)
+    head_params = [] if head is None else _list_trainable(head)
     if not body_params and not head_params:
         return None
     model_params = _list_trainable(model)

@@ -51,7 +51,8 @@ class BatchRunner(Protocol):
 class SingleProcessRunner:
     """Runs all stages in turn in this process."""
 
-    bytes_sent, waited_s = 0, 0.0
+    bytes_sent = 0
+    waited_s = 0.0
 
     def __init__(self, stages: Sequence[PipelineStage]) -> None:
         self._stages = stages
@@ -113,7 +114,8 @@ def train_steps(
         DivergenceError: A loss is NaN or infinite.
         MissingRankError: Another stage exited or timed out.
     """
-    config, first_stage = pipeline.config, learners[0].stage
+    config = pipeline.config
+    first_stage = learners[0].stage
     with contextlib.closing(iter_batches(pipeline, first_stage.device, start_step)) as batches:
         for step in range(start_step, pipeline.num_steps):
             epoch, batch = divmod(step, pipeline.num_batches)
@@ -122,7 +124,9 @@ def train_steps(
             ends_epoch = batch + 1 == pipeline.num_batches
             decision = timer.poll(step) if timer else CheckpointDecision()
             should_save = ends_epoch or decision.save
-            start_s, waited_s, bytes_sent = time.perf_counter(), runner.waited_s, runner.bytes_sent
+            start_s = time.perf_counter()
+            waited_s = runner.waited_s
+            bytes_sent = runner.bytes_sent
             runner.run_batch(
                 None if first_stage.number else next(batches),
                 seed=derive_seed(config.seed, "dropout", step),
@@ -149,7 +153,8 @@ def iter_batches(
     pipeline: PipelineSetup, device: str, start_step: int = 0
 ) -> Generator[list[Batch]]:
     """Yield the augmented micro-batches of each step. Nothing is loaded before the first `next`."""
-    config, task = pipeline.config, pipeline.task
+    config = pipeline.config
+    task = pipeline.task
     requests, consumed_requests = itertools.tee(pipeline.iter_requests(start_step))
     with BatchLoader(task, device, config.loader_workers) as loader:
         micro_batches = (
@@ -162,7 +167,9 @@ def iter_batches(
 
 def _pop_report(pipeline: PipelineSetup, learner: StageTrainer) -> dict[str, Any]:
     """Return a stage's report on the finished epoch, and reset its totals."""
-    config, stage, totals = pipeline.config, learner.stage, learner.totals
+    config = pipeline.config
+    stage = learner.stage
+    totals = learner.totals
     learner.totals = EpochTotals()
     is_timed = config.engine == "processes"
     is_instrumented = is_timed and config.strategy not in BASELINE_STRATEGIES

@@ -79,7 +79,8 @@ def check_stage_memory(pipeline: PipelineSetup, devices: Sequence[str]) -> None:
     Raises:
         UserError: They do not fit. The hint has the number of stages that would.
     """
-    config, sizes = pipeline.config, _StageSizes(pipeline, devices[0])
+    config = pipeline.config
+    sizes = _StageSizes(pipeline, devices[0])
     is_torchrun = torchrun_world() is not None
     num_workers = 1 if _count_processes(config) else None
 
@@ -106,7 +107,8 @@ class _StageSizes:
     """Calculates the memory of a model's stages for any split points, from its parameters."""
 
     def __init__(self, pipeline: PipelineSetup, device: str) -> None:
-        self._device, self._layers = device, pipeline.build_network().layers
+        self._device = device
+        self._layers = pipeline.build_network().layers
         self._footprint = measure_task(
             pipeline.task, pipeline.config, device, pipeline.config.batch, has_micro_batches=False
         )
@@ -114,7 +116,8 @@ class _StageSizes:
 
     def estimate(self, pipeline: PipelineSetup, candidate: TrainConfig) -> list[list[Allocation]]:
         """Return each stage's allocations. Other options than the pipeline's scale them evenly."""
-        footprint, task = self._footprint, pipeline.task
+        footprint = self._footprint
+        task = pipeline.task
         num_copies = 2 + footprint.count_optimizer_states(candidate.optimizer, momentum=0)
         ratio = footprint.count_model_bytes(candidate, num_copies) / footprint.count_model_bytes(
             pipeline.config, num_copies
@@ -153,7 +156,8 @@ def _find_largest(stages: Sequence[list[Allocation]]) -> list[Allocation]:
 
 def _suggest_stages(pipeline: PipelineSetup, sizes: _StageSizes, device: str) -> str:
     """Name the smallest number of stages that fit if each has a device like this one."""
-    config, capacity = pipeline.config, Capacity()
+    config = pipeline.config
+    capacity = Capacity()
     owner = "GPU" if device.startswith("cuda") else "machine (with torchrun)"
     for num_stages in range(config.stages, pipeline.num_layers + 1):
         # The default split balances compute. If it does not fit, one that balances memory may.

@@ -36,9 +36,12 @@ class PipelineEvaluator:
     def __init__(
         self, pipeline: PipelineSetup, run: Run, checkpoints: StageCheckpoints, traces: Path
     ) -> None:
-        self._pipeline, self._run = pipeline, run
-        self.checkpoints, self.traces = checkpoints, traces
-        self._device, self._has_warned = run.device, False
+        self._pipeline = pipeline
+        self._run = run
+        self.checkpoints = checkpoints
+        self.traces = traces
+        self._device = run.device
+        self._has_warned = False
 
     @functools.cached_property
     def network(self) -> PartitionedNetwork:

@@ -121,7 +121,9 @@ def train_stage(payload: Mapping[str, Any], finished: Sequence[Record]) -> Itera
     set_torch_threads()
     keep_freed_memory()
     config = from_dict(TrainConfig, dict(payload["config"]), where="config")
-    rank, start_step, device = payload["rank"], payload["start_step"], payload["stage_device"]
+    rank = payload["rank"]
+    start_step = payload["start_step"]
+    device = payload["stage_device"]
     pipeline = yield from call_with_heartbeats(
         lambda: build_pipeline_setup(config, payload["split_points"], checks=payload["checks"])
     )

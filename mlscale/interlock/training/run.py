@@ -81,7 +81,8 @@ def run(config: TrainConfig, run: Run) -> Result:
     check_sizes(config, estimate_stages)
     with contextlib.ExitStack() as stack:
         temporary = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mlscale-")))
-        directory, world = run.path or temporary, torchrun_world()
+        directory = run.path or temporary
+        world = torchrun_world()
         engine: Engine
 
         # Stages run either on this machine or in one torchrun process each.
@@ -222,7 +223,9 @@ def train_in_single_process(
 
 def build_result(pipeline: PipelineSetup, run: Run, status: RunStatus) -> Result:
     """Build the result from the epochs that the run has logged."""
-    config, task, last = pipeline.config, pipeline.task, run.records[-1] if run.records else {}
+    config = pipeline.config
+    task = pipeline.task
+    last = run.records[-1] if run.records else {}
     units = {"accuracy": "fraction of test targets", "test_loss": task.loss_unit}
     units |= {name: "" for name in task.metric_names if name not in units}
     return Result(

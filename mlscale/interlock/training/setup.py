@@ -138,8 +138,10 @@ class PipelineSetup(NamedTuple):
 
     def iter_requests(self, start_step: int = 0) -> Iterator[BatchRequest]:
         """Yield the request for each micro-batch from a step on. Its seed also augments it."""
-        config, num_examples = self.config, len(self.task.train)
-        order, size = EpochSampler(num_examples, config.seed), config.batch // config.micro_batches
+        config = self.config
+        num_examples = len(self.task.train)
+        order = EpochSampler(num_examples, config.seed)
+        size = config.batch // config.micro_batches
         for step in range(start_step, self.num_steps):
             epoch, batch = divmod(step, self.num_batches)
             start = epoch * num_examples + batch * config.batch
@@ -252,7 +254,8 @@ def build_pipeline_setup(
     trace = None
     if config.model and isinstance(layers[0], TransformerSlice):
         trace = layers[0].structure.describe_trace()
-    split_points, costs = split_points or config.cut, []
+    split_points = split_points or config.cut
+    costs = []
     if not split_points and config.stages <= len(layers):
         costs = _estimate_costs(config, task, model, layers)
         split_points = balance_split_points(costs, config.stages)
@@ -311,7 +314,8 @@ def _build_layers(
     config: TrainConfig, task: TrainingTask, trace: Mapping[str, Any] | None
 ) -> tuple[nn.Module, list[nn.Module]]:
     """Build the model and its layers, which are verified unless `trace` shows that they were."""
-    model, example = task.make_model(config.seed), load_example_inputs(task)
+    model = task.make_model(config.seed)
+    example = load_example_inputs(task)
     if trace is not None:
         return model, split_transformer(model, example, trace)
     if config.model is None:

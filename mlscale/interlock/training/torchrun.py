@@ -134,7 +134,8 @@ def train_torchrun_stage(
         UserError: Training resumes, and not every rank sees the checkpoints.
         WorkFailed: A stage has failed, exited or timed out.
     """
-    world, config = session.world, pipeline.config
+    world = session.world
+    config = pipeline.config
     keep_freed_memory()
     with explain_failures(
         run,

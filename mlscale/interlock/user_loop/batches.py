@@ -167,7 +167,8 @@ class EvaluationTotals:
     """Accumulates the loss, and the accuracy of a classifier, on the device."""
 
     def __init__(self, batch_format: BatchFormat) -> None:
-        self._format, self._losses = batch_format, LossAccumulator(batch_format.objective)
+        self._format = batch_format
+        self._losses = LossAccumulator(batch_format.objective)
 
     def update(self, logits: Tensor, targets: Any, num_targets: float) -> None:
         """Add one micro-batch."""

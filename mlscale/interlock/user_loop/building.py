@@ -81,7 +81,9 @@ def split_model(
     Raises:
         UserError: On all ranks, if the arguments of any rank are invalid.
     """
-    rank, num_stages, device = transport.rank, transport.world_size, transport.device
+    rank = transport.rank
+    num_stages = transport.world_size
+    device = transport.device
     shared: Any = None
     with raise_on_all_ranks(transport):
         check_model(model)

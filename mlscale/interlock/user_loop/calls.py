@@ -44,11 +44,13 @@ def reword(text: str) -> str:
 @contextlib.contextmanager
 def raise_on_all_ranks(transport: Transport) -> Iterator[None]:
     """If the block raises `UserError` on any rank, raise the first such error on all ranks."""
-    cause, report = None, None
+    cause = None
+    report = None
     try:
         yield
     except UserError as error:
-        cause, report = error.__cause__, [reword(error.message), error.hint and reword(error.hint)]
+        cause = error.__cause__
+        report = [reword(error.message), error.hint and reword(error.hint)]
     reports = transport.all_gather(report)
     for rank, other in enumerate(reports):
         if other is not None:
@@ -87,7 +89,8 @@ class CallSequence:
                 f"the pipeline is unusable after a failure in {self._failed_call}()",
                 "restart all ranks, and load a checkpoint",
             )
-        transport, rank = self._transport, self._transport.rank
+        transport = self._transport
+        rank = self._transport.rank
         with self._record_failure(name):
             if rank:
                 with transport.watch(rank - 1):

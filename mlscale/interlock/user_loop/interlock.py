@@ -121,13 +121,15 @@ class Interlock:
         split = split_model(
             model, example, transport, settings, loss=loss, layers=layers, head=head, seed=seed
         )
-        self._model, self._bodies, self._stage = model, split.bodies, split.stage
-        self._format, self._micro_batches, self._seed = (
-            split.batch_format,
-            micro_batches,
-            split.seed,
-        )
-        self.split_points, self.strategy, self.num_steps = split.split_points, strategy, 0
+        self._model = model
+        self._bodies = split.bodies
+        self._stage = split.stage
+        self._format = split.batch_format
+        self._micro_batches = micro_batches
+        self._seed = split.seed
+        self.split_points = split.split_points
+        self.strategy = strategy
+        self.num_steps = 0
         self._has_head = [route.has_head for route in split.routes]
         self._runner = PipelineRunner(split.stage, split.routes, transport)
         self._calls = CallSequence(transport)
@@ -248,7 +250,8 @@ class Interlock:
 
     def evaluate(self, loader: Iterable[Any] | None) -> dict[str, float]:
         """Return on all ranks the mean `loss`, and a classifier's `accuracy`, on rank 0's data."""
-        totals, batches = EvaluationTotals(self._format), self._read(loader)
+        totals = EvaluationTotals(self._format)
+        batches = self._read(loader)
         micro_batches = (micro_batch for batch in batches for micro_batch in self._split(batch))
         with self._calls.enter("evaluate", self.num_steps):
             for results in iter_forward_passes([self._stage], self._transport, micro_batches):
@@ -310,7 +313,8 @@ class Interlock:
         Raises:
             UserError: The state belongs to another rank, split or model.
         """
-        stage, layout = self._stage, self._describe_layout()
+        stage = self._stage
+        layout = self._describe_layout()
         if state.get("layout") != layout:
             raise UserError(
                 f"cannot load the state of {state.get('layout', 'another object')} into {layout}",
@@ -324,14 +328,16 @@ class Interlock:
         self.set_strategy(state["strategy"])
         if self._has_default_local_loss:  # States without the key had a default of 0.
             stage.local_loss_weight = state.get("local_loss_weight", 0.0)
-        self.num_steps, self._seed = state["num_steps"], state["seed"]
+        self.num_steps = state["num_steps"]
+        self._seed = state["seed"]
         stage.activations.load_state_dict(state["activations"])
         if stage.scaler and state["scaler"]:
             stage.scaler.load_state_dict(state["scaler"])
         self._head_check = HeadUpdateCheck(stage.body, stage.head)
 
     def _get_modules(self) -> dict[str, nn.Module]:
-        body, head = self._stage.body, self._stage.head
+        body = self._stage.body
+        head = self._stage.head
         return {"body": body} if head is None else {"body": body, "head": head}
 
     def _describe_layout(self) -> str:
@@ -358,7 +364,8 @@ class Interlock:
         )
 
     def _warn_of_activation_growth(self) -> None:
-        index, monitor = self._stage.number, self._stage.activations
+        index = self._stage.number
+        monitor = self._stage.activations
         if message := describe_activation_growth(index, monitor.peak_rms, monitor.initial_rms):
             self._has_warned_of_growth = True
             route = self._stage.route

@@ -46,10 +46,13 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 CORPUS_DIR_NAME = "text"
-SCRIPT_SAMPLE_INTERVAL, MIN_UNSPACED_DOCUMENT_FRACTION = 16, 0.1
+SCRIPT_SAMPLE_INTERVAL = 16
+MIN_UNSPACED_DOCUMENT_FRACTION = 0.1
 """A corpus is unspaced if this fraction of a sample of its documents is."""
 DOCUMENTS_PER_CHUNK = 1_000
-TOKEN_IDS_STEM, CHAR_COUNTS_FILE, CORPUS_METADATA_FILE = "ids", "chars.npy", "text.json"
+TOKEN_IDS_STEM = "ids"  # noqa: S105
+CHAR_COUNTS_FILE = "chars.npy"
+CORPUS_METADATA_FILE = "text.json"
 TOKENIZER_AS_WRITTEN_KEY = "tokenizer_as_written"
 """Key in `text.json` that is missing if an earlier version encoded it with `AutoTokenizer`."""
 NOTES_KEY = "validation_notes"
@@ -228,7 +231,8 @@ def write_tokenized_documents(
     texts: Iterable[str], tokenizer: Tokenizer, stream: TokenStream, directory: Path
 ) -> list[int]:
     """Tokenize nonempty documents into a directory and return their lengths in characters."""
-    coder, chars = make_bulk_encoder(tokenizer, stream), list[int]()
+    coder = make_bulk_encoder(tokenizer, stream)
+    chars = list[int]()
     size = max(tokenizer.vocabulary.values()) + 1
     metadata: dict[str, Any] = {"tokenizer": {"vocabulary_size": size}, "num_tokens": 0}
 

@@ -46,11 +46,13 @@ def iter_document_lines(blocks: Iterable[str], max_chars: int) -> Iterator[list[
     for block in blocks:
         if lines and not block:
             yield lines
-            lines, size = [], -1
+            lines = []
+            size = -1
         for text in _iter_lines([block], max_chars):
             if lines and size + 1 + len(text) > max_chars:
                 yield lines
-                lines, size = [], -1
+                lines = []
+                size = -1
             lines.append(text)
             size += 1 + len(text)
     if lines:
@@ -61,7 +63,8 @@ def _iter_lines(blocks: Iterable[str], max_chars: int) -> Iterator[str]:
     """Yield nonempty lines, splitting those longer than `max_chars` at a space if possible."""
     for block in blocks:
         for line in block.split("\n"):
-            text, begin = " ".join(line.split()), 0
+            text = " ".join(line.split())
+            begin = 0
             while len(text) - begin > max_chars:
                 space = text.rfind(" ", begin + 1, begin + max_chars + 1)
                 yield text[begin : space if space > 0 else begin + max_chars]

@@ -35,7 +35,9 @@ class DocumentSample:
 
     def __init__(self, max_chars: int) -> None:
         self._heap: list[tuple[int, int, Lines]] = []  # largest hash first
-        self._max_chars, self._size, self.num_offered_chars = max_chars, 0, 0
+        self._max_chars = max_chars
+        self._size = 0
+        self.num_offered_chars = 0
 
     def add(self, number: int, lines: Lines) -> list[Lines]:
         """Add a document, and return the documents that do not fit anymore."""
@@ -129,7 +131,9 @@ def read_validation_text(config: RunConfig, run: Run) -> Holdout:
 
 def select_holdout(documents: Iterable[Lines], config: RunConfig) -> Holdout:
     """Select validation documents from across the corpus, or one from the middle of a small one."""
-    sample, first_documents, total = DocumentSample(config.validation_chars), [], 0
+    sample = DocumentSample(config.validation_chars)
+    first_documents = []
+    total = 0
     for number, lines in enumerate(documents, 1):
         total += count_chars(lines)
         if number % VALIDATION_DOCUMENT_INTERVAL == 0:

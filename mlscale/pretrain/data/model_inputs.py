@@ -145,7 +145,8 @@ def _convert_encoding(
     inputs: Mapping[str, Sequence[int]], encoding: Encoding | None
 ) -> TokenizedInput:
     """Convert a Transformers encoding, keeping its offsets and word IDs if available."""
-    ids, boundary_ids = inputs["input_ids"], inputs.get(BOUNDARY_IDS_KEY)
+    ids = inputs["input_ids"]
+    boundary_ids = inputs.get(BOUNDARY_IDS_KEY)
     words = encoding.word_ids if encoding else ()
     return TokenizedInput(
         ids_T=np.array(ids, np.int64),

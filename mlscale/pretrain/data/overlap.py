@@ -26,7 +26,9 @@ MIN_LINE_BYTES = 20
 """Shorter lines, such as headings, recur in any text and do not count as copies."""
 MAX_PARTIAL_WORD_BYTES = 24
 """A removed passage shrinks by up to this much at either end, to keep a partly matched word."""
-HASH_BASE, HASH_BITS, FILTER_BITS = 0x9E3779B97F4A7C15, 64, 23
+HASH_BASE = 0x9E3779B97F4A7C15
+HASH_BITS = 64
+FILTER_BITS = 23
 DOCUMENTS_PER_CHUNK = 256
 SPACE, NEWLINE = b" \n"
 UTF8_CONTINUATION_BYTES = range(0x80, 0xC0)
@@ -40,7 +42,8 @@ def hash_windows(data: bytes) -> tuple[NDArray[np.uint64], NDArray[np.intp]]:
         return np.zeros(0, np.uint64), offsets_N
     bytes_N = values[offsets_N].astype(np.uint64)
     base = np.uint64(HASH_BASE)
-    hashes, width = ((bytes_N[:-2] * base + bytes_N[1:-1]) * base + bytes_N[2:]) * base, 3
+    hashes = ((bytes_N[:-2] * base + bytes_N[1:-1]) * base + bytes_N[2:]) * base
+    width = 3
     while width < WINDOW_BYTES:  # which is 3 times a power of 2
         hashes = hashes[:-width] * np.uint64(pow(HASH_BASE, width, 1 << HASH_BITS)) + hashes[width:]
         width *= 2

@@ -59,7 +59,8 @@ class DocumentSampler:
     """
 
     def __init__(self, chars_D: NDArray[np.int64], batch_chars: int, seed: int) -> None:
-        self._chars_D, self._seed = chars_D, seed
+        self._chars_D = chars_D
+        self._seed = seed
         total = int(chars_D.sum())
         if total < batch_chars:
             raise UserError(
@@ -171,8 +172,11 @@ class StepLoader:
         maskable_space_ids: Collection[int] = (),
     ) -> None:
         self.maskable_space_ids = maskable_space_ids
-        self._text, self._config, self.boundary = text, config, boundary
-        self.specials, self.text_ids = specials, text_ids
+        self._text = text
+        self._config = config
+        self.boundary = boundary
+        self.specials = specials
+        self.text_ids = text_ids
         self._order = DocumentSampler(text.chars_D, config.step_chars, config.seed)
         self.per_epoch = self._order.steps_per_epoch
         self.total = max(1, round(config.epochs * self.per_epoch))
@@ -182,10 +186,12 @@ class StepLoader:
 
         The union of all ranks' micro-batches does not depend on `world_size`.
         """
-        config, table = self._config, self.boundary.table
+        config = self._config
+        table = self.boundary.table
         documents = self._order.get_documents(step)
         doc_tokens = self._text.read(documents)
-        ids_N, words = doc_tokens.ids_N, doc_tokens.words
+        ids_N = doc_tokens.ids_N
+        words = doc_tokens.words
         rng = make_rng(config.seed, "masks", step)
         units = count_as_words(words, ids_N, self.maskable_space_ids)
         if self._text.is_unspaced:
@@ -203,7 +209,8 @@ class StepLoader:
         begin_S, length_S = split_into_sequences(doc_tokens.sizes, config.max_text_tokens)
         slices = slice_micro_batches_for_ranks(length_S + 2, config.micro_tokens, world_size)
         rank_slice = slice(rank, None, world_size)
-        begin_S, length_S = begin_S[rank_slice], length_S[rank_slice]
+        begin_S = begin_S[rank_slice]
+        length_S = length_S[rank_slice]
         return StepBatches(
             batches=tuple(
                 pack_sequences(tokens, begin_S[span], length_S[span], self.specials, table)

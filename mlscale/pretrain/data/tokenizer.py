@@ -113,7 +113,8 @@ def train_tokenizer(
         UserError: The corpus cannot be read.
         WorkFailed: The disk is full.
     """
-    vocabulary_config, corpus = VocabularyConfig(), open_configured_corpus(config, run)
+    vocabulary_config = VocabularyConfig()
+    corpus = open_configured_corpus(config, run)
     name = ", ".join(corpus.names)
     counts: list[WordCounts] = []
 

@@ -15,8 +15,9 @@ if TYPE_CHECKING:
 WORD_PATTERN = r"(?u)\w+|[^\w\s]"
 MIN_UNSPACED_FRACTION = 0.2
 """With more Chinese, Japanese or Thai characters than this, features are character n-grams."""
-INVERSE_REGULARIZATION, MAX_SOLVER_ITERATIONS = 10.0, 1_000
-"""Inverse regularization strength (C) and iteration limit of the logistic regression."""
+INVERSE_REGULARIZATION = 10.0
+"""Inverse regularization strength (C) of the logistic regression."""
+MAX_SOLVER_ITERATIONS = 1_000
 
 
 def predict_bag_of_words(

@@ -77,7 +77,8 @@ class TaskScores:
     def __init__(
         self, task: LabeledDataset, records: Sequence[Mapping[str, Any]], names: Sequence[str] = ()
     ) -> None:
-        self._task, self._names = task, names
+        self._task = task
+        self._names = names
         self._scores: dict[tuple[object, ...], ScoresBySeed] = {}
         for record in records:
             if record.get("outcome") != "trained":
@@ -217,10 +218,8 @@ def compute_example_statistics(
     """
     if task.kind == "number":
         return np.array(predicted, np.float64)
-    counts_TC3, group_T = (
-        count_outcomes(task, task.targets(examples), predicted),
-        _get_group_indices(examples),
-    )
+    counts_TC3 = count_outcomes(task, task.targets(examples), predicted)
+    group_T = _get_group_indices(examples)
     if task.primary_metric in POOLED_METRICS:
         counts_TC3 = counts_TC3.sum(1, keepdims=True)
     sums_NC3 = np.zeros((int(group_T.max()) + 1, *counts_TC3.shape[1:]))
@@ -248,7 +247,8 @@ def resample_difference(
         else _PairedCounts(task, first, second)
     )
     num_resamples = max(MIN_RESAMPLES, min(MAX_RESAMPLES, pair.max_draws // pair.num_units))
-    bootstrapped, permuted = [], []
+    bootstrapped = []
+    permuted = []
     for repeats_BN, is_swapped_BN in zip(
         *_sample_resamples(pair.num_units, num_resamples), strict=True
     ):
@@ -269,7 +269,8 @@ def _sample_resamples(
 ) -> tuple[list[NDArray[Any]], list[NDArray[Any]]]:
     """Sample chunks of (B, N) bootstrap repeat counts and permutation swap indicators."""
     rng = make_rng(0, "texts measured on")
-    repeats, is_swapped = [], []
+    repeats = []
+    is_swapped = []
     for _ in range(0, num_resamples, RESAMPLES_PER_CHUNK):
         repeats.append(
             rng.multinomial(num_units, [1 / num_units] * num_units, RESAMPLES_PER_CHUNK).astype(

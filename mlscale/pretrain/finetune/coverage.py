@@ -102,7 +102,8 @@ def _describe_undefined_metrics(task: LabeledDataset) -> Iterator[str]:
 
 def _find_rare_classes(task: LabeledDataset) -> list[str]:
     """Return the classes with fewer distinct texts or documents than there are automatic splits."""
-    examples, num_splits = task.source_splits["train"], len(get_automatic_fractions(task))
+    examples = task.source_splits["train"]
+    num_splits = len(get_automatic_fractions(task))
     pairs = zip(get_split_keys(examples), list_strata(task, examples), strict=True)
     counts = Counter(name for _, name in {(key, name) for key, names in pairs for name in names})
     return [name for name, count in counts.items() if count < num_splits and name != NO_CLASS]

@@ -124,7 +124,10 @@ class Finetuner:
         use_pretrained: bool,
         device: str,
     ) -> None:
-        self._config, self._task, self._seed, self._device = config, task, seed, device
+        self._config = config
+        self._task = task
+        self._seed = seed
+        self._device = device
         self._trained = trained.for_finetuning()
         self._train_data = self.tokenize(examples)
         self._length_N = np.array([len(text.ids_T) for text in self._train_data.texts])
@@ -158,7 +161,8 @@ class Finetuner:
         self._optimizer.unscale_and_clip(self._config.max_grad_norm, self._parameters)
         self.step += 1
         # The decay reaches zero one step after the last, so that the last step still updates.
-        end, warmup = self._total + 1, self._config.warmup_frac * self._total / (self._total + 1)
+        end = self._total + 1
+        warmup = self._config.warmup_frac * self._total / (self._total + 1)
         lr = self._lr * compute_warmup_decay_factor(self.step / end, warmup=warmup, decay="linear")
         self._optimizer.step(lr)
         self._optimizer.zero_grad()
@@ -203,10 +207,8 @@ class Finetuner:
         selected = [texts.texts[index] for index in indices_B]
         batch = self._trained.collate(selected, multiple=PAD_TO_MULTIPLE)
         inputs = {key: tensor.to(self._device) for key, tensor in batch.items()}
-        device_type, use_bfloat16 = (
-            self._device.partition(":")[0],
-            self._config.number_format == "bfloat16",
-        )
+        device_type = self._device.partition(":")[0]
+        use_bfloat16 = self._config.number_format == "bfloat16"
         with torch.autocast(device_type, torch.bfloat16, enabled=use_bfloat16):
             logits: Tensor = self.model(**inputs).logits
         return logits.float()

@@ -37,11 +37,9 @@ if TYPE_CHECKING:
 
 HEARTBEAT_INTERVAL_S = 0.5
 """Seconds between progress heartbeats."""
-PRETRAINED_MODEL, RANDOM_INIT_BASELINE, BAG_OF_WORDS_BASELINE = (
-    "trained",
-    "random-start",
-    "bag-of-words",
-)
+PRETRAINED_MODEL = "trained"
+RANDOM_INIT_BASELINE = "random-start"
+BAG_OF_WORDS_BASELINE = "bag-of-words"
 
 
 def run_finetune_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
@@ -187,7 +185,8 @@ def _run_finetune_loop(
     if best := state["best"]:  # an earlier version may have defined the metric differently
         _rescore_best_epoch(task, best)
     yield from state["records"]
-    dev, test = tuner.tokenize(task.dev), tuner.tokenize(task.test) if task.test else None
+    dev = tuner.tokenize(task.dev)
+    test = tuner.tokenize(task.test) if task.test else None
     # Train, and evaluate on the validation split after each epoch.
     heartbeat_s = saved_s = time.monotonic()
     while tuner.step < config.epochs * tuner.steps_per_epoch:

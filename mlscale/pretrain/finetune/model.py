@@ -72,7 +72,8 @@ def make_task_model(
         seed: Seed of all randomly initialized weights.
         use_pretrained: Whether to copy the pretrained encoder weights.
     """
-    head, config = get_task_head(task), _make_task_config(trained.model.config, task, dropout)
+    head = get_task_head(task)
+    config = _make_task_config(trained.model.config, task, dropout)
     torch.manual_seed(derive_seed(seed, "task weights"))
     if trained.library is None:
         model = get_model_class(config, head)(config)
@@ -151,7 +152,8 @@ def save_finetuned_model(
     with staged_directory(directory) as staging_dir:
         write_model(model, staging_dir, head, _rescale_output_layer(model, scale, shift))
         if trained.library is None:
-            stream, table = trained.boundary.stream, trained.boundary.table
+            stream = trained.boundary.stream
+            table = trained.boundary.table
             write_tokenizer(trained.tokenizer, stream, staging_dir, trained.max_length, table)
         else:
             save_transformers_tokenizer(trained.library.tokenizer, staging_dir)

@@ -144,7 +144,8 @@ def _build_confusion_heat_map(model: str, labels: list[str], counts: list[list[f
     """Build a confusion matrix heat map, with rows for true classes and row-normalized colors."""
 
     def cell(true: int, predicted: int) -> HeatMapCell:
-        count, row_total = counts[true][predicted], sum(counts[true])
+        count = counts[true][predicted]
+        row_total = sum(counts[true])
         fraction = count / row_total if row_total else None
         text = format_fixed(count, 0 if count == round(count) else 1)
         percent = "" if fraction is None else f"\n{100 * fraction:.0f}% of {labels[true]}"

@@ -148,7 +148,8 @@ def _make_estimator(
     config: FinetuneConfig, trained: LoadedEncoder, task: LabeledDataset, device: str
 ) -> Estimator[FinetuneConfig]:
     """Measure a sample of the training examples and return the estimator of one job."""
-    examples, size = select_train_examples(task, config), EncoderSize.from_model(trained.model)
+    examples = select_train_examples(task, config)
+    size = EncoderSize.from_model(trained.model)
     sample = examples[:: max(1, len(examples) // NUM_MEASURED_EXAMPLES)]
     texts = tokenize_examples(trained, task, sample, config.length).texts
 

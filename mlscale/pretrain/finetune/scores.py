@@ -31,8 +31,11 @@ if TYPE_CHECKING:
     FloatArray = NDArray[np.float64]
     IntArray = NDArray[np.int64]
 
-TRUE_POSITIVE_COLUMN, SUPPORT_COLUMN, PREDICTED_COLUMN = 0, 1, 2
-METRICS_VERSION_KEY, METRICS_VERSION = "metrics_version", 2
+TRUE_POSITIVE_COLUMN = 0
+SUPPORT_COLUMN = 1
+PREDICTED_COLUMN = 2
+METRICS_VERSION = 2
+METRICS_VERSION_KEY = "metrics_version"
 """Records without this key have a validation score that averages over the training classes."""
 METRIC_UNITS = {
     "accuracy": "share of labels",
@@ -76,7 +79,8 @@ def count_outcomes(
     """
     counts_TC3 = np.zeros((len(true), len(get_class_names(task)), 3))
     if task.kind == "labels":
-        true_TC, predicted_TC = np.array(true), np.array(predicted)
+        true_TC = np.array(true)
+        predicted_TC = np.array(predicted)
         counts_TC3[:] = np.stack([true_TC & predicted_TC, true_TC, predicted_TC], -1)
         return counts_TC3
     if task.kind == "tags" and are_span_tags(task.labels):

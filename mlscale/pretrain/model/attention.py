@@ -149,15 +149,19 @@ def _arrange_rows(
     """Return each slot's token (N,), each token's slot (P,) and the additive mask (B, 1, T, T)."""
     lengths = [length for count, length in groups for _ in range(count)]
     width = max(lengths) + -max(lengths) % ROW_LENGTH_MULTIPLE
-    ranges, end = [], 0
+    ranges = []
+    end = 0
     for length in lengths:
         start = end if end % width + length <= width else end + -end % width
         end = start + length
         ranges.append(np.arange(start, end))
-    slots, num_slots = np.concatenate(ranges), end + -end % width
+    slots = np.concatenate(ranges)
+    num_slots = end + -end % width
     # Unused slots form one more sequence, so that no row of the mask is empty.
-    tokens, sequences = np.zeros(num_slots, np.int64), np.full(num_slots, -1)
-    tokens[slots], sequences[slots] = np.arange(len(slots)), np.repeat(range(len(lengths)), lengths)
+    tokens = np.zeros(num_slots, np.int64)
+    sequences = np.full(num_slots, -1)
+    tokens[slots] = np.arange(len(slots))
+    sequences[slots] = np.repeat(range(len(lengths)), lengths)
     indices = torch.from_numpy(np.concatenate([tokens, sequences, slots])).to(device)
     tokens_N, sequences_N, slots_P = indices.tensor_split([num_slots, 2 * num_slots])
     is_visible_B1TT = sequences_N.view(-1, 1, width, 1) == sequences_N.view(-1, 1, 1, width)
@@ -248,10 +252,8 @@ def attention_with_dropout(
     scores_nHll = (q_nHlD * (scale or q_nHlD.shape[-1] ** -0.5)) @ k_nHlD.mT
     if attn_mask is not None:
         scores_nHll = scores_nHll.masked_fill(~attn_mask, -torch.inf)
-    size, threshold = (
-        scores_nHll.numel(),
-        min(round(dropout_p * DROPOUT_LEVELS), DROPOUT_LEVELS - 1),
-    )
+    size = scores_nHll.numel()
+    threshold = min(round(dropout_p * DROPOUT_LEVELS), DROPOUT_LEVELS - 1)
     generator = np.random.SFC64(int(torch.randint(2**62, ())))
     levels = generator.random_raw(-(-size // 4)).view(np.uint16)[:size]
     keep_nHll = torch.from_numpy((levels >= threshold).view(np.uint8)).view(scores_nHll.shape)

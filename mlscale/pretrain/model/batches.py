@@ -107,12 +107,15 @@ def slice_micro_batches(length_S: IntArray, max_tokens: int) -> list[slice]:
     micro-batch.
     """
     ends_S = np.cumsum(length_S)
-    slices, first, offset = [], 0, 0
+    slices = []
+    first = 0
+    offset = 0
     while first < len(length_S):
         last = int(np.searchsorted(ends_S, offset + max_tokens, side="right"))
         last = max(last, first + 1)
         slices.append(slice(first, last))
-        first, offset = last, int(ends_S[last - 1])
+        first = last
+        offset = int(ends_S[last - 1])
     return slices
 
 

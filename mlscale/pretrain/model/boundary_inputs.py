@@ -64,7 +64,8 @@ def _add_boundary_argument(base_forward: Callable[..., Any]) -> Callable[..., An
         """Add the boundary embeddings to the token embeddings and run the base model."""
         kwargs.update(zip(names, args, strict=False))
         if boundary_ids is not None:
-            input_ids, inputs_embeds = kwargs.pop("input_ids", None), kwargs.get("inputs_embeds")
+            input_ids = kwargs.pop("input_ids", None)
+            inputs_embeds = kwargs.get("inputs_embeds")
             if inputs_embeds is None:
                 inputs_embeds = self.get_input_embeddings()(input_ids)
             kwargs["inputs_embeds"] = inputs_embeds + self.boundary_embeddings(boundary_ids)

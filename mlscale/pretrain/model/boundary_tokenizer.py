@@ -117,16 +117,21 @@ class BoundaryTokenizer(PreTrainedTokenizerFast):
             if sequence is None or word is None or token_id in non_word_ids:
                 yield None
                 continue
-            source, source_index = example[sequence], 0
+            source = example[sequence]
+            source_index = 0
             if find_word:
-                source, source_index = source[word], word
+                source = source[word]
+                source_index = word
                 word = find_word(source, start)
             yield _Token(sequence, source, source_index, word, start, end, token_id == mask_id)
 
     def _compute_boundary_ids(self, tokens: Iterator[_Token | None]) -> list[int]:
         """Return the boundary ID of each token of one sequence."""
-        kind, max_id = self.init_kwargs["boundary_embedding"], self.init_kwargs["boundary_rows"] - 1
-        boundary_ids, num_words, position = [], [0, 0], 0
+        kind = self.init_kwargs["boundary_embedding"]
+        max_id = self.init_kwargs["boundary_rows"] - 1
+        boundary_ids = []
+        num_words = [0, 0]
+        position = 0
         previous = None
         for token in tokens:
             if token is None:

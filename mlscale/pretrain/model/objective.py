@@ -46,7 +46,8 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         """Return the summed loss and per-target correctness, and save the loss's gradients."""
         num_targets = len(x_MD)
         num_padding = -num_targets % LOSS_ROW_MULTIPLE
-        x_MD, targets_M = F.pad(x_MD, (0, 0, 0, num_padding)), F.pad(targets_M, (0, num_padding))
+        x_MD = F.pad(x_MD, (0, 0, 0, num_padding))
+        targets_M = F.pad(targets_M, (0, num_padding))
         w_VD = weight_VD.to(x_MD.dtype)
         grad_x_MD = torch.empty_like(x_MD)
         grad_w_VD = torch.zeros_like(weight_VD)
@@ -57,7 +58,8 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         )
         for first in range(0, len(x_MD), chunk_rows):
             rows = slice(first, first + chunk_rows)
-            x_RD, targets_R1 = x_MD[rows], targets_M[rows, None]
+            x_RD = x_MD[rows]
+            targets_R1 = targets_M[rows, None]
             p_RV = _score_chunk(x_RD, w_VD, bias_V, targets_R1, nll_M[rows], correct_M[rows])
             p_RV.scatter_add_(1, targets_R1, torch.full_like(targets_R1, -1, dtype=p_RV.dtype))
             p_RV[max(0, num_targets - first) :] = 0

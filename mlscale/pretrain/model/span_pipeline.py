@@ -34,7 +34,8 @@ class SpanPipeline(TokenClassificationPipeline):
         """Tokenize a text, or the concatenation of given words, and record each token's word."""
         word_by_char = None
         if params["is_split_into_words"]:
-            words, delimiter = sentence, params["delimiter"]
+            words = sentence
+            delimiter = params["delimiter"]
             sentence = delimiter.join(words)
             word_by_char = [index for index, word in enumerate(words) for _ in word + delimiter]
             params["is_split_into_words"] = False

@@ -89,7 +89,9 @@ class ThirdPartyObjective(MaskedLMObjective):
 
     def __init__(self, model: PreTrainedModel, pad_id: int, plan: ForwardPlan) -> None:
         super().__init__(model)
-        self.plan, self._pad_id, self.token_multiple = plan, max(pad_id, 0), 1
+        self.plan = plan
+        self._pad_id = max(pad_id, 0)
+        self.token_multiple = 1
         if plan.is_packed:
             enable_packed_attention(model)
 
@@ -161,7 +163,8 @@ class ThirdPartyObjective(MaskedLMObjective):
         In most packed models, this excludes the feed-forward network of the last layer.
         """
         encoder: Any = self.model.base_model
-        model_type, module = self.model.config.model_type, encoder
+        model_type = self.model.config.model_type
+        module = encoder
         if self.plan.is_packed and model_type == "distilbert":
             layer = encoder.transformer.layer[-1]
             module = layer.sa_layer_norm
@@ -191,7 +194,8 @@ class ThirdPartyObjective(MaskedLMObjective):
         """Return (B, T) model arguments, and the (M,) rows and columns of the masked tokens."""
         rows_P, columns_P = torch.cumsum(inputs.positions_P == 0, 0) - 1, inputs.positions_P
         shape = sum(count for count, _ in inputs.groups), max(size for _, size in inputs.groups)
-        ids_BT, mask_BT = inputs.ids_P.new_full(shape, self._pad_id), inputs.ids_P.new_zeros(shape)
+        ids_BT = inputs.ids_P.new_full(shape, self._pad_id)
+        mask_BT = inputs.ids_P.new_zeros(shape)
         ids_BT[rows_P, columns_P] = inputs.ids_P
         mask_BT[rows_P, columns_P] = 1
         arguments = {"input_ids": ids_BT, "attention_mask": mask_BT}
@@ -216,7 +220,8 @@ def make_third_party_objective(
     Raises:
         UserError: The model needs more inputs than token IDs and an attention mask.
     """
-    probe, attention = _make_probe(specials, text_ids), model.config._attn_implementation
+    probe = _make_probe(specials, text_ids)
+    attention = model.config._attn_implementation
     plain = ThirdPartyObjective(model, specials.pad, FORWARD_PLANS[-1]).eval()
     with quiet_transformers():
         try:

@@ -173,7 +173,8 @@ def _read_lines(path: Path, name: str) -> PredictionInputs:
 
 def _read_table_column(opened: ColumnTable) -> PredictionInputs:
     """Read the text column of a table, and its pair column if there is one."""
-    table, columns = opened.table, opened.resolve_texts(is_labeled=True)
+    table = opened.table
+    columns = opened.resolve_texts(is_labeled=True)
     indices = list(map(table.names.index, columns))
 
     def rows() -> Iterator[InputRow]:

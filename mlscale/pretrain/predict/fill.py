@@ -52,7 +52,8 @@ def run(config: FillConfig, run: Run) -> Result:
             masked = masked.replace(mask, MASK_PLACEHOLDER)
         with torch.no_grad():
             p_MV = compute_mask_logits(trained, masked).float().softmax(-1)
-        parts, top = masked.split(MASK_PLACEHOLDER), min(config.top, p_MV.shape[1])
+        parts = masked.split(MASK_PLACEHOLDER)
+        top = min(config.top, p_MV.shape[1])
         for number, (p_K, ids_K) in enumerate(zip(*p_MV.topk(top), strict=True), 1):
             for p, token in zip(p_K.tolist(), ids_K.tolist(), strict=True):
                 before, after = user_mask.join(parts[:number]), user_mask.join(parts[number:])
@@ -75,7 +76,8 @@ def _append_token(before: str, token: int, trained: LoadedEncoder) -> str:
     If the tokenizer has no boundary markers, the spacing of the text is kept.
     """
     tokenizer = trained.tokenizer
-    token_text, surface = tokenizer.backend.id_to_token(token) or "", tokenizer.id_to_text(token)
+    token_text = tokenizer.backend.id_to_token(token) or ""
+    surface = tokenizer.id_to_text(token)
     if not tokenizer.marker:
         return before + surface
     continues_word = token_text.startswith(tokenizer.marker) is (

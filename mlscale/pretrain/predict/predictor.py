@@ -100,7 +100,10 @@ def split_into_windows(
     trained: LoadedEncoder, text: str, tokenized: TokenizedInput
 ) -> list[TextWindow]:
     """Split a text into overlapping windows that fit in the model. Short texts need only one."""
-    windows, begin, first, end = [], 0, 0, len(text)
+    windows = []
+    begin = 0
+    first = 0
+    end = len(text)
     while True:
         starts = _word_start_offsets(tokenized)
         if (end == len(text) and not tokenized.is_truncated) or len(starts) < 2:
@@ -109,7 +112,8 @@ def split_into_windows(
         step = starts[int((1 - WINDOW_OVERLAP_FRACTION) * len(starts))]
         last = begin + starts[int((1 - WINDOW_OVERLAP_FRACTION / 2) * len(starts))]
         windows.append(TextWindow(tokenized, begin, first, last))
-        begin, first = begin + step, last
+        begin = begin + step
+        first = last
         end = min(len(text), begin + MAX_CHARS_PER_TOKEN * trained.max_length)
         (tokenized,) = trained.tokenize([[text[begin:end]]], length=trained.max_length)
 
@@ -129,7 +133,8 @@ def decode_window_words(
     `text` is the whole text, and `labels` maps tag indices to names.
     """
     words: list[TaggedWord] = []
-    probs_TC, previous_word = softmax(logits_TC, axis=-1), -1
+    probs_TC = softmax(logits_TC, axis=-1)
+    previous_word = -1
     tokens = zip(window.tokenized.word_T.tolist(), window.tokenized.spans_T2.tolist(), strict=True)
     for index, (word, span) in enumerate(tokens):
         begin, end = (window.begin + offset for offset in span)
@@ -139,7 +144,8 @@ def decode_window_words(
         if word == previous_word:
             words[-1] = words[-1]._replace(end=end)
             continue
-        tag, previous_word = int(probs_TC[index].argmax()), word
+        tag = int(probs_TC[index].argmax())
+        previous_word = word
         words.append(TaggedWord(begin, end, str(labels[tag]), float(probs_TC[index, tag])))
     return [tagged for tagged in words if window.first <= tagged.begin < window.last]
 
@@ -183,7 +189,9 @@ class Predictor:
 
     def __init__(self, tuned: LoadedEncoder, *, device: str, batch: int) -> None:
         model: Any = tuned.model
-        self._tuned, self._model, self._device = tuned, model.to(device), device
+        self._tuned = tuned
+        self._model = model.to(device)
+        self._device = device
         self._batch_size = batch if tuned.specials.pad >= 0 else 1
         self._model_config = model.config
         self.kind = infer_prediction_type(model.config)

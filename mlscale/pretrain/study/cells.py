@@ -117,7 +117,8 @@ def prepare_corpora(
         if not (tokenizer_dir / METADATA_FILE).is_file():
             variant = TokenizerVariant(model=cell.tokenizer, spaces=cell.spaces)
             train_tokenizer(run_config, variant, run, tokenizer_dir)
-        boundary, directory = get_boundary_method(cell.boundary), corpus_dir / cell.corpus_name
+        boundary = get_boundary_method(cell.boundary)
+        directory = corpus_dir / cell.corpus_name
         tokenizer = prepare_encoder_tokenizer(
             load_tokenizer(tokenizer_dir), boundary, run, directory
         )

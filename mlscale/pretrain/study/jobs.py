@@ -54,10 +54,13 @@ LEARNING_CURVE_KEYS = (
     "validation_words_right",
 )
 """Keys of the pretraining records that are copied into the study's log."""
-OUTCOME_PRETRAINED, OUTCOME_DIVERGED = "pretrained", "diverged"
+OUTCOME_PRETRAINED = "pretrained"
+OUTCOME_DIVERGED = "diverged"
 JOB_ID_KEYS = (*GRID_CELL_KEYS, "seed")
-MODELS_DIR_NAME, FINETUNE_CHECKPOINTS_DIR_NAME = "models", "tuning"
-"""Directory names: the study's encoders, and each encoder's fine-tuning checkpoints."""
+MODELS_DIR_NAME = "models"
+"""Directory of the study's encoders."""
+FINETUNE_CHECKPOINTS_DIR_NAME = "tuning"
+"""Directory of each encoder's fine-tuning checkpoints."""
 
 
 class ProgressTracker(SilentReporter):
@@ -159,7 +162,8 @@ def _pretrain(
 
 def _prepare_run_dir(pretraining: Mapping[str, Any]) -> Path:
     """Create a pretraining run's directory, with a symlink to the shared tokenized corpus."""
-    run_dir, corpus_dir = Path(pretraining["folder"]), Path(pretraining["text"])
+    run_dir = Path(pretraining["folder"])
+    corpus_dir = Path(pretraining["text"])
     if not corpus_dir.is_dir():
         raise UserError(f"the tokenized corpus {corpus_dir} was not found")
     run_dir.mkdir(parents=True, exist_ok=True)
@@ -246,7 +250,8 @@ class StudySetup:
         self, names: Record, directory: Path, name: str, model: str
     ) -> dict[str, Any]:
         """Build the payload of `run_finetune_job`, with the number of characters it trains on."""
-        task, seed = self.tasks[name], int(str(names["seed"]))
+        task = self.tasks[name]
+        seed = int(str(names["seed"]))
         settings = make_paths_absolute(self.config.tuning(name, seed=seed, ckpt=directory))
         if settings.text:  # it may have named the column of the corpus only
             settings = replace(settings, text=",".join(get_text_columns(task.columns)) or None)

@@ -80,8 +80,9 @@ MODEL_SCALES: dict[ScaleName, ModelScale] = {
 """`high` has the size of RoBERTa-base, like the models of Gow-Smith et al. 2022."""
 INHERITED_FIELDS = ("scale", "boundary", "architecture", "length", "dropout")
 """Fields that are None if they are taken from the model of `--init-from`."""
-CONTINUED_LR, CONTINUED_BATCH_CHARS = 5e-5, 16_384
-"""The defaults of the Transformers example `run_mlm.py`, with batches of about 8 x 512 tokens."""
+# The defaults of the Transformers example `run_mlm.py`, with batches of about 8 x 512 tokens.
+CONTINUED_LR = 5e-5
+CONTINUED_BATCH_CHARS = 16_384
 DEFAULT_SEQUENCE_LENGTH = 512
 
 

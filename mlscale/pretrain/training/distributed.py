@@ -103,8 +103,11 @@ class DdpGroup(TrainingGroup):
 
     def __init__(self, session: RankSession) -> None:
         super().__init__(session.device)
-        world, self._session = session.world, session
-        self.rank, self.local_rank, self.size = world.rank, world.local_rank, world.size
+        world = session.world
+        self._session = session
+        self.rank = world.rank
+        self.local_rank = world.local_rank
+        self.size = world.size
         self._monitor = RankMonitor(world.rank, world.size)
 
     def wrap(self, objective: MaskedLMObjective) -> Any:

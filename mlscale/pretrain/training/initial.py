@@ -146,7 +146,8 @@ def _check_model_options(config: RunConfig, model_config: Any) -> None:
     boundary = getattr(model_config, "mlscale_boundary", None)
     scale = MODEL_SCALES[config.scale] if config.scale else None
     if scale and (scale.layers, scale.width) != size:
-        option, fact = f"--scale {config.scale}", f"has {size[0]} layers of hidden size {size[1]}"
+        option = f"--scale {config.scale}"
+        fact = f"has {size[0]} layers of hidden size {size[1]}"
     elif config.architecture not in (None, model_config.model_type):
         option = f"--architecture {config.architecture}"
         fact = f"has the {model_config.model_type} architecture"
@@ -167,7 +168,8 @@ def _check_model_options(config: RunConfig, model_config: Any) -> None:
 
 def _check_same_tokenizer(path: str, model_dir: Path, name: str) -> None:
     """Reject a `--tokenizer` that is not the model's, apart from appended special tokens."""
-    given, own = load_tokenizer(path), load_tokenizer(model_dir)
+    given = load_tokenizer(path)
+    own = load_tokenizer(model_dir)
     extra_ids = {token_id for _, token_id in own.vocabulary.items() - given.vocabulary.items()}
     given_ids, own_ids = (
         tokenizer.encode(TOKENIZER_PROBE_TEXT, stream="removed").ids for tokenizer in (given, own)
@@ -212,7 +214,8 @@ def _find_template_ids(encoder: LoadedEncoder, name: str) -> SpecialTokenIds:
             "set mask_token in its tokenizer_config.json",
         )
     encoding = encoder.library.tokenizer("a", return_special_tokens_mask=True)
-    ids, is_added = encoding["input_ids"], encoding["special_tokens_mask"]
+    ids = encoding["input_ids"]
+    is_added = encoding["special_tokens_mask"]
     if sum(is_added) > is_added[0] + is_added[-1]:
         raise UserError(
             f"the tokenizer of {name} adds more than one special token at an end of a text, "
@@ -227,7 +230,8 @@ def _find_template_ids(encoder: LoadedEncoder, name: str) -> SpecialTokenIds:
 def _get_equivalent_tokenizer(encoder: LoadedEncoder, name: str) -> Tokenizer:
     """Return a tokenizer that gives the IDs of the model's own, even if that is a Python class."""
     assert encoder.library is not None  # noqa: S101
-    own, tokenizer = encoder.library.tokenizer, encoder.tokenizer
+    own = encoder.library.tokenizer
+    tokenizer = encoder.tokenizer
     if own.is_fast:
         return tokenizer
     vocabulary = own.get_vocab()
@@ -251,7 +255,8 @@ def _get_equivalent_tokenizer(encoder: LoadedEncoder, name: str) -> Tokenizer:
 
 def _get_config_changes(config: RunConfig, encoder: LoadedEncoder, run: Run) -> dict[str, Any]:
     """Return the model settings that added tokens and the `dropout` setting require."""
-    settings, changes = encoder.model.config, dict[str, Any]()
+    settings = encoder.model.config
+    changes = dict[str, Any]()
     size = max(*encoder.tokenizer.vocabulary.values(), *dataclasses.astuple(encoder.specials)) + 1
     num_rows = encoder.num_embeddings
     if size > num_rows:

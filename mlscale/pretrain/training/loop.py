@@ -115,8 +115,12 @@ class PretrainingLoop:
         *,
         peak_flops: float,
     ) -> None:
-        self._config, self._trainer, self._steps = config, trainer, steps
-        self._validation, self._run, self._peak_flops = validation, run, peak_flops
+        self._config = config
+        self._trainer = trainer
+        self._steps = steps
+        self._validation = validation
+        self._run = run
+        self._peak_flops = peak_flops
         self._totals = RunningTrainingStats()
         self._record_every = max(1, -(-steps.total // config.num_records))
         self._checkpoints = CheckpointManager(run)
@@ -193,7 +197,8 @@ class PretrainingLoop:
 
     def _record(self, stats: StepStats) -> None:
         """Log the statistics since the last record, with validation metrics if they are due."""
-        step, total = self.step, self._steps.total
+        step = self.step
+        total = self._steps.total
         record = self._totals.pop_record(stats, step, self._steps.per_epoch, self._peak_flops)
         num_validations_due = step * self._config.num_validations // total
         num_validations_before = (

@@ -297,7 +297,8 @@ def _make_validation(
     elif group.rank:
         return None
     arguments = corpus.held_out, tokenizer, steps.boundary, steps.specials, config
-    words, token_batches = WholeWordValidator(*arguments), tuple[PackedBatch, ...]()
+    words = WholeWordValidator(*arguments)
+    token_batches = tuple[PackedBatch, ...]()
     omitted = [] if words.batches else ["validation NLL and accuracy"]
     if config.init_from is not None:
         token_batches = mask_validation_tokens(

@@ -83,7 +83,8 @@ def measure_peak_flops(device: str, dtype: torch.dtype) -> float:
     # On accelerators, launch overhead dominates small matmuls.
     side, repeats = (1_024, 1) if device == "cpu" else (8_192, 4)
     a_SS = torch.randn(side, side, device=device, dtype=dtype)
-    best, start_s = 0.0, time.perf_counter()
+    best = 0.0
+    start_s = time.perf_counter()
     while time.perf_counter() - start_s < PEAK_BENCHMARK_DURATION_S or not best:
         trial_start_s = time.perf_counter()
         for _ in range(repeats):
@@ -148,7 +149,10 @@ class MaskedLMTrainer:
         group: TrainingGroup,
         dtype: str,
     ) -> None:
-        self._config, self._steps, self.group, self.device = config, steps, group, group.device
+        self._config = config
+        self._steps = steps
+        self.group = group
+        self.device = group.device
         self.objective = objective
         self.step = 0
         self._flop_counter = FlopCounter(objective.model)
@@ -220,7 +224,8 @@ class MaskedLMTrainer:
 
     def _clip_gradients(self) -> float:
         """Clip the gradients and return their global norm before clipping."""
-        parameters, max_norm = self._parameters.values(), self._config.max_grad_norm
+        parameters = self._parameters.values()
+        max_norm = self._config.max_grad_norm
         return float(self.group.full_tensor(self._optimizer.unscale_and_clip(max_norm, parameters)))
 
     def _accumulate_gradients(self, step: StepBatches) -> list[float]:

@@ -131,13 +131,15 @@ class Validation:
     """
 
     def __init__(self, words: WholeWordValidator, token_batches: Sequence[PackedBatch]) -> None:
-        self._words, self._token_batches = words, token_batches
+        self._words = words
+        self._token_batches = token_batches
 
     def evaluate(
         self, trainer: MaskedLMTrainer, on_batch: Callable[[int, int], None]
     ) -> dict[str, float]:
         """Return the metrics by key, passing the completed and total batches to `on_batch`."""
-        done, total = itertools.count(1), len(self._words.batches) + len(self._token_batches)
+        done = itertools.count(1)
+        total = len(self._words.batches) + len(self._token_batches)
         metrics = {}
         if self._token_batches:
             nll_M, _ = _score_batches(
@@ -157,7 +159,8 @@ def _score_batches(
 ) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
     """Return the (M,) loss and top-1 correctness of the masked tokens of all batches."""
     objective = trainer.objective.eval()
-    losses, correct = [], []
+    losses = []
+    correct = []
     for batch in batches:
         inputs = move_batch_to_device(batch, trainer.device, objective.token_multiple)
         with trainer.autocast():
@@ -183,7 +186,8 @@ def mask_validation_tokens(
         The micro-batches, or none if no token is selected.
     """
     documents = _concatenate(tokenizer.encode_all(texts, stream=boundary.stream))
-    ids_N, rng = documents.ids_N, make_rng(0, "validation tokens")
+    ids_N = documents.ids_N
+    rng = make_rng(0, "validation tokens")
     units = count_as_words(documents.words, ids_N, maskable_space_ids)
     selected_N = sample_token_mask(units, VALIDATION_MASK_PROB, rng)
     tokens = MaskedTokens(
@@ -228,7 +232,9 @@ def _mask_texts(
 ) -> _MaskedTexts:
     # Select the words to mask and find their tokens.
     encoded = tokenizer.encode_all(texts, stream=boundary.stream)
-    word_indices, num_words, num_chars = [], 0, 0
+    word_indices = []
+    num_words = 0
+    num_chars = 0
     for index, (text, encoding) in enumerate(zip(texts, encoded, strict=True)):
         spans = sample_masked_words(text, index)
         word_index_T = map_tokens_to_spans(spans, encoding.offsets_T2, encoding.word_T >= 0)

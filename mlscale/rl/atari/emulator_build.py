@@ -116,7 +116,8 @@ def read_build(run_dir: Path) -> EmulatorBuild:
     builds = _read_builds(run_dir)
     if len(builds) == 1:
         return builds[0]
-    kinds, versions = {build["build"] for build in builds}, {build["ale_py"] for build in builds}
+    kinds = {build["build"] for build in builds}
+    versions = {build["ale_py"] for build in builds}
     return {
         "ale_py": versions.pop() if len(versions) == 1 else None,
         "build": "modified"

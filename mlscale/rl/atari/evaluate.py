@@ -283,7 +283,8 @@ class EvaluationProgress:
 
     def __init__(self, run: Run, completed: int, total: int) -> None:
         self._reporter = run.reporter
-        self._completed, self._total = completed, total
+        self._completed = completed
+        self._total = total
         self._recorded_frames: Counter[str] = Counter()  # per job, in completed episodes
         self._seen_frames: Counter[str] = Counter()  # per job, from its last heartbeat
         self._start_s = time.monotonic()

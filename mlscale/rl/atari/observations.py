@@ -26,7 +26,8 @@ DEFAULT_SHAPES = {"grayscale": (4, 84, 84), "rgb": (*SCREEN_SHAPE, 3), "ram": (R
 COLOR_CHANNELS = {"grayscale": 1, "rgb": 3}
 MAX_OBSERVATION_BYTES = 1 << 25
 # Beyond these limits, a shape is more likely something else, so its kind must be stated.
-MAX_INFERRED_FRAMES, MIN_INFERRED_SIDE = 16, 8
+MAX_INFERRED_FRAMES = 16
+MIN_INFERRED_SIDE = 8
 SYNTAX_HINT = "expected grayscale, rgb or ram, optionally with a shape, e.g. rgb:3x64x64"
 SHAPE_HINTS = {
     "grayscale": "grayscale shapes are FxHxW, HxWxF, HxW, FxHxWx1 and Fx1xHxW, for F frames",
@@ -192,7 +193,8 @@ def _is_valid(spec: ObservationSpec) -> bool:
         return shape[0] % RAM_BYTES == 0 if len(shape) == 1 else shape[1:] == (RAM_BYTES,)
     if len(shape) not in (3, 4):
         return len(shape) == 2 and spec.kind == "grayscale"
-    channels, colors = shape[-1 if spec.channels_last else -3], COLOR_CHANNELS[spec.kind]
+    channels = shape[-1 if spec.channels_last else -3]
+    colors = COLOR_CHANNELS[spec.kind]
     return channels % colors == 0 if len(shape) == 3 else channels == colors
 
 

@@ -82,7 +82,8 @@ def summarize_score(document: Document) -> Iterator[SummaryBlock]:
     from mlscale.rl.atari.metrics.scales import get_metric_scales
 
     tables = shorten_agent_labels(document["tables"])
-    agents, scales = tables["agents"], get_metric_scales(document["config"]["metric"])
+    agents = tables["agents"]
+    scales = get_metric_scales(document["config"]["metric"])
     names = {name for scale in scales for name in COMPARISON_AGGREGATES[scale.name]}
     if len(agents) == 1:
         yield from _summarize_game_scores(agents[0], scales[0])
@@ -153,7 +154,8 @@ def _summarize_pairs(
 ) -> Iterator[SummaryBlock]:
     """Tabulate per-game scores with one column per agent (best in bold), then P(X > Y)."""
     names = [agent["agent"] for agent in agents]
-    table, percent = plain_table(f"{scale.title} (%)", *names, right=names), Column("", "percent")
+    table = plain_table(f"{scale.title} (%)", *names, right=names)
+    percent = Column("", "percent")
     for game, values in sorted(rank_games(agents, scale)):
         best = max(value for value in values if value is not None)
         styles = ("bold" if value == best else "" for value in values)

@@ -165,7 +165,8 @@ class StateCoverage:
 
     def __init__(self, low_D: NDArray[np.float32], high_D: NDArray[np.float32]) -> None:
         self._axes = np.flatnonzero(high_D > low_D)[:2]
-        self._low, self._range = low_D[self._axes], np.zeros(len(self._axes), np.float32)
+        self._low = low_D[self._axes]
+        self._range = np.zeros(len(self._axes), np.float32)
         with np.errstate(over="ignore"):  # some spaces use the float32 limits as bounds
             self._range[:] = high_D[self._axes] - self._low
         self._is_bounded = bool(len(self._axes) and (self._range < 1e6).all())
@@ -199,7 +200,8 @@ class StateCoverage:
 def _make_policy(
     config: ExplorationConfig, policy: str, envs: VectorEnv, rng: np.random.Generator
 ) -> ExplorationStrategy:
-    num_actions, obs_dim = envs.num_actions, envs.obs_dim
+    num_actions = envs.num_actions
+    obs_dim = envs.obs_dim
     if policy == "random":
         return UniformExplorer(num_actions, rng)
     if policy == "oracle":

@@ -35,7 +35,8 @@ def estimate_training(
     config: AgentConfig, agents: Collection[str], obs_dim: int
 ) -> Iterator[Allocation]:
     """Yield the allocations of a training run of the largest of `agents`."""
-    learn, transition_bytes = config.learn, get_transition_bytes(obs_dim)
+    learn = config.learn
+    transition_bytes = get_transition_bytes(obs_dim)
     num_stored = min(config.steps, learn.replay_steps)
     batch_size = learn.batch if learn.batch <= config.steps else 0  # Otherwise, it never learns.
     yield from estimate_replay(learn, config.steps, config.lanes, transition_bytes)
@@ -88,7 +89,8 @@ def estimate_replay(
 
 def estimate_rnd(rnd: RndConfig, num_inputs: int, batch_size: int) -> list[Allocation]:
     """Estimate the memory of the random network distillation networks and their activations."""
-    widths, settings = (*rnd.hidden, rnd.features), ("rnd.hidden", "rnd.features")
+    widths = (*rnd.hidden, rnd.features)
+    settings = ("rnd.hidden", "rnd.features")
     num_bytes = count_mlp_parameters(num_inputs, *widths) * ADAM_BYTES_PER_PARAM
     activation_bytes = batch_size * FLOAT32_BYTES * sum(widths)
     return [

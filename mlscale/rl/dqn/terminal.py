@@ -39,7 +39,8 @@ def summarize_atari_study(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the returns on each game, then the differences between agents."""
     from mlscale.rl.dqn.atari.study.report import build_differences_table, build_games_table
 
-    tables, protocol = document["tables"], document["protocol"]
+    tables = document["tables"]
+    protocol = document["protocol"]
     if not tables.get("games"):
         return
     yield short_table(build_games_table(tables["games"]))
@@ -85,7 +86,8 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
         is_success_known,
     )
 
-    tables, protocol = document["tables"], document["protocol"]
+    tables = document["tables"]
+    protocol = document["protocol"]
     if not tables.get("agents"):
         return
     yield short_table(build_agents_table(tables["agents"]))

@@ -136,7 +136,9 @@ def _run_episodes(
     num_steps = 0
     for episode in range(config.episodes):
         env.reset(derive_seed(derive_seed(config.seed, "eval"), "env", 0, episode), s_LD[0])
-        episode_return, end, outcome = 0.0, "", None
+        episode_return = 0.0
+        end = ""
+        outcome = None
         yield RenderedStep(env.render(), episode, episode_return, 0)
         while not end:
             reward, terminated, truncated = env.step(int(agent.q_network(s_LD).argmax()), s_LD[0])

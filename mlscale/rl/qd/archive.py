@@ -41,7 +41,8 @@ class Archive:
     def __init__(
         self, cells: CellPartition, num_genes: int, num_descriptors: int, device: str = "cpu"
     ) -> None:
-        self.cells, num_cells = cells, cells.num_cells
+        self.cells = cells
+        num_cells = cells.num_cells
         self.fitness_C = torch.full((num_cells,), EMPTY_FITNESS, device=device)
         # Short genomes are gene-major, so that operations on a batch run on long contiguous rows.
         is_gene_major = num_genes <= MAX_GENE_MAJOR_GENES
@@ -66,7 +67,8 @@ class Archive:
             The (B,) cell of each solution, and that cell's (B,) previous fitness, or -inf if empty.
         """
         if fitness_B.dtype != self.fitness_C.dtype:
-            self.fitness_C, fitness_B = self.fitness_C.double(), fitness_B.double()
+            self.fitness_C = self.fitness_C.double()
+            fitness_B = fitness_B.double()
         if descriptors_BK.dtype != self.descriptors_CK.dtype:
             self.descriptors_CK = self.descriptors_CK.double()
         cell_B = self.cells.index(descriptors_BK)
@@ -93,7 +95,8 @@ class Archive:
         rows_b = (fitness_B > previous_B).nonzero()[:, 0]
         if not len(rows_b):
             return False
-        cell_b, fitness_b = cell_B[rows_b], fitness_B[rows_b]
+        cell_b = cell_B[rows_b]
+        fitness_b = fitness_B[rows_b]
         self.fitness_C.scatter_reduce_(0, cell_b, fitness_b, "amax")
         best_rows_b = rows_b.masked_fill(fitness_b < self.fitness_C[cell_b], len(cell_B))
         self._winner_C.scatter_reduce_(0, cell_b, best_rows_b, "amin", include_self=False)
@@ -109,8 +112,10 @@ class Archive:
         rows_b = (fitness_B > previous_B).nonzero()[0]
         if not len(rows_b):
             return False
-        fitness_C, winner_C = self.fitness_C.numpy(), self._winner_C.numpy()
-        cell_b, fitness_b = cell_B[rows_b], fitness_B[rows_b]
+        fitness_C = self.fitness_C.numpy()
+        winner_C = self._winner_C.numpy()
+        cell_b = cell_B[rows_b]
+        fitness_b = fitness_B[rows_b]
         np.maximum.at(fitness_C, cell_b, fitness_b)
         rows_b = rows_b[fitness_b == fitness_C[cell_b]]
         cell_b = cell_B[rows_b]
@@ -124,7 +129,8 @@ class Archive:
 
     def sample_cells(self, num: int, generator: Generator) -> Tensor:
         """Sample (num,) occupied cells uniformly, with replacement."""
-        size, device = len(self.filled_F), self.filled_F.device
+        size = len(self.filled_F)
+        device = self.filled_F.device
         return self.filled_F.index_select(
             0, torch.randint(size, (num,), generator=generator, device=device)
         )
@@ -168,7 +174,8 @@ class Archive:
     def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
         """Replace the archive's content with the output of `state_dict`."""
         self.cells.load_state_dict(tensors)
-        device, num_cells = self.fitness_C.device, self.cells.num_cells
+        device = self.fitness_C.device
+        num_cells = self.cells.num_cells
         genomes_FD, fitness_F, descriptors_FK = (
             move_to_device(tensors[name], device) for name in Elites._fields[1:]
         )

@@ -35,7 +35,8 @@ def elites_to_csv(elites: Elites) -> str:
         "index",
     ]
     parts = (genomes_FD, fitness_F[:, None], descriptors_FK, fitness_F[:, None], cells_F[:, None])
-    lines, num_rows = [",".join(header)], max(1, MAX_VALUES_PER_CHUNK // len(header))
+    lines = [",".join(header)]
+    num_rows = max(1, MAX_VALUES_PER_CHUNK // len(header))
     for start in range(0, len(cells_F), num_rows):
         texts = np.concatenate([part[start : start + num_rows].astype(str) for part in parts], 1)
         lines += map(",".join, texts.tolist())

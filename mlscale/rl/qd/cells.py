@@ -15,8 +15,9 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 CVT_PREFIX = "cvt:"
-CVT_SAMPLES_PER_CELL, MIN_CVT_SAMPLES = 5, 50_000
-"""Number of uniform samples used to fit CVT centroids: per cell, and the minimum in total."""
+CVT_SAMPLES_PER_CELL = 5
+"""Number of uniform samples per cell that are used to fit CVT centroids."""
+MIN_CVT_SAMPLES = 50_000
 KMEANS_ITERATIONS = 30
 """Number of k-means iterations for CVT fitting; centroids barely move after this many."""
 CELL_EDGE_EPSILON = 1e-6
@@ -109,7 +110,8 @@ class CentroidCells(CellPartition):
         self._set_centroids(centroids_CK, list(units or [1.0] * centroids_CK.shape[1]))
 
     def _set_centroids(self, centroids_CK: Tensor, units: list[float]) -> None:
-        self.centroids_CK, self._units = centroids_CK.cpu(), units
+        self.centroids_CK = centroids_CK.cpu()
+        self._units = units
         self._tree = _build_kd_tree(self._normalize(self.centroids_CK))
         self._device_centroids_CK: Tensor | None = None
 

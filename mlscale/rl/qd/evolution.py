@@ -62,7 +62,10 @@ class QdSearchLoop:
     def __init__(
         self, config: RunConfig, task: QdTask, search: QdSearch, evaluator: Evaluator
     ) -> None:
-        self._config, self.task, self.search, self._evaluator = config, task, search, evaluator
+        self._config = config
+        self.task = task
+        self.search = search
+        self._evaluator = evaluator
         self.on_generation: Callable[[], None] = lambda: None
         self.on_evaluation_error: Callable[[BaseException], None] = lambda _: None
 
@@ -82,7 +85,8 @@ class QdSearchLoop:
         Raises:
             UserError: No solution in the initial population has a finite fitness and descriptors.
         """
-        search, step = self.search, self.step
+        search = self.search
+        step = self.step
         num = min(self._config.batch, self._config.evaluations - step)
         genomes_BD = search.ask(num, copy=False)
         try:

@@ -35,7 +35,9 @@ class InitialPopulation:
         genomes: Any,
         device: str,
     ) -> None:
-        self._problem, self._space, self._start = problem, space, start
+        self._problem = problem
+        self._space = space
+        self._start = start
         self.queue_ND: Tensor | None = None
         if genomes is not None:
             genomes_ND = convert_genomes(genomes, space.num_genes, device, "initial_genomes")

@@ -29,7 +29,8 @@ def estimate_search(
     # The size check tries other values of --genes without rebuilding the task.
     has_fixed_genome = task.name in ("arm", "quadruped")
     num_genes = (None if has_fixed_genome else getattr(config, "genes", None)) or task.num_genes
-    num_floats, num_cells = num_genes + len(task.descriptors) + 1, count_cells(config.cells)
+    num_floats = num_genes + len(task.descriptors) + 1
+    num_cells = count_cells(config.cells)
     cell_bytes = FLOAT32_BYTES * num_floats + SCRATCH_BYTES
     solution_bytes = NUM_BATCH_COPIES[config.search] * FLOAT32_BYTES * num_floats + SCRATCH_BYTES
     solution_bytes += task.bytes_per_solution

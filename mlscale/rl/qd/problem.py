@@ -50,7 +50,8 @@ class QdProblem(BaseProblem):
             raise UserError(f"num_genes must be a positive integer, got {num_genes!r}")
         if offset is not None and not (hasattr(offset, "__float__") and math.isfinite(offset)):
             raise UserError(f"offset must be a finite number, got {offset!r}")
-        self.name, self.num_genes = name, int(num_genes)
+        self.name = name
+        self.num_genes = int(num_genes)
         self.gene_bounds = _parse_gene_bounds(gene_bounds, self.num_genes)
         self.min_fitness = None if offset is None else float(offset)
         self.offset = self.min_fitness or 0.0

@@ -53,7 +53,8 @@ def render_search_report(state: SearchState) -> str:
 
 
 def _build_report(run: Run, result: Result, state: SearchState) -> Report:
-    archive, task = state.archive, state.problem
+    archive = state.archive
+    task = state.problem
     blocks: list[ReportBlock] = [build_heatmap_widget(archive, task)]
     records = [{name: record[name] for name in HISTORY_KEYS} for record in run.records]
     if curves := extract_curves(records, "step", panels=CURVE_PANELS):

@@ -18,7 +18,8 @@ MAX_FRACTION_BELOW_THRESHOLD = 0.1
 
 def build_search_result(state: SearchState, study: str, status: RunStatus = "complete") -> Result:
     """Collect the metrics and the protocol of a search."""
-    problem, metrics = state.problem, state.get_metrics()
+    problem = state.problem
+    metrics = state.get_metrics()
     protocol: dict[str, Any] = {
         "task": problem.name,
         "search": state.config.search,
@@ -50,7 +51,8 @@ def build_search_result(state: SearchState, study: str, status: RunStatus = "com
 
 def generate_notes(state: SearchState) -> Iterator[str]:
     """Warn about dropped solutions, clipped descriptors, and unsuitable offsets or thresholds."""
-    offset, total = state.problem.offset, state.step + state.num_added
+    offset = state.problem.offset
+    total = state.step + state.num_added
     if state.num_dropped:
         yield (
             f"{state.num_dropped:,} of {total:,} solutions were dropped because their fitness "

@@ -141,8 +141,11 @@ class QdSearch:
             emitter_batch_size=emitter_batch_size,
             seed=seed,
         )
-        self.problem, self.config, self.device = problem, config, resolve_device(str(device))
-        self._array_type, self._warn = array_type, warn
+        self.problem = problem
+        self.config = config
+        self.device = resolve_device(str(device))
+        self._array_type = array_type
+        self._warn = warn
         self._warned: set[tuple[str, str]] = set()
         check_num_genes(config.search, problem)
         with use_keyword_names():
@@ -185,7 +188,8 @@ class QdSearch:
             num: Number of solutions, at most the batch size, e.g. for the rest of a budget.
             copy: If False, the caller must not modify the result.
         """
-        state, batch_size = self.state, self.config.batch
+        state = self.state
+        batch_size = self.config.batch
         if num is None:
             num = batch_size
         elif not isinstance(num, int | np.integer) or not 1 <= num <= batch_size:
@@ -245,10 +249,8 @@ class QdSearch:
         self._warn_of_new_faults("add", *counts)
 
     def _warn_of_new_faults(self, method: str, num_dropped: int, num_outside: int) -> None:
-        dropped, outside = (
-            self.state.num_dropped - num_dropped,
-            self.state.num_outside - num_outside,
-        )
+        dropped = self.state.num_dropped - num_dropped
+        outside = self.state.num_outside - num_outside
         faults = {
             "had a non-finite fitness or descriptor and were dropped": dropped,
             "had out-of-bounds descriptors and were assigned to edge cells": outside,

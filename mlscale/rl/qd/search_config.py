@@ -12,7 +12,9 @@ Algorithm = Literal["map-elites", "cma-me", "cma-mae", "sep-cma-mae", "random"]
 Initialization = Literal["uniform", "point"]
 
 CMA_MAE_ALGORITHMS = ("cma-mae", "sep-cma-mae")
-DEFAULT_ISO_SIGMA, DEFAULT_LINE_SIGMA, DEFAULT_CMA_SIGMA = 0.01, 0.2, 0.02
+DEFAULT_ISO_SIGMA = 0.01
+DEFAULT_LINE_SIGMA = 0.2
+DEFAULT_CMA_SIGMA = 0.02
 DEFAULT_ARCHIVE_LR = 0.01
 DEFAULT_EMITTER_BATCH_SIZE = 36
 """Solutions per CMA-MAE emitter and generation, as in Fontaine and Nikolaidis 2023."""

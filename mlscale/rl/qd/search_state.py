@@ -26,7 +26,8 @@ COUNTER_NAMES = ("step", "generation", "num_dropped", "num_outside")
 HISTORY_KEYS = ("step", "qd_score", "coverage")
 MAX_HISTORY_RECORDS = 64
 RNG_KEY = "draws"
-ARCHIVE_PREFIX, EMITTER_PREFIX = "archive/", "search/"
+ARCHIVE_PREFIX = "archive/"
+EMITTER_PREFIX = "search/"
 
 
 class PendingBatch(NamedTuple):
@@ -51,7 +52,8 @@ class MetricHistory:
         """Record the metrics named in `HISTORY_KEYS`."""
         self.records.append([metrics[key] for key in HISTORY_KEYS])
         if len(self.records) > MAX_HISTORY_RECORDS:
-            self.records, self.interval = self.records[::2], 2 * self.interval
+            self.records = self.records[::2]
+            self.interval = 2 * self.interval
 
 
 class SearchState:
@@ -75,8 +77,11 @@ class SearchState:
         initial: InitialPopulation,
         generator: Generator,
     ) -> None:
-        self.problem, self.config = problem, config
-        self.archive, self.emitter, self.initial = archive, emitter, initial
+        self.problem = problem
+        self.config = config
+        self.archive = archive
+        self.emitter = emitter
+        self.initial = initial
         self.generator = generator
         self.history = MetricHistory()
         self.pending: PendingBatch | None = None
@@ -148,7 +153,8 @@ def load_search_state(
     state.emitter.load_state_dict(
         {name: _copy_to(value, device) for name, value in emitter_tensors.items()}
     )
-    pending, queue_ND = _select(tensors, "pending/"), tensors.get("initial_genomes")
+    pending = _select(tensors, "pending/")
+    queue_ND = tensors.get("initial_genomes")
     state.pending = (
         PendingBatch(_copy_to(pending["genomes"], device), bool(pending["is_initial"]))
         if pending

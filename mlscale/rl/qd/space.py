@@ -44,7 +44,8 @@ class GenomeSpace:
         )
         is_finite_D = np.isfinite(low_D) & np.isfinite(high_D)
         range_D = np.where(is_finite_D, high_D - low_D, 1.0)
-        self.num_genes, self.scale = num_genes, float(range_D.max())
+        self.num_genes = num_genes
+        self.scale = float(range_D.max())
         self.is_bounded = bool(np.isfinite(low_D).any() or np.isfinite(high_D).any())
 
         def to_tensor(values_D: NDArray[np.floating]) -> Tensor:

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 
 def summarize_run(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the archive's QD-score, coverage and maximum fitness."""
-    metrics, protocol = document["metrics"], document["protocol"]
+    metrics = document["metrics"]
+    protocol = document["protocol"]
     if not metrics:
         return
     yield metrics_table(metrics, labels={"qd_score": "QD-score"})

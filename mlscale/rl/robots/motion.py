@@ -46,7 +46,8 @@ def compute_keypoints(robot: Robot, qpos_T19: NDArray[np.float64]) -> NDArray[np
     """Compute the (T, 17, 3) positions of the base, joints and feet by forward kinematics."""
     import mujoco
 
-    model, data = robot.model, mujoco.MjData(robot.model)
+    model = robot.model
+    data = mujoco.MjData(robot.model)
     bodies = model.jnt_bodyid[model.actuator_trnid[:, 0]].reshape(NUM_FEET, 3)
     feet = [model.geom(name).id for name in robot.feet]
     points = np.empty((len(qpos_T19), NUM_KEYPOINTS, 3))
@@ -55,7 +56,8 @@ def compute_keypoints(robot: Robot, qpos_T19: NDArray[np.float64]) -> NDArray[np
         mujoco.mj_kinematics(model, data)
         points[t, 0] = data.xpos[1]
         legs = points[t, 1:].reshape(NUM_FEET, 4, 3)
-        legs[:, :3], legs[:, 3] = data.xpos[bodies], data.geom_xpos[feet]
+        legs[:, :3] = data.xpos[bodies]
+        legs[:, 3] = data.geom_xpos[feet]
     return points
 
 
@@ -81,7 +83,8 @@ def pack_motion(
         captions: Caption text, keyed by the frame at which it first appears.
     """
     points = compute_keypoints(robot, qpos_T19)
-    start_3, scale = points[0, 0] * [1, 1, 0], compute_view_scale(robot)
+    start_3 = points[0, 0] * [1, 1, 0]
+    scale = compute_view_scale(robot)
     motion = {
         "num": len(points),
         "fps": fps,

@@ -47,7 +47,8 @@ def compute_body_frame_state(states: RobotStates, gravity_N3: Tensor) -> BodyFra
 
 def rotate_to_body_frame(quaternion_N4: Tensor, vectors_N3: Tensor) -> Tensor:
     """Rotate (N, 3) world-frame vectors into body frames given by (N, 4) wxyz quaternions."""
-    real_N1, axis_N3 = quaternion_N4[:, :1], quaternion_N4[:, 1:]
+    real_N1 = quaternion_N4[:, :1]
+    axis_N3 = quaternion_N4[:, 1:]
     twice_N3 = 2 * axis_N3.cross(vectors_N3, dim=1)
     return vectors_N3 - real_N1 * twice_N3 + axis_N3.cross(twice_N3, dim=1)
 

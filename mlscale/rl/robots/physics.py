@@ -142,7 +142,8 @@ class CpuPhysics:
         # Resetting also clears the solver's warm start.
         self._batch.reset(ids_K, stage=0)
         self._num_warnings_N = self._count_divergence_warnings()
-        self._qpos[ids_K], self._qvel[ids_K] = qpos_K19, qvel_K18
+        self._qpos[ids_K] = qpos_K19
+        self._qvel[ids_K] = qvel_K18
         contacts_N4 = self.states.contacts_N4.numpy().copy()
         contacts_N4[ids_K] = False
         self.states = self._read_states(contacts_N4)
@@ -229,7 +230,8 @@ def get_friction_geoms(robot: Robot) -> list[int]:
 
 def compute_base_mass_and_inertia(robot: Robot, added_mass_N: Floats) -> tuple[Floats, Floats]:
     """Compute base masses (N,) and inertias (N, 3) after adding a signed mass in kg."""
-    mass, inertia_3 = robot.model.body_mass[BASE_BODY_ID], robot.model.body_inertia[BASE_BODY_ID]
+    mass = robot.model.body_mass[BASE_BODY_ID]
+    inertia_3 = robot.model.body_inertia[BASE_BODY_ID]
     scale_N = 1 + added_mass_N / mass
     return scale_N * mass, scale_N[:, None] * inertia_3
 

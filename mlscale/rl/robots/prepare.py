@@ -113,7 +113,8 @@ def _hold_home_pose(robot: Robot) -> tuple[MjData, bool]:
     """Simulate the robot holding its home pose; return the last state and whether it is stable."""
     import mujoco
 
-    model, data = robot.model, mujoco.MjData(robot.model)
+    model = robot.model
+    data = mujoco.MjData(robot.model)
     mujoco.mj_resetDataKeyframe(model, data, model.key("home").id)
     mujoco.mj_step(model, data, round(STANDING_CHECK_S / model.opt.timestep))
     has_diverged = data.warning[mujoco.mjtWarning.mjWARN_BADQACC].number > 0

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 
     Floats = NDArray[np.float64]
 
-NUM_JOINTS, NUM_FEET = 12, 4
+NUM_JOINTS = 12
+NUM_FEET = 4
 CONTROL_STEP_S = 0.02
 """Time between policy actions, in seconds."""
 FALLEN_HEIGHT_FRACTION = 0.5
@@ -136,7 +137,8 @@ def compute_geom_depth(model: MjModel, data: MjData, geom: int) -> float:
     """Compute the height of a geom's center above its lowest point, in the pose of `data`."""
     import mujoco
 
-    kind, size_3 = mujoco.mjtGeom(model.geom_type[geom]), model.geom_size[geom]
+    kind = mujoco.mjtGeom(model.geom_type[geom])
+    size_3 = model.geom_size[geom]
     up_3 = data.geom_xmat[geom, 6:]  # the world's z axis in the geom's frame
     if kind == mujoco.mjtGeom.mjGEOM_SPHERE:
         return float(size_3[0])

@@ -112,7 +112,8 @@ class Terrain:
         rng: np.random.Generator,
         device: str = "cpu",
     ) -> None:
-        self.types, self.shape = tuple(types), shape
+        self.types = tuple(types)
+        self.shape = shape
         distinct_types = sorted(set(types))
         layouts = [
             generate_layout(terrain_type, shape, rng)

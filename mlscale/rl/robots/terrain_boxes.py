@@ -55,7 +55,8 @@ class BoxSpec(NamedTuple):
 
 def list_boxes(robot: Robot, shape: TerrainShape) -> list[BoxSpec]:
     """List the boxes in mocap order: those of the window, then four for each foot."""
-    cell_size, half_depth = shape.cell_size, _compute_half_depth(shape)
+    cell_size = shape.cell_size
+    half_depth = _compute_half_depth(shape)
     num_columns = len(_list_window_offsets(robot, shape))
     boxes = [BoxSpec((cell_size / 2, cell_size / 2, half_depth), None)] * num_columns
     if _uses_foot_boxes(robot, shape):
@@ -69,9 +70,11 @@ class TerrainBoxes:
 
     def __init__(self, robot: Robot, terrain: Terrain) -> None:
         to_tensor = terrain.step_heights_N.new_tensor
-        self._terrain, self._half_depth = terrain, _compute_half_depth(terrain.shape)
+        self._terrain = terrain
+        self._half_depth = _compute_half_depth(terrain.shape)
         offsets_B2 = _list_window_offsets(robot, terrain.shape)
-        self._window_B2, self._window_center = to_tensor(offsets_B2), float(offsets_B2.mean())
+        self._window_B2 = to_tensor(offsets_B2)
+        self._window_center = float(offsets_B2.mean())
         self._uses_foot_boxes = _uses_foot_boxes(robot, terrain.shape)
         self._quadrants_Q2 = to_tensor(QUADRANTS)
         self._order_weights_QQ = to_tensor(_build_order_weights())
@@ -168,7 +171,8 @@ def _list_window_offsets(robot: Robot, shape: TerrainShape) -> Floats:
     """
     data = robot.compute_kinematics(robot.home_19)
     anchors_433 = data.xanchor[robot.model.actuator_trnid[:, 0]].reshape(NUM_FEET, 3, 3)
-    hips_43, knees_43 = anchors_433[:, 1], anchors_433[:, 2]
+    hips_43 = anchors_433[:, 1]
+    knees_43 = anchors_433[:, 2]
     reach_4 = np.linalg.norm(hips_43[:, :2] - robot.home_19[:2], axis=1)
     reach_4 += np.linalg.norm(knees_43 - hips_43, axis=1)
     if not _uses_foot_boxes(robot, shape):

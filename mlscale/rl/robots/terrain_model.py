@@ -75,7 +75,8 @@ def _add_gait_sensors(spec: Any, robot: Robot) -> None:
     """Append the sensors that `parse_gait_sensors` reads."""
     import mujoco
 
-    sensor_types, geom_type = mujoco.mjtSensor, mujoco.mjtObj.mjOBJ_GEOM
+    sensor_types = mujoco.mjtSensor
+    geom_type = mujoco.mjtObj.mjOBJ_GEOM
     for sensor_type in (sensor_types.mjSENS_FRAMEPOS, sensor_types.mjSENS_FRAMELINVEL):
         for name in robot.feet:
             spec.add_sensor(type=sensor_type, objtype=geom_type, objname=name)
@@ -97,7 +98,8 @@ def parse_gait_sensors(sensors_NS: Tensor) -> GaitSensors:
     end = -(NUM_FEET + 1)  # the contact counts come last
     start = end - 2 * NUM_FEET * 3
     kinematics_N243 = sensors_NS[:, start:end].reshape(-1, 2, NUM_FEET, 3)
-    foot_contacts_N4, all_contacts_N = sensors_NS[:, end:-1], sensors_NS[:, -1]
+    foot_contacts_N4 = sensors_NS[:, end:-1]
+    all_contacts_N = sensors_NS[:, -1]
     return GaitSensors(
         foot_positions_N43=kinematics_N243[:, 0],
         foot_velocities_N43=kinematics_N243[:, 1],

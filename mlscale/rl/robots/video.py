@@ -28,7 +28,8 @@ OPENGL_HINT = (
 )
 VISIBLE_RADIUS_M = 4.0
 """Distance from the built-in robot's path up to which the terrain is rendered."""
-BODY_RGBA, FOOT_RGBA = (0.25, 0.32, 0.42, 1.0), (0.85, 0.37, 0.0, 1.0)
+BODY_RGBA = (0.25, 0.32, 0.42, 1.0)
+FOOT_RGBA = (0.85, 0.37, 0.0, 1.0)
 GROUND_RGBS = ((0.82, 0.84, 0.87), (0.78, 0.8, 0.84))
 LINK_RADII_M = (0.025, 0.018, 0.015, 0.009)
 """Radii of the capsules along the trunk, hip, thigh and shank."""
@@ -69,7 +70,8 @@ def render_frames(
     scene = VideoScene(robot, qpos_T19, slope, tile)
     path = plan_camera(scene.qpos_T19[:, :2], compute_view_scale(robot), slope=slope, tile=tile)
     camera = mujoco.MjvCamera()
-    camera.distance, camera.azimuth = path.distance, path.azimuth
+    camera.distance = path.distance
+    camera.azimuth = path.azimuth
     try:
         renderer = mujoco.Renderer(
             scene.model, FRAME_HEIGHT, FRAME_WIDTH, max_geom=scene.model.ngeom + 100
@@ -79,7 +81,8 @@ def render_frames(
     with renderer:
         for t in range(len(qpos_T19)):
             scene.set_frame(t)
-            camera.lookat[:], camera.elevation = path.lookat_T3[t], -path.elevation_T[t]
+            camera.lookat[:] = path.lookat_T3[t]
+            camera.elevation = -path.elevation_T[t]
             renderer.update_scene(scene.data, camera)
             renderer.scene.flags[mujoco.mjtRndFlag.mjRND_FOG] = True
             yield renderer.render().copy()
@@ -149,7 +152,8 @@ def _style_robot(spec: Any, robot: Robot, scale: float) -> None:
     model = robot.model
     for geom in spec.geoms:
         if geom.type != mujoco.mjtGeom.mjGEOM_PLANE:
-            geom.group, geom.material = 0, ""
+            geom.group = 0
+            geom.material = ""
             geom.rgba = FOOT_RGBA if geom.name in robot.feet else BODY_RGBA
     for site in spec.sites:
         site.group = 4  # hidden
@@ -198,16 +202,24 @@ def _set_lighting(spec: Any, scale: float) -> None:
     )
     visual = spec.visual
     visual.headlight.active = True
-    visual.headlight.ambient, visual.headlight.diffuse = [0.42] * 3, [0.22] * 3
+    visual.headlight.ambient = [0.42] * 3
+    visual.headlight.diffuse = [0.22] * 3
     visual.headlight.specular = [0] * 3
-    visual.global_.offwidth, visual.global_.offheight = FRAME_WIDTH, FRAME_HEIGHT
+    visual.global_.offwidth = FRAME_WIDTH
+    visual.global_.offheight = FRAME_HEIGHT
     visual.global_.fovy = 45
-    visual.quality.shadowsize, visual.quality.offsamples = 1024, 4
-    visual.quality.numslices, visual.quality.numstacks, visual.quality.numquads = 16, 8, 1
+    visual.quality.shadowsize = 1024
+    visual.quality.offsamples = 4
+    visual.quality.numslices = 16
+    visual.quality.numstacks = 8
+    visual.quality.numquads = 1
     # The distances in `visual.map` are multiples of the extent.
     spec.stat.extent = scale
-    visual.map.znear, visual.map.zfar, visual.map.shadowclip = 0.2, 12, 1.4
-    visual.map.fogstart, visual.map.fogend = 2.2, VISIBLE_RADIUS_M + 0.5
+    visual.map.znear = 0.2
+    visual.map.zfar = 12
+    visual.map.shadowclip = 1.4
+    visual.map.fogstart = 2.2
+    visual.map.fogend = VISIBLE_RADIUS_M + 0.5
     visual.rgba.fog = (*SKY_RGB, 1)
 
 
@@ -216,7 +228,8 @@ def _add_columns(spec: Any, tile: TerrainTile, path_T2: NDArray[np.float64], mar
     import mujoco
 
     heights_XY, corner_2 = crop_tile(tile, path_T2, margin)
-    bottom, half_width = heights_XY.min() - 0.1, tile.cell_size / 2
+    bottom = heights_XY.min() - 0.1
+    half_width = tile.cell_size / 2
     for (i, j), top in np.ndenumerate(heights_XY):
         x, y = corner_2 + half_width + tile.cell_size * np.array([i, j])
         spec.worldbody.add_geom(

@@ -24,7 +24,8 @@ LOOKAT_HEIGHT_M = 0.17
 """Height of the camera's target above the ground."""
 FRONT_AZIMUTH, REAR_AZIMUTH = 125.0, 62.0
 """Viewing directions in degrees from +x. Both show the right side of a robot that faces +x."""
-MIN_FLAT_ELEVATION, MIN_TERRAIN_ELEVATION = 14.0, 22.0
+MIN_FLAT_ELEVATION = 14.0
+MIN_TERRAIN_ELEVATION = 22.0
 SMOOTHING_FRAMES = 12
 """Half-width of the moving average that steadies the camera."""
 
@@ -90,7 +91,8 @@ def plan_camera(
         return np.asarray(x * np.tan(slope)) if tile is None else _get_tile_heights(tile, x, y)
 
     # Risers face downhill, so a climb is viewed from behind.
-    distance, ground_T = scale * CAMERA_DISTANCE_M, get_ground_heights(path_T2)
+    distance = scale * CAMERA_DISTANCE_M
+    ground_T = get_ground_heights(path_T2)
     ahead, here = get_ground_heights(path_T2[0] + np.array([[2 * distance, 0], [0, 0]]))
     azimuth = REAR_AZIMUTH if ahead > here + 0.1 * scale else FRONT_AZIMUTH
     if tile is not None:  # the target stays above the ground when the robot passes a tall step

@@ -60,7 +60,10 @@ class WarpPhysics:
         import warp
 
         warp.config.log_level = warp.LOG_WARNING  # suppresses the startup banner
-        self._robot, self._num, self._engine, self._warp = robot, num_robots, mujoco_warp, warp
+        self._robot = robot
+        self._num = num_robots
+        self._engine = mujoco_warp
+        self._warp = warp
         self._device = torch.empty(0, device=device).device  # resolves "cuda" to "cuda:N"
         self._warp_device = warp.get_device(str(self._device))
         self._state_bits = int(mujoco.mjtState.mjSTATE_INTEGRATION)
@@ -174,7 +177,8 @@ class WarpPhysics:
         if len(ids_K) == 0:
             return
         ids = self._ids(ids_K)
-        self._qpos[ids], self._qvel[ids] = self._tensor(qpos_K19), self._tensor(qvel_K18)
+        self._qpos[ids] = self._tensor(qpos_K19)
+        self._qvel[ids] = self._tensor(qvel_K18)
         self._warm_start[ids] = 0.0
         contacts_N4 = self.states.contacts_N4.clone()
         contacts_N4[ids] = False

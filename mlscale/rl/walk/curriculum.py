@@ -49,7 +49,8 @@ class Curriculum:
         self, is_due_N: NDArray[np.bool_], fell_N: NDArray[np.bool_]
     ) -> NDArray[np.bool_]:
         """Promote or demote the robots that are due or fell; return those that passed the top."""
-        commanded_N, traveled_N = self.commanded_distance_N, self.traveled_distance_N
+        commanded_N = self.commanded_distance_N
+        traveled_N = self.traveled_distance_N
         is_informative_N = is_due_N & ~fell_N & (commanded_N > MIN_COMMANDED_DISTANCE_M)
         promote_N = is_informative_N & (traveled_N > self._promotion_threshold * commanded_N)
         demote_N = fell_N | (is_informative_N & (traveled_N < DEMOTION_THRESHOLD * commanded_N))

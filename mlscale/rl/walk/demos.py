@@ -119,7 +119,10 @@ def record_demo(
         terrain = make_eval_terrain(config, robot, [ground.terrain], [ground.step_height], seed)
     layout = ObservationLayout.from_config(config)
     robots = spawn_robots(robot, 1, [ground.slope], layout=layout, terrain=terrain, threads=1)
-    positions, contacts, speeds, captions = [], [], [], []
+    positions = []
+    contacts = []
+    speeds = []
+    captions = []
     fall_time_s = None
     commands = [_scale_command(command, get_speed_scale(config)) for command in commands]
     for step, command in enumerate(follow_commands(robots, policy, commands)):

@@ -77,7 +77,8 @@ class LocomotionEnv:
         device: str = "cpu",
     ) -> None:
         num = config.robots
-        self._config, self._randomized = config, set(config.randomise)
+        self._config = config
+        self._randomized = set(config.randomise)
         self._speed_scale = get_speed_scale(config)
         terrain = make_training_terrain(config, robot, device)
         layout = ObservationLayout.from_config(config)
@@ -184,7 +185,8 @@ class LocomotionEnv:
 
     def _update_curriculum(self, is_due_N: NDArray[np.bool_], fell_N: NDArray[np.bool_]) -> None:
         """Move robots that track their commands up a level, and demote those that fail."""
-        robots, curriculum = self.robots, self.curriculum
+        robots = self.robots
+        curriculum = self.curriculum
         curriculum.record_step(
             robots.commands_N3[:, :2].cpu().double().numpy(),
             robots.body_frame.velocity_N3[:, :2].cpu().double().numpy(),
@@ -206,7 +208,8 @@ class LocomotionEnv:
 
     def _assign_terrain(self, ids_K: NDArray[np.int64]) -> None:
         """Give robots that start an episode on terrain a random layout at their level."""
-        terrain, levels_N = self.robots.terrain, self.curriculum.levels_N
+        terrain = self.robots.terrain
+        levels_N = self.curriculum.levels_N
         if terrain is None:
             return
         if not self._config.curriculum:
@@ -239,12 +242,15 @@ class LocomotionEnv:
             stands_K = np.linalg.norm(commands_K3[:, :2], axis=1) < 0.2
             commands_K3[stands_K, :2] = 0
         commands_K3 *= [self._speed_scale, self._speed_scale, 1 / self._speed_scale]
-        robots, sampled_K3 = self.robots, torch.from_numpy(commands_K3).float()
+        robots = self.robots
+        sampled_K3 = torch.from_numpy(commands_K3).float()
         robots.commands_N3[robots.to_index_tensor(ids_K)] = sampled_K3.to(robots.device)
 
     def _randomize_dynamics(self) -> None:
         """Randomize each robot's friction and base mass, if enabled."""
-        num, friction_N, added_mass_N = self._config.robots, None, None
+        num = self._config.robots
+        friction_N = None
+        added_mass_N = None
         if "friction" in self._randomized:
             friction_N = self._rng.uniform(*FRICTION_RANGE, num)
         if "mass" in self._randomized:
@@ -289,7 +295,8 @@ class LocomotionEnv:
             }
         )
         for key, (owner, name) in self._get_checkpointed_attributes().items():
-            is_array, tensor = isinstance(getattr(owner, name), np.ndarray), tensors[key]
+            is_array = isinstance(getattr(owner, name), np.ndarray)
+            tensor = tensors[key]
             setattr(owner, name, tensor.numpy() if is_array else tensor.to(robots.device))
         if self._noise is not None:
             restore_rng_state(self._noise, tensors["noise"])
@@ -298,7 +305,8 @@ class LocomotionEnv:
 
     def _get_checkpointed_attributes(self) -> dict[str, tuple[object, str]]:
         """Map the checkpoint key of each tensor to the object and attribute that hold it."""
-        robots, curriculum = self.robots, self.curriculum
+        robots = self.robots
+        curriculum = self.curriculum
         attributes: dict[str, tuple[object, str]] = {
             "commands_N3": (robots, "commands_N3"),
             "actions_N12": (robots, "actions_N12"),

@@ -37,11 +37,15 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.gait import GaitMetrics
     from mlscale.rl.walk.trained import TrainedPolicy
 
-FLAT_EPISODE_S, SLOPE_EPISODE_S = 10.0, 8.0
-MAX_SLOPE_DEGREES, SLOPE_STEP_DEGREES = 30.0, 2.5
+FLAT_EPISODE_S = 10.0
+SLOPE_EPISODE_S = 8.0
+MAX_SLOPE_DEGREES = 30.0
+SLOPE_STEP_DEGREES = 2.5
 ROBOTS_PER_SLOPE = 16
-MAX_FALL_RATE, MIN_SPEED_FRACTION = 0.1, 0.4
-"""A slope passes if at most this fraction falls and the rest keep this fraction of the speed."""
+MAX_FALL_RATE = 0.1
+"""A slope fails if more than this fraction of the robots fall."""
+MIN_SPEED_FRACTION = 0.4
+"""A slope fails if the other robots keep less than this fraction of the speed."""
 
 
 class SlopeResultRow(TypedDict):

@@ -108,7 +108,8 @@ def policy_to_onnx(
     low = chain.add_constant("action_min", -MAX_ACTION)
     chain.add_node("Clip", interface.output_name, low, chain.add_constant("action_max", MAX_ACTION))
 
-    dtype, batch = onnx.TensorProto.FLOAT, interface.batch_size
+    dtype = onnx.TensorProto.FLOAT
+    batch = interface.batch_size
     graph = helper.make_graph(
         chain.nodes,
         "walk",
@@ -132,7 +133,8 @@ def _add_preprocessing(chain: _NodeChain, interface: PolicyInterface) -> None:
     chain.add_node("Mul", "scaled", chain.add_constant("scales", columns.scales))
     if any(columns.offsets):
         chain.add_node("Sub", "centered", chain.add_constant("offsets", columns.offsets))
-    value, zero = chain.output, chain.add_constant("zero", 0.0)
+    value = chain.output
+    zero = chain.add_constant("zero", 0.0)
     chain.add_node("IsNaN", "is_nan")
     chain.add_node("Where", "without_nan", zero, value)
     limits = np.minimum(columns.limits, MAX_OBSERVATION)

@@ -82,7 +82,8 @@ class PolicyInterface(NamedTuple):
 def build_interface(trained: TrainedPolicy, layout: ExportLayout) -> PolicyInterface:
     """Arrange a policy's observations in the given layout."""
     is_mjlab = layout == "mjlab"
-    actor_terms, points_P2 = trained.layout.actor_terms, trained.layout.scan_points_P2
+    actor_terms = trained.layout.actor_terms
+    points_P2 = trained.layout.scan_points_P2
     standing_height = float(trained.robot.home_19[2])
     scan_offset = 0.0 if is_mjlab else standing_height
     terms = {term.name: InputTerm(term.name, term.size) for term in actor_terms}
@@ -91,7 +92,8 @@ def build_interface(trained: TrainedPolicy, layout: ExportLayout) -> PolicyInter
         if points_P2 is not None:
             grid_indices = _find_mjlab_scan_indices(points_P2)
             if grid_indices is not None:
-                points_P2, indices[HEIGHT_SCAN_NAME] = MJLAB_SCAN_POINTS_P2, grid_indices
+                points_P2 = MJLAB_SCAN_POINTS_P2
+                indices[HEIGHT_SCAN_NAME] = grid_indices
             terms[HEIGHT_SCAN_NAME] = InputTerm(HEIGHT_SCAN_NAME, len(points_P2), MJLAB_SCAN_SCALE)
         terms = {name: terms[name] for name in sorted(terms, key=MJLAB_TERM_ORDER.index)}
 
@@ -100,9 +102,11 @@ def build_interface(trained: TrainedPolicy, layout: ExportLayout) -> PolicyInter
     columns = ActorColumns([], [], [], [])
     for term in actor_terms:
         scales = np.array(term.element_scales)
-        offset, limit = 0.0, np.inf
+        offset = 0.0
+        limit = np.inf
         if term.name == HEIGHT_SCAN_NAME:
-            offset, limit = standing_height - scan_offset, MAX_SCAN_HEIGHT_M
+            offset = standing_height - scan_offset
+            limit = MAX_SCAN_HEIGHT_M
         columns.indices.extend(starts[term.name] + index for index in indices[term.name])
         columns.scales.extend(scales / terms[term.name].scale)
         columns.offsets.extend(scales * offset)
@@ -139,7 +143,8 @@ def build_onnx_metadata(robot: Robot, interface: PolicyInterface, run_name: str)
                 f"cannot export joint name {name!r}: ONNX metadata lists are comma-separated",
                 "rename the joint in the run's robot.xml",
             )
-    terms, is_mjlab = interface.terms, interface.layout == "mjlab"
+    terms = interface.terms
+    is_mjlab = interface.layout == "mjlab"
     metadata = {
         "joint_names": ",".join(robot.joints),
         **{key: _join_floats(values) for key, values in _get_control_parameters(robot).items()},

@@ -40,7 +40,8 @@ class GaitRecorder:
 
     def __init__(self, robots: RobotBatch) -> None:
         num = len(robots.commands_N3)
-        self._robots, self._num_steps = robots, 0
+        self._robots = robots
+        self._num_steps = 0
         self._joints_N12 = robots.physics.states.joints_N12.clone()
         self._peak_N4 = np.full((num, NUM_FEET), -np.inf)
         self._has_landed_N4 = np.zeros((num, NUM_FEET), bool)
@@ -51,7 +52,8 @@ class GaitRecorder:
     def record_step(self) -> None:
         """Add the control step that the robots have just taken."""
         robots = self._robots
-        states, sensors = robots.physics.states, robots.read_gait_sensors()
+        states = robots.physics.states
+        sensors = robots.read_gait_sensors()
         contacts_N4 = states.contacts_N4.numpy()
         self._record_swings(
             robots.compute_foot_heights(sensors.foot_positions_N43).numpy(), contacts_N4

@@ -28,10 +28,12 @@ def estimate_training(
     config: LocomotionConfig, device: str = "cpu", threads: int | None = None
 ) -> list[Allocation]:
     """Estimate the resources of the simulation, the networks, a rollout and a PPO update."""
-    layout, learn = ObservationLayout.from_config(config), config.learn
+    layout = ObservationLayout.from_config(config)
+    learn = config.learn
     num_params = count_mlp_parameters(layout.num_actor_observations, *learn.hidden, NUM_ACTIONS)
     num_params += count_mlp_parameters(layout.num_observations, *learn.hidden, 1)
-    num_samples, rollout_settings = config.robots * config.steps, ("batch", "steps", "robots")
+    num_samples = config.robots * config.steps
+    rollout_settings = ("batch", "steps", "robots")
     # Observations, actions and action means are stored per step and then concatenated.
     sample_bytes = 2 * FLOAT32_BYTES * (layout.num_observations + 2 * NUM_ACTIONS)
     activation_bytes = num_samples // learn.minibatches * FLOAT32_BYTES * sum(learn.hidden)

@@ -49,7 +49,9 @@ PROPRIOCEPTIVE_TERMS = (
     ObservationTerm("joint_vel", 12, (0.05,), 1.5),
     ObservationTerm("actions", 12, (1.0,), 0.0),
 )
-HEIGHT_SCAN_NAME, HEIGHT_SCAN_SCALE, HEIGHT_SCAN_NOISE_M = "height_scan", 5.0, 0.02
+HEIGHT_SCAN_NAME = "height_scan"
+HEIGHT_SCAN_SCALE = 5.0
+HEIGHT_SCAN_NOISE_M = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

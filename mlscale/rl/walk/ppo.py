@@ -47,12 +47,14 @@ def compute_gae(
     after the last step.
     """
     advantages_TN = rewards_TN.new_empty(rewards_TN.shape)
-    advantage_N, next_values_N = last_values_N.new_zeros(last_values_N.shape), last_values_N
+    advantage_N = last_values_N.new_zeros(last_values_N.shape)
+    next_values_N = last_values_N
     for t in reversed(range(len(rewards_TN))):
         not_done_N = (~done_TN[t]).to(rewards_TN.dtype)
         td_error_N = rewards_TN[t] + gamma * not_done_N * next_values_N - values_TN[t]
         advantage_N = td_error_N + gamma * gae_lambda * not_done_N * advantage_N
-        advantages_TN[t], next_values_N = advantage_N, values_TN[t]
+        advantages_TN[t] = advantage_N
+        next_values_N = values_TN[t]
     return advantages_TN
 
 
@@ -67,7 +69,8 @@ def gaussian_kl(
     old_means_BA: Tensor, old_log_std_A: Tensor, means_BA: Tensor, log_std_A: Tensor
 ) -> Tensor:
     """Compute the mean KL(old || new) between diagonal Gaussian policies."""
-    variance_A, old_variance_A = (2 * log_std_A).exp(), (2 * old_log_std_A).exp()
+    variance_A = (2 * log_std_A).exp()
+    old_variance_A = (2 * old_log_std_A).exp()
     squared_shift_BA = (old_means_BA - means_BA).square()
     kl_BA = log_std_A - old_log_std_A + (old_variance_A + squared_shift_BA) / (2 * variance_A) - 0.5
     return kl_BA.sum(dim=1).mean()

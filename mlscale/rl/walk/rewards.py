@@ -56,7 +56,8 @@ def to_built_in_size(step: RewardInputs, speed_scale: float) -> RewardInputs:
     """Return the inputs that the same gait gives on the built-in robot; see `scaling`."""
     if speed_scale == 1:
         return step
-    body, factors = step.body_frame, [1 / speed_scale, 1 / speed_scale, speed_scale]
+    body = step.body_frame
+    factors = [1 / speed_scale, 1 / speed_scale, speed_scale]
     return step._replace(
         body_frame=body._replace(
             velocity_N3=body.velocity_N3 / speed_scale,
@@ -76,7 +77,8 @@ def compute_tracking_reward(error_N: Tensor) -> Tensor:
 
 def compute_reward_terms(step: RewardInputs, config: RewardConfig) -> dict[str, Tensor]:
     """Compute the unweighted (N,) reward terms, keyed by their `RewardConfig` field names."""
-    body, commands_N3 = step.body_frame, step.commands_N3
+    body = step.body_frame
+    commands_N3 = step.commands_N3
     is_moving_N = commands_N3[:, :2].norm(dim=1) > MIN_COMMAND_SPEED_M_S
     return {
         "tracking": compute_tracking_reward(

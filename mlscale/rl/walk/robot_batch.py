@@ -69,7 +69,10 @@ class RobotBatch:
         layout: ObservationLayout = FLAT_LAYOUT,
         terrain: Terrain | None = None,
     ) -> None:
-        self.robot, self.device, self.layout, self.terrain = robot, device, layout, terrain
+        self.robot = robot
+        self.device = device
+        self.layout = layout
+        self.terrain = terrain
         simulated_robot = build_simulated_robot(robot, terrain.shape if terrain else None)
         self.physics = make_physics(simulated_robot, num_robots, device, threads)
         terms = layout.terms
@@ -160,7 +163,8 @@ class RobotBatch:
 
     def observe_all(self, noise_generator: torch.Generator | None = None) -> Tensor:
         """Build all scaled (N, D) observations, adding sensor noise if a generator is given."""
-        states, body = self.physics.states, self.body_frame
+        states = self.physics.states
+        body = self.body_frame
         terms = [
             body.velocity_N3,
             body.angular_velocity_N3,
@@ -218,7 +222,8 @@ class RobotBatch:
 
     def _compute_foot_positions(self, qpos_K19: Floats) -> Floats:
         """Compute the (K, 4, 3) foot centers of the given poses by forward kinematics."""
-        robot, foot_geoms = self.robot, self.robot.foot_geoms
+        robot = self.robot
+        foot_geoms = self.robot.foot_geoms
         poses = (robot.compute_kinematics(qpos_19, self._kinematics) for qpos_19 in qpos_K19)
         return np.array([pose.geom_xpos[foot_geoms] for pose in poses])
 

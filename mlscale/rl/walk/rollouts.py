@@ -106,7 +106,9 @@ def evaluate_tracking(
     from mlscale.rl.walk.rewards import compute_tracking_reward
 
     num = len(robots.commands_N3)
-    speed_sum_N, tracking_N, fell_N = np.zeros(num), np.zeros(num), np.zeros(num, bool)
+    speed_sum_N = np.zeros(num)
+    tracking_N = np.zeros(num)
+    fell_N = np.zeros(num, bool)
     first_step = round(SETTLING_TIME_S / CONTROL_STEP_S)
     recorder = GaitRecorder(robots)
     for step, _ in enumerate(follow_commands(robots, policy, [command])):

@@ -30,7 +30,8 @@ def scale_to_robot(config: ConfigT, robot: Robot) -> ConfigT:
     if size is None:
         size = round(float(robot.home_19[2]) / REFERENCE_HEIGHT_M, 2)
         size = 1.0 if 1 / MAX_UNSCALED_RATIO <= size <= MAX_UNSCALED_RATIO else size
-    default, (low, high) = GroundConfig(), TREAD_DEPTH_RANGE_M
+    default = GroundConfig()
+    low, high = TREAD_DEPTH_RANGE_M
     scaled = {
         "max_step_height": min(size * default.max_step_height, MAX_STEP_HEIGHT_M),
         "tread_depth": min(max(size * default.tread_depth, low), high),

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.observations import ObservationLayout, ObservationTerm
     from mlscale.rl.walk.policy import ActorCritic
 
-VECTOR_SIGNS, PSEUDOVECTOR_SIGNS = (1.0, -1.0, 1.0), (-1.0, 1.0, -1.0)
+VECTOR_SIGNS = (1.0, -1.0, 1.0)
+PSEUDOVECTOR_SIGNS = (-1.0, 1.0, -1.0)
 BASE_TERM_SIGNS = {
     "base_lin_vel": VECTOR_SIGNS,
     "base_ang_vel": PSEUDOVECTOR_SIGNS,
@@ -51,7 +52,8 @@ def find_joint_reflection(robot: Robot) -> Reflection | None:
     """Pair each joint with its mirror image in the standing pose; None if that fails."""
     data = robot.compute_kinematics(robot.home_19)
     joints = robot.model.actuator_trnid[:, 0]
-    anchors_J3, axes_J3 = data.xanchor[joints] - robot.home_19[:3], data.xaxis[joints]
+    anchors_J3 = data.xanchor[joints] - robot.home_19[:3]
+    axes_J3 = data.xaxis[joints]
     feet_43 = data.geom_xpos[robot.foot_geoms] - robot.home_19[:3]
     legs_4 = np.linalg.norm(feet_43[:, None] * VECTOR_SIGNS - feet_43, axis=2).argmin(axis=1)
     indices = (3 * legs_4[:, None] + np.arange(3)).reshape(NUM_JOINTS)
@@ -149,7 +151,8 @@ def break_symmetry(actor: nn.Sequential, robot: Robot) -> None:
     *_, bias_12 = actor.parameters()
     for leg, (x, y, _) in enumerate(feet_43 - robot.home_19[:3]):
         if y > 0:  # Diagonal legs get the same offset, as in a trot.
-            knee, offset = 3 * leg + 2, SYMMETRY_BREAKING_ACTION * (1 if x > 0 else -1)
+            knee = 3 * leg + 2
+            offset = SYMMETRY_BREAKING_ACTION * (1 if x > 0 else -1)
             bias_12.data[knee] += offset
             bias_12.data[joints.indices[knee]] -= offset * joints.signs[knee]
 

@@ -31,7 +31,8 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
     from mlscale.rl.walk.traversal import build_terrain_table
 
     yield from _summarize_metrics(document)
-    rows, protocol = document["tables"].get("slopes"), document["protocol"]
+    rows = document["tables"].get("slopes")
+    protocol = document["protocol"]
     if rows:
         yield ""
         yield short_table(build_slopes_table(rows))
@@ -46,7 +47,8 @@ def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the recorded video's file name and duration, its terrain, and any fall."""
     from mlscale.rl.walk.metrics import TERRAIN_TITLES
 
-    video, protocol = document["tables"]["film"], document["protocol"]
+    video = document["tables"]["film"]
+    protocol = document["protocol"]
     yield f"{document['artifacts'][0]}: {video['length_s']:.1f} s"
     if "terrain" in protocol:
         title = TERRAIN_TITLES[protocol["terrain"]]
@@ -57,7 +59,8 @@ def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_export(document: Document) -> Iterator[SummaryBlock]:
     """Summarize an exported policy's tensors and joint controllers."""
-    protocol, metadata = document["protocol"], document["tables"]["metadata"]
+    protocol = document["protocol"]
+    metadata = document["tables"]["metadata"]
     names = metadata["observation_names"].split(",")
     # Stored exports may lack the term sizes, the torque limits and the control period.
     if sizes := metadata.get("observation_terms_size"):

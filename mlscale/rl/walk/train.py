@@ -47,10 +47,8 @@ NUM_AVERAGED_UPDATES = 10
 NUM_TERRAIN_EVAL_ROBOTS = 32
 EVAL_STEP_HEIGHT_FRACTION = 0.8
 """Step height of the final evaluation, relative to the top curriculum level: 10 cm by default."""
-NUM_EVAL_ROBOTS, EVAL_VELOCITY_COMMAND = (
-    64,
-    VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0),
-)
+NUM_EVAL_ROBOTS = 64
+EVAL_VELOCITY_COMMAND = VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
 
 
 def run(config: TrainConfig, run: Run) -> Result:
@@ -196,8 +194,11 @@ class ProgressReportingTrainer:
     """Trainer wrapper that reports progress and tracks CPU time across resumes."""
 
     def __init__(self, trainer: PpoTrainer, run: Run, last_step: int) -> None:
-        self._trainer, self._run, self._last_step = trainer, run, last_step
-        self._previous_cpu_s, self._start_time_s = 0.0, time.process_time()
+        self._trainer = trainer
+        self._run = run
+        self._last_step = last_step
+        self._previous_cpu_s = 0.0
+        self._start_time_s = time.process_time()
 
     @property
     def step(self) -> int:
@@ -216,7 +217,8 @@ class ProgressReportingTrainer:
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the trainer and the elapsed CPU time from a checkpoint."""
         self._trainer.load_state_dict(tensors, state)
-        self._previous_cpu_s, self._start_time_s = float(state["cpu_s"]), time.process_time()
+        self._previous_cpu_s = float(state["cpu_s"])
+        self._start_time_s = time.process_time()
 
     def advance(self) -> None:
         """Run one rollout and PPO update, then report progress."""

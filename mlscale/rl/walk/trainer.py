@@ -51,8 +51,11 @@ class PpoTrainer:
         threads: int | None = None,
         device: str = "cpu",
     ) -> None:
-        self.step, self._robot = 0, robot
-        self._config, self._log, self._lr = config, log, config.learn.lr
+        self.step = 0
+        self._robot = robot
+        self._config = config
+        self._log = log
+        self._lr = config.learn.lr
         self.environment = LocomotionEnv(config, robot, threads, device)
         self._uses_critic_thread = device == "cpu" and (threads or count_usable_cpus()) > 1
         self.layout = self.environment.robots.layout
@@ -67,7 +70,8 @@ class PpoTrainer:
         self._parameters = self.networks.parameters()
         self._optimizer = torch.optim.Adam(self._parameters.values(), lr=self._lr, fused=True)
         self._generator = torch.Generator(device).manual_seed(derive_seed(config.seed, "actions"))
-        self._start_time_s, self._start_step = time.monotonic(), 0
+        self._start_time_s = time.monotonic()
+        self._start_step = 0
 
     @property
     def is_symmetric(self) -> bool:
@@ -98,8 +102,13 @@ class PpoTrainer:
 
     def _collect_rollout(self) -> tuple[ppo.RolloutBatch, list[LocomotionStepResult]]:
         """Step all environments for one rollout and compute advantages and returns."""
-        learn, environment, networks = self._config.learn, self.environment, self.networks
-        results, transitions, rewards, values = [], [], [], []
+        learn = self._config.learn
+        environment = self.environment
+        networks = self.networks
+        results = []
+        transitions = []
+        rewards = []
+        values = []
         with torch.no_grad():
             std_A = networks.log_std_12.exp()
             for _ in range(self._config.steps):
@@ -131,7 +140,8 @@ class PpoTrainer:
                 gamma=learn.discount,
                 gae_lambda=learn.trace,
             )
-        advantages_B, values_B = advantages_TN.flatten(), values_TN.flatten()
+        advantages_B = advantages_TN.flatten()
+        values_B = values_TN.flatten()
         observations_BD, actions_BA, log_probabilities_B, means_BA = (
             torch.cat(parts) for parts in zip(*transitions, strict=True)
         )
@@ -260,8 +270,10 @@ class PpoTrainer:
         load_training_state(self._parameters, self._optimizer, tensors)
         self._drop_unsatisfied_symmetry()
         restore_rng_state(self._generator, tensors["draws"])
-        self.step, self._lr = int(state["step"]), float(state["lr"])
-        self._start_time_s, self._start_step = time.monotonic(), self.step
+        self.step = int(state["step"])
+        self._lr = float(state["lr"])
+        self._start_time_s = time.monotonic()
+        self._start_step = self.step
 
 
 ENV_KEY_PREFIX = "environment/"

@@ -76,7 +76,8 @@ def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[TokenizerPlotRow]) -> N
 
 
 def _plot_f1_line(axes: Axes, rows: Sequence[TokenizerPlotRow], k: int, label: str) -> Any:
-    style, sizes = get_series_style(k), [row["size"] for row in rows]
+    style = get_series_style(k)
+    sizes = [row["size"] for row in rows]
     for row in rows:
         if row["f1_ci95"]:
             axes.vlines(row["size"], *row["f1_ci95"], color=style.color, linewidth=1.2)
@@ -120,7 +121,8 @@ def plot_token_lengths(figure: Figure, rows: Sequence[TokenizerPlotRow]) -> None
 
 
 def _plot_length_distribution(axes: Axes, tokens: Sequence[int], k: int, label: str) -> Any:
-    style, total = get_series_style(k), sum(tokens)
+    style = get_series_style(k)
+    total = sum(tokens)
     fractions = [count / total for count in tokens[1:MAX_PLOTTED_TOKEN_CHARS]]
     fractions.append(1 - sum(fractions))
     lengths = range(1, MAX_PLOTTED_TOKEN_CHARS + 1)

@@ -47,7 +47,9 @@ if TYPE_CHECKING:
 
 EXAMPLE_SENTENCE = "The unhappy tokenizer reinitialized its hyperparameters."
 NUM_EXPLORER_EXAMPLES = 5
-FIGURE_HEIGHT_IN, FIGURE_MARGIN_IN, ROW_HEIGHT_IN = 3.1, 0.8, 0.3
+FIGURE_HEIGHT_IN = 3.1
+FIGURE_MARGIN_IN = 0.8
+ROW_HEIGHT_IN = 0.3
 CORPUS_TABLE_CAPTION = (
     "Corpus metrics with and without whitespace tokens. Relative length is compared with the "
     "same model with markers, or with the first row for other tokenizers."

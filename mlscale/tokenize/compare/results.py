@@ -68,7 +68,10 @@ class TokenizerPairEvaluator:
         run: Run,
         corpus_sha256: str,
     ) -> None:
-        self._text, self._golds, self._config, self._run = text, golds, config, run
+        self._text = text
+        self._golds = golds
+        self._config = config
+        self._run = run
         self._conditions = [corpus_sha256, *(gold.source.sha256 for gold in golds)]
 
     def evaluate_pair(self, pair: TokenizerPair) -> tuple[list[TokenizerRow], MarkerChangeRow]:
@@ -121,10 +124,8 @@ class TokenizerPairEvaluator:
         rows = []
         for trained, by_stream in zip(both, metrics, strict=True):
             row = build_tokenizer_row(trained.tokenizer, by_stream, metrics[0])
-            row["size"], row["path"] = (
-                trained.size,
-                get_tokenizer_directory(trained.variant, trained.size),
-            )
+            row["size"] = trained.size
+            row["path"] = get_tokenizer_directory(trained.variant, trained.size)
             rows.append(row)
         changes = self._add_boundary_metrics(rows, metrics)
         return rows, {"model": pair.model, "size": pair.size, "golds": changes}

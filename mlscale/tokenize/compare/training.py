@@ -101,7 +101,9 @@ class TokenizerPairTrainer:
     """Trainer of a comparison's tokenizer pairs, which reuses those saved before a resume."""
 
     def __init__(self, config: CompareConfig, run: Run, corpus: dict[str, Any]) -> None:
-        self._config, self._run, self._corpus = config, run, corpus
+        self._config = config
+        self._run = run
+        self._corpus = corpus
 
     def train_pairs(
         self, words: WordCounts, alphabet: CharacterCoverage | None
@@ -112,7 +114,8 @@ class TokenizerPairTrainer:
             UserError: A size is too small for the alphabet, or the corpus has changed.
             WorkFailed: A trainer failed.
         """
-        config, sizes = self._config, self._config.sizes
+        config = self._config
+        sizes = self._config.sizes
         variants = make_variants(
             config,
             config.models,
@@ -121,10 +124,8 @@ class TokenizerPairTrainer:
         )
         jobs = plan_multi_size_jobs(variants, sizes)
         for source in dict.fromkeys(job.training.source for job in jobs):
-            counts, initial_alphabet = (
-                count_pre_tokens(source, words, alphabet),
-                get_initial_alphabet(source, alphabet),
-            )
+            counts = count_pre_tokens(source, words, alphabet)
+            initial_alphabet = get_initial_alphabet(source, alphabet)
             check_vocab_size(source, counts, sizes[-1], initial_alphabet)
         stored = {job: self._load_saved(job) for job in jobs}
         tokenizers = [trained for saved in stored.values() for trained in saved]

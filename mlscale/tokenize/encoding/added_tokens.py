@@ -122,7 +122,8 @@ class AddedTokenEncoder:
             if variant.marks_starts:
                 self._marker = " " if variant.byte_level else WORD_START_MARKER
         added = tokenizer.backend.get_added_tokens_decoder()
-        raw, normalized = {}, {}
+        raw = {}
+        normalized = {}
         for token_id in sorted(tokenizer.added_ids, reverse=True):
             token = added[token_id]
             is_special = token_id in tokenizer.special_ids and token_id != tokenizer.unk_id
@@ -132,7 +133,8 @@ class AddedTokenEncoder:
                 raw[token.content] = entry
             elif text := self._normalize(token.content):
                 normalized[text] = entry
-        self._raw, self._normalized = AddedTokenMatcher(raw), AddedTokenMatcher(normalized)
+        self._raw = AddedTokenMatcher(raw)
+        self._normalized = AddedTokenMatcher(normalized)
         texts = (text.replace(WORD_START_MARKER, " ") for text in (*raw, *normalized))
         self._context_words = 1 + max((text.count(" ") for text in texts), default=0)
 
@@ -165,7 +167,8 @@ class AddedTokenEncoder:
         prefix = encoded.starts_S[:, None] + np.arange(self._num_prefix_tokens)
         codes_T = np.delete(encoded.codes_T, prefix.ravel())
         begin_G = encoded.starts_S - self._num_prefix_tokens * np.arange(len(segments))
-        end_G, code_G = np.append(begin_G[1:], len(codes_T)), np.array(codes, np.int64)
+        end_G = np.append(begin_G[1:], len(codes_T))
+        code_G = np.array(codes, np.int64)
         has_token_G = code_G != NO_TOKEN
         begin_G += np.cumsum(has_token_G) - has_token_G
         return TokenCodes(
@@ -180,7 +183,8 @@ class AddedTokenEncoder:
         """
         if not self._can_continue:
             return -1
-        words, size = data.rsplit(b" ", MAX_SPLIT_POINT_CANDIDATES), self._context_words
+        words = data.rsplit(b" ", MAX_SPLIT_POINT_CANDIDATES)
+        size = self._context_words
         for index in range(len(words) - size - 1, size, -1):  # the outer words may be partial
             context = b" ".join(words[index - size : index + size]).decode()
             normalized = self._normalize(context)

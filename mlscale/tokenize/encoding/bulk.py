@@ -137,7 +137,8 @@ class UnitHashTable:
             free = self._slots[slot_K] == 0
             self._slots[slot_K[free]] = index_K[free]
             pending = self._slots[slot_K] != index_K
-            index_K, slot_K = index_K[pending], (slot_K[pending] + 1) & (len(self._slots) - 1)
+            index_K = index_K[pending]
+            slot_K = (slot_K[pending] + 1) & (len(self._slots) - 1)
 
     def _hash(self, low_K: NDArray[np.uint64], high_K: NDArray[np.uint64]) -> NDArray[np.int64]:
         mixed_K = (low_K ^ high_K * _MIX_HIGH) * _MIX_LOW
@@ -213,7 +214,8 @@ class CachedBulkEncoder:
         missing = np.flatnonzero(index_U == 0)
         if len(missing):
             is_long = length_U[missing] > MAX_HASH_KEY_BYTES
-            short, long = missing[~is_long], missing[is_long]
+            short = missing[~is_long]
+            long = missing[is_long]
             spans = zip(edges[long].tolist(), edges[long + 1].tolist(), strict=True)
             index_U[long] = self._cache_long_units([data[begin:end] for begin, end in spans])
             index_U[short] = self._cache_short_units(

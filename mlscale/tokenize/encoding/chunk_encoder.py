@@ -96,7 +96,8 @@ class ChunkEncoder:
     """Unit encoder for third-party tokenizers, whose units are space-delimited chunks."""
 
     def __init__(self, tokenizer: Tokenizer, stream: TokenStream) -> None:
-        self._tokenizer, self._stream = tokenizer, stream
+        self._tokenizer = tokenizer
+        self._stream = stream
         self._splitter = ChunkSplitter(tokenizer)
         self._added_pattern = compile_longest_match(self._splitter.added_tokens)
         self._num_dummy_tokens = len(tokenizer.encode(DUMMY_FIRST_WORD, stream=stream).ids_T)

@@ -42,7 +42,8 @@ class ProgressTracker:
 
     def __init__(self, run: Run, shards: Sequence[CorpusShard], missing: Sequence[int]) -> None:
         sizes = {index: shards[index]["size"] for index in missing}
-        self._run, self._sizes = run, sizes
+        self._run = run
+        self._sizes = sizes
         self._is_slow = False
         self._total_mb = sum(sizes.values()) / 1e6 if all(sizes.values()) else None
         self._read: dict[int, float] = {}

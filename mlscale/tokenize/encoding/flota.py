@@ -71,7 +71,8 @@ class Flota:
     """
 
     def __init__(self, tokenizer: Tokenizer, max_pieces: int) -> None:
-        self._max_pieces, self._unk_id = max_pieces, tokenizer.unk_id
+        self._max_pieces = max_pieces
+        self._unk_id = tokenizer.unk_id
         self._to_piece = to_byte_level if tokenizer.byte_level else str
         excluded_ids = tokenizer.special_ids | tokenizer.space_ids
         self._ids = {
@@ -236,11 +237,13 @@ class FlotaBackend:
         for word_id, (splitter_id, token, (begin, end)) in enumerate(units):
             unit = token.replace(WORD_START_MARKER, " ") if self._is_marked else token
             if splitter_id in self._added_ids:
-                pieces, origin = [FlotaPiece(0, len(unit), self._added_ids[splitter_id])], begin
+                pieces = [FlotaPiece(0, len(unit), self._added_ids[splitter_id])]
+                origin = begin
             else:
                 # A space that the normalizer inserted takes up no room in the text.
                 is_inserted = unit[0] == " " and not _is_space(text[begin : begin + 1])
-                pieces, origin = self._pieces(unit), begin - is_inserted
+                pieces = self._pieces(unit)
+                origin = begin - is_inserted
             for piece in pieces:
                 # Normalization may have changed the length, so keep the offsets within the word.
                 first = max(begin, min(origin + piece.begin, end - 1))

@@ -98,7 +98,8 @@ class GigatokenEncoder:
     def _load(self) -> None:
         import gigatoken
 
-        self._backend, self._cache_bytes = None, 0  # free the cache first
+        self._backend = None  # free the cache first
+        self._cache_bytes = 0
         try:
             self._backend = gigatoken.Tokenizer.from_json(self._spec)
         except Exception as error:

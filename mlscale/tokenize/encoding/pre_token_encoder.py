@@ -113,7 +113,8 @@ class PreTokenEncoder:
     """Unit encoder whose units are whole pre-tokens of a known pipeline."""
 
     def __init__(self, tokenizer: Tokenizer, stream: TokenStream, pipeline: Pipeline) -> None:
-        self._tokenizer, self._stream = tokenizer, stream
+        self._tokenizer = tokenizer
+        self._stream = stream
         self._class_table = _build_class_table()
         splits = bytearray(256)
         for pairs in (*_COMMON_SPLITS, *SPLITS[pipeline]):
@@ -197,7 +198,8 @@ class PreTokenEncoder:
         del texts[0]
         is_isolated_U = np.fromiter(map(self._isolated_pattern.search, texts), bool, len(texts))
         is_word_U = np.fromiter(map(self._word_pattern.fullmatch, texts), bool, len(texts))
-        codes, owners = [], []
+        codes = []
+        owners = []
         for encode, mask_U in (
             (self._encode_words, is_word_U & ~is_isolated_U),
             (self._encode_joined, ~is_word_U & ~is_isolated_U),
@@ -218,7 +220,8 @@ class PreTokenEncoder:
             words = (text.lower() if self._lowercases else text).split()
         else:
             words = to_byte_level("\n".join(words)).split(to_byte_level("\n"))
-        ids, ends = list[int](), []
+        ids = list[int]()
+        ends = []
         for word in words:
             ids += map(_get_id, self._tokenize(word))
             ends.append(len(ids))

@@ -141,7 +141,8 @@ class CorpusEncodingRun:
             raise ValueError("encoding requires a run directory")
         # Resolve a Hub ID once, so that all workers read the same files even if the Hub changes.
         config = replace(config, tokenizer=resolve_model_path(config.tokenizer, weights=False))
-        self._config, self._run = config, run
+        self._config = config
+        self._run = run
         self.directory: Path = run.path / UNMERGED_SHARDS_DIR
         self._target: Path = config.file or run.path / DEFAULT_OUTPUT_STEM
         self._tokenizer: Tokenizer = load_tokenizer(

@@ -51,7 +51,8 @@ class WholeTextEncoder:
     """Fallback bulk encoder that works with any tokenizer by encoding each text whole."""
 
     def __init__(self, tokenizer: Tokenizer, stream: TokenStream) -> None:
-        self._tokenizer, self._stream = tokenizer, stream
+        self._tokenizer = tokenizer
+        self._stream = stream
 
     def encode_bytes(self, data: bytes) -> TokenCodes:
         """Encode a batch of complete, non-empty UTF-8 texts, each after the text start byte."""

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from mlscale.core.data.corpus.read import Corpus, CorpusFileFormat
     from mlscale.tokenize.encoding.config import DocumentBoundary
 
-NEWLINE_PATTERN, BLANK_LINE_PATTERN = re.compile(rb"\n"), re.compile(rb"\n[ \t\r]*\n")
+NEWLINE_PATTERN = re.compile(rb"\n")
+BLANK_LINE_PATTERN = re.compile(rb"\n[ \t\r]*\n")
 TRAILING_BLANK_PATTERN = re.compile(rb"\n[ \t\r]*\Z")
 SEPARATOR_SCAN_BYTES = 1 << 16
 MAX_MERGED_FILE_BYTES = 1 << 20
@@ -85,7 +86,8 @@ def _fits_previous_shard(span: SourceSpan, remaining_bytes: int) -> bool:
 def _iter_file_spans(
     path: Path, file_format: CorpusFileFormat, documents: DocumentBoundary, shard_bytes: int
 ) -> Iterator[SourceSpan]:
-    size, begin = path.stat().st_size, 0
+    size = path.stat().st_size
+    begin = 0
     pattern = _get_document_separator(file_format, documents)
     if pattern is None or size <= shard_bytes:
         yield _make_span(path, file_format, 0, None, size)
@@ -118,7 +120,8 @@ def assign_shards_to_workers(
     """
     groups: list[list[int]] = [[] for _ in range(num_workers)]
     sizes = [max(1, shards[index]["size"]) for index in missing]
-    total, before = sum(sizes), 0
+    total = sum(sizes)
+    before = 0
     for index, size in zip(missing, sizes, strict=True):
         groups[num_workers * (2 * before + size) // (2 * total)].append(index)
         before += size

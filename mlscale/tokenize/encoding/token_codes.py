@@ -14,7 +14,9 @@ from numpy.typing import NDArray
 if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import EncodedText
 
-WORD_START_BIT, NON_WORD_BIT, TOKEN_ID_SHIFT = 1, 2, 2
+WORD_START_BIT = 1
+NON_WORD_BIT = 2
+TOKEN_ID_SHIFT = 2
 """A token code is the ID shifted left by two flag bits: starts a word, and is not in a word."""
 
 

@@ -150,7 +150,8 @@ def _extend_runs(
     index_E = np.flatnonzero(kind_M >= EXTENDS_RUN_BIT)
     if not len(index_E):
         return
-    at_E, previous_E = at_M[index_E], index_E - 1
+    at_E = at_M[index_E]
+    previous_E = index_E - 1
     follows_multibyte_E = at_M[previous_E] + length_M[previous_E] == at_E
     before_E = np.where(follows_multibyte_E, kind_M[previous_E], kind_N[at_E - 1])
     before_E[at_E == 0] = WHITESPACE_CLASS

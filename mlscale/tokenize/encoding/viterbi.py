@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 MAX_WORD_BYTES = 24
 """Longest word that `ViterbiSegmenter` handles; the number of steps grows quadratically with it."""
 WORD_SEPARATOR = ord("\n")
-NO_TRIE_NODE, TRIE_ROOT_NODE = 0, 1
+NO_TRIE_NODE = 0
+TRIE_ROOT_NODE = 1
 TRIE_FANOUT = 16
 """Children per trie node; branching on nibbles takes an eighth of the memory of bytes."""
 
@@ -46,7 +47,8 @@ class ViterbiSegmenter:
         )
 
         # Build the trie level by level; a node's index follows from that of its incoming edge.
-        node_V, edges = np.full(len(encoded), TRIE_ROOT_NODE), np.zeros(0, np.intp)
+        node_V = np.full(len(encoded), TRIE_ROOT_NODE)
+        edges = np.zeros(0, np.intp)
         for depth in range(MAX_WORD_BYTES):
             longer = ids[self._length_V[ids] > depth]
             for half in np.divmod(bytes_VL[longer, depth], TRIE_FANOUT):
@@ -58,7 +60,8 @@ class ViterbiSegmenter:
         num_nodes = TRIE_ROOT_NODE + 1 + len(edges)
         self._child = np.full(TRIE_FANOUT * num_nodes, NO_TRIE_NODE, np.int32)
         self._child[edges] = np.arange(TRIE_ROOT_NODE + 1, num_nodes)
-        self._id, self._score = np.zeros(num_nodes, np.uint32), np.full(num_nodes, -np.inf)
+        self._id = np.zeros(num_nodes, np.uint32)
+        self._score = np.full(num_nodes, -np.inf)
         self._id[node_V[ids]] = ids
         self._score[node_V[ids]] = np.array([score for _, score in pieces])[ids]
 
@@ -91,22 +94,28 @@ class ViterbiSegmenter:
         """Return each offset's (N,) best final trie node, and the offsets of unknown characters."""
         halves = np.divmod(text_N, TRIE_FANOUT)
         size_N = np.uint8(1) + (text_N >= 0xC0) + (text_N >= 0xE0) + (text_N >= 0xF0)
-        best_N, last_N = np.full(len(text_N), -np.inf), np.zeros(len(text_N), np.int32)
+        best_N = np.full(len(text_N), -np.inf)
+        last_N = np.zeros(len(text_N), np.int32)
         best_N[start_K] = 0.0
         is_unknown_N = np.zeros(len(text_N), np.bool_)
         while len(start_K := start_K[text_N[start_K] != WORD_SEPARATOR]):
             is_unknown_N[start_K] = True  # until it matches a single-character token
-            from_K, node_K, depth = start_K, np.full(len(start_K), TRIE_ROOT_NODE, np.int32), 0
+            from_K = start_K
+            node_K = np.full(len(start_K), TRIE_ROOT_NODE, np.int32)
+            depth = 0
             while len(from_K):
                 for half_N in halves:
                     node_K = self._child.take(TRIE_FANOUT * node_K + half_N[depth:].take(from_K))
                 alive = np.flatnonzero(node_K != NO_TRIE_NODE)
-                from_K, node_K, depth = from_K.take(alive), node_K.take(alive), depth + 1
+                from_K = from_K.take(alive)
+                node_K = node_K.take(alive)
+                depth = depth + 1
                 score_K = self._score.take(node_K)
                 is_unknown_N[from_K[(size_N.take(from_K) == depth) & (score_K > -np.inf)]] = False
                 score_K += best_N.take(from_K)
                 better = np.flatnonzero(score_K > best_N[depth:].take(from_K))
                 end = from_K.take(better) + depth
-                best_N[end], last_N[end] = score_K.take(better), node_K.take(better)
+                best_N[end] = score_K.take(better)
+                last_N[end] = node_K.take(better)
             start_K = start_K + size_N[start_K]
         return last_N, np.flatnonzero(is_unknown_N)

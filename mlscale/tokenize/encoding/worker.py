@@ -100,9 +100,11 @@ class _ShardReader:
     """
 
     def __init__(self, config: EncodeConfig, index: int, shard: CorpusShard) -> None:
-        self._config, self._shard = config, shard
+        self._config = config
+        self._shard = shard
         self.index = index
-        self.num_bytes, self.num_read = 0, 0
+        self.num_bytes = 0
+        self.num_read = 0
         self.digest = hashlib.sha256()
 
     def __iter__(self) -> Iterator[bytes]:
@@ -132,13 +134,16 @@ class _ShardEncoder:
     def __init__(
         self, config: EncodeConfig, tokenizer: Tokenizer, stream: TokenStream, eos_id: int | None
     ) -> None:
-        self._config, self._tokenizer = config, tokenizer
-        self._stream, self._eos_id = stream, eos_id
+        self._config = config
+        self._tokenizer = tokenizer
+        self._stream = stream
+        self._eos_id = eos_id
         self._encoder: BulkEncoder | None = None
 
     def encode(self, texts: _ShardReader, writer: ShardWriter) -> Iterator[Record | Progress]:
         """Encode and write one shard, yielding progress and then its record."""
-        unk_id, eos_id = self._tokenizer.unk_id, self._eos_id
+        unk_id = self._tokenizer.unk_id
+        eos_id = self._eos_id
         documents = tokens = words = unknown = 0
         for codes in self._encode_blocks(iter(texts)):
             if self._config.words:
@@ -172,7 +177,9 @@ class _ShardEncoder:
         first = next(blocks, None)
         if first is None:
             return
-        tokenizer, stream, config = self._tokenizer, self._stream, self._config
+        tokenizer = self._tokenizer
+        stream = self._stream
+        config = self._config
         if self._encoder is None or not is_exact_on_sample(
             self._encoder, tokenizer, stream, first, max_pieces=config.flota
         ):
@@ -263,7 +270,8 @@ def iter_record_documents(
             size += len(data)
         if size >= READ_CHUNK_BYTES:
             yield b"".join(buffer)
-            buffer, size = [], 0
+            buffer = []
+            size = 0
     if buffer:
         yield b"".join(buffer)
 
@@ -283,7 +291,8 @@ def read_shard(
     Raises:
         UserError: A source is unreadable or is not text.
     """
-    offset, buffer = 0, b""
+    offset = 0
+    buffer = b""
     from_records = partial(iter_record_documents, line_ends=line_ends, trim=trim_records)
     from_lines = partial(iter_text_documents, documents=documents, line_ends=line_ends)
     for span in shard["spans"]:
@@ -309,7 +318,8 @@ def _read_span(
     from_lines: Callable[[Iterable[str]], Iterator[bytes]],
     on_progress: Callable[[int], None],
 ) -> Iterator[bytes]:
-    source, kind = span["source"], span["kind"]
+    source = span["source"]
+    kind = span["kind"]
     if kind == "hub":
         yield from from_records(iter_hub_texts(source, column))
         return

@@ -209,9 +209,12 @@ class ShardWriter:
         self, directory: Path, shard: int, *, whole_documents: bool = True, words: bool = True
     ) -> None:
         self._words = words
-        self._directory, self._shard, self._whole_documents = directory, shard, whole_documents
+        self._directory = directory
+        self._shard = shard
+        self._whole_documents = whole_documents
         self._buffer = [_make_empty_codes()]
-        self._num_buffered, self._capacity = 0, TOKENS_PER_PART_FILE
+        self._num_buffered = 0
+        self._capacity = TOKENS_PER_PART_FILE
         self.num_files = 0
 
     def add(self, token_codes: TokenCodes) -> None:
@@ -226,14 +229,16 @@ class ShardWriter:
             return
         buffered = _concatenate(self._buffer)
         if not self._whole_documents:
-            self._buffer, self._num_buffered = [_make_empty_codes()], 0
+            self._buffer = [_make_empty_codes()]
+            self._num_buffered = 0
             self._write(buffered)
             return
         split = int(buffered.starts_S[-1])
         if split:
             self._write(TokenCodes(buffered.codes_T[:split], buffered.starts_S[:-1]))
         rest = TokenCodes(buffered.codes_T[split:].copy(), buffered.starts_S[-1:] - split)
-        self._buffer, self._num_buffered = [rest], len(rest.codes_T)
+        self._buffer = [rest]
+        self._num_buffered = len(rest.codes_T)
         self._capacity = TOKENS_PER_PART_FILE + 2 * self._num_buffered
 
     def close(self) -> None:
@@ -245,7 +250,8 @@ class ShardWriter:
         with translate_write_errors(path):
             self._directory.mkdir(parents=True, exist_ok=True)
         content = io.BytesIO()
-        codes_T, starts_S = token_codes.codes_T, token_codes.starts_S
+        codes_T = token_codes.codes_T
+        starts_S = token_codes.starts_S
         if self._words or codes_T.max(initial=0) >> TOKEN_ID_SHIFT > np.iinfo(np.uint16).max:
             np.savez(content, codes_T=codes_T, starts_S=starts_S)
         else:

@@ -73,7 +73,8 @@ def bootstrap_sums(
     """
     num_words = len(counts_WK)
     num_resamples = _limit_resamples(num_resamples, num_words)
-    rng, chunk_size = np.random.default_rng(seed), max(1, BOOTSTRAP_DRAWS_PER_CHUNK // num_words)
+    rng = np.random.default_rng(seed)
+    chunk_size = max(1, BOOTSTRAP_DRAWS_PER_CHUNK // num_words)
     small_WK = counts_WK.astype(np.float32)  # exact for sums below 2^24
     sums = []
     with threadpool_limits(1):  # threading overhead dominates for matmuls this small

@@ -67,7 +67,8 @@ class BoundaryCounts:
     def num_words(self) -> dict[str, int]:
         """Return the number of words on which each metric is computed."""
         sums_SK = self.stack_subset_counts().sum(0).reshape(-1, len(WORD_COUNT_FIELDS))
-        num_all, num_scored = sums_SK[:, 0], sums_SK[:, WORD_COUNT_FIELDS.index("scored")]
+        num_all = sums_SK[:, 0]
+        num_scored = sums_SK[:, WORD_COUNT_FIELDS.index("scored")]
         return {
             prefix + name: int((num_scored if name == "morph_score" else num_all)[index])
             for index, prefix in enumerate(self.get_metric_prefixes())
@@ -176,7 +177,8 @@ def compare_boundaries(pieces: Sequence[str], parts: Sequence[str]) -> tuple[int
 
     `pieces` is the tokenizer's segmentation and `parts` is the gold segmentation.
     """
-    predicted, gold = get_boundaries(pieces), get_boundaries(parts)
+    predicted = get_boundaries(pieces)
+    gold = get_boundaries(parts)
     return len(predicted & gold), len(predicted - gold), len(gold - predicted)
 
 

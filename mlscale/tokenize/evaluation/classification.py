@@ -118,7 +118,8 @@ def _read_rows(
     path: Path, selection: ColumnSelection
 ) -> tuple[list[tuple[str, str]], tuple[str, ...]]:
     with open_column_table(path, selection, needs_labels=True) as opened:
-        table, columns = opened.table, opened.resolve()
+        table = opened.table
+        columns = opened.resolve()
         if columns.is_tagging or len(columns.labels) > 1:
             raise table.error(
                 "expected one class per text",
@@ -236,7 +237,8 @@ def count_class_matches(
     The first C columns are twice the true positives; the last C are true plus predicted counts.
     """
     classes = np.arange(num_classes)
-    label_NC, predicted_NC = label_N[:, None] == classes, predicted_N[:, None] == classes
+    label_NC = label_N[:, None] == classes
+    predicted_NC = predicted_N[:, None] == classes
     return np.hstack(
         [2 * (label_NC & predicted_NC), label_NC.astype(np.int64) + predicted_NC]
     ).astype(np.int64)

@@ -99,7 +99,8 @@ def compute_tokenizer_metrics(
     token_counts = tokens or count_tokens(tokenizer, counts)
     stream = stream or tokenizer.default_stream
     used_V = token_counts.get_stream_counts(stream)
-    num_tokens, size = int(used_V.sum()), len(tokenizer.vocabulary)
+    num_tokens = int(used_V.sum())
+    size = len(tokenizer.vocabulary)
     unknown = used_V[tokenizer.unk_id] if tokenizer.unk_id is not None else 0
     return TokenizerMetrics(
         tokenizer=tokenizer.name,

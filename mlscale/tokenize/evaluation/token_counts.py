@@ -195,12 +195,14 @@ def _count_weighted_tokens(
     by_line: bool = False,
 ) -> TokenCounts:
     size = max(tokenizer.vocabulary.values(), default=0) + 1
-    kept_V, removed_V = np.zeros(size, np.int64), np.zeros(size, np.int64)
+    kept_V = np.zeros(size, np.int64)
+    removed_V = np.zeros(size, np.int64)
     num_words = num_whole = num_encoded = 0
     source = iter(texts)
     while batch := list(islice(source, TEXTS_PER_BATCH)):
         strings = ["".join(part for part, _ in text) for text in batch]
-        chars, tokens = _classify_characters(batch, strings), _encode_strings(tokenizer, strings)
+        chars = _classify_characters(batch, strings)
+        tokens = _encode_strings(tokenizer, strings)
         others = tokens.select(~_find_whitespace_tokens(tokenizer, tokens, chars))
         kept_V += _weighted_bincount(tokens, chars, size)
         removed_V += _weighted_bincount(others, chars, size)

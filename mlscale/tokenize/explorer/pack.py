@@ -65,7 +65,8 @@ def find_browser_pipeline(tokenizer: Tokenizer, document: dict[str, Any]) -> Bro
     if has_variant_normalizer(tokenizer):
         form = next((step["type"] for step in normalizers if step["type"] in UNICODE_FORMS), "")
         return BrowserPipeline(form, _get_mlscale_splitter(tokenizer))
-    kinds, split_kinds = {step["type"] for step in normalizers}, [step["type"] for step in splits]
+    kinds = {step["type"] for step in normalizers}
+    split_kinds = [step["type"] for step in splits]
     if split_kinds[-1:] == ["ByteLevel"] and kinds <= {*UNICODE_FORMS}:
         pattern = _get_byte_level_pattern(splits)
         return None if pattern is None else BrowserPipeline("".join(kinds), "pattern", pattern)

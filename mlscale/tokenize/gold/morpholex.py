@@ -60,7 +60,8 @@ def _iter_workbook_rows(path: Path) -> Iterator[tuple[str, ...]]:
         raise UserError(
             f"{path} is not a valid Excel workbook: {summarize_error(error)}"
         ) from error
-    has_words, names = False, []
+    has_words = False
+    names = []
     with closing(workbook):
         for sheet in workbook.worksheets:
             rows = sheet.iter_rows(values_only=True)

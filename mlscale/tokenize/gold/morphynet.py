@@ -33,7 +33,8 @@ def _split_at_affix(word: str, affix: str, kind: str) -> GoldWord | None:
     """
     length = len(affix.strip("-"))
     split = length if kind == "prefix" else len(word) - length
-    first, rest = word[:split], word[split:]
+    first = word[:split]
+    rest = word[split:]
     candidate = first if kind == "prefix" else rest
     if kind not in ("prefix", "suffix") or candidate.lower() != affix.strip("-").lower():
         return None

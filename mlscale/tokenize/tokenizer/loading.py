@@ -119,7 +119,8 @@ def _load_mlscale_tokenizer(directory: Path, *, ignore_edits: bool) -> Tokenizer
         edits = set() if ignore_edits else _find_edited_components(document, variant)
         if edits:
             return _load_edited_tokenizer(directory, metadata, edits)
-        vocabulary, name = parse_vocabulary(document["model"], variant), directory.absolute().name
+        vocabulary = parse_vocabulary(document["model"], variant)
+        name = directory.absolute().name
         return build_tokenizer(variant, vocabulary, name=name, path=directory, facts=metadata)
     except UserError:
         raise
@@ -154,9 +155,11 @@ def _load_edited_tokenizer(directory: Path, metadata: dict[str, Any], edits: set
     tokenizer = wrap_third_party_backend(
         read_tokenizer_json(directory / TOKENIZER_JSON), path=directory
     )
-    tokenizer.facts, tokenizer.is_edited = metadata, True
+    tokenizer.facts = metadata
+    tokenizer.is_edited = True
     if not edits & {"pre_tokenizer", "model"}:
-        tokenizer.variant, tokenizer.marker = variant, variant.marker
+        tokenizer.variant = variant
+        tokenizer.marker = variant.marker
     if "pre_tokenizer" not in edits:
         tokenizer.spaces = variant.spaces
         tokenizer.punctuation_is_word = bool(metadata.get("punctuation_is_word", True))

@@ -34,7 +34,8 @@ _PRE_TOKENIZERS: dict[Pipeline, list[dict[str, Any]]] = {
 }
 
 _UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
-_PREFIX, _CONTRACTION = r"[^\r\n\p{L}\p{N}]?", "(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
+_PREFIX = r"[^\r\n\p{L}\p{N}]?"
+_CONTRACTION = "(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
 O200K_PATTERN = (
     rf"{_PREFIX}{_UPPER}*{_LOWER}+{_CONTRACTION}|{_PREFIX}{_UPPER}+{_LOWER}*{_CONTRACTION}"
     r"|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -108,7 +109,8 @@ def encodes_chunks_independently(tokenizer: Tokenizer) -> bool:
 def _is_local_normalizer(step: dict[str, Any]) -> bool:
     if step["type"] != "Replace":
         return step["type"] in _LOCAL_NORMALIZERS
-    pattern, content = step["pattern"], step["content"]
+    pattern = step["pattern"]
+    content = step["content"]
     regex = pattern.get("Regex", "")
     if (
         pattern.get("String") == " "
@@ -127,7 +129,8 @@ def _is_local_normalizer(step: dict[str, Any]) -> bool:
 
 def _splits_at(step: dict[str, Any], space: str) -> bool | None:
     """Return whether a pre-tokenizer splits at every `space`, or None if it is not recognized."""
-    kind, regex = step["type"], step.get("pattern", {}).get("Regex")
+    kind = step["type"]
+    regex = step.get("pattern", {}).get("Regex")
     is_isolated = step.get("behavior") == "Isolated" and not step.get("invert")
     if kind == "Metaspace":
         return step.get("split", True) and space in (" ", step["replacement"])

@@ -32,15 +32,14 @@ if TYPE_CHECKING:
 
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-UNIGRAM_MODEL_TYPE, BPE_MODEL_TYPE = 1, 2
-NORMAL_PIECE, UNKNOWN_PIECE, CONTROL_PIECE, USER_DEFINED_PIECE, UNUSED_PIECE, BYTE_PIECE = (
-    1,
-    2,
-    3,
-    4,
-    5,
-    6,
-)
+UNIGRAM_MODEL_TYPE = 1
+BPE_MODEL_TYPE = 2
+NORMAL_PIECE = 1
+UNKNOWN_PIECE = 2
+CONTROL_PIECE = 3
+USER_DEFINED_PIECE = 4
+UNUSED_PIECE = 5
+BYTE_PIECE = 6
 UNREACHABLE_PIECE_SCORE = -1e6
 """Score of pieces that are never selected, unless the text spells one in unknown characters."""
 

@@ -88,7 +88,8 @@ class SentencePieceTokenizer(Tokenizer):
             size_T[unknown] = [len(pieces[index].encode()) for index in unknown]
         normalized, sources = processor.normalize(text, with_offsets=True)
         char_N = np.cumsum(np.frombuffer(normalized.encode(), np.uint8) & 0xC0 != 0x80) - 1
-        source_C, end_T = np.array(sources), np.cumsum(size_T)
+        source_C = np.array(sources)
+        end_T = np.cumsum(size_T)
         begin_T = source_C[char_N[end_T - size_T]]
         stop_T = source_C[char_N[end_T - 1] + 1]
         # Several tokens can come from one character, but the dummy prefix comes from none.

@@ -118,11 +118,14 @@ class PairTable:
         start_B = self._offset_Q[pair_B]
         length_B = self._offset_Q[pair_B + 1] - start_B
         size = length_B.cumsum().searchsorted(MAX_BATCH_OCCURRENCES) + 1
-        pair_B, start_B, length_B = pair_B[:size], start_B[:size], length_B[:size]
+        pair_B = pair_B[:size]
+        start_B = start_B[:size]
+        length_B = length_B[:size]
         position_N = self._positions[concatenate_ranges(start_B, length_B)].astype(np.intp)
         rank_N = np.arange(len(pair_B)).repeat(length_B)
         is_current_N = self._pair_P[position_N] == pair_B[rank_N]
-        position_N, rank_N = position_N[is_current_N], rank_N[is_current_N]
+        position_N = position_N[is_current_N]
+        rank_N = rank_N[is_current_N]
 
         # Two occurrences overlap if one starts at the second token of the other.
         self._rank_Q[pair_B] = np.arange(1, len(pair_B) + 1)
@@ -134,11 +137,13 @@ class PairTable:
             # A pair that overlaps itself, as in "aaa", is the last one of its batch.
             pair_B = pair_B[: (np.maximum(first, second) + (first == second)).min()]
             end = rank_N.searchsorted(len(pair_B))
-            position_N, rank_N = position_N[:end], rank_N[:end]
+            position_N = position_N[:end]
+            rank_N = rank_N[:end]
             continues_N = next_rank_N[:end] == rank_N
             if continues_N.any():
                 is_merged_N = _select_alternate_occurrences(continues_N)
-                position_N, rank_N = position_N[is_merged_N], rank_N[is_merged_N]
+                position_N = position_N[is_merged_N]
+                rank_N = rank_N[is_merged_N]
 
         first_new_token = self._num_tokens
         self._num_tokens += len(pair_B)
@@ -166,8 +171,10 @@ class PairTable:
         """Assign IDs to the new pairs that start at the given positions, and count them."""
         left_N, right_N = self._token_P[position_N], self._token_P.take(self._next_P[position_N])
         order_N, bounds = sort_into_groups(left_N.astype(np.int64) * self._num_tokens + right_N)
-        position_N, starts = position_N[order_N], bounds[:-1]
-        first, end = self.num_pairs, self.num_pairs + len(starts)
+        position_N = position_N[order_N]
+        starts = bounds[:-1]
+        first = self.num_pairs
+        end = self.num_pairs + len(starts)
         self.num_pairs = end
         examples = order_N[starts]
         self.left_Q[first:end], self.right_Q[first:end] = left_N[examples], right_N[examples]
@@ -223,7 +230,8 @@ class PairQueue:
             keys = self._compute_keys(pairs)
             best = keys.argpartition(min(size, len(keys)) - 1)[:size]
             best = best[keys[best].argsort()]
-            self._shortlist, self._cutoff = pairs[best], keys[best[-1]]
+            self._shortlist = pairs[best]
+            self._cutoff = keys[best[-1]]
 
     def _compute_keys(self, pairs: IntArray) -> NDArray[np.complex128]:
         table = self._table

@@ -86,14 +86,17 @@ class TrainConfig(VocabularyConfig):
         validate_fields(self)
         for index, token in enumerate(self.special_tokens):
             if token in SPECIAL_TOKENS:
-                problem, hint = "is built in", f"every vocabulary has {', '.join(SPECIAL_TOKENS)}"
+                problem = "is built in"
+                hint = f"every vocabulary has {', '.join(SPECIAL_TOKENS)}"
             elif token in self.special_tokens[:index]:
-                problem, hint = "is listed twice", "list each token once"
+                problem = "is listed twice"
+                hint = "list each token once"
             elif not token or " " in token or not token.isprintable():
                 problem = "is empty or contains whitespace or control characters"
                 hint = "separate the tokens with commas, e.g. --special-tokens '<gene>,<drug>'"
             elif len(token) == 1 and token.isascii():
-                problem, hint = "is already a regular token", f"use a longer token, e.g. <{token}>"
+                problem = "is already a regular token"
+                hint = f"use a longer token, e.g. <{token}>"
             else:
                 continue
             raise UserError(f"--special-tokens: {token!r} {problem}", hint)

@@ -100,7 +100,8 @@ class StringCounts:
         strings, count_S = self._merge_parts()
         if min_bytes:
             selected = np.flatnonzero(np.diff(_get_bounds(strings)) >= min_bytes)
-            strings, count_S = _take(strings, selected), count_S[selected]
+            strings = _take(strings, selected)
+            count_S = count_S[selected]
         return dict(zip(strings.to_pylist(), count_S.tolist(), strict=True))
 
     def iter_batches(self) -> Iterator[StringBatch]:
@@ -173,7 +174,8 @@ def _concatenate(parts: Sequence[tuple[Any, IntArray]]) -> tuple[Any, IntArray]:
 
 def _sum_by_partition(strings: Any, count_S: IntArray) -> Iterator[tuple[Any, IntArray]]:
     """Apply `_sum_by_string` to partitions, which are chosen by a string's first and last byte."""
-    bounds, data = _get_bounds(strings), np.frombuffer(strings.buffers()[2], np.uint8)
+    bounds = _get_bounds(strings)
+    data = np.frombuffer(strings.buffers()[2], np.uint8)
     partition_S = (data[bounds[:-1]] + 3 * data[bounds[1:] - 1]) % NUM_PARTITIONS
 
     def sum_partition(partition: int) -> tuple[Any, IntArray]:

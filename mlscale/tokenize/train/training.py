@@ -143,7 +143,8 @@ def run_concurrently(
 
     for _ in range(min(MAX_CONCURRENT_JOBS, count_usable_cpus(), len(tasks))):
         threading.Thread(target=work, daemon=True).start()
-    start_s, finished = time.monotonic(), 0
+    start_s = time.monotonic()
+    finished = 0
     try:
         while finished < len(tasks):
             if on_progress is not None:

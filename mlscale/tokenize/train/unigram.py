@@ -65,7 +65,8 @@ class UnigramModel:
     def select(self, subwords: IntArray) -> UnigramModel:
         """Keep the characters and the given longer tokens, in the given order."""
         kept = np.concatenate([np.arange(self.index.num_chars), subwords])
-        score_V, is_known_V = self.score_V[kept], self.is_known_V[kept]
+        score_V = self.score_V[kept]
+        is_known_V = self.is_known_V[kept]
         score_V[~is_known_V] = score_V[is_known_V].min(initial=0) - UNKNOWN_PENALTY
         return UnigramModel(index=self.index.select(kept), score_V=score_V, is_known_V=is_known_V)
 
@@ -77,7 +78,8 @@ def train_unigram(words: Mapping[str, int], size: int, alphabet: Sequence[str]) 
     """
     # Sorting makes rounding errors independent of the order in which the words were counted.
     arrays = concatenate_words({word: words[word] for word in sorted(words)})
-    text, spans = arrays.text, _find_word_spans(arrays)
+    text = arrays.text
+    spans = _find_word_spans(arrays)
     index, score_V = make_seed_tokens(arrays)
     model = UnigramModel(index=index, score_V=score_V, is_known_V=np.ones(len(score_V), bool))
     del arrays, index, score_V
@@ -134,7 +136,8 @@ def prune_tokens(model: UnigramModel, words: WordSpans, size: int) -> UnigramMod
 
     The cost is the loss in likelihood if all uses of a token are replaced with its best split.
     """
-    index, score_V = model.index, model.score_V
+    index = model.index
+    score_V = model.score_V
     count_V = np.zeros(len(score_V))
     for lattice in iter_lattices(index, words.start_W, words.length_W):
         edges = lattice.find_best_edges(score_V[lattice.token_E])

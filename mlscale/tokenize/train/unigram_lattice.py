@@ -60,7 +60,8 @@ class Lattice:
         log_rest_N = np.zeros(self.last_W[-1] + 1)
         probability_E = np.empty(len(score_E))
         for position, (num_words, edges) in reversed(list(enumerate(self.steps))):
-            nodes, rows = self.first_W[:num_words] + position, self.row_E[edges]
+            nodes = self.first_W[:num_words] + position
+            rows = self.row_E[edges]
             # Relative to the next node, at most 15 token scores away, `exp` cannot overflow.
             shift = log_rest_N[nodes + 1]
             weights = np.exp(log_rest_N[self.target_E[edges]] + score_E[edges] - shift[rows])
@@ -148,7 +149,8 @@ def _list_prefixes(index: TokenIndex) -> tuple[IntArray, IntArray, IntArray]:
         while len(tokens):
             yield tokens, prefixes
             prefixes = index.prefix_V[prefixes]
-            tokens, prefixes = tokens[prefixes != NO_TOKEN], prefixes[prefixes != NO_TOKEN]
+            tokens = tokens[prefixes != NO_TOKEN]
+            prefixes = prefixes[prefixes != NO_TOKEN]
 
     depth_V = np.zeros(len(index.length_V), np.intp)
     for tokens, _ in iter_levels():

@@ -128,7 +128,8 @@ def _select_substrings(
             parts.append(part)
             num_substrings += part.shape[1]
             if num_substrings > 2 * max_substrings:
-                parts, num_substrings = [select_best(parts)], max_substrings
+                parts = [select_best(parts)]
+                num_substrings = max_substrings
     return select_best(parts)
 
 
@@ -145,7 +146,8 @@ def _iter_branching_substrings(
     Yields:
         (3, S) first index in `suffix_P`, number of occurrences, and length of each substring.
     """
-    start_G, size_G = bounds[:-1], np.diff(bounds)
+    start_G = bounds[:-1]
+    size_G = np.diff(bounds)
     for length in range(1, MAX_TOKEN_CHARS + 1):
         slot_N = concatenate_ranges(start_G, size_G)
         group_N = np.arange(len(size_G)).repeat(size_G)
@@ -153,9 +155,11 @@ def _iter_branching_substrings(
         next_char_N = words.char_P[length:].take(suffix_N)
         order_N, child_bounds = sort_into_groups(group_N * len(words.chars) + next_char_N)
         suffix_P[slot_N] = suffix_N[order_N]
-        child_starts, child_sizes = child_bounds[:-1], np.diff(child_bounds)
+        child_starts = child_bounds[:-1]
+        child_sizes = np.diff(child_bounds)
         if length > 1:
             branches_G = np.bincount(group_N[child_starts], minlength=len(size_G)) > 1
             yield np.stack([start_G, size_G, np.full(len(size_G), length)])[:, branches_G]
         can_branch = (child_sizes > 1) & (next_char_N[order_N[child_starts]] != DELIMITER_ID)
-        start_G, size_G = slot_N[child_starts[can_branch]], child_sizes[can_branch]
+        start_G = slot_N[child_starts[can_branch]]
+        size_G = child_sizes[can_branch]

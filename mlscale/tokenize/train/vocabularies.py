@@ -78,7 +78,9 @@ def _insert_special_tokens(vocabulary: Vocabulary, tokens: Sequence[str]) -> Voc
         UserError: One of them is spelled like a trained token, e.g. "##s".
     """
     _check_special_tokens_are_new(tokens, vocabulary.pieces)
-    at, pieces, scores = len(SPECIAL_TOKENS), vocabulary.pieces, vocabulary.scores
+    at = len(SPECIAL_TOKENS)
+    pieces = vocabulary.pieces
+    scores = vocabulary.scores
     return dataclasses.replace(
         vocabulary,
         pieces=(*pieces[:at], *tokens, *pieces[at:]),

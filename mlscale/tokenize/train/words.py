@@ -92,7 +92,8 @@ class WordCounts:
         # With a newline at both ends, runs of whitespace and chunks alternate.
         data = f"\n{block}\n".encode()
         byte_B = np.frombuffer(data, np.uint8)
-        is_space_B, is_newline_B = byte_B == ord(" "), byte_B == ord("\n")
+        is_space_B = byte_B == ord(" ")
+        is_newline_B = byte_B == ord("\n")
         is_whitespace_B = is_space_B | is_newline_B | (byte_B == ord("\t"))
         bounds = np.flatnonzero(is_whitespace_B[1:] != is_whitespace_B[:-1]) + 1
         follows_tab = byte_B[bounds[::2] - 1] == ord("\t")
@@ -172,7 +173,8 @@ class WordCounts:
 
         Spaces that are not followed by a word are counted as separate pre-tokens.
         """
-        after_space, others = StringCounts(), StringCounts()
+        after_space = StringCounts()
+        others = StringCounts()
         self._split_chunks(after_space, others)
         prefixed = {f" {word}": count for word, count in after_space.to_dict().items()}
         counts = Counter(prefixed | others.to_dict())
@@ -210,7 +212,8 @@ def compute_character_coverage(words: WordCounts, coverage: float) -> CharacterC
         for batch in chunks.iter_batches():
             np.add.at(by_code, batch.code_C, batch.count_C)
     counts = Counter({chr(code): int(by_code[code]) for code in np.flatnonzero(by_code)})
-    total, covered = counts.total(), 0
+    total = counts.total()
+    covered = 0
     kept = {char for char in counts if char.isascii()}
     for char, count in sorted(counts.items(), key=lambda item: (-item[1], item[0])):
         if covered >= coverage * total:

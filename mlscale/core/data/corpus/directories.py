@@ -211,10 +211,8 @@ def _classify(path: Path, name: str, column: str) -> Literal["read", "fallback",
         return "skip"
     if not path.is_file():
         return "read" if os.access(path, os.X_OK) and is_saved_dataset(path) else "skip"
-    suffix, has_compressed_name = (
-        get_content_suffix(path),
-        path.suffix.lower() in COMPRESSED_SUFFIXES,
-    )
+    suffix = get_content_suffix(path)
+    has_compressed_name = path.suffix.lower() in COMPRESSED_SUFFIXES
     if suffix in DIRECTORY_TEXT_SUFFIXES or (suffix == ".json" and has_compressed_name):  # as in C4
         return "read"
     if suffix in NAMED_ONLY_SUFFIXES:

@@ -69,7 +69,8 @@ def find_packages(spec: str) -> PackageSelection:
                 DOCSTRING_PACKAGES,
                 listing=f"one of {', '.join(DOCSTRING_PACKAGES)}",
             )
-    versions, missing = {}, []
+    versions = {}
+    missing = []
     for name in named or DOCSTRING_PACKAGES:
         version = (
             platform.python_version() if name == STDLIB_PACKAGE_NAME else get_package_version(name)

@@ -103,8 +103,10 @@ class Corpus:
             UserError: A source is unreadable or is not text.
         """
         sizes = [path.stat().st_size for path in self.paths]
-        total, offset = (None if self.hub else float(sum(sizes))), 0
-        self.num_bytes, self._digest = 0, hashlib.sha256()
+        total = None if self.hub else float(sum(sizes))
+        offset = 0
+        self.num_bytes = 0
+        self._digest = hashlib.sha256()
         to_blocks = _mark_records if mark_records else _join_into_blocks
         for path, size in zip(self.paths, sizes, strict=True):
 
@@ -230,7 +232,8 @@ def _join_into_blocks(texts: Iterable[str]) -> Iterator[str]:
         size += len(text)
         if size >= TEXT_BLOCK_CHARS:
             yield "".join(buffer)
-            buffer, size = [], 0
+            buffer = []
+            size = 0
     if buffer:
         yield "".join(buffer)
 

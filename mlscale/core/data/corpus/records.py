@@ -70,16 +70,20 @@ def iter_line_blocks(chunks: Iterable[bytes], rules: TextReadOptions, name: str)
     Raises:
         UserError: The stream is binary, is not valid UTF-8, or has an overlong line.
     """
-    buffer, position, num_lines = b"", 0, 0
+    buffer = b""
+    position = 0
+    num_lines = 0
     for chunk in chunks:
         if not position and not buffer and chunk.startswith(BOM_UTF8):
-            chunk, position = chunk.removeprefix(BOM_UTF8), len(BOM_UTF8)
+            chunk = chunk.removeprefix(BOM_UTF8)
+            position = len(BOM_UTF8)
         _check_binary(chunk, position + len(buffer), name)
         buffer += chunk
         split = buffer.rfind(b"\n") + 1
         if not split and len(buffer) > rules.max_line_bytes:
             split = _find_long_line_split(buffer, rules, name, num_lines)
-        block, buffer = buffer[:split], buffer[split:]
+        block = buffer[:split]
+        buffer = buffer[split:]
         if block:
             _check_line_lengths(block, rules, name, num_lines)
             yield _decode_block(block, rules, name, position)

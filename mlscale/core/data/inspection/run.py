@@ -171,7 +171,8 @@ def _inspect_labeled(config: InspectConfig) -> DatasetSummary:
 
 
 def _inspect_text(config: InspectConfig) -> DatasetSummary:
-    rules, column = TextReadOptions(long_lines="cut"), config.text_column or ""
+    rules = TextReadOptions(long_lines="cut")
+    column = config.text_column or ""
     corpora = {"train": open_corpus([config.path], rules=rules, column=column)}
     if corpora["train"].has_held_out_split:
         corpora["test"] = open_corpus(
@@ -181,7 +182,8 @@ def _inspect_text(config: InspectConfig) -> DatasetSummary:
             preferred_column=corpora["train"].column,
             split="held_out",
         )
-    train, notes = corpora["train"], list(corpora["train"].notes)
+    train = corpora["train"]
+    notes = list(corpora["train"].notes)
     train.on_note = notes.append
     test_files = list(corpora["test"].paths) if "test" in corpora else []
     unused = [path for path in train.unused if path not in test_files]

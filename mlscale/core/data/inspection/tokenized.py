@@ -34,7 +34,8 @@ def inspect_with_model(config: InspectConfig) -> DatasetSummary:
     names = ("model", "text_column", "label_column", "seq_len", "train_on")
     options = _Options(data=config.path, **{name: getattr(config, name) for name in names})
     task = load_pretrained_task(options, max_train=None, seed=config.seed)
-    size, objective = len(task.train), task.notes[0].split()[1]
+    size = len(task.train)
+    objective = task.notes[0].split()[1]
     summary = DatasetSummary(
         kind=f"{objective} with {config.model}",
         usage=task.source.usage or {"examples": {"train": size, "test": len(task.test)}},
@@ -63,7 +64,8 @@ def inspect_with_model(config: InspectConfig) -> DatasetSummary:
 
 def _decode(batch: Batch, tokenizer: Any, objective: str) -> dict[str, str]:
     """Decode an example. That of a causal language model is split into its context and targets."""
-    input_ids, labels = batch.inputs["input_ids"][0].tolist(), batch.targets[0].tolist()
+    input_ids = batch.inputs["input_ids"][0].tolist()
+    labels = batch.targets[0].tolist()
     if objective == "masked-lm":
         targets = [label for label in labels if label != IGNORE_INDEX]
         return {"input": tokenizer.decode(input_ids), "trained": tokenizer.decode(targets)}

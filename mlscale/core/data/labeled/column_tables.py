@@ -52,7 +52,8 @@ class ColumnTable(NamedTuple):
 
     def find_texts(self, *, is_labeled: bool = False) -> tuple[str, ...]:
         """Return the text column or pair of a corpus or a classifier, or () if none is found."""
-        names, where = self.table.names, self.table.name
+        names = self.table.names
+        where = self.table.name
         return self.selection.find_texts(names, where, self.sample, is_labeled=is_labeled)
 
     def resolve_texts(self, *, is_labeled: bool = False) -> tuple[str, ...]:

@@ -202,7 +202,8 @@ class ColumnSelection:
     ) -> list[str]:
         warnings = []
         if not self._is_known(columns.texts) and not columns.is_tagging:
-            texts, labels = columns.texts, columns.labels
+            texts = columns.texts
+            labels = columns.labels
             warnings = warn_about_texts(cells, where, texts, labels, self.text_order)
         return warnings or self.describe_texts(columns.texts, list(cells))
 

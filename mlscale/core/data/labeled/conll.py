@@ -24,11 +24,9 @@ if TYPE_CHECKING:
     from mlscale.core.data.labeled.base import LabeledDataset, SplitName
     from mlscale.core.data.splits import DatasetFiles
 
-CONLL_2003_DOCUMENT_MARKER, CONLL_2012_DOCUMENT_MARKER, CONLLU_DOCUMENT_MARKER = (
-    "-DOCSTART-",
-    "#begin document",
-    "# newdoc",
-)
+CONLL_2003_DOCUMENT_MARKER = "-DOCSTART-"
+CONLL_2012_DOCUMENT_MARKER = "#begin document"
+CONLLU_DOCUMENT_MARKER = "# newdoc"
 CONLLU_COLUMNS = (
     "id", "form", "lemma", "upos", "xpos", "feats", "head", "deprel", "deps", "misc",
 )  # fmt: skip

@@ -114,7 +114,8 @@ def _open_hub_split(
 
     image_column = _find_column(rows, name, image_column, datasets.Image, "image")
     label_column = _find_column(rows, name, label_column, datasets.ClassLabel, "class label")
-    classes, label_ids = rows.features[label_column].names, rows[label_column][:]
+    classes = rows.features[label_column].names
+    label_ids = rows[label_column][:]
     if any(label is None or label < 0 for label in label_ids):
         return None
     files = rows.select_columns([image_column]).cast_column(

@@ -240,7 +240,8 @@ def _iter_sentences(table: SplitTable, columns: ResolvedColumns) -> Iterator[Raw
         if not is_blank_cell(sentence) and sentence != sentence_id:
             if words:
                 yield _join_tagged_words(words)
-            sentence_id, words = sentence, []
+            sentence_id = sentence
+            words = []
         words.append((_cell_to_text(word), str(parse_label([tag]) or "O")))
     if words:
         yield _join_tagged_words(words)

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 NO_CLASS = "\n"
 """Stratum of the examples without any label or entity. No class has this name."""
-MAX_QUANTILE_BINS, MIN_EXAMPLES_PER_BIN = 10, 10
+MAX_QUANTILE_BINS = 10
+MIN_EXAMPLES_PER_BIN = 10
 MAX_MERGED_FRACTION = 0.1
 """Documents that share a text are merged unless that puts more of the examples into one unit."""
 
@@ -142,7 +143,8 @@ class _IterativeStratifier:
     """
 
     def __init__(self, units: Sequence[Counter[str]], fractions: Mapping[SplitName, float]) -> None:
-        self._units, self._fractions = units, fractions
+        self._units = units
+        self._fractions = fractions
         members: defaultdict[str, list[int]] = defaultdict(list)
         for index, unit in enumerate(units):
             for stratum in unit:

@@ -51,7 +51,9 @@ def extract_spans(tags: Sequence[str]) -> set[TaggedSpan]:
     there is none, as in the CoNLL-2000 scorer and its successors.
     """
     spans: set[TaggedSpan] = set()
-    first, last_prefix, last_kind = 0, "O", ""
+    first = 0
+    last_prefix = "O"
+    last_kind = ""
     for index, tag in enumerate((*tags, "O")):
         prefix, _, kind = tag.partition("-")
         is_inside = last_prefix != "O"
@@ -60,7 +62,8 @@ def extract_spans(tags: Sequence[str]) -> set[TaggedSpan]:
             spans.add(TaggedSpan(first, index - 1, last_kind))
         if not continues:
             first = index
-        last_prefix, last_kind = prefix, kind
+        last_prefix = prefix
+        last_kind = kind
     return spans
 
 
@@ -70,7 +73,8 @@ def compute_span_metrics(
     """Compute micro-averaged precision, recall and F1 of exactly matching typed spans."""
     num_true = num_predicted = num_correct = 0
     for true_tags, predicted_tags in zip(true, predicted, strict=True):
-        true_spans, predicted_spans = extract_spans(true_tags), extract_spans(predicted_tags)
+        true_spans = extract_spans(true_tags)
+        predicted_spans = extract_spans(predicted_tags)
         num_true += len(true_spans)
         num_predicted += len(predicted_spans)
         num_correct += len(true_spans & predicted_spans)

@@ -52,8 +52,10 @@ class MeanModelDelegate:
     def __init__(
         self, setup: TrainingSetup, rank: int, device: str, directory: Path, checkpoint_root: Path
     ) -> None:
-        self._setup, self._rank = setup, rank
-        self._directory, self._checkpoint_root = directory, checkpoint_root
+        self._setup = setup
+        self._rank = rank
+        self._directory = directory
+        self._checkpoint_root = checkpoint_root
         self._last_request: dict[str, Any] | None = None
         self._mean_model = MeanModel(setup, setup.task.make_skeleton(setup.config.seed), device)
 
@@ -67,7 +69,9 @@ class MeanModelDelegate:
         request = json.loads(file.read_bytes()) if file.exists() else None
         if request is None or request == self._last_request or request["ranks"][0] != self._rank:
             return None
-        self._last_request, epoch, ranks = request, request["epoch"], request["ranks"]
+        self._last_request = request
+        epoch = request["epoch"]
+        ranks = request["ranks"]
         distance = yield from self._mean_model.load(
             read_epoch_states(self._checkpoint_root, ranks, epoch)
         )

@@ -130,8 +130,11 @@ class ReplicaCollector(EpochCollector):
         start_epoch: int,
     ) -> None:
         super().__init__(directory, setup.config.gpus, start_epoch)
-        self._setup, self._run, self._observer = setup, run, observer
-        self._checkpoint_root, self._directory = checkpoint_root, directory
+        self._setup = setup
+        self._run = run
+        self._observer = observer
+        self._checkpoint_root = checkpoint_root
+        self._directory = directory
         self._requested: tuple[int, list[int]] | None = None
         self._notes: set[str] = set()
 
@@ -165,7 +168,8 @@ class ReplicaCollector(EpochCollector):
 
     def _log_complete_epochs(self) -> None:
         """With an adapter, first have a replica evaluate the mean model of the survivors."""
-        epoch, ranks = self.logged_epochs.count, sorted(self.alive)
+        epoch = self.logged_epochs.count
+        ranks = sorted(self.alive)
         reports = self._reports.get(epoch, {})
         is_due = self._setup.task.shares_frozen_weights and self.alive <= reports.keys()
         if (
@@ -202,7 +206,8 @@ class ReplicaCollector(EpochCollector):
 
     def build_error(self, event: JobFailed) -> MlscaleError:
         """Build the error that ends the run, and add which checkpoint can be resumed."""
-        error, config = super().build_error(event), self._setup.config
+        error = super().build_error(event)
+        config = self._setup.config
         point = find_resume_point(self._run, config.gpus, self._setup.steps_per_epoch)
         status = "no epoch was finished"
         if point.has_checkpoint and self._run.path is not None:
@@ -232,15 +237,18 @@ def train_rank(
         setup = yield from call_with_heartbeats(functools.partial(build_training_setup, config))
     else:  # a dataset may hold resources that belong to one thread, such as SQLite connections
         setup = build_training_setup(config)
-    logged_epochs, delegate = EpochCounter(Path(payload["epoch_counter"])), None
+    logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
+    delegate = None
     if (models := setup.task.causal_models) is not None and models.shares_weights:
-        device, root = payload["device"], Path(payload["checkpoints"])
+        device = payload["device"]
+        root = Path(payload["checkpoints"])
         yield from call_with_heartbeats(functools.partial(_load_frozen_weights, models, device))
         delegate = MeanModelDelegate(
             setup, payload["rank"], device, logged_epochs.path.parent, root
         )
     loop = _start_replica(setup, payload)
-    num_reported, last_heartbeat_s = logged_epochs.count, -config.timeout_s
+    num_reported = logged_epochs.count
+    last_heartbeat_s = -config.timeout_s
     for event in _train(setup, loop, logged_epochs, delegate):
         if isinstance(event, dict):
             num_reported += "mean_model" not in event
@@ -263,7 +271,8 @@ def _load_frozen_weights(models: ModelLoader, device: str) -> None:
 
 def _start_replica(setup: TrainingSetup, payload: Mapping[str, Any]) -> EpochLoop:
     """Join the process group, build the replica, and load its checkpoint."""
-    config, rank = setup.config, int(payload["rank"])
+    config = setup.config
+    rank = int(payload["rank"])
     keep_freed_memory()
     device = torch.device(payload["device"])
     if device.type == "cuda":
@@ -281,7 +290,8 @@ def _start_replica(setup: TrainingSetup, payload: Mapping[str, Any]) -> EpochLoo
     specs = [payload["parameters"], trainer.parameter_specs]
     check_same_tensors(specs, ["the main process", f"rank {rank}"])
     timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.timeout_s)
-    root, point = Path(payload["checkpoints"]), ResumePoint(**payload["resume_point"])
+    root = Path(payload["checkpoints"])
+    point = ResumePoint(**payload["resume_point"])
     loop = get_epoch_loop_type(setup)(setup, trainer, [rank], timer, ReplicaCheckpoints(root, rank))
     loop.resume(ReplicaCheckpoints(root, point.source_ranks[rank]), point)
     return loop

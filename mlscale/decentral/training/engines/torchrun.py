@@ -121,8 +121,10 @@ def check_torchrun_config(config: TrainConfig, world: TorchrunWorld) -> None:
 def _train(
     setup: TrainingSetup, run: Run, observer: EpochEvaluator | None, session: RankSession
 ) -> None:
-    config, world = setup.config, session.world
-    rank, num_steps = world.rank, setup.steps_per_epoch
+    config = setup.config
+    world = session.world
+    rank = world.rank
+    num_steps = setup.steps_per_epoch
     keep_freed_memory()
     check_same_data(session, setup.task.source)
     point = ResumePoint(
@@ -162,7 +164,8 @@ def _finish_epoch(
     session: RankSession,
 ) -> None:
     """Evaluate and save the replicas. Rank 0 then averages them and logs the epoch."""
-    world, timeout_s = session.world, session.timeout_s
+    world = session.world
+    timeout_s = session.timeout_s
     # Once all ranks are here, the previous epoch is logged, so older checkpoints may be pruned.
     (report,) = run_until_all_finish(loop.evaluate(trained), world, timeout_s)
     loop.save_epoch(trained)
@@ -192,7 +195,9 @@ class GatheredStates:
     def __init__(
         self, replica: Replicas, world: TorchrunWorld, buffer_names: Sequence[str]
     ) -> None:
-        self._x_P, self._buffers, self._world = replica.x.detach(), replica.buffers(), world
+        self._x_P = replica.x.detach()
+        self._buffers = replica.buffers()
+        self._world = world
         self.num_replicas = world.size
         digests = [
             hash_specs(describe_tensors([(name, self._buffers[name])]))

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.incremental import SplitNetwork
 
 NATURE_CNN_STRIDES = (4, 2, 1)
-MAX_POOL_KERNEL_SIZE, MAX_POOL_STRIDE = 3, 2
+MAX_POOL_KERNEL_SIZE = 3
+MAX_POOL_STRIDE = 2
 
 
 class LayerWeights(NamedTuple):
@@ -100,7 +101,8 @@ class ScaledInputNetwork(nn.Module):
 
     def __init__(self, network: nn.Module, dtype: torch.dtype) -> None:
         super().__init__()
-        self._network, self._dtype = network, dtype
+        self._network = network
+        self._dtype = dtype
 
     def forward(self, frames: Tensor) -> Tensor:
         """Return the network's outputs."""
@@ -113,7 +115,8 @@ class DynamicBatchNetwork(nn.Module):
 
     def __init__(self, network: nn.Module, batch_size: int) -> None:
         super().__init__()
-        self._network, self._batch_size = network, batch_size
+        self._network = network
+        self._batch_size = batch_size
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return the network's outputs."""

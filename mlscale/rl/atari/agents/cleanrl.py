@@ -159,10 +159,13 @@ def _load_flax_policy(path: Path, data: bytes, observation: str) -> SavedPolicy:
         saved = decode_flax_checkpoint(data)
     except ValueError as error:
         raise UserError(f"{path} is not a valid Flax checkpoint: {error}") from None
-    settings, actor = saved.get("args"), None
+    settings = saved.get("args")
+    actor = None
     torso = saved["model_weights"] if settings and "model_weights" in saved else saved
     if set(saved) == {"0", "1"}:  # PPO saves [args, params]; Flax stores lists as dicts
-        settings, torso, actor = None, saved["1"].get("0", {}), saved["1"].get("1", {})
+        settings = None
+        torso = saved["1"].get("0", {})
+        actor = saved["1"].get("1", {})
     layers = torso.get("params") if isinstance(torso, dict) else None
     if not isinstance(layers, dict) or "Dense_0" not in layers:
         raise UserError(

@@ -45,7 +45,8 @@ class FastPath:
     def __init__(
         self, split: SplitNetwork, run_network: Callable[[NDArray[np.uint8]], NDArray[Any]]
     ) -> None:
-        self._incremental, self._run_network = IncrementalNetwork(split), run_network
+        self._incremental = IncrementalNetwork(split)
+        self._run_network = run_network
         self._values_NA: NDArray[Any] = np.empty((0, 0))
         self._is_exact_N: NDArray[np.bool_] = np.empty(0, np.bool_)
         self._shape: tuple[int, ...] = ()
@@ -67,13 +68,15 @@ class FastPath:
                 cannot change the action.
         """
         if observations.shape != self._shape:
-            self._incremental, self._shape = IncrementalNetwork(self._split), observations.shape
+            self._incremental = IncrementalNetwork(self._split)
+            self._shape = observations.shape
             self._values_NA = np.full_like(self._run_network(observations), np.nan)
             self._is_exact_N = np.zeros(len(observations), np.bool_)
         try:
             with np.errstate(all="ignore"):
                 rows, values = self._incremental.update(observations)
-            self._values_NA[rows], self._is_exact_N[rows] = values, False
+            self._values_NA[rows] = values
+            self._is_exact_N[rows] = False
         except (RuntimeError, TypeError, ValueError):  # e.g. the head needs a fixed batch size
             self.is_enabled = False
             return self._run_network(observations)

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.saved_policy import SavedPolicy
     from mlscale.rl.atari.observations import ObservationSpec
 
-TORCH_EXPORT_SUFFIX, SB3_SUFFIX, CLEANRL_SUFFIX = ".pt2", ".zip", ".cleanrl_model"
+TORCH_EXPORT_SUFFIX = ".pt2"
+SB3_SUFFIX = ".zip"
+CLEANRL_SUFFIX = ".cleanrl_model"
 AGENT_FILE_SUFFIXES = (TORCH_EXPORT_SUFFIX, SB3_SUFFIX, CLEANRL_SUFFIX)
 
 

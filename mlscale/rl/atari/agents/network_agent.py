@@ -98,7 +98,8 @@ class NetworkAgent:
 
     def _run_network(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[Any]:
         """Return the network's (N, A) outputs, at the batch size of `merge_batches` if any."""
-        size, num_rows = self._network_batch_size, len(observations_NFHW)
+        size = self._network_batch_size
+        num_rows = len(observations_NFHW)
         if size is None or size == num_rows:
             return self._run_batch(observations_NFHW)
         batches = (
@@ -206,7 +207,8 @@ class PerEpisodeRng:
     def next(self) -> NDArray[Any]:
         """Return the next (N,) random numbers, one per environment."""
         for env_index in np.flatnonzero(self._used_N == RNG_BLOCK_STEPS):
-            rng, num_actions = self._generators[env_index], self._num_actions
+            rng = self._generators[env_index]
+            num_actions = self._num_actions
             self._blocks_NT[env_index] = (
                 rng.random(RNG_BLOCK_STEPS)
                 if num_actions is None

@@ -39,7 +39,8 @@ class LstmNetwork(nn.Module):
         self, encoder: nn.Module, lstm_weights: Mapping[str, Tensor], head: nn.Module
     ) -> None:
         super().__init__()
-        self._encoder, self._head = encoder, head
+        self._encoder = encoder
+        self._head = head
         self._lstm = nn.LSTM(
             input_size=lstm_weights["weight_ih_l0"].shape[1],
             hidden_size=lstm_weights["weight_hh_l0"].shape[1],

@@ -274,7 +274,8 @@ def choose_observation(
     Raises:
         UserError: The declarations conflict, or the observation is ambiguous or not supported.
     """
-    source, own = f"agent {entry.name!r}", get_declared_observation(agent)
+    source = f"agent {entry.name!r}"
+    own = get_declared_observation(agent)
     spec = resolve_observation(source, requested, entry.observation or own)
     if own and resolve_observation(source, requested, own) != spec:
         raise UserError(

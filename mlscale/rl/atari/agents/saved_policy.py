@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.observations import ObservationSpec
 
 # Stored in results as `protocol.describe_action_choice`, and compared when evaluations are pooled.
-GREEDY_ACTION_CHOICE, SAMPLED_ACTION_CHOICE = "the best", "drawn from the policy's probabilities"
+GREEDY_ACTION_CHOICE = "the best"
+SAMPLED_ACTION_CHOICE = "drawn from the policy's probabilities"
 
 
 class SavedPolicy(NamedTuple):

@@ -155,7 +155,8 @@ def _infer_algorithm(path: Path, data: Mapping[str, Any]) -> str:
 
 def _check_spaces(path: Path, data: Mapping[str, Any]) -> None:
     """Validate the observation and action spaces using the zip's plain-text metadata."""
-    observations, actions = data.get("observation_space") or {}, data.get("action_space") or {}
+    observations = data.get("observation_space") or {}
+    actions = data.get("action_space") or {}
     kind = str(observations.get(":type:", "")).strip("<>")
     if re.search(r"\.(Dict|Tuple|Discrete|MultiDiscrete|MultiBinary)'", kind):
         raise UserError(f"{path} must have a Box observation space, got {kind}")

@@ -121,9 +121,11 @@ def _split_graph(module: fx.GraphModule) -> SplitNetwork | None:
         chain.append(node := users[0])
 
     # Fold the scaling of the input into the first convolution.
-    position, scale = 1, 1.0
+    position = 1
+    scale = 1.0
     while (factor := _get_scale_factor(module, chain[position])) is not None:
-        position, scale = position + 1, scale * factor
+        position = position + 1
+        scale = scale * factor
     blocks: list[ConvBlock] = []
     ops = [_get_op(module, node) for node in chain]
     while ops[position : position + 2] == ["conv2d", "relu"]:
@@ -135,7 +137,8 @@ def _split_graph(module: fx.GraphModule) -> SplitNetwork | None:
     linear = None
     if ops[position + 1 : position + 2] == ["linear"] and ops[position] in FLATTEN_OPS:
         arguments = _read_arguments(module, chain[position + 1])
-        linear, position = _to_arrays(arguments["weight"], arguments["bias"]), position + 2
+        linear = _to_arrays(arguments["weight"], arguments["bias"])
+        position = position + 2
     return SplitNetwork(blocks, linear, wrap_torch_head(_extract_head(module, chain[:position])))
 
 
@@ -156,7 +159,8 @@ def _is_metadata(module: fx.GraphModule, node: fx.Node) -> bool:
 
 def _get_scale_factor(module: fx.GraphModule, node: fx.Node) -> float | None:
     """Return the constant that a node multiplies its input by, or None for any other operation."""
-    op, operands = _get_op(module, node), [*node.args[1:], *node.kwargs.values()]
+    op = _get_op(module, node)
+    operands = [*node.args[1:], *node.kwargs.values()]
     if op in CAST_OPS:
         dtypes = {operand for operand in operands if isinstance(operand, torch.dtype)}
         return 1.0 if dtypes <= {torch.float32} and len(node.all_input_nodes) == 1 else None

@@ -348,10 +348,8 @@ def _compute_game_metrics(
     score_G = np.array([runs_R.mean() for runs_R in runs])
     bounds_2G = _bootstrap_game_means(runs, resampling)
     broken_G = find_broken_records(score_G, refs.random, refs.record, ties)
-    values, bounds = (
-        _compute_normalized_scores(score_G, refs, clip),
-        _compute_normalized_scores(bounds_2G, refs, clip),
-    )
+    values = _compute_normalized_scores(score_G, refs, clip)
+    bounds = _compute_normalized_scores(bounds_2G, refs, clip)
     optional = {name: _nan_to_none(value_G) for name, value_G in values.items()}
     return tuple(
         GameMetrics(

@@ -43,7 +43,8 @@ def score_published_baselines(
 
     `skip` is the evaluated agent, if that is itself a published agent.
     """
-    scored, excluded = [], []
+    scored = []
+    excluded = []
     for agent in load_published_agents():
         if agent == skip:
             continue

@@ -68,7 +68,8 @@ def compute_area_taps(
     weights = np.zeros(indices.shape, np.float32)
     for target in range(target_size):
         start = target * scale
-        end, extent = start + scale, min(scale, source_size - start)
+        end = start + scale
+        extent = min(scale, source_size - start)
         last = min(math.floor(end), source_size - 1)
         first = min(math.ceil(start), last)
         overlaps = {
@@ -78,6 +79,7 @@ def compute_area_taps(
         }
         taps = [(index, overlap) for index, overlap in overlaps.items() if overlap > MIN_OVERLAP]
         for tap, (index, overlap) in enumerate(taps):
-            indices[tap:, target], weights[tap, target] = index, overlap / extent
+            indices[tap:, target] = index
+            weights[tap, target] = overlap / extent
     is_used = weights.any(axis=1)
     return indices[is_used], weights[is_used]

@@ -129,7 +129,8 @@ class AsyncAtariEnv:
             if not threaded and supports_inline(observation)
             else make_emulator(game, protocol, observation)
         )
-        self._observation, self._max_score = observation, max_score
+        self._observation = observation
+        self._max_score = max_score
         self._score = EpisodeScore(game, protocol)
         self._fire = FireResetOverride(game, protocol)
         self._reset_pool = resetter

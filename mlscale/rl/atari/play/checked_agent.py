@@ -39,7 +39,8 @@ class CheckedAgent:
     def __init__(self, agent: Agent, name: str, num_actions: int, batch_size: int) -> None:
         self._agent: Any = agent
         self._subject = f"agent {name!r}" if name else "the agent"
-        self._num_actions, self._batch_size = num_actions, batch_size
+        self._num_actions = num_actions
+        self._batch_size = batch_size
         self._is_episodic = isinstance(agent, EpisodicAgent)
         self.is_recurrent = isinstance(agent, RecurrentAgent)
         self._call(agent.reset, batch_size)

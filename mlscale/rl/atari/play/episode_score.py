@@ -90,16 +90,16 @@ class EpisodeScore:
     """
 
     def __init__(self, game: str, protocol: EvalProtocol) -> None:
-        self._modulus, self._overflow_score = (
-            SCORE_COUNTER_MODULUS.get(game),
-            OVERFLOW_SYMBOL_SCORES.get(game),
-        )
+        self._modulus = SCORE_COUNTER_MODULUS.get(game)
+        self._overflow_score = OVERFLOW_SYMBOL_SCORES.get(game)
         self._stuck_frames = protocol.stuck_frames
         self.begin()
 
     def begin(self) -> None:
         """Reset the score and frame count for a new episode."""
-        self.score, self.frames, self._last_reward_frame = 0, 0, 0
+        self.score = 0
+        self.frames = 0
+        self._last_reward_frame = 0
 
     def update(self, reward: int, frames: int) -> int:
         """Add a step's raw emulator reward and return it corrected for counter rollover.

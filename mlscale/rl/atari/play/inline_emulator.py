@@ -117,8 +117,11 @@ class InlineEmulator:
 
     def recv(self) -> tuple[NDArray[np.uint8], list[int], list[bool], list[bool], Any]:
         """Run one agent step; return the observation, reward, terminated, truncated and info."""
-        ale, action = self._ale, self._actions[self._action_index]
-        reward, terminated, truncated = 0, False, False
+        ale = self._ale
+        action = self._actions[self._action_index]
+        reward = 0
+        terminated = False
+        truncated = False
         for frames_left in reversed(range(self._protocol.frame_skip)):
             reward += ale.act(action)
             self._elapsed_frames += 1
@@ -132,7 +135,8 @@ class InlineEmulator:
         return observation, [reward], [terminated], [truncated], info
 
     def _observe(self) -> tuple[NDArray[np.uint8], Any]:
-        ale, stack = self._ale, self._stack[0]
+        ale = self._ale
+        stack = self._stack[0]
         for index in range(len(stack) - 1):  # one overlapping copy would need a temporary array
             stack[index] = stack[index + 1]
         if self._resizer is None:

@@ -165,7 +165,8 @@ def run_eval_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Run the unfinished episodes of one game and seed. Implements the engine's `WorkFunction`."""
-    game, seed = payload["game"], payload["seed"]
+    game = payload["game"]
+    seed = payload["seed"]
     protocol = EvalProtocol(**payload["protocol"])
     checkpoints = [Path(path) for path in payload["checkpoints"]]
 

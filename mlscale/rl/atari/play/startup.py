@@ -51,7 +51,8 @@ def import_torch_in_parallel() -> Iterator[None]:
                 start_worker_imports(uses_torch=True)
                 gc.disable()
 
-    watcher, gc_was_enabled = TorchImportWatcher(), gc.isenabled()
+    watcher = TorchImportWatcher()
+    gc_was_enabled = gc.isenabled()
     sys.meta_path.insert(0, watcher)
     try:
         yield

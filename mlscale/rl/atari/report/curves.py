@@ -39,7 +39,8 @@ def build_learning_curve_figures(
 
     `agents` lists all agents in the report, so that each keeps its color across figures.
     """
-    names, legend_height = [agent["agent"] for agent in agents], get_extra_legend_height(agents)
+    names = [agent["agent"] for agent in agents]
+    legend_height = get_extra_legend_height(agents)
     blocks = []
 
     # One aggregate figure per normalization

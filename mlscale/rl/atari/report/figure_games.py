@@ -93,7 +93,8 @@ def _plot_bars(
 ) -> list[Any]:
     from matplotlib.patches import Patch
 
-    reached, below = get_series_style(0).color, "#8fb8d6"
+    reached = get_series_style(0).color
+    below = "#8fb8d6"
     shown = [(y, value) for y, value in enumerate(values) if value >= span.floor]
     axes.barh(
         [y for y, _ in shown],

@@ -47,7 +47,8 @@ def plot_performance_profiles(
 ) -> None:
     """Plot the fraction of runs above each normalized score, with 95% confidence bands if any."""
     order = [agent["agent"] for agent in agents]
-    thresholds, scale = profiles["thresholds"], SCORE_SCALES[profiles["metric"]]
+    thresholds = profiles["thresholds"]
+    scale = SCORE_SCALES[profiles["metric"]]
     axes = figure.add_subplot()
     axes.set_xscale("log")
     handles = []
@@ -105,7 +106,8 @@ def plot_learning_efficiency(
 
 def _pad_axis_limits(axes: Axes, points: Sequence[tuple[float, float, int]]) -> None:
     """Widen the axis limits to leave room for the point labels."""
-    frames, values = [point[0] for point in points], [point[1] for point in points]
+    frames = [point[0] for point in points]
+    values = [point[1] for point in points]
     room = 10 ** max(1.0, 0.35 * math.log10(max(frames) / min(frames)))
     axes.set_xlim(min(frames) / room, max(frames) * room)
     low, high = min([0.0, *values]), max([*values, 0.01])
@@ -153,7 +155,8 @@ def spread_label_positions(values: Sequence[float], gap: float, lowest: float) -
     # Isotonic regression of value - k * gap: blocks that would overlap share their mean.
     blocks: list[tuple[float, int]] = []
     for k, value in enumerate(values):
-        mean, size = value - k * gap, 1
+        mean = value - k * gap
+        size = 1
         while blocks and blocks[-1][0] > mean:
             before, count = blocks.pop()
             mean = (before * count + mean * size) / (count + size)

@@ -188,7 +188,8 @@ def _build_card(title: str, agent: AgentScoreRow, name: str) -> MetricCard:
     def show(value: float | None) -> str:
         return format_fixed(value, 0) if is_count_aggregate(name) else format_percent(value)
 
-    aggregate, num_games = agent["aggregates"][name], count_aggregate_games(agent, name)
+    aggregate = agent["aggregates"][name]
+    num_games = count_aggregate_games(agent, name)
     is_gap = name.endswith("_gap")
     unit = "" if is_count_aggregate(name) else CARD_UNIT_LABELS[name.split("_")[0]]
     return MetricCard(
@@ -336,7 +337,8 @@ def _build_efficiency_figure(
 def _build_improvement_figure(
     run: Run, tables: Mapping[str, Any], scale: ScoreScale
 ) -> FigureBlock | None:
-    agents, pairs = tables["agents"], tables["improvement"]
+    agents = tables["agents"]
+    pairs = tables["improvement"]
     if not any(pair["probability"] is not None for pair in pairs):
         return None
     against = tables.get("improvement_against")

@@ -139,5 +139,6 @@ def _describe_agent_games(agent: AgentScoreRow) -> str:
         )
     if agent["without_record"]:
         game_list += f" (no record: {', '.join(agent['without_record'])})"
-    num_records, num_humans = len(agent["record_games"]), len(agent["hns_games"])
+    num_records = len(agent["record_games"])
+    num_humans = len(agent["hns_games"])
     return f"{num_records} for HWRNS, SABER and records, {num_humans} for HNS; {game_list}"

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 MIN_AXIS_RATIO = 1e-5
 """Smallest normalized score that extends the log axis (0.001%)."""
-MINOR_TICK_LENGTH_PT, MINOR_TICK_WIDTH_PT = 2.0, 0.6
+MINOR_TICK_LENGTH_PT = 2.0
+MINOR_TICK_WIDTH_PT = 0.6
 
 
 @dataclass(frozen=True, slots=True)

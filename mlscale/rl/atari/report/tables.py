@@ -173,7 +173,8 @@ def build_agents_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> So
 
     def cells(agent: AgentScoreRow) -> tuple[Cell, ...]:
         broken = agent["aggregates"].get("records_broken", {"value": None, "ci95": None})
-        frames, efficiency = agent["frames"], agent["learning_efficiency"] or {}
+        frames = agent["frames"]
+        efficiency = agent["learning_efficiency"] or {}
         return (
             agent["agent"],
             broken["value"],

@@ -91,7 +91,8 @@ class ScoreAccumulator:
     """Accumulates score rows by run and training step, and detects duplicate rows."""
 
     def __init__(self) -> None:
-        self._seeds, self._frames = _IntegerEncoder(), _IntegerEncoder()
+        self._seeds = _IntegerEncoder()
+        self._frames = _IntegerEncoder()
         self._parts: list[tuple[NDArray[Any], ...]] = []
         self._num_pending = self._num_merged = 0
         self._row_keys = array.array("Q")
@@ -104,7 +105,8 @@ class ScoreAccumulator:
             TooManySeedsOrStepsError: More than `MAX_DISTINCT_SEEDS_OR_STEPS` distinct seeds or
                 frames.
         """
-        seed_R, frames_R = self._seeds.encode(rows.seeds), self._frames.encode(rows.frames)
+        seed_R = self._seeds.encode(rows.seeds)
+        frames_R = self._frames.encode(rows.frames)
         for quantity, codes in (("seeds", self._seeds), ("training steps", self._frames)):
             if len(codes.code_by_value) > MAX_DISTINCT_SEEDS_OR_STEPS:
                 raise TooManySeedsOrStepsError(
@@ -158,7 +160,8 @@ class ScoreAccumulator:
         self._merge()
         if not self._parts:
             return
-        (keys, sums, counts), num_games = self._parts[0], len(get_benchmark_games())
+        keys, sums, counts = self._parts[0]
+        num_games = len(get_benchmark_games())
         seeds = np.array(list(self._seeds.code_by_value), np.int64)
         frames = np.array(list(self._frames.code_by_value), np.int64)
         bits = MAX_DISTINCT_SEEDS_OR_STEPS - 1
@@ -167,7 +170,8 @@ class ScoreAccumulator:
         frames_K = frames[keys.astype(np.int64) & bits]
         for k in np.lexsort((frames_K, seed_K, pair_K)):
             agent, game = divmod(int(pair_K[k]), num_games)
-            mean, count = float(sums[k] / counts[k]), int(counts[k])
+            mean = float(sums[k] / counts[k])
+            count = int(counts[k])
             yield MeanScoreAtStep(agent, game, int(seed_K[k]), int(frames_K[k]), mean, count)
 
 
@@ -230,7 +234,8 @@ def accumulate_table_scores(
     """
     num_bytes = table.text.path.stat().st_size if table.text else 0
     if layout.long is not None and num_bytes >= MIN_COLUMNAR_READ_BYTES:
-        agents, totals = AgentNameEncoder(table), ScoreAccumulator()
+        agents = AgentNameEncoder(table)
+        totals = ScoreAccumulator()
         try:
             for rows in _read_columnar_batches(table, layout.long, agents, cells):
                 cells.rollovers.add(rows.games, rows.scores)
@@ -239,7 +244,8 @@ def accumulate_table_scores(
             pass  # the row-by-row reader handles irregular rows and reports errors
         else:
             return agents.get_names(), totals
-    agents, totals = AgentNameEncoder(table), ScoreAccumulator()
+    agents = AgentNameEncoder(table)
+    totals = ScoreAccumulator()
     for _, rows in iter_row_batches(layout, agents):
         cells.rollovers.add(rows.games, rows.scores)
         totals.add(rows)

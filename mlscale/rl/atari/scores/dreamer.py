@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.scores.cells import CellParser
 
 DREAMER_COLUMNS = ("task", "method", "seed", "xs", "ys")
-DREAMER_LOG_FILE, DREAMER_SCORE_TAG = "scores.jsonl", "episode/score"
+DREAMER_LOG_FILE = "scores.jsonl"
+DREAMER_SCORE_TAG = "episode/score"
 
 
 def read_dreamer_layout(table: InputTable, cells: CellParser) -> TableLayout:
@@ -34,7 +35,8 @@ def read_dreamer_layout(table: InputTable, cells: CellParser) -> TableLayout:
                 continue
             if not (isinstance(xs, list) and isinstance(ys, list) and len(xs) == len(ys)):
                 raise table.error("xs and ys must be lists of equal length", line=line)
-            agent, seed = clean_name(method), cells.parse_int("seed", seed_cell, line)
+            agent = clean_name(method)
+            seed = cells.parse_int("seed", seed_cell, line)
             points: dict[int, list[float]] = {}
             for x, y in zip(xs, ys, strict=True):
                 if (score := cells.parse_score(y, line)) is not None:

@@ -113,7 +113,8 @@ def _parse_events(file: Path, event_type: Any, notes: list[str]) -> Iterator[Any
                         checksums[length] = masked_crc32c(header[:8])
                     if checksum != checksums[length]:
                         raise UserError(corrupt)
-                    data, footer = stream.read(length), stream.read(_CHECKSUM.size)
+                    data = stream.read(length)
+                    footer = stream.read(_CHECKSUM.size)
                 if len(header) < _HEADER.size or len(footer) < _CHECKSUM.size:
                     notes.append("the last record is truncated; the run may be unfinished")
                     return

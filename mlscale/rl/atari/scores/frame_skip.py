@@ -42,7 +42,8 @@ def infer_monitor_frame_skip(env_id: str, settings: Mapping[str, Any]) -> int | 
         env_id: The environment ID in the monitor file's header. `VecMonitor` saves none.
         settings: The run's saved settings, whose `env_kwargs` can override the ID's frame skip.
     """
-    frame_skip, env_kwargs = infer_env_frame_skip(env_id), settings.get("env_kwargs")
+    frame_skip = infer_env_frame_skip(env_id)
+    env_kwargs = settings.get("env_kwargs")
     if frame_skip is None or not isinstance(env_kwargs, dict) or "frameskip" not in env_kwargs:
         return frame_skip
     saved = str(env_kwargs["frameskip"])

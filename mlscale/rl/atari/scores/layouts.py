@@ -173,7 +173,8 @@ def _read_game_columns_layout(
 ) -> TableLayout:
     """Read a wide table with one column per game and one row per agent or seed."""
     agent_index = roles.get("agent", 0 if 0 not in (*games, *roles.values()) else None)
-    steps, seed_index = _find_step_column(roles), roles.get("seed")
+    steps = _find_step_column(roles)
+    seed_index = roles.get("seed")
     used = {agent_index, seed_index, steps and steps[1], *games}
     unused = tuple(index for index in range(len(table.names)) if index not in used)
     statistics = find_statistic_names(table.names)
@@ -189,7 +190,8 @@ def _read_game_columns_layout(
             agent = "" if agent_index is None else clean_name(row[agent_index])
             seed = 0 if seed_index is None else cells.parse_int("seed", row[seed_index], line)
             for index, name in games.items():
-                game, score = cells.parse_game(name, line), cells.parse_score(row[index], line)
+                game = cells.parse_game(name, line)
+                score = cells.parse_score(row[index], line)
                 frames = UNKNOWN_FRAMES
                 if steps:
                     frames = cells.parse_frames(steps[0], row[steps[1]], line, name)
@@ -203,8 +205,10 @@ def _read_agent_columns_layout(
     table: InputTable, cells: CellParser, roles: dict[str, int], others: list[int]
 ) -> TableLayout:
     """Read a wide table with one column per agent and one row per game or seed."""
-    game_index, seed_index = roles.get("game", 0), roles.get("seed")
-    others, steps = [index for index in others if index != game_index], _find_step_column(roles)
+    game_index = roles.get("game", 0)
+    seed_index = roles.get("seed")
+    others = [index for index in others if index != game_index]
+    steps = _find_step_column(roles)
     names = {index: clean_name(table.names[index]) for index in find_numeric_columns(table, others)}
     has_normalized = any(map(NORMALIZED_SCORE_PATTERN.fullmatch, names.values()))
     statistics = find_statistic_names(names.values())

@@ -74,7 +74,8 @@ def read_sb3_evaluations(path: Path) -> InputTable:
     """
     try:
         with np.load(path, allow_pickle=False) as saved:
-            steps, returns = saved["timesteps"].tolist(), saved["results"].tolist()
+            steps = saved["timesteps"].tolist()
+            returns = saved["results"].tolist()
         rows = [
             (step, score) for step, scores in zip(steps, returns, strict=True) for score in scores
         ]
@@ -236,12 +237,11 @@ def _read_episodes(
     episodes: list[tuple[float, int, float]] = []
     last_start = max(header.get("t_start", 0.0) for header in headers)
     for table, header in zip(tables, headers, strict=True):
-        parser, end_time = CellParser(table), None
+        parser = CellParser(table)
+        end_time = None
         for line, row in table.rows():
-            length, score = (
-                parser.parse_int("length", row[1], line),
-                parser.parse_score(row[0], line),
-            )
+            length = parser.parse_int("length", row[1], line)
+            score = parser.parse_score(row[0], line)
             end_time = header.get("t_start", 0.0) + (
                 table.parse_number(row[2], "time", line) or 0.0
             )

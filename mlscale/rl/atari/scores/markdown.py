@@ -115,7 +115,8 @@ def read_markdown_table(
         )
     if number is not None and number > len(candidates):
         raise UserError(f"{text.name}: --table {number} not found", f"score tables: {listing}")
-    table, notes = candidates[(number or 1) - 1], text.notes
+    table = candidates[(number or 1) - 1]
+    notes = text.notes
     if len(tables) > 1:
         notes += (f"{text.name}: of {len(tables)} tables, only that at {table.location} is read",)
     return _to_input_table(table, text.name, notes)
@@ -149,7 +150,8 @@ def _parse_tables(lines: list[str]) -> list[_MarkdownTable]:
 
     tokens = MarkdownIt().enable(["table", "strikethrough"]).parse("\n".join(lines))
     tables: list[_MarkdownTable] = []
-    heading, line = "", 0
+    heading = ""
+    line = 0
     cells: list[str] = []
     for token, content in itertools.pairwise(tokens):
         if token.type == "heading_open":
@@ -157,7 +159,8 @@ def _parse_tables(lines: list[str]) -> list[_MarkdownTable]:
         elif token.type == "table_open":
             tables.append(_MarkdownTable(heading))
         elif token.type == "tr_open" and token.map:
-            line, cells = token.map[0], []
+            line = token.map[0]
+            cells = []
         elif token.type in ("th_open", "td_open"):
             cells.append(_render_cell(content))
         elif token.type == "tr_close" and "|" in lines[line]:  # otherwise prose below the table
@@ -194,7 +197,8 @@ def _get_tag(token: Token) -> str:
 
 def _render_text(tokens: Sequence[Token]) -> str:
     """Return the text without emphasis, link targets, images, HTML tags and deleted text."""
-    parts, is_deleted = [], False
+    parts = []
+    is_deleted = False
     for token in tokens:
         tag = _get_tag(token)
         if tag.lstrip("/") in ("s", "del", "strike"):

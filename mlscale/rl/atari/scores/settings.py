@@ -188,7 +188,8 @@ def _scan_large_table(
     cells: CellParser, layout: TableLayout, names: Mapping[int, str]
 ) -> dict[int, set[tuple[str, int, str]]]:
     """Return each column's distinct (agent, game, cell), without reading the table row by row."""
-    table, roles = cells.table, layout.long
+    table = cells.table
+    roles = layout.long
     is_large = (
         table.text is not None
         and table.text.path.stat().st_size >= accumulate.MIN_COLUMNAR_READ_BYTES

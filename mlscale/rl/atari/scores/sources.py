@@ -223,7 +223,8 @@ def _make_source(files: list[Path], root: Path | None) -> ScoreSource:
         return ScoreSource(files=files, name=parse_score_path(first, root))
     directory = first.parent
     if first.name == "progress.csv" and is_rllib_trial(directory):
-        directory, root = directory.absolute(), root and root.absolute()
+        directory = directory.absolute()
+        root = root and root.absolute()
         root = directory.parent if root in (None, directory) else root
         directory = directory.with_name(normalize_trial_name(directory.name))
     name = parse_score_path(directory, root, is_log=True)

@@ -304,10 +304,8 @@ def _reject_duplicate_rows(
     """Reread the table to confirm suspected duplicate rows, and report the first pair."""
     suspects = totals.find_duplicate_keys()
     for start in range(0, len(suspects), MAX_DUPLICATE_CANDIDATES):
-        candidates, agents = (
-            suspects[start : start + MAX_DUPLICATE_CANDIDATES],
-            AgentNameEncoder(table),
-        )
+        candidates = suspects[start : start + MAX_DUPLICATE_CANDIDATES]
+        agents = AgentNameEncoder(table)
         seen: dict[tuple[Any, ...], ScoreEntry] = {}
         for chunk, rows in iter_row_batches(layout, agents):
             for index in np.flatnonzero(np.isin(totals.encode_row_keys(rows), candidates)):
@@ -328,7 +326,8 @@ def _make_duplicate_error(
     )
     hint = "add a seed column for multiple seeds, or an episode column for multiple episodes"
     if layout.has_episodes:
-        subject, hint = f"{subject}, episode {entry.episode}", "remove one of them"
+        subject = f"{subject}, episode {entry.episode}"
+        hint = "remove one of them"
     different = [
         f"column {name!r}"
         for index in layout.unused

@@ -54,7 +54,8 @@ class NumpyQFunction:
     """Evaluates an Atari Q-network on NumPy frames, without gradients."""
 
     def __init__(self, network: AtariQNetwork, device: str) -> None:
-        self._network, self._device = network, device
+        self._network = network
+        self._device = device
 
     def __call__(self, frames_LFHW: NDArray[Any]) -> NDArray[np.float32]:
         """Compute the Q-values (L, A) of uint8 frames (L, 4, 84, 84)."""
@@ -76,7 +77,8 @@ def make_replay_components(
     Raises:
         UserError: The replay buffer does not fit in memory.
     """
-    learn, seed = config.learn, config.seed
+    learn = config.learn
+    seed = config.seed
     replay = FrameReplayBuffer(
         learn.replay_steps,
         config.lanes,

@@ -88,7 +88,8 @@ def compute_knn_distance(
     There must be at least one recent latent. All are used if there are fewer than `num_neighbors`.
     """
     mean_D = recent_FD.mean(axis=0)  # centering reduces cancellation error below
-    r_FD, y_ND = recent_FD - mean_D, x_ND - mean_D
+    r_FD = recent_FD - mean_D
+    y_ND = x_ND - mean_D
     squares_NF = y_ND @ (-2.0 * r_FD).T
     squares_NF += np.einsum("fd,fd->f", r_FD, r_FD)
     squares_NF += np.einsum("nd,nd->n", y_ND, y_ND)[:, None]

@@ -64,7 +64,9 @@ class SyncEmulator:
         rom: Any = roms.get_rom_path(game)
         self._ale.loadROM(rom)
         self._score = EpisodeScore(game, protocol)
-        self._action, self._lives, self._length = NOOP_ACTION, 0, 0
+        self._action = NOOP_ACTION
+        self._lives = 0
+        self._length = 0
 
     def begin(self, num_noops: int, screen_HW: NDArray[np.uint8]) -> None:
         """Reset the game, run `num_noops` no-ops, and write the first screen to `screen_HW`."""
@@ -73,7 +75,9 @@ class SyncEmulator:
             self._ale.act(NOOP_ACTION)
         self._ale.getScreenGrayscale(screen_HW)
         self._score.begin()
-        self._action, self._lives, self._length = NOOP_ACTION, self._ale.lives(), 0
+        self._action = NOOP_ACTION
+        self._lives = self._ale.lives()
+        self._length = 0
 
     def step(
         self, action: int, is_sticky: Sequence[bool], screens_2HW: NDArray[np.uint8]
@@ -85,7 +89,9 @@ class SyncEmulator:
             is_sticky: For each frame, whether the previous action is repeated instead.
             screens_2HW: (2, H, W) output array, not written after game over.
         """
-        ale, reward, terminated = self._ale, 0, False
+        ale = self._ale
+        reward = 0
+        terminated = False
         for frame, repeats_action in enumerate(is_sticky, start=1 - len(is_sticky)):
             if not repeats_action:
                 self._action = action
@@ -121,7 +127,8 @@ class SyncEmulator:
         """
         from ale_py import ALEState
 
-        self._action, self._lives = state["action"], state["lives"]
+        self._action = state["action"]
+        self._lives = state["lives"]
         self._length = state["length"]
         self._score.load_state_dict(state["score"])
         try:
@@ -181,7 +188,8 @@ class EmulatorShard:
 
     def _downscale(self, screens_LHW: NDArray[np.uint8]) -> NDArray[np.uint8]:
         """Downscale screens to (L, S, S) by area averaging."""
-        height, size = SCREEN_SHAPE[0], len(self._rows_SH)
+        height = SCREEN_SHAPE[0]
+        size = len(self._rows_SH)
         if height % size:
             rows_LSW = self._rows_SH @ screens_LHW.astype(np.float32)
         else:  # summing whole rows is faster

@@ -54,11 +54,15 @@ class AsyncEmulator:
         self._score = EpisodeScore(game, protocol)
         self._seed = seed
         self._action_1 = np.zeros(1, np.int64)
-        self.segment, self.started_at, self.steps = 0, 0, 0
+        self.segment = 0
+        self.started_at = 0
+        self.steps = 0
 
     def begin(self, segment: int, step: int) -> NDArray[np.uint8]:
         """Reseed the emulator for a segment that starts at `step`; return the first observation."""
-        self.segment, self.started_at, self.steps = segment, step, step
+        self.segment = segment
+        self.started_at = step
+        self.steps = step
         seed_1 = np.array([derive_seed(self._seed, segment)])
         return self._start_episode(*self._env.reset(seed=seed_1))
 
@@ -72,7 +76,8 @@ class AsyncEmulator:
         self, observation_1FHW: NDArray[np.uint8], info: dict[str, Any]
     ) -> NDArray[np.uint8]:
         self._score.begin()
-        self._length, self._lives = 0, int(info["lives"][0])
+        self._length = 0
+        self._lives = int(info["lives"][0])
         first_FHW: NDArray[np.uint8] = observation_1FHW[0]
         return first_FHW
 
@@ -136,7 +141,8 @@ class AtariVectorEnv:
         self, a_L: NDArray[np.int64], active_L: NDArray[np.bool_] | None = None
     ) -> VectorEnvStep:
         """Step the environments with action indices (L,); only those in `active_L`, if given."""
-        step, emulators = self._step, self.emulators
+        step = self._step
+        emulators = self.emulators
         active = range(len(emulators)) if active_L is None else np.flatnonzero(active_L).tolist()
         step.s_tm1_LD[:] = self.states_LFHW
         step.terminated_L[:] = step.truncated_L[:] = self.lost_L[:] = False
@@ -147,7 +153,8 @@ class AtariVectorEnv:
             state, reward, terminated, truncated, lost = emulators[index].receive()
             step.s_t_LD[index] = state
             step.r_t_L[index] = np.sign(reward)
-            step.terminated_L[index], step.truncated_L[index] = terminated, truncated
+            step.terminated_L[index] = terminated
+            step.truncated_L[index] = truncated
             self.lost_L[index] = lost
             if terminated or truncated:
                 step.ended.append(
@@ -181,11 +188,15 @@ class FrameCollector(ExperienceCollector):
         *,
         lives_end: bool = False,
     ) -> None:
-        self._emulators, self._replay, self._report = emulators, replay, report
-        self.buffer, self.states = replay, emulators.states_LFHW
+        self._emulators = emulators
+        self._replay = replay
+        self._report = report
+        self.buffer = replay
+        self.states = emulators.states_LFHW
         self._lost_L = emulators.lost_L if lives_end else None
         self._actions = bytearray()  # of rows from `_first_row` on, L bytes each
-        self._first_row, self._num_rows = 0, 0
+        self._first_row = 0
+        self._num_rows = 0
         self._segments = [
             [(0, 0)] for _ in emulators.emulators
         ]  # (index, first row) of each segment
@@ -202,10 +213,8 @@ class FrameCollector(ExperienceCollector):
         self._actions += a_L.astype(np.uint8).tobytes()
         self._num_rows += 1
         for ended in step.ended:
-            emulator, segments = (
-                self._emulators.emulators[ended.env_index],
-                self._segments[ended.env_index],
-            )
+            emulator = self._emulators.emulators[ended.env_index]
+            segments = self._segments[ended.env_index]
             if emulator.segment != segments[-1][0]:
                 segments.append((emulator.segment, emulator.started_at))
 
@@ -260,7 +269,8 @@ class FrameCollector(ExperienceCollector):
 
         The transitions of the other environments are never sampled.
         """
-        emulators, row = self._emulators, self._num_rows
+        emulators = self._emulators
+        row = self._num_rows
         for index in np.flatnonzero(starts_L == row):
             segment, _ = self._segments[index][0]
             emulators.states_LFHW[index] = emulators.emulators[index].begin(segment, row)

@@ -46,7 +46,8 @@ class GameEvaluation:
 
     def to_manifest_entry(self, agent: str) -> dict[str, Any]:
         """Build the manifest's evaluation entry: score, confidence interval and settings."""
-        config, environment = self.stored.config, self.stored.result["environment"]
+        config = self.stored.config
+        environment = self.stored.result["environment"]
         settings = {name: config[name] for name in EVAL_SCORE_SETTINGS if name in config}
         replayed = EvalConfig(agent=agent, games=self.game, **settings)
         mean, ci95 = compute_mean_score(self.scores_E)

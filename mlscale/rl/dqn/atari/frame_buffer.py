@@ -124,7 +124,8 @@ class FrameReplayBuffer(BaseReplayBuffer):
             lost_L: (L,) whether a lost life ends the return, while the episode and its frame stack
                 continue. Default: never.
         """
-        steps, num_envs = self.steps, self.steps.num_envs
+        steps = self.steps
+        num_envs = self.steps.num_envs
         row = steps.num_added_rows % steps.num_rows
         next_row = (row + 1) % steps.num_rows
         for env_index in np.flatnonzero(steps.truncated_TL[row]):  # flags of the overwritten step

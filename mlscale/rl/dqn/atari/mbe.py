@@ -100,9 +100,13 @@ class LatentExplorer(ExplorationStrategy):
         hold_steps: int,
         rng: np.random.Generator,
     ) -> None:
-        self._num_actions, self._latents = num_actions, latents
-        self._dynamics, self._density, self._config = dynamics, density, config
-        self._hold_steps, self._rng = hold_steps, rng
+        self._num_actions = num_actions
+        self._latents = latents
+        self._dynamics = dynamics
+        self._density = density
+        self._config = config
+        self._hold_steps = hold_steps
+        self._rng = rng
         self._visited = EmaMeanStd(num_features, VISITED_STATS_DECAY)
         self._num_due = 0  # pending updates; always 0 at a checkpoint, which follows `learn`
 
@@ -144,7 +148,8 @@ class LatentExplorer(ExplorationStrategy):
         if not len(index_N):
             return
         batch = buffer.take(np.resize(index_N, config.batch), n_step=self._hold_steps)
-        z_tm1_BD, z_t_BD = self._latents.encode(batch.s_tm1_BD), self._latents.encode(batch.s_t_BD)
+        z_tm1_BD = self._latents.encode(batch.s_tm1_BD)
+        z_t_BD = self._latents.encode(batch.s_t_BD)
         self._dynamics.fit(z_tm1_BD, batch.a_tm1_B, z_t_BD)
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -210,7 +215,8 @@ class LatentDynamics:
         """
         import torch
 
-        z_BD, next_BD = z_tm1_BD.detach().numpy(), z_t_BD.detach().numpy()
+        z_BD = z_tm1_BD.detach().numpy()
+        next_BD = z_t_BD.detach().numpy()
         with np.errstate(invalid="ignore", over="ignore"):  # detected in the loss below
             latents = self._latents.with_batch(z_BD)
             changes_BD = (next_BD - z_BD) / latents.std
@@ -225,7 +231,8 @@ class LatentDynamics:
         if not math.isfinite(value):
             raise WorkFailed(f"the latent dynamics model diverged: its loss became {value}")
         self._adam.step(torch.autograd.grad(loss, list(self._network.parameters())))
-        self._latents, self._changes = latents, changes
+        self._latents = latents
+        self._changes = changes
         return value
 
     def predict(self, z_LD: FloatArray) -> FloatArray:
@@ -233,7 +240,8 @@ class LatentDynamics:
 
         Before the first update, the prediction equals the input.
         """
-        weights, latents = self._weights, self._latents
+        weights = self._weights
+        latents = self._latents
         x_LD = (z_LD - latents.mean) / latents.std
         of_latent_LH = x_LD @ weights["of_latent.weight"].T + weights["of_latent.bias"]
         hidden_LAH = of_latent_LH[:, None] + weights["of_action.weight"]

@@ -47,7 +47,8 @@ def estimate_training(
     yield estimate_torch_threads(config.threads)
     yield Allocation("the emulators", config.lanes * EMULATOR_BYTES, ("lanes",))
     if config.learner == "parallel":
-        batch_size, key = min(config.rollout.batch, config.steps_at_once), "rollout.batch"
+        batch_size = min(config.rollout.batch, config.steps_at_once)
+        key = "rollout.batch"
         yield from _estimate_rollout(config)
     else:
         batch_size = config.learn.batch if config.learn.batch <= config.steps else 0
@@ -84,7 +85,8 @@ def _estimate_replay_learner(config: AtariAgentConfig, batch_size: int) -> Itera
 
 
 def _estimate_mbe(config: AtariAgentConfig) -> list[Allocation]:
-    mbe, num_features = config.mbe, ENCODER_SPECS[config.network].num_features
+    mbe = config.mbe
+    num_features = ENCODER_SPECS[config.network].num_features
     # A checkpoint copies the whole window, even if it is not filled.
     window_bytes = mbe.window * FLOAT32_BYTES * num_features
     num_params = count_mlp_parameters(num_features, mbe.hidden, num_features)

@@ -56,8 +56,10 @@ class AtariQNetwork(nn.Module):
         channels_last: bool = False,
     ) -> None:
         super().__init__()
-        self.encoder, self.head = encoder, head
-        self._bfloat16, self._channels_last = bfloat16, channels_last
+        self.encoder = encoder
+        self.head = head
+        self._bfloat16 = bfloat16
+        self._channels_last = channels_last
 
     @property
     def training_head(self) -> nn.Module:
@@ -385,7 +387,8 @@ class FeatureExtractor:
     """
 
     def __init__(self, network: AtariQNetwork, device: str = "cpu") -> None:
-        self._network, self._device = network, device
+        self._network = network
+        self._device = device
 
     def encode(self, frames_NFHW: Tensor) -> Tensor:
         """Encode a tensor of uint8 frames as latents (N, D) on the CPU."""

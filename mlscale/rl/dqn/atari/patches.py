@@ -123,7 +123,8 @@ class DeduplicatedQFunction:
     def __call__(self, index_B: Tensor) -> Tensor:
         """Compute the training outputs (B, A, ...) of the rollout states at the indices (B,)."""
         # Work backward from the second convolution to find the patches that this batch needs.
-        pixels, features = self._pixels, self._features
+        pixels = self._pixels
+        features = self._features
         needed_U, rows_BHW = _unique_with_inverse(
             features.ids_NHW[index_B.numpy()], len(features.content_UK)
         )
@@ -151,7 +152,8 @@ class DeduplicatedFirstLayerQFunction:
 
     def __init__(self, network: AtariQNetwork, frames_NFHW: Tensor) -> None:
         layers: list[Any] = list(network.encoder.children())
-        self._conv, self._rest = layers[0], [*layers[1:], network.training_head]
+        self._conv = layers[0]
+        self._rest = [*layers[1:], network.training_head]
         self._pixels = _find_distinct_pixel_patches(frames_NFHW, self._conv)
 
     def __call__(self, index_B: Tensor) -> Tensor:
@@ -204,7 +206,8 @@ class _GatherRows(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, table_UC: Tensor, rows: Index) -> Tensor:
-        ctx.rows, ctx.num_rows = rows.ravel(), len(table_UC)
+        ctx.rows = rows.ravel()
+        ctx.num_rows = len(table_UC)
         return nn.functional.embedding(torch.from_numpy(rows), table_UC)
 
     @staticmethod

@@ -74,7 +74,8 @@ class SyncAtariVectorEnv:
         num_processes: int = 1,
     ) -> None:
         self.action_ids = get_protocol_actions(game, protocol)
-        self._protocol, self._rng = protocol, make_rng(seed, "emulators")
+        self._protocol = protocol
+        self._rng = make_rng(seed, "emulators")
         seeds = [derive_seed(seed, "env", env_index) for env_index in range(num_envs)]
         num_shards = min(num_processes, num_envs)
         bounds = [num_envs * index // num_shards for index in range(num_shards + 1)]
@@ -150,7 +151,8 @@ class SyncAtariVectorEnv:
         """Return the emulator states, observations and RNG state for a checkpoint."""
         import torch
 
-        tensors, states = {"stacks": torch.from_numpy(self.states.copy())}, []
+        tensors = {"stacks": torch.from_numpy(self.states.copy())}
+        states = []
         saved = itertools.chain(*self._call_shards("state_dict"))
         for env_index, (emulator_bytes, state) in enumerate(saved):
             tensors[f"emulator/{env_index}"] = torch.frombuffer(

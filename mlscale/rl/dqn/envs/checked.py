@@ -56,7 +56,8 @@ class CheckedEnv:
     """
 
     def __init__(self, factory: EnvFactory, render_mode: str | None = None) -> None:
-        self.env, self.name = factory(render_mode), factory.config.env
+        self.env = factory(render_mode)
+        self.name = factory.config.env
         self._directory = factory.directory
         core = self.env.unwrapped
         self.is_custom = ":" in self.name or not type(core).__module__.startswith("gymnasium.")
@@ -103,7 +104,8 @@ class CheckedEnv:
         """
         if self.is_custom:
             self._seed_other_generators(seed)
-        self.length, self.is_success = 0, None
+        self.length = 0
+        self.is_success = None
         result = self._call("reset", lambda: self.env.reset(seed=seed))
         is_pair = isinstance(result, SEQUENCE_TYPES) and len(result) == 2
         if not is_pair or not isinstance(result[1], dict | None):

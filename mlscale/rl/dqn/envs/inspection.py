@@ -66,7 +66,8 @@ def inspect_environment(config: EnvConfig, run: Run, directory: Path | None = No
     try:
         with seed_global_rngs(PROBE_SEED):
             with contextlib.closing(CheckedEnv(factory)) as env:
-                first, repeated = _hash_episode(env), _hash_episode(env)
+                first = _hash_episode(env)
+                repeated = _hash_episode(env)
                 spec = env.env.unwrapped.spec
                 info = EnvInfo(
                     obs_dim=env.flattener.obs_dim,

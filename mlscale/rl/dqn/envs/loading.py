@@ -50,7 +50,8 @@ class EnvFactory:
     """
 
     def __init__(self, config: EnvConfig, directory: Path | None = None) -> None:
-        self.config, self.directory = config, directory
+        self.config = config
+        self.directory = directory
         with self._loading():
             if is_file_reference(config.env):
                 self._create = load_user_function(config.env, "--env")

@@ -60,7 +60,8 @@ class UniformExplorer(ExplorationStrategy):
     """Explores with uniformly random actions."""
 
     def __init__(self, num_actions: int, rng: np.random.Generator) -> None:
-        self._num_actions, self._rng = num_actions, rng
+        self._num_actions = num_actions
+        self._rng = rng
 
     def act(self, s_LD: NDArray[np.float32]) -> NDArray[np.int64]:
         """Return a random action (L,) for each state (L, D)."""

@@ -51,8 +51,10 @@ class ObservationBasis:
         self._num_pending = 0
         self._changed: list[int] = []  # values that were constant at the last refresh
         # The sums are over offsets from the first state, which keeps constants exactly zero.
-        self._origin_D, self._max_abs_D = np.zeros(obs_dim), np.zeros(obs_dim)
-        self._sums_D, self._squares_D = np.zeros(obs_dim), np.zeros(obs_dim)
+        self._origin_D = np.zeros(obs_dim)
+        self._max_abs_D = np.zeros(obs_dim)
+        self._sums_D = np.zeros(obs_dim)
+        self._squares_D = np.zeros(obs_dim)
         self._constant: IndexArray = np.arange(obs_dim)
         self._tracked: IndexArray = np.zeros(0, np.int64)
         self._products_TT = np.zeros((0, 0))
@@ -60,7 +62,8 @@ class ObservationBasis:
 
     def select_all(self) -> None:
         """Put every value in the basis, for observations that are known to be independent."""
-        self.columns, self._whitening = np.arange(len(self._origin_D)), None
+        self.columns = np.arange(len(self._origin_D))
+        self._whitening = None
         self._constant = self._constant[:0]
 
     def add(self, s_ND: NDArray[np.float32]) -> None:
@@ -98,7 +101,8 @@ class ObservationBasis:
         """
         if self._whitening is None:
             positions = np.flatnonzero(np.isin(self._tracked, self.columns))
-            tracked, std_D = self._tracked[positions], self._compute_std()
+            tracked = self._tracked[positions]
+            std_D = self._compute_std()
             inverse_KK = _invert_cholesky(self._compute_correlation()[np.ix_(positions, positions)])
             others = np.setdiff1d(self.columns, tracked)
             self._whitening = tracked, (inverse_KK / std_D[tracked]).T, others, std_D[others]
@@ -116,7 +120,9 @@ class ObservationBasis:
         s_ND = np.concatenate(self._pending)
         offsets_ND = s_ND - self._origin_D
         self._count += len(s_ND)
-        self._pending, self._num_pending, self._whitening = [], 0, None
+        self._pending = []
+        self._num_pending = 0
+        self._whitening = None
         np.maximum(self._max_abs_D, np.abs(s_ND).max(axis=0), out=self._max_abs_D)
         is_new_D = self._squares_D == 0
         self._sums_D += offsets_ND.sum(axis=0)
@@ -190,12 +196,16 @@ class ObservationBasis:
         def read(name: str) -> NDArray[Any]:
             return tensors[f"basis/{name}"].numpy().copy()
 
-        self.columns, self._constant = read("columns"), read("constant")
-        self._tracked, self._products_TT = read("tracked"), read("products")
+        self.columns = read("columns")
+        self._constant = read("constant")
+        self._tracked = read("tracked")
+        self._products_TT = read("products")
         self._origin_D, self._max_abs_D, self._sums_D, self._squares_D = read("statistics")
-        self._pending, self._whitening = [read("pending")], None
+        self._pending = [read("pending")]
+        self._whitening = None
         self._num_pending = len(self._pending[0])
-        self._count, self._changed = int(read("count")[0]), read("changed").tolist()
+        self._count = int(read("count")[0])
+        self._changed = read("changed").tolist()
         if not self._num_pending:
             self._pending.clear()
 
@@ -216,7 +226,8 @@ def find_independent_values(
     """
     # Gram-Schmidt: row i of `inverse` holds the coefficients of the i-th orthonormal direction.
     order = np.concatenate([basis_K, candidates_R])
-    size, ordered_TT = len(basis_K), correlation_TT[np.ix_(order, order)]
+    size = len(basis_K)
+    ordered_TT = correlation_TT[np.ix_(order, order)]
     inverse_TT = np.zeros_like(ordered_TT)
     inverse_TT[:size, :size] = _invert_cholesky(ordered_TT[:size, :size])
     squared_noise_T = np.square(noise_T[order])

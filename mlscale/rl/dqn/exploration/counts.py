@@ -83,8 +83,11 @@ class CountBasedExplorer(ExplorationStrategy):
     def __init__(
         self, num_actions: int, rng: np.random.Generator, fallback: ExplorationStrategy | None
     ) -> None:
-        self._num_actions, self._rng, self._fallback = num_actions, rng, fallback
-        self._counts, self._num_steps = TransitionCounts(), 0
+        self._num_actions = num_actions
+        self._rng = rng
+        self._fallback = fallback
+        self._counts = TransitionCounts()
+        self._num_steps = 0
 
     @property
     def density(self) -> str | None:
@@ -148,7 +151,8 @@ class CountBasedExplorer(ExplorationStrategy):
             self._fallback = None
         elif self._fallback is not None:
             self._fallback.load_state_dict(tensors, state["fallback"])
-        self._counts, self._num_steps = TransitionCounts(), int(state["steps"])
+        self._counts = TransitionCounts()
+        self._num_steps = int(state["steps"])
         for row in tensors["counts/transitions"].tolist():
             self._counts.add(*row)
         self._rng.bit_generator.state = state["rng"]

@@ -35,9 +35,12 @@ def compute_novelty(
     """
     if config.ridge is None:
         z = basis.whiten(np.concatenate([recent_FD, x_ND]) - recent_FD[0])
-        recent_FK, x_NK, ridge = z[: len(recent_FD)], z[len(recent_FD) :], config.relative_ridge
+        recent_FK = z[: len(recent_FD)]
+        x_NK = z[len(recent_FD) :]
+        ridge = config.relative_ridge
     else:
-        recent_FK, x_NK = recent_FD.take(basis.columns, axis=1), x_ND.take(basis.columns, axis=1)
+        recent_FK = recent_FD.take(basis.columns, axis=1)
+        x_NK = x_ND.take(basis.columns, axis=1)
         ridge = config.ridge
     if config.density == "gaussian":
         novelty_N = compute_squared_mahalanobis(recent_FK, x_NK)

@@ -38,7 +38,9 @@ if TYPE_CHECKING:
 
     FloatArray = NDArray[np.float32]
 
-CAR_FORCE, CAR_GRAVITY, CAR_MAX_SPEED = 0.001, 0.0025, 0.07
+CAR_FORCE = 0.001
+CAR_GRAVITY = 0.0025
+CAR_MAX_SPEED = 0.07
 CAR_MIN_POSITION, CAR_MAX_POSITION = -1.2, 0.6
 ORACLE_ENV_ID = "MountainCar-v0"
 
@@ -103,7 +105,8 @@ class LearnedDynamics(DynamicsModel):
         self, obs_dim: int, actions_AI: FloatArray, config: MbeConfig, rng: np.random.Generator
     ) -> None:
         super().__init__(obs_dim)
-        self._actions_AI, self._config = actions_AI, config
+        self._actions_AI = actions_AI
+        self._config = config
         self._columns: NDArray[np.int64] = np.zeros(0, np.int64)
         self._model: MlpRegressor | None = None
         if config.dynamics == "difference" and config.ridge is None:
@@ -125,7 +128,9 @@ class LearnedDynamics(DynamicsModel):
 
     def predict(self, s_LD: FloatArray) -> NDArray[np.floating[Any]]:
         """Predict the next state (L, A, D) of every action in the given states (L, D)."""
-        num_envs, num_actions, width = len(s_LD), len(self._actions_AI), len(self._columns)
+        num_envs = len(s_LD)
+        num_actions = len(self._actions_AI)
+        width = len(self._columns)
         next_LAD = np.repeat(s_LD[:, None].astype(np.float64), num_actions, axis=1)
         if self._model is not None:
             s_LK = s_LD.take(self._columns, axis=1)
@@ -319,7 +324,8 @@ class MountainCarDynamics(DynamicsModel):
 
     def predict(self, s_LD: NDArray[np.float32]) -> NDArray[np.floating[Any]]:
         """Compute the next state (L, 3, 2) of all three actions in the given states (L, 2)."""
-        position_L1, velocity_L1 = s_LD[:, :1].astype(np.float64), s_LD[:, 1:].astype(np.float64)
+        position_L1 = s_LD[:, :1].astype(np.float64)
+        velocity_L1 = s_LD[:, 1:].astype(np.float64)
         push_A = CAR_FORCE * np.array([-1.0, 0.0, 1.0])
         velocity_LA = velocity_L1 + push_A - CAR_GRAVITY * np.cos(3 * position_L1)
         velocity_LA = velocity_LA.clip(-CAR_MAX_SPEED, CAR_MAX_SPEED)

@@ -40,7 +40,9 @@ class ModelBasedExplorer(ExplorationStrategy):
         config: MbeConfig,
         rng: np.random.Generator,
     ) -> None:
-        self._num_actions, self._dynamics, self._config = num_actions, dynamics, config
+        self._num_actions = num_actions
+        self._dynamics = dynamics
+        self._config = config
         self._rng = rng
         self._window = RecentStateBuffer(config.window, obs_dim)
         self._gate = DynamicsAccuracyGate(config.gate_mse, config.gate_every_steps)
@@ -118,7 +120,8 @@ class DynamicsAccuracyGate:
     """
 
     def __init__(self, threshold: float | None, every_steps: int) -> None:
-        self._threshold, self._every_steps = threshold, every_steps
+        self._threshold = threshold
+        self._every_steps = every_steps
         self.is_open = threshold is None
 
     def check(self, step: int, error: Callable[[], float]) -> None:

@@ -95,9 +95,12 @@ class EmaMeanStd:
 
     def _set(self, num_added: int, sums_D: NDArray[Any], squares_D: NDArray[Any]) -> None:
         """Store the zero-initialized moving averages and derive the bias-corrected statistics."""
-        self.num_added, self._sums_D, self._squares_D = num_added, sums_D, squares_D
+        self.num_added = num_added
+        self._sums_D = sums_D
+        self._squares_D = squares_D
         weight = 1 - self._decay**num_added if num_added else 1.0
-        mean_D, square_D = sums_D / weight, squares_D / weight
+        mean_D = sums_D / weight
+        square_D = squares_D / weight
         variance_D = np.maximum(square_D - mean_D**2, 0.0)
         min_std = max(MIN_EMA_STD, MIN_RELATIVE_STD * float(np.sqrt(variance_D.mean())))
         self.mean: FloatArray = mean_D.astype(np.float32)

@@ -67,8 +67,10 @@ class RndExplorer(UniformExplorer):
         encode: Callable[[NDArray[Any]], NDArray[np.float32]] | None = None,
     ) -> None:
         super().__init__(num_actions, rng)
-        self._config, self._encode = config, encode
-        self._states, self._errors = RunningMeanStd(obs_dim), RunningMeanStd(1)
+        self._config = config
+        self._encode = encode
+        self._states = RunningMeanStd(obs_dim)
+        self._errors = RunningMeanStd(1)
         self._basis = ObservationBasis(obs_dim)
         self._columns: NDArray[np.int64] = np.zeros(0, np.int64)
         self._networks: RndNetworks | None = None
@@ -105,7 +107,8 @@ class RndExplorer(UniformExplorer):
         self.novelty = float(novelty_B.mean())
 
     def _standardize(self, s_BD: NDArray[Any]) -> NDArray[np.float64]:
-        states, columns = self._states, self._columns
+        states = self._states
+        columns = self._columns
         if self._encode is not None:
             return np.asarray((self._encode(s_BD) - states.mean_D) / states.std)
         offsets_BK = s_BD.take(columns, axis=1) - states.mean_D[columns]
@@ -147,7 +150,8 @@ class RndNetworks:
 
     def __init__(self, num_inputs: int, config: RndConfig, rng: np.random.Generator) -> None:
         sizes = (num_inputs, *config.hidden, config.features)
-        self._random, self._predictor = make_mlp(sizes, rng), make_mlp(sizes, rng)
+        self._random = make_mlp(sizes, rng)
+        self._predictor = make_mlp(sizes, rng)
         self._features = make_differentiable(self._random)
         self._predict = make_differentiable(self._predictor)
         self._adam = FusedAdam(self._predictor, config.lr)

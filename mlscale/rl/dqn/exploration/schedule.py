@@ -58,7 +58,8 @@ class RepeatedActions:
     """
 
     def __init__(self, num_envs: int, num_steps: int, rng: np.random.Generator) -> None:
-        self._num_steps, self._rng = num_steps, rng
+        self._num_steps = num_steps
+        self._rng = rng
         self._action_L = np.zeros(num_envs, np.int64)
         self._left_L = np.zeros(num_envs, np.int64)
 
@@ -94,4 +95,5 @@ class RepeatedActions:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the checkpoint state returned by `state_dict`."""
-        self._action_L[:], self._left_L[:] = state["actions"], state["left"]
+        self._action_L[:] = state["actions"]
+        self._left_L[:] = state["left"]

@@ -62,5 +62,6 @@ class LinearDuelingHead(nn.Module):
     def forward(self, features_BI: Tensor) -> Tensor:
         """Compute outputs (B, A, ...) as the state value plus the mean-centered advantages."""
         outputs: Tensor = self.streams(features_BI).unflatten(1, self._output_shape)
-        value, advantages = outputs[:, :1], outputs[:, 1:]
+        value = outputs[:, :1]
+        advantages = outputs[:, 1:]
         return advantages + (value - advantages.mean(dim=1, keepdim=True))

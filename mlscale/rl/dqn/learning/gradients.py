@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 BackwardFn: TypeAlias = "Callable[[Tensor], list[Tensor]]"
 """Maps the loss gradient with respect to the outputs (B, O) to the parameter gradients."""
-ADAM_BETA1, ADAM_BETA2 = 0.9, 0.999
+ADAM_BETA1 = 0.9
+ADAM_BETA2 = 0.999
 
 
 class DifferentiableNetwork(Protocol):
@@ -48,7 +49,8 @@ class _AutogradNetwork:
     """Differentiates an arbitrary network with autograd."""
 
     def __init__(self, network: nn.Module) -> None:
-        self._network, self._parameters = network, list(network.parameters())
+        self._network = network
+        self._parameters = list(network.parameters())
 
     def __call__(self, x_BI: Tensor) -> Tensor:
         import torch
@@ -77,7 +79,8 @@ class _ManualBackpropMlp:
 
     def __init__(self, network: nn.Sequential) -> None:
         parameters = [parameter.detach() for parameter in network.parameters()]
-        weights, biases = parameters[::2], parameters[1::2]
+        weights = parameters[::2]
+        biases = parameters[1::2]
         self._layers = [
             (bias_O, weight_OI.t()) for weight_OI, bias_O in zip(weights, biases, strict=True)
         ]
@@ -131,7 +134,8 @@ class FusedAdam:
         self._exp_avg_sqs = [torch.zeros_like(parameter) for parameter in self._parameters]
         self._steps = torch.zeros(len(self._parameters), device=self._parameters[0].device)
         self._step_views = list(self._steps.unbind())  # one in-place add increments all
-        self._lr, self._eps = lr, eps
+        self._lr = lr
+        self._eps = eps
 
     def step(self, gradients: Sequence[Tensor], lr: float | None = None) -> None:
         """Take one Adam step, given one gradient per parameter; `lr` overrides the default rate."""
@@ -160,7 +164,8 @@ class FusedAdam:
 
     def _step_unfused(self, gradients: Sequence[Tensor], lr: float) -> None:
         step = self._step_views[0]
-        step_size, correction = lr / (1 - ADAM_BETA1**step), (1 - ADAM_BETA2**step).sqrt()
+        step_size = lr / (1 - ADAM_BETA1**step)
+        correction = (1 - ADAM_BETA2**step).sqrt()
         for parameter, gradient, exp_avg, exp_avg_sq in zip(
             self._parameters, gradients, self._exp_avgs, self._exp_avg_sqs, strict=True
         ):

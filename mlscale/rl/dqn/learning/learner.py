@@ -143,10 +143,8 @@ class DqnLearner:
         self.target = target.to(device).requires_grad_(requires_grad=False)
         self._is_target_synced = False  # whether the target network still equals the online one
         self.sync_target_network()
-        self._online, self._target = (
-            make_differentiable(self.online),
-            make_differentiable(self.target),
-        )
+        self._online = make_differentiable(self.online)
+        self._target = make_differentiable(self.target)
         self._adam = FusedAdam(self.online, config.lr, config.adam_eps)
         self._max_grad_norm = config.max_grad_norm
         self._loss = TD_LOSSES[config.loss]

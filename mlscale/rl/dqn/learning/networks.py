@@ -152,7 +152,8 @@ def _to_numpy_layer(layer: nn.Module) -> Callable[[FloatArray], FloatArray]:
         weight_IO, bias_O = layer.weight.detach().numpy().T, layer.bias.detach().numpy()
         return lambda x_BI: x_BI @ weight_IO + bias_O
     if isinstance(layer, DuelingHead):
-        value, advantage = NumpyNetwork(layer.value), NumpyNetwork(layer.advantage)
+        value = NumpyNetwork(layer.value)
+        advantage = NumpyNetwork(layer.advantage)
         return lambda x_BI: _combine_dueling_streams(value(x_BI), advantage(x_BI))
     raise TypeError(f"cannot convert layer {layer} to NumPy: expected Linear, ReLU or DuelingHead")
 

@@ -125,7 +125,9 @@ class PqnLearner:
         self._parameters = list(self.network.parameters())
         self._make_q_function = make_q_function or self._make_default_q_function
         self._adam = FusedAdam(self.network, config.lr, config.adam_eps)
-        self._config, self._rng, self._device = config, rng, device
+        self._config = config
+        self._rng = rng
+        self._device = device
         self._num_updates = 0
 
     def learn(
@@ -150,7 +152,8 @@ class PqnLearner:
         """
         import torch
 
-        config, losses = self._config, []
+        config = self._config
+        losses = []
         lr = config.lr * compute_decay_factor(progress, "linear", config.lr_last) * lr_scale
         actions_N1 = torch.from_numpy(a_N).unsqueeze(1).to(self._device)
         targets_N = torch.from_numpy(target_N).to(self._device)

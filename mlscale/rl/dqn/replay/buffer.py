@@ -118,7 +118,8 @@ class TransitionBatchCache:
     """Preallocated transition batches that sampling writes into, one per batch size."""
 
     def __init__(self, state_shape: tuple[int, ...], dtype: DTypeLike) -> None:
-        self._state_shape, self._dtype = state_shape, dtype
+        self._state_shape = state_shape
+        self._dtype = dtype
         self._by_size: dict[int, tuple[TransitionBatch, tuple[NDArray[Any], ...]]] = {}
 
     def __call__(
@@ -204,7 +205,8 @@ class ReplayBuffer(BaseReplayBuffer):
     ) -> None:
         """Store one transition per environment: (L, D) states; (L,) actions, rewards and flags."""
         row = self.steps.num_added_rows % self.steps.num_rows
-        self._s_tm1_TLD[row], self._s_t_TLD[row] = s_tm1_LD, s_t_LD
+        self._s_tm1_TLD[row] = s_tm1_LD
+        self._s_t_TLD[row] = s_t_LD
         self.steps.add(a_tm1_L, r_t_L, terminated_L, truncated_L)
 
     def take(self, index_B: NDArray[np.int64], *, n_step: int | None = None) -> TransitionBatch:

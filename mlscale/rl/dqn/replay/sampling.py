@@ -74,7 +74,8 @@ class AugmentingSampler(ReplaySampler):
 
     def __init__(self, sampler: ReplaySampler, shift_pixels: int, brightness_spread: float) -> None:
         self._sampler = sampler
-        self._shift_pixels, self._brightness_spread = shift_pixels, brightness_spread
+        self._shift_pixels = shift_pixels
+        self._brightness_spread = brightness_spread
 
     def sample(self, size: int, rng: np.random.Generator, step: int) -> TransitionBatch:
         """Sample transitions and augment their frame stacks in place."""
@@ -131,7 +132,8 @@ class PrioritizedSampler(ReplaySampler):
     ) -> None:
         super().__init__(buffer)
         self._alpha = alpha
-        self._beta, self._beta_steps = beta, beta_steps
+        self._beta = beta
+        self._beta_steps = beta_steps
         capacity = buffer.steps.num_rows * buffer.steps.num_envs
         with catch_buffer_allocation_error("priorities", capacity, 8):
             self._tree = SumTree(capacity)
@@ -156,7 +158,8 @@ class PrioritizedSampler(ReplaySampler):
 
     def _sync_priorities(self) -> None:
         """Give new transitions the maximum priority, and zero the priority of evicted ones."""
-        steps, previous = self._buffer.steps, self._seen
+        steps = self._buffer.steps
+        previous = self._seen
         current = steps.start_rows
         evicted = range(previous.start, min(previous.stop, current.start))
         added = range(max(previous.stop, current.start), current.stop)
@@ -229,7 +232,8 @@ class SumTree:
         The values must lie in [0, total), with a positive total. A uniform value selects each leaf
         with probability value / total. A zero leaf is never selected, regardless of rounding.
         """
-        node_B, rows_B = np.zeros(len(mass_B), np.int64), np.arange(len(mass_B))
+        node_B = np.zeros(len(mass_B), np.int64)
+        rows_B = np.arange(len(mass_B))
         for level in reversed(self._levels):
             prefix_sums_BF = level[node_B].cumsum(axis=1)
             # A node's value and the sum of its children can differ by rounding error.

@@ -99,11 +99,15 @@ class StepRingBuffer:
     ) -> None:
         self._start_rows = -(-capacity // num_envs)  # rows where transitions can start
         self.num_rows = self._start_rows + n_step - 1 + spare_rows
-        self.num_envs, self.num_added_rows = num_envs, 0
+        self.num_envs = num_envs
+        self.num_added_rows = 0
         shape = self.num_rows, num_envs
-        self._a_tm1_TL, self._r_t_TL = np.zeros(shape, np.int64), np.zeros(shape, np.float32)
-        self.terminated_TL, self.truncated_TL = np.zeros(shape, np.bool_), np.zeros(shape, np.bool_)
-        self._n_step, self._discount = n_step, discount
+        self._a_tm1_TL = np.zeros(shape, np.int64)
+        self._r_t_TL = np.zeros(shape, np.float32)
+        self.terminated_TL = np.zeros(shape, np.bool_)
+        self.truncated_TL = np.zeros(shape, np.bool_)
+        self._n_step = n_step
+        self._discount = discount
         self._bootstrap_at_limit = bootstrap_at_limit
 
     @property
@@ -130,8 +134,10 @@ class StepRingBuffer:
     ) -> None:
         """Store the action, reward and end flags (L,) of one step of every environment."""
         row = self.num_added_rows % self.num_rows
-        self._a_tm1_TL[row], self._r_t_TL[row] = a_tm1_L, r_t_L
-        self.terminated_TL[row], self.truncated_TL[row] = terminated_L, truncated_L
+        self._a_tm1_TL[row] = a_tm1_L
+        self._r_t_TL[row] = r_t_L
+        self.terminated_TL[row] = terminated_L
+        self.truncated_TL[row] = truncated_L
         self.num_added_rows += 1
 
     def sample_indices(self, size: int, rng: np.random.Generator) -> NDArray[np.int64]:
@@ -209,7 +215,8 @@ class StepRingBuffer:
             self._discount,
             bootstrap_at_limit=self._bootstrap_at_limit,
         )
-        r_t_B[:], discount_t_B[:] = returns.r_t_B, returns.discount_t_B
+        r_t_B[:] = returns.r_t_B
+        discount_t_B[:] = returns.discount_t_B
         last_B: NDArray[np.int64] = index_BN[np.arange(len(index_B)), returns.last_B]
         return last_B
 

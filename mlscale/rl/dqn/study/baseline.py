@@ -32,7 +32,8 @@ def compare_with_random_policy(config: StudyConfig, run: Run, result: Result) ->
     if not returns:
         return result
     summary = summarize_values(returns)
-    mean, ci95 = summary["mean"], summary["ci95"]
+    mean = summary["mean"]
+    ci95 = summary["ci95"]
     warn_if_not_better(
         run,
         {row["agent"]: row["final_return"]["mean"] for row in rows},

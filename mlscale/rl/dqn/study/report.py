@@ -50,7 +50,8 @@ VERDICT_PHRASES = {
 
 def write_report(run: Run, result: Result) -> None:
     """Plot the learning curves and write `report.html` to the run directory."""
-    rows, env = result.tables["agents"], result.protocol["env"]
+    rows = result.tables["agents"]
+    env = result.protocol["env"]
     differences = result.tables["differences"]
     svg = render_figure(
         run,

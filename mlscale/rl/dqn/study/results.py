@@ -142,7 +142,9 @@ def _build_row(
     first_steps = [summary["first_success_step"] for summary in summaries]
     # Every run has at least one episode, so its final return is defined.
     final_returns = [cast("float", summary["final_return"]) for summary in summaries]
-    num_censored, first_success, successes = None, None, None
+    num_censored = None
+    first_success = None
+    successes = None
     if is_success_known:
         successes = summarize_values(summary["successes"] or 0 for summary in summaries)
         num_censored = sum(step is None for step in first_steps)

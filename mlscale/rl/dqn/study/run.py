@@ -101,7 +101,8 @@ def train_job(
 ) -> Iterator[Record | Progress | None]:
     """Train one agent with one seed and yield the episodes that are not yet logged; see `Work`."""
     set_torch_threads()
-    agent, settings = payload["agent"], payload["settings"]
+    agent = payload["agent"]
+    settings = payload["settings"]
     config = from_dict(AgentConfig, settings, where="job settings")
     job_fields: Record = {"agent": agent, "seed": config.seed}
     num_logged = sum("episode" in record for record in finished)

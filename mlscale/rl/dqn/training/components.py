@@ -59,8 +59,10 @@ class VectorObsCollector(ExperienceCollector):
     """Collects transitions with vector observations; checkpoints include the replay buffer."""
 
     def __init__(self, envs: VectorEnv, replay: ReplayBuffer) -> None:
-        self._envs, self._replay = envs, replay
-        self.buffer, self.states = replay, envs.s_LD
+        self._envs = envs
+        self._replay = replay
+        self.buffer = replay
+        self.states = envs.s_LD
 
     def step(self, a_L: NDArray[np.int64]) -> VectorEnvStep:
         """Step every environment with actions (L,), then store and return the transitions."""
@@ -118,9 +120,11 @@ def make_vector_obs_components(config: AgentConfig, agent: str) -> DqnComponents
         UserError: The environment is unknown or unsupported, or the replay buffer does not fit in
             memory.
     """
-    learn, seed = config.learn, config.seed
+    learn = config.learn
+    seed = config.seed
     envs = VectorEnv(config, config.lanes, seed)
-    obs_dim, num_actions = envs.obs_dim, envs.num_actions
+    obs_dim = envs.obs_dim
+    num_actions = envs.num_actions
     replay = ReplayBuffer(
         learn.replay_steps,
         config.lanes,

@@ -122,13 +122,15 @@ class VectorEnv:
                 "create a new environment in every call of the function",
             )
         first = self._envs[0]
-        self.num_actions, self.obs_dim = first.num_actions, first.flattener.obs_dim
+        self.num_actions = first.num_actions
+        self.obs_dim = first.flattener.obs_dim
         self.bounds = first.flattener.compute_bounds()
         self.success = SuccessCriterion.from_env(first, config.success_return)
         self.s_LD = np.zeros((num_envs, self.obs_dim), np.float32)
         self._step = VectorEnvStep.zeros_like(self.s_LD)
         self._next_state_rows = list(self._step.s_t_LD)  # views, which are slow to create per step
-        self._seed, self._max_episode_steps = seed, max_episode_steps
+        self._seed = seed
+        self._max_episode_steps = max_episode_steps
         self._episodes = [0] * num_envs  # finished episodes per environment
         self._actions: list[list[int]] = [[] for _ in self._envs]  # of the current episodes
         self._returns = [0.0] * num_envs
@@ -139,11 +141,13 @@ class VectorEnv:
 
     def step(self, a_L: NDArray[np.int64]) -> VectorEnvStep:
         """Step every environment with zero-based action indices (L,)."""
-        step, actions = self._step, a_L.tolist()
+        step = self._step
+        actions = a_L.tolist()
         step.s_tm1_LD[:] = self.s_LD
         step.ended.clear()
         for env_index, action in enumerate(actions):
-            env, s_t_D = self._envs[env_index], self._next_state_rows[env_index]
+            env = self._envs[env_index]
+            s_t_D = self._next_state_rows[env_index]
             reward, terminated, truncated = env.step(action, s_t_D)
             capped = env.length == self._max_episode_steps and not (terminated or truncated)
             step.r_t_L[env_index] = reward
@@ -208,7 +212,8 @@ class VectorEnv:
             )
 
     def _replay_current_episodes(self, state: dict[str, Any]) -> None:
-        self._episodes, self._history = list(state["episodes"]), None
+        self._episodes = list(state["episodes"])
+        self._history = None
         for env_index, actions in enumerate(state["actions"]):
             self._reset_env(env_index)
             for action in actions:

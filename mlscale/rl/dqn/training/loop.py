@@ -120,9 +120,12 @@ class _LoggingTrainer:
     """Wraps a trainer to log its episodes and report progress and throughput."""
 
     def __init__(self, trainer: EpisodeTrainer, budget: TrainingBudget, run: Run) -> None:
-        self._trainer, self._budget, self._run = trainer, budget, run
+        self._trainer = trainer
+        self._budget = budget
+        self._run = run
         self._recent: deque[EpisodeRecord] = deque(maxlen=PROGRESS_WINDOW_EPISODES)
-        self._start_step, self._start_s = trainer.step, time.monotonic()
+        self._start_step = trainer.step
+        self._start_s = time.monotonic()
 
     @property
     def step(self) -> int:
@@ -145,10 +148,12 @@ class _LoggingTrainer:
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the wrapped trainer and restart the throughput measurement."""
         self._trainer.load_state_dict(tensors, state)
-        self._start_step, self._start_s = self.step, time.monotonic()
+        self._start_step = self.step
+        self._start_s = time.monotonic()
 
     def _report(self) -> None:
-        factor, unit = self._budget.per_step, self._budget.unit
+        factor = self._budget.per_step
+        unit = self._budget.unit
         elapsed_s = max(time.monotonic() - self._start_s, 1e-3)
         parts = [f"{factor * (self.step - self._start_step) / elapsed_s:,.0f} {unit}/s"]
         if self._recent:
@@ -192,7 +197,8 @@ def _note_rounding(budget: TrainingBudget, run: Run) -> None:
 
 def _note_exploration(trainer: EpisodeTrainer, budget: TrainingBudget, run: Run) -> None:
     """Add a note if the budget ends before learning starts or before the policy is used."""
-    first_update, exploration_steps = trainer.first_update, trainer.only_steps
+    first_update = trainer.first_update
+    exploration_steps = trainer.only_steps
     if budget.last_step >= first_update and budget.last_step > exploration_steps:
         return
     problem, start_step, setting = (

@@ -58,8 +58,11 @@ class PqnTrainer:
     """
 
     def __init__(self, config: AtariTrainConfig, components: PqnComponents) -> None:
-        self._explore, self._rollout, self._components = config.explore, config.rollout, components
-        self._num_envs, self._last_step = config.lanes, config.steps
+        self._explore = config.explore
+        self._rollout = config.rollout
+        self._components = components
+        self._num_envs = config.lanes
+        self._last_step = config.steps
         self._seed = config.seed
         self._act_rng = make_rng(config.seed, "act")
         self._repeats = RepeatedActions(config.lanes, config.explore.hold_steps, self._act_rng)
@@ -90,17 +93,22 @@ class PqnTrainer:
             background.copy_(torch.from_numpy(median_frame))
 
         # Collect the rollout.
-        num_steps, shape = self._rollout.steps, (self._rollout.steps, self._num_envs)
+        num_steps = self._rollout.steps
+        shape = (self._rollout.steps, self._num_envs)
         states_TLS = np.empty((num_steps, *self._components.envs.states.shape), np.uint8)
-        a_TL, r_TL = np.empty(shape, np.int64), np.empty(shape, np.float32)
-        ended_TL, value_TL = np.empty(shape, np.bool_), np.empty(shape, np.float32)
-        buffer, episodes = self._make_feature_buffer(), []
+        a_TL = np.empty(shape, np.int64)
+        r_TL = np.empty(shape, np.float32)
+        ended_TL = np.empty(shape, np.bool_)
+        value_TL = np.empty(shape, np.float32)
+        buffer = self._make_feature_buffer()
+        episodes = []
         q_LA, z_LD = self._run_network(self._components.envs.states)
         for t in range(num_steps):
             states_TLS[t] = self._components.envs.states
             a_TL[t] = self._act(q_LA, z_LD)
             result = self._components.envs.step(a_TL[t])
-            r_TL[t], ended_TL[t] = result.r_L, result.ended_L
+            r_TL[t] = result.r_L
+            ended_TL[t] = result.ended_L
             for env_index, final_obs_S in result.truncated_obs.items():  # bootstrap at truncations
                 r_TL[t, env_index] += (
                     self._rollout.discount * self._run_network(final_obs_S[None])[0].max()
@@ -194,7 +202,8 @@ class PqnTrainer:
         Raises:
             WorkFailed: An emulator rejected its saved state.
         """
-        self.step, self._num_episodes = int(state["step"]), int(state["episodes"])
+        self.step = int(state["step"])
+        self._num_episodes = int(state["episodes"])
         self._loss = state["loss"]
         self._components.envs.load_state_dict(tensors, state["screens"])
         self._components.learner.load_state_dict(tensors, state["learner"])

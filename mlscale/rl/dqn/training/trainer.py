@@ -43,8 +43,12 @@ class DqnTrainer:
     def __init__(
         self, config: AgentConfig | AtariTrainConfig, agent: str, components: DqnComponents
     ) -> None:
-        learn, seed, num_envs = config.learn, config.seed, config.lanes
-        self._explore, self._learn, self._components = config.explore, learn, components
+        learn = config.learn
+        seed = config.seed
+        num_envs = config.lanes
+        self._explore = config.explore
+        self._learn = learn
+        self._components = components
         self._sampler = make_sampler(components.experience.buffer, learn)
         self._sample_rng = make_rng(seed, "sample")
         self._act_rng = make_rng(seed, "act")
@@ -55,7 +59,8 @@ class DqnTrainer:
         self.step = 0
         self.value_range = ValueRange()
         self._num_episodes = 0
-        self._loss_sum, self._num_losses = 0.0, 0
+        self._loss_sum = 0.0
+        self._num_losses = 0
 
     @property
     def epsilon(self) -> float:
@@ -85,7 +90,8 @@ class DqnTrainer:
 
     def _act(self) -> NDArray[np.int64]:
         """Choose an epsilon-greedy action (L,) for every environment."""
-        s_L, repeats = self._components.experience.states, self._repeats
+        s_L = self._components.experience.states
+        repeats = self._repeats
         starts_L = repeats.sample_starts(self.epsilon)
         if starts_L.any():
             repeats.start(starts_L, self._components.explorer.act(s_L[starts_L]))
@@ -98,7 +104,9 @@ class DqnTrainer:
 
     def _run_due_updates(self) -> None:
         """Run the Q-network, target network and explorer updates that are due at this step."""
-        learn, step, components = self._learn, self.step, self._components
+        learn = self._learn
+        step = self.step
+        components = self._components
         if step >= self.first_update and step % learn.train_every_steps == 0:
             for _ in range(learn.updates):
                 batch = self._sampler.sample(learn.batch, self._sample_rng, step)
@@ -116,7 +124,8 @@ class DqnTrainer:
 
     def _make_episode_record(self, ended: FinishedEpisode) -> EpisodeRecord:
         loss = self._loss_sum / self._num_losses if self._num_losses else None
-        self._loss_sum, self._num_losses = 0.0, 0
+        self._loss_sum = 0.0
+        self._num_losses = 0
         episode = EpisodeRecord(
             step=self.step,
             episode=self._num_episodes,
@@ -157,8 +166,10 @@ class DqnTrainer:
         Raises:
             WorkFailed: Replaying the actions did not reproduce the checkpoint's observations.
         """
-        self.step, self._num_episodes = int(state["step"]), int(state["episodes"])
-        self._loss_sum, self._num_losses = float(state["losses"][0]), int(state["losses"][1])
+        self.step = int(state["step"])
+        self._num_episodes = int(state["episodes"])
+        self._loss_sum = float(state["losses"][0])
+        self._num_losses = int(state["losses"][1])
         self.value_range = ValueRange(**state.get("value_range", {}))
         self._components.learner.load_state_dict(tensors)
         self._components.experience.load_state_dict(tensors, state["experience"])

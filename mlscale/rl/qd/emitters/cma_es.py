@@ -96,7 +96,9 @@ class BatchedCmaEs:
         rank_one_update: bool = True,
         device: str = "cpu",
     ) -> None:
-        self.num_parents, self._initial_sigma, self._separable = num_parents, sigma, separable
+        self.num_parents = num_parents
+        self._initial_sigma = sigma
+        self._separable = separable
         self.parameters = compute_cma_parameters(
             num_genes, num_parents, separable=separable, rank_one_update=rank_one_update
         )
@@ -149,8 +151,10 @@ class BatchedCmaEs:
         Returns:
             (E,) mask of the instances that have converged or diverged, and need a restart.
         """
-        parameters, num_genes = self.parameters, self.mean_ED.shape[1]
-        sigma_rate, path_rate = parameters.sigma_rate, parameters.path_rate
+        parameters = self.parameters
+        num_genes = self.mean_ED.shape[1]
+        sigma_rate = parameters.sigma_rate
+        path_rate = parameters.path_rate
         steps_EMD = (parents_EMD - self.mean_ED[:, None]).div_(self.sigma_E[:, None, None])
         step_ED = self._weights_M @ steps_EMD
         self.mean_ED.addcmul_(step_ED, self.sigma_E[:, None])
@@ -194,7 +198,8 @@ class BatchedCmaEs:
 
     def _update_covariance(self, steps_EMD: Tensor, lost_variance_E1: Tensor) -> None:
         """Apply the rank-one and rank-mu updates. This overwrites `steps_EMD`."""
-        rank_one_rate, rank_mu_rate = self.parameters.rank_one_rate, self.parameters.rank_mu_rate
+        rank_one_rate = self.parameters.rank_one_rate
+        rank_mu_rate = self.parameters.rank_mu_rate
         decay_E1 = lost_variance_E1 + (1 - rank_one_rate - rank_mu_rate)
         if self._separable:
             self.covariance.mul_(decay_E1).addcmul_(self.path_ED, self.path_ED, value=rank_one_rate)

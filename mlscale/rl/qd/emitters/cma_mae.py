@@ -70,7 +70,9 @@ class CmaMaeEmitter(Emitter):
         min_threshold: float | None,
         device: str = "cpu",
     ) -> None:
-        self._space, self._num_cells, self._learning_rate = space, num_cells, settings.archive_lr
+        self._space = space
+        self._num_cells = num_cells
+        self._learning_rate = settings.archive_lr
         self.num_emitters = count_emitters(batch_size, settings.emitter_batch_size)
         self._min_offspring = batch_size // self.num_emitters
         self._strategies = BatchedCmaEs(
@@ -109,7 +111,8 @@ class CmaMaeEmitter(Emitter):
 
     def tell(self, feedback: Feedback) -> None:
         """Update the thresholds, and each emitter's distribution if its population is complete."""
-        fitness_B, num_emitters = feedback.fitness_B, self.num_emitters
+        fitness_B = feedback.fitness_B
+        num_emitters = self.num_emitters
         improvement_B = self._update_thresholds(feedback)
         if float(fitness_B.min()) <= self.min_threshold:
             is_below_B = (fitness_B <= self.min_threshold) & (fitness_B > EMPTY_FITNESS)
@@ -128,7 +131,8 @@ class CmaMaeEmitter(Emitter):
         self._needs_restart_E = self._strategies.update(
             self._space.to_isotropic(parents_EMD), may_be_clipped=self._space.is_bounded
         )
-        best_E, worst_E = ranked_EP[:, 0], ranked_EP[:, self._min_offspring - 1]
+        best_E = ranked_EP[:, 0]
+        worst_E = ranked_EP[:, self._min_offspring - 1]
         # The comparison is false for NaN, which results if no offspring is valid.
         self._needs_restart_E |= ~(best_E - worst_E > FLAT_RANKING_TOLERANCE * best_E.abs())
 

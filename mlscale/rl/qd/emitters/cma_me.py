@@ -53,7 +53,8 @@ class CmaMeEmitter(Emitter):
     """
 
     def __init__(self, space: GenomeSpace, batch: int, sigma: float) -> None:
-        self._space, self._sigma = space, sigma * space.scale
+        self._space = space
+        self._sigma = sigma * space.scale
         self._num_strategies = max(1, round(batch / OFFSPRING_PER_STRATEGY))
         self._num_children = -(-batch // self._num_strategies)
         self._state: CmaState | None = None
@@ -74,7 +75,8 @@ class CmaMeEmitter(Emitter):
 
     def _restart(self, archive: Archive, generator: Generator) -> None:
         """Reinitialize new and terminated strategies at randomly chosen elites."""
-        device, num = generator.device, self._num_strategies
+        device = generator.device
+        num = self._num_strategies
         elites_ED = self._space.to_isotropic(archive.sample_genomes(num, generator)).contiguous()
         fresh = CmaState(
             elites_ED,
@@ -84,7 +86,8 @@ class CmaMeEmitter(Emitter):
             torch.zeros_like(elites_ED),
         )
         if self._state is None or self._restarts_E is None:
-            self._state, self._restarts_E = fresh, torch.ones(num, dtype=torch.bool, device=device)
+            self._state = fresh
+            self._restarts_E = torch.ones(num, dtype=torch.bool, device=device)
         else:
             self._state = CmaState(
                 *(

@@ -28,11 +28,14 @@ class IsoLineEmitter(Emitter):
     """
 
     def __init__(self, space: GenomeSpace, iso_sigma: float, line_sigma: float) -> None:
-        self._space, self._iso_sigma, self._line_sigma = space, iso_sigma * space.scale, line_sigma
+        self._space = space
+        self._iso_sigma = iso_sigma * space.scale
+        self._line_sigma = line_sigma
 
     def ask(self, archive: Archive, num: int, generator: Generator) -> Tensor:
         """Sample (num, D) offspring from random pairs of elites."""
-        device, space = generator.device, self._space
+        device = generator.device
+        space = self._space
         first_B, second_B = archive.sample_cells(2 * num, generator).view(2, num)
         parents_BD = archive.get_genomes(first_B)
         lines_BD = archive.get_genomes(second_B).sub_(parents_BD)

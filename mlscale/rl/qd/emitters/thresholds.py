@@ -31,7 +31,8 @@ def update_thresholds_(
     accepted_A = (improvement_B > 0).nonzero()[:, 0]
     if not len(accepted_A):
         return improvement_B
-    cell_A, gain_A = cell_B.index_select(0, accepted_A), improvement_B.index_select(0, accepted_A)
+    cell_A = cell_B.index_select(0, accepted_A)
+    gain_A = improvement_B.index_select(0, accepted_A)
     count_A = _sum_by_cell(torch.ones_like(gain_A), cell_A, len(thresholds_C))
     mean_gain_A = _sum_by_cell(gain_A, cell_A, len(thresholds_C)).div_(count_A)
     rate_A = 1 - torch.pow(1 - learning_rate, count_A)

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.tasks.base import QdTask, TaskEvaluation
     from mlscale.rl.qd.tasks.outputs import FloatArray
 
-NUM_CHUNKS, NUM_SMALL_BATCH_CHUNKS, MIN_LARGE_BATCH = 16, 8, 128
+NUM_CHUNKS = 16
+NUM_SMALL_BATCH_CHUNKS = 8
+MIN_LARGE_BATCH = 128
 BUILTIN_CHUNK_ALIGNMENT = 16
 """SIMD kernels round a partial block of rows differently, so only the last chunk may have one."""
 
@@ -60,7 +62,8 @@ class ChunkEvaluator:
     """
 
     def __init__(self, task: QdTask, seed: int, device: str) -> None:
-        self._task, self._seed = task, seed
+        self._task = task
+        self._seed = seed
         self._device = device if needs_tensors(task) else "cpu"
 
     def evaluate_tensor(self, genomes_BD: Tensor, first_index: int) -> TaskEvaluation:

@@ -61,8 +61,13 @@ class Evaluator:
         on_note: Callable[[str], None],
         cleanup: contextlib.ExitStack,
     ) -> None:
-        self._config, self._task, self._device, self._pool = config, task, device, pool
-        self._on_progress, self._on_note, self._cleanup = on_progress, on_note, cleanup
+        self._config = config
+        self._task = task
+        self._device = device
+        self._pool = pool
+        self._on_progress = on_progress
+        self._on_note = on_note
+        self._cleanup = cleanup
         self._chunks = ChunkEvaluator(task, config.seed, device)
         self._idle_workers: list[int] = []
         self._batch_start_s = 0.0
@@ -155,7 +160,8 @@ class Evaluator:
         self, pool: WorkerPool, genomes_BD: FloatArray, chunks: list[slice], first_index: int
     ) -> list[tuple[FloatArray, FloatArray]]:
         """Give each idle worker the next chunk, so that slow chunks do not delay the others."""
-        waiting, num_done = deque(chunks), 0
+        waiting = deque(chunks)
+        num_done = 0
         running: dict[int, slice] = {}
         outputs: dict[int, tuple[FloatArray, FloatArray]] = {}
         while waiting or running:

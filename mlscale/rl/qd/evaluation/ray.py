@@ -69,7 +69,8 @@ class RayPool:
         self._hosts: dict[int, str] = {}
         self._host_requests: dict[Any, int] = {}
         with contextlib.ExitStack() as stack, pause_file_tracking():
-            threads, num_gpus = spec.config.eval_threads, int(spec.device.startswith("cuda"))
+            threads = spec.config.eval_threads
+            num_gpus = int(spec.device.startswith("cuda"))
             is_remote = uses_existing_cluster(None)
             local = Resources(
                 (num_workers or 1) * threads, len(list_job_devices("cuda")) if num_gpus else 0
@@ -183,7 +184,8 @@ def _put_task_files(ray: Any) -> dict[str, Any]:
         if fingerprint.kind == "file"
     }
     sizes = {path: path.stat().st_size for path in paths if path.is_file()}
-    files, total_bytes = {}, 0
+    files = {}
+    total_bytes = 0
     for path in sorted(sizes, key=sizes.__getitem__):
         total_bytes += sizes[path]
         if total_bytes <= MAX_SHIPPED_BYTES and not is_installed_path(path):

@@ -44,7 +44,8 @@ def build_heatmap_widget(archive: Archive, task: BaseProblem) -> ReportWidget:
 
 def serialize_archive(archive: Archive, task: BaseProblem) -> dict[str, Any]:
     """Serialize an archive for the heatmap script, with arrays as little-endian base64."""
-    elites, cells = archive.elites(), archive.cells
+    elites = archive.elites()
+    cells = archive.cells
     fitness_F = elites.fitness_F.cpu().numpy()
     has_genomes = elites.genomes_FD.nbytes <= MAX_EMBEDDED_GENOME_BYTES
     last = NUM_HEATMAP_COLORS - 1

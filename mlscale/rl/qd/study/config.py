@@ -135,6 +135,7 @@ def get_task_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
     if "task" not in options:
         return {}
     preset = RUN_PRESETS[select_default_preset(options)]()
-    values, defaults = to_dict(preset), to_dict(RunConfig())
+    values = to_dict(preset)
+    defaults = to_dict(RunConfig())
     names = get_shared_settings(preset).keys() - {"evaluations"}
     return {name: values[name] for name in names if values[name] != defaults[name]}

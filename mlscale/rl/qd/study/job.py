@@ -71,7 +71,8 @@ def _run_search(
     last_logged = max((int(str(record["step"])) for record in finished), default=0)
     seconds, last_point = _restore(search, directory, last_logged) if directory else (0.0, 0)
     clock = time.process_time if uses_cpu_time(config.task, device) else time.perf_counter
-    saved_s, reported_s = time.monotonic(), -math.inf
+    saved_s = time.monotonic()
+    reported_s = -math.inf
     while search.step < config.evaluations:
         start = clock()
         search.advance()

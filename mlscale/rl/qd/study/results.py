@@ -178,7 +178,8 @@ def _build_row(batch: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) ->
         baseline = SeedValues(list(baseline_runs), _summarize_qd_scores(baseline_runs))
         paired, _ = compare_paired(SeedValues(list(runs), qd_score), baseline)
         if paired and paired["ci95"]:
-            scores, absolute_ci = index_by_seed(*baseline), list(paired["ci95"])
+            scores = index_by_seed(*baseline)
+            absolute_ci = list(paired["ci95"])
             relative_ci = normalize_interval(
                 absolute_ci, [scores[seed] for seed in paired["seeds"]]
             )

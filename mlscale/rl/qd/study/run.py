@@ -47,7 +47,8 @@ def run(config: StudyConfig, run: Run) -> Result:
     # Check the settings here, so that they do not fail in every job.
     engine = _make_engine(config, run)
     largest = config.make_run_config(max(config.batches), config.seed)
-    task, device = make_task(largest), engine.device or "cpu"
+    task = make_task(largest)
+    device = engine.device or "cpu"
     if not engine.is_remote:
         task.set_device(device)
 

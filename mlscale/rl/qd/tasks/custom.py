@@ -49,9 +49,11 @@ class CustomTask(UserTask):
         self.generators = find_generators(_iter_visible_values(module, self._function))
         lows, highs = config.gene_bounds[::2], config.gene_bounds[1::2]
         if len(lows) > 1:
-            self.num_genes, self.gene_bounds = len(lows), (lows, highs)
+            self.num_genes = len(lows)
+            self.gene_bounds = (lows, highs)
         elif config.genes is not None:
-            self.num_genes, self.gene_bounds = config.genes, (lows[0], highs[0])
+            self.num_genes = config.genes
+            self.gene_bounds = (lows[0], highs[0])
         else:
             raise UserError(
                 "--genes is required for a custom task",

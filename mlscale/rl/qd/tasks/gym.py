@@ -66,7 +66,8 @@ class GymTask(UserTask):
     fitness = "episode return"
 
     def __init__(self, config: RunConfig) -> None:
-        self.name, self._create_env = config.task, _load_constructor(config.task)
+        self.name = config.task
+        self._create_env = _load_constructor(config.task)
         if config.genes is not None or config.gene_bounds != UNIT_BOUNDS:
             raise UserError(
                 "a Gymnasium task does not support --genes or --gene-bounds",
@@ -135,9 +136,12 @@ class GymTask(UserTask):
         self, genomes_BD: FloatArray, seed: int, max_steps: int
     ) -> tuple[FloatArray, FloatArray, FloatArray]:
         """Return each policy's return (B,), final observation (B, S) and mean observation."""
-        policy, envs = self._policy, self._get_envs(len(genomes_BD))
+        policy = self._policy
+        envs = self._get_envs(len(genomes_BD))
         layers = policy.unpack_layers(genomes_BD)
-        returns, lengths, running = [0.0] * len(envs), [0] * len(envs), list(range(len(envs)))
+        returns = [0.0] * len(envs)
+        lengths = [0] * len(envs)
+        running = list(range(len(envs)))
         try:
             observations_BS = np.array([policy.flatten(env.reset(seed=seed)[0]) for env in envs])
             sums_BS = np.zeros_like(observations_BS)
@@ -199,7 +203,8 @@ class GymTask(UserTask):
             outputs = self._rollout(genome_1D, 0, min(NUM_PROBE_STEPS, self._max_steps))
             return b"".join(values.tobytes() for values in outputs)
 
-        first, repeated = play_start(), play_start()
+        first = play_start()
+        repeated = play_start()
         self.close()
         if play_start() != first:
             self.notes = (
@@ -248,7 +253,8 @@ def _load_constructor(name: str) -> Callable[..., Any]:
 
 def _select_descriptors(config: RunConfig, policy: MlpPolicy) -> list[ObservationDescriptor]:
     """Parse `--descriptor`, or choose the means of the first observations, bounded ones first."""
-    size, shape = len(policy.low_S), parse_cells(config.cells)
+    size = len(policy.low_S)
+    shape = parse_cells(config.cells)
     if config.descriptor == "position":
         num = NUM_DEFAULT_DESCRIPTORS if isinstance(shape, int) else len(shape)
         indices = sorted(np.argsort(~policy.is_bounded_S, kind="stable")[:num].tolist())

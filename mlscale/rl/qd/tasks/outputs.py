@@ -177,9 +177,12 @@ def _reshape(values: ArrayT, shape: tuple[int, ...], source: str) -> ArrayT:
     if [size for size in actual if size != 1] == [size for size in shape if size != 1]:
         return values.reshape(shape)
     if len(shape) == 1:
-        label, hint = "fitness", "give one fitness value per solution"
+        label = "fitness"
+        hint = "give one fitness value per solution"
     elif actual == shape[::-1]:
-        label, hint = "descriptors", "transpose them, so that each row belongs to one solution"
+        label = "descriptors"
+        hint = "transpose them, so that each row belongs to one solution"
     else:
-        label, hint = "descriptors", "give one row per solution and one column per archive axis"
+        label = "descriptors"
+        hint = "give one row per solution and one column per archive axis"
     raise UserError(f"{source} {label} of shape {actual}, expected {shape}", hint)

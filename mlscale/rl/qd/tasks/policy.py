@@ -54,7 +54,8 @@ class MlpPolicy:
     """
 
     def __init__(self, env: gymnasium.Env[Any, Any], hidden: Sequence[int]) -> None:
-        self._observation_space, self._action_space = env.observation_space, env.action_space
+        self._observation_space = env.observation_space
+        self._action_space = env.action_space
         _check_observation_space(self._observation_space)
         flat_space: Any = spaces.flatten_space(self._observation_space)
         self.low_S, self.high_S, self.is_bounded_S = _get_bounds(flat_space)
@@ -86,7 +87,8 @@ class MlpPolicy:
         layers: list[tuple[FloatArray, FloatArray]] = []
         start = 0
         for num_in, num_out in self.layer_shapes:
-            middle, end = start + num_in * num_out, start + (num_in + 1) * num_out
+            middle = start + num_in * num_out
+            end = start + (num_in + 1) * num_out
             weights_BIO = genomes_BD[:, start:middle].reshape(-1, num_in, num_out)
             biases_B1O = genomes_BD[:, None, middle:end]
             layers.append(

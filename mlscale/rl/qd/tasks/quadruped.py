@@ -32,7 +32,8 @@ if TYPE_CHECKING:
     from mlscale.rl.robots.physics import PhysicsBackend
 
 EPISODE_STEPS = 100
-CONTROLLER_INPUT_SIZE, CONTROLLER_HIDDEN_SIZE = 36, 32
+CONTROLLER_INPUT_SIZE = 36
+CONTROLLER_HIDDEN_SIZE = 32
 CONTROLLER_LAYER_SHAPES = (
     (CONTROLLER_INPUT_SIZE, CONTROLLER_HIDDEN_SIZE),
     (CONTROLLER_HIDDEN_SIZE, CONTROLLER_HIDDEN_SIZE),
@@ -52,7 +53,8 @@ FRAME_STRIDES = (2, 4, 5, 10, 20, 25)
 MIN_REPLAY_BATCH_SIZE = 1024
 REPLAY_TOLERANCE = 0.01
 """Difference from an elite's stored fitness or descriptors above which its motion is labeled."""
-MUJOCO, MUJOCO_WARP = "MuJoCo", "MuJoCo Warp"
+MUJOCO = "MuJoCo"
+MUJOCO_WARP = "MuJoCo Warp"
 PHYSICS_BYTES_PER_ROBOT = {MUJOCO: 1_500, MUJOCO_WARP: 37_000}
 """Lower bounds of the simulation state. MuJoCo Warp allocates contact buffers for every robot."""
 ELITE_VIEWER_SCRIPT = """
@@ -96,7 +98,8 @@ class QuadrupedTask(QdTask):
     def __init__(self, descriptor: str = "position") -> None:
         self._robot = load_default_robot()
         self._physics: PhysicsBackend | None = None
-        self._physics_device, self._capacity = "cpu", 0
+        self._physics_device = "cpu"
+        self._capacity = 0
         self.set_device("cpu")
         self._is_gait = descriptor == "gait"
         self.descriptors = (
@@ -157,10 +160,14 @@ class QuadrupedTask(QdTask):
 
     def _run_episode(self, genomes_BD: Tensor) -> Iterator[EpisodeStep]:
         """Yield every control step of an episode. The next step may overwrite its tensors."""
-        num, zeros = len(genomes_BD), genomes_BD.new_zeros
-        is_up_B, down_B3 = genomes_BD.new_ones(num, dtype=torch.bool), zeros(num, 3)
+        num = len(genomes_BD)
+        zeros = genomes_BD.new_zeros
+        is_up_B = genomes_BD.new_ones(num, dtype=torch.bool)
+        down_B3 = zeros(num, 3)
         down_B3[:, 2].fill_(-1.0)
-        reward_B, contacts_B4, end_B2 = zeros(num), zeros(num, NUM_FEET), zeros(num, 2)
+        reward_B = zeros(num)
+        contacts_B4 = zeros(num, NUM_FEET)
+        end_B2 = zeros(num, 2)
         for states, actions_B12, diverged_B in self._rollout(genomes_BD):
             body = compute_body_frame_state(states, down_B3)
             is_up_B &= ~(has_fallen(states, body, self._robot.fallen_height) | diverged_B)
@@ -203,7 +210,8 @@ class QuadrupedTask(QdTask):
             self._physics = make_physics(
                 self._robot, num, device, get_thread_limit(), deterministic=True
             )
-            self._physics_device, self._capacity = device, num
+            self._physics_device = device
+            self._capacity = num
         return self._physics
 
     def build_visualization(self, elites: Elites) -> EliteVisualization:
@@ -289,9 +297,11 @@ def _build_captions(is_up_T: NDArray[np.bool_], *, matches: bool) -> dict[int, s
 
 def unpack_controller_layers(genomes_BD: Tensor) -> list[tuple[Tensor, Tensor]]:
     """Split genomes into the weights (B, I, O) and biases (B, 1, O) of each layer."""
-    layers, start = [], 0
+    layers = []
+    start = 0
     for num_in, num_out in CONTROLLER_LAYER_SHAPES:
-        middle, end = start + num_in * num_out, start + (num_in + 1) * num_out
+        middle = start + num_in * num_out
+        end = start + (num_in + 1) * num_out
         # Copy to contiguous memory, because the weights are read at every control step.
         weights_Bw = genomes_BD[:, start:middle].clone(memory_format=torch.contiguous_format)
         biases_BO = genomes_BD[:, middle:end].clone(memory_format=torch.contiguous_format)

@@ -143,7 +143,8 @@ def _get_affine_law(model: MjModel, actuator: int) -> tuple[float, float, float,
     """Return (a, b, kp, kd) of an actuator's joint torque, a * ctrl + b - kp * q - kd * qdot."""
     import mujoco
 
-    gear, gain = _get_gear(model, actuator), model.actuator_gainprm[actuator, 0]
+    gear = _get_gear(model, actuator)
+    gain = model.actuator_gainprm[actuator, 0]
     is_affine = model.actuator_biastype[actuator] == mujoco.mjtBias.mjBIAS_AFFINE
     offset, position, velocity = model.actuator_biasprm[actuator, :3] * is_affine
     if model.actuator_gaintype[actuator] == mujoco.mjtGain.mjGAIN_PID:
@@ -157,7 +158,8 @@ def _read_drive(model: MjModel, joint: int, actuators: list[int]) -> JointDrive:
 
     laws = {k: _get_affine_law(model, k) for k in actuators}
     servos = [k for k in actuators if laws[k][2] > 0]
-    torque_range, target_range = UNLIMITED, UNLIMITED
+    torque_range = UNLIMITED
+    target_range = UNLIMITED
     if actuators:
         main = (servos or actuators)[0]
         gain, offset, stiffness, damping = laws[main]

@@ -100,7 +100,8 @@ def find_anatomy(
         data.qpos[model.jnt_qposadr[joints]] = _expand_home_pose(home_pose)
     _check_joint_ranges(model, data, joints, is_keyframe=not home_pose)
     keyframe_height = float(base_7[2])
-    base_7[:3], base_7[3:] = 0, _remove_yaw(base_7[3:])
+    base_7[:3] = 0
+    base_7[3:] = _remove_yaw(base_7[3:])
     mujoco.mj_kinematics(model, data)
     foot_geoms = _find_feet(source, data, joints, solid_geoms, feet)
     height = -min(compute_geom_bottom(model, data, foot) for foot in foot_geoms)
@@ -110,7 +111,8 @@ def find_anatomy(
             f"check that the base's z axis points up, and {HOME_POSE_HINT}",
         )
 
-    hips, knees = joints[::JOINTS_PER_LEG], joints[JOINTS_PER_LEG - 1 :: JOINTS_PER_LEG]
+    hips = joints[::JOINTS_PER_LEG]
+    knees = joints[JOINTS_PER_LEG - 1 :: JOINTS_PER_LEG]
     hips_43 = data.xanchor[hips].copy()
     labels = [f"{model.joint(hip).name} {model.body(model.jnt_bodyid[hip]).name}" for hip in hips]
     hip_height = height + float(hips_43[:, 2].mean())

@@ -59,7 +59,8 @@ def find_base_frame(
     Raises:
         UserError: The forward direction is not the x axis, and cannot be determined.
     """
-    center_3, differences = hips_43.mean(axis=0), []
+    center_3 = hips_43.mean(axis=0)
+    differences = []
     is_near = np.linalg.norm(center_3) <= MAX_ORIGIN_DISTANCE * hip_height
     if not is_near:
         offset = ", ".join(f"{value + 0.0:.3g}" for value in center_3.round(6))

@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 
 CONDIM = 3
 """Sliding friction only: torsional and rolling friction more than double the constraint rows."""
-MAX_HULL_VERTICES, MAX_FOOT_HULL_VERTICES = 32, 128
+MAX_HULL_VERTICES = 32
+MAX_FOOT_HULL_VERTICES = 128
 PROBE_DEPTH_M = 100.0
 FIRST_HIDDEN_GROUP = 3
 LINK_RADIUS_FRACTION = 0.06
@@ -97,7 +98,8 @@ def build_shapes(
     import mujoco
 
     model = source.model
-    shapes, hull_errors = [], {}
+    shapes = []
+    hull_errors = {}
     overhangs = measure_shank_overhangs(source, anatomy, contacts)
     for geom in source.geoms:
         is_foot = geom in anatomy.feet
@@ -194,7 +196,8 @@ def _build_missing_shapes(
     source: SourceModel, anatomy: Anatomy, contacts: dict[int, Contact]
 ) -> list[Shape]:
     """Build a box for the trunk and a capsule for each thigh and shank, if they do not collide."""
-    model, home = source.model, anatomy.home
+    model = source.model
+    home = anatomy.home
     solid = {model.body_weldid[model.geom_bodyid[g]] for g in contacts if g not in anatomy.feet}
     shapes = []
 
@@ -234,7 +237,8 @@ def _build_missing_shapes(
 
 def _has_self_collisions(source: SourceModel) -> bool:
     """Return whether any two geoms on nonadjacent links of the robot can collide."""
-    model, geoms = source.model, source.geoms
+    model = source.model
+    geoms = source.geoms
     if (np.isin(model.pair_geom1, geoms) & np.isin(model.pair_geom2, geoms)).any():
         return True
     links_G = model.body_weldid[model.geom_bodyid[geoms]]

@@ -179,7 +179,8 @@ def _list_removals(source: SourceModel, new: MjModel) -> list[str]:
     """Report the force-producing elements that the imported model lacks."""
     import mujoco
 
-    old, lines = source.model, []
+    old = source.model
+    lines = []
     kinds = {"tendon": "tendons", "eq": "equality constraints", "flex": "deformable bodies"}
     for kind, label in (kinds | {"plugin": "plugins"}).items():
         before, after = getattr(old, f"n{kind}"), getattr(new, f"n{kind}")

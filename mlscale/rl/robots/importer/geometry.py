@@ -54,7 +54,8 @@ def measure_shank_overhangs(
     """
     import mujoco
 
-    model, home = source.model, anatomy.home
+    model = source.model
+    home = anatomy.home
     kinds = mujoco.mjtGeom
     overhangs = {}
     knees = anatomy.joints[JOINTS_PER_LEG - 1 :: JOINTS_PER_LEG]
@@ -109,7 +110,9 @@ def trim_primitive(model: MjModel, geom: int, overhang_3: Floats | None) -> dict
     """Return a primitive's position and size after shortening its end by `overhang_3`."""
     import mujoco
 
-    size_3, local_3, shift_3 = model.geom_size[geom].copy(), np.zeros(3), np.zeros(3)
+    size_3 = model.geom_size[geom].copy()
+    local_3 = np.zeros(3)
+    shift_3 = np.zeros(3)
     if overhang_3 is not None and (axis := _get_long_axis(model, geom)) is not None:
         local_3[axis[1]] = -(overhang_3 @ overhang_3) / overhang_3[axis[1]] / 2
         size_3[axis[0]] -= abs(local_3[axis[1]])

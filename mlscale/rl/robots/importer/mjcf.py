@@ -92,7 +92,8 @@ def write_mjcf(
         option, "flag", **{n: "disable" for n, bit in bits.items() if model.opt.disableflags & bit}
     )
     _add(_add(root, "default"), "geom", contype=0, conaffinity=0)
-    assets, world = _add(root, "asset"), _add(root, "worldbody")
+    assets = _add(root, "asset")
+    world = _add(root, "worldbody")
     _add_floor(assets, world)
     bodies = _add_bodies(world, source, anatomy)
     _add_shapes(root, assets, bodies, shapes)
@@ -114,7 +115,8 @@ def move_base_frame(xml: str, anatomy: Anatomy) -> str:
     """Express the output of `write_mjcf` in `anatomy.frame`. The robot itself is unchanged."""
     from scipy.spatial.transform import Rotation
 
-    frame, home_19 = anatomy.frame, anatomy.home_19
+    frame = anatomy.frame
+    home_19 = anatomy.home_19
     if not frame.yaw and not frame.shift_3.any():
         return xml
 
@@ -125,8 +127,10 @@ def move_base_frame(xml: str, anatomy: Anatomy) -> str:
         return _format(np.roll(rotation.as_quat(), 1))
 
     root = ET.fromstring(xml)  # noqa: S314 - the output of `write_mjcf`
-    (base,), (key,) = root.findall("worldbody/body"), root.findall("keyframe/key")
-    orientation, turn = read_rotation(home_19[3:7]), Rotation.from_euler("z", -frame.yaw)
+    (base,) = root.findall("worldbody/body")
+    (key,) = root.findall("keyframe/key")
+    orientation = read_rotation(home_19[3:7])
+    turn = Rotation.from_euler("z", -frame.yaw)
     origin_3 = orientation.inv().apply(frame.shift_3)
     for element in base:
         if element.tag != "joint":
@@ -185,13 +189,16 @@ def _add_bodies(world: ET.Element, source: SourceModel, anatomy: Anatomy) -> dic
     """Add the robot's bodies and leg joints, and return the elements by source body ID."""
     import mujoco
 
-    model, home = source.model, anatomy.home
+    model = source.model
+    home = anatomy.home
     elements = {0: world}
     for body in source.bodies:
         parent = int(model.body_parentid[body])
-        pos_3, quat_4 = model.body_pos[body].copy(), model.body_quat[body].copy()
+        pos_3 = model.body_pos[body].copy()
+        quat_4 = model.body_quat[body].copy()
         if body == source.base:
-            pos_3, quat_4 = anatomy.home_19[:3], anatomy.home_19[3:7]
+            pos_3 = anatomy.home_19[:3]
+            quat_4 = anatomy.home_19[3:7]
         elif body in model.jnt_bodyid[anatomy.locked_joints]:
             pos_3 = (home.xpos[body] - home.xpos[parent]) @ home.xmat[parent].reshape(3, 3)
             mujoco.mju_mulQuat(quat_4, home.xquat[parent] * [1, -1, -1, -1], home.xquat[body])
@@ -213,7 +220,8 @@ def _add_bodies(world: ET.Element, source: SourceModel, anatomy: Anatomy) -> dic
         )
     reflected = compute_reflected_values(model)
     for joint in [model.body_jntadr[source.base], *anatomy.joints]:
-        dof, address = model.jnt_dofadr[joint], model.jnt_qposadr[joint]
+        dof = model.jnt_dofadr[joint]
+        address = model.jnt_qposadr[joint]
         attributes = _read_fields(model, DOF_FIELDS, dof) | {
             "armature": reflected["dof_armature"][dof],
             "damping": [reflected["dof_damping"][dof], *reflected["dof_dampingpoly"][dof]],
@@ -253,9 +261,11 @@ def _add_tendons(
     """Add the tendons that use only leg joints or the robot's sites, and return their IDs."""
     import mujoco
 
-    section, kept = _add(root, "tendon"), []
+    section = _add(root, "tendon")
+    kept = []
     for tendon, (start, count) in enumerate(zip(model.tendon_adr, model.tendon_num, strict=True)):
-        kinds, ids = model.wrap_type[start : start + count], model.wrap_objid[start : start + count]
+        kinds = model.wrap_type[start : start + count]
+        ids = model.wrap_objid[start : start + count]
         is_fixed = (kinds == mujoco.mjtWrap.mjWRAP_JOINT).all() and np.isin(ids, joints).all()
         is_spatial = (kinds == mujoco.mjtWrap.mjWRAP_SITE).all() and all(
             body != 0 and body in bodies for body in model.site_bodyid[ids]

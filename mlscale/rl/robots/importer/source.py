@@ -238,7 +238,8 @@ def _reduce_scene(spec: MjSpec, base: Any, unnamed_geoms: frozenset[str]) -> tup
     for geom in [*scenery, floor]:
         geom.type = kinds.mjGEOM_PLANE if geom.name == floor.name else kinds.mjGEOM_SPHERE
         geom.meshname = geom.hfieldname = ""
-        geom.size, geom.fromto = [1, 1, 1], [np.nan] * 6
+        geom.size = [1, 1, 1]
+        geom.fromto = [np.nan] * 6
     removed = [
         "unnamed geoms" if geom.name in unnamed_geoms else geom.name
         for geom in solid
@@ -323,7 +324,8 @@ def _balance_inertias(spec: MjSpec) -> list[str]:
             continue
         low, middle, high = np.linalg.eigvalsh(tensor_33)
         if low + middle < high or (is_full and low < MIN_INERTIA_RATIO * high):
-            body.fullinertia, body.inertia = [np.nan] * 6, [tensor_33.trace() / 3] * 3
+            body.fullinertia = [np.nan] * 6
+            body.inertia = [tensor_33.trace() / 3] * 3
             names.append(body.name)
     return names
 

@@ -72,8 +72,10 @@ def plot_tracking_rewards(figure: Figure, rows: Sequence[EnvCountRow]) -> None:
     left, right = figure.subplots(1, 2)
     handles = []
     for series, row in enumerate(rows):
-        style, name = get_series_style(series), f"{row['robots']:,} x {row['steps']}"
-        curve, values = row["curve"], row["exploring"]["values"]
+        style = get_series_style(series)
+        name = f"{row['robots']:,} x {row['steps']}"
+        curve = row["curve"]
+        values = row["exploring"]["values"]
         handles.append(plot_mean_curve(left, series, name, curve["step"], curve["tracking"]))
         right.scatter([row["steps"]] * len(values), values, color=style.color, marker=style.marker)
     use_compact_ticks(left.xaxis)

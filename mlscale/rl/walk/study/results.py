@@ -69,7 +69,8 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
         best = max(rows, key=lambda row: row["exploring"]["mean"])
         for row in rows:
             if row is best:
-                row["against_best"], row["verdict"] = None, BASELINE_VERDICT
+                row["against_best"] = None
+                row["verdict"] = BASELINE_VERDICT
             else:
                 row["against_best"], row["verdict"] = compare_paired(
                     SeedValues(row["seeds"], row["exploring"]),

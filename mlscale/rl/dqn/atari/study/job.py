@@ -44,7 +44,8 @@ class BufferedReporter:
 
     def __init__(self, total: int) -> None:
         self._total = total
-        self._frames, self._has_update = 0, False
+        self._frames = 0
+        self._has_update = False
         self._notes: deque[str] = deque()
 
     def note(self, text: str) -> None:

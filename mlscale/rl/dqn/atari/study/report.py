@@ -43,10 +43,12 @@ def write_report(run: Run, result: Result) -> None:
 
     Does nothing if no training run has completed.
     """
-    tables, protocol = result.tables, result.protocol
+    tables = result.tables
+    protocol = result.protocol
     if not tables["games"]:
         return
-    rows, references = tables["games"], tables["beside"]
+    rows = tables["games"]
+    references = tables["beside"]
     games = list(dict.fromkeys(row["game"] for row in rows))
     svg = render_figure(
         run,
@@ -100,7 +102,8 @@ def plot_learning_curves(
         )
         for row in rows:
             if row["game"] == game:
-                series, curve = agents.index(row["agent"]), row["curve"]
+                series = agents.index(row["agent"])
+                curve = row["curve"]
                 lines[series] = plot_mean_curve(
                     axes, series, row["agent"], frames, curve["mean"], band=curve["ci95"]
                 )

@@ -164,7 +164,8 @@ def _collect_runs(
 
 def _build_row(game: str, agent: str, runs: RecordsBySeed, steps: Sequence[int]) -> GameReturnRow:
     """Summarize the final returns and learning curves of an agent on a game over seeds."""
-    returns, curves = [], []
+    returns = []
+    curves = []
     for records in runs.values():
         returns.append([record["final_return"] for record in records if "outcome" in record][-1])
         by_step = {record["step"]: record["return"] for record in records if "step" in record}
