@@ -31,15 +31,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from measure import alternate, format_ratios, run_command
+from tiny_inputs import make_scratch_dir, make_tiny_tokenizer, write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-HIDDEN_SIZE, INTERMEDIATE_SIZE, VOCAB_SIZE, NUM_HEADS = 4096, 11008, 32000, 32
-PLANTED_CHANNELS = (77, 1500, 3333)
+HIDDEN_SIZE = 256 if IS_TINY else 4096
+INTERMEDIATE_SIZE = 256 if IS_TINY else 11008
+VOCAB_SIZE = 1024 if IS_TINY else 32000
+NUM_HEADS = 4 if IS_TINY else 32
+PLANTED_CHANNELS = (7, 150, 233) if IS_TINY else (77, 1500, 3333)
 PLANTED_GAIN = 40.0
 WEIGHT_STD = 0.02
-CORPUS_BYTES = 2 * 10**9
+CORPUS_BYTES = 10**5 if IS_TINY else 2 * 10**9
 
 
 @dataclass(frozen=True)
@@ -116,6 +121,16 @@ def write_checkpoints(directory: Path, block_counts: list[int]) -> None:
         index_path.write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
 
 
+def make_memory_options(budget: str, directory: Path) -> list[str]:
+    """Return the options for a memory budget. Tiny models fit, so their streaming is forced."""
+    options = ["--max-memory", budget]
+    if IS_TINY:
+        config = directory / "streaming.json"
+        config.write_text(json.dumps({"streaming": "always"}))
+        options += ["--config", str(config)]
+    return options
+
+
 def prepare_checkpoints(args: argparse.Namespace) -> Iterator[tuple[str, list[str]]]:
     """Write any missing checkpoint, and yield each number of blocks with the options to run it."""
     counts = args.blocks.split(",")
@@ -126,7 +141,8 @@ def prepare_checkpoints(args: argparse.Namespace) -> Iterator[tuple[str, list[st
         subprocess.run([sys.executable, *command], check=True)
     for count in counts:
         common = ["--ckpt", str(args.dir / f"llama-{count}"), "--text", str(args.dir / "ids.npy")]
-        common += ["--max-memory", "6GB", "--seq-len", str(args.seq_len), "--device", "cpu"]
+        common += make_memory_options("6GB", args.dir)
+        common += ["--seq-len", str(args.seq_len), "--device", "cpu"]
         yield count, common
 
 
@@ -154,17 +170,20 @@ def write_gptq_inputs(directory: Path) -> None:
 
     torch.manual_seed(0)
     config = Qwen3Config(
-        vocab_size=151_936,
-        hidden_size=4096,
-        intermediate_size=12_288,
+        vocab_size=VOCAB_SIZE if IS_TINY else 151_936,
+        hidden_size=HIDDEN_SIZE if IS_TINY else 4096,
+        intermediate_size=INTERMEDIATE_SIZE if IS_TINY else 12_288,
         num_hidden_layers=2,
-        num_attention_heads=32,
-        num_key_value_heads=8,
+        num_attention_heads=2 if IS_TINY else 32,
+        num_key_value_heads=1 if IS_TINY else 8,
     )
     AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16).save_pretrained(
         directory / "qwen3"
     )
-    tokenizer = AutoTokenizer.from_pretrained("openai-community/gpt2", model_max_length=32_768)
+    if IS_TINY:
+        tokenizer = make_tiny_tokenizer()
+    else:
+        tokenizer = AutoTokenizer.from_pretrained("openai-community/gpt2", model_max_length=32_768)
     tokenizer.save_pretrained(directory / "qwen3")
     text = f"{load_mixed_text()[0]} \N{CRAB}\n".encode()  # Python then stores 4 bytes per character
     with (directory / "corpus.txt").open("wb") as file:
@@ -178,7 +197,7 @@ def measure_gptq(args: argparse.Namespace) -> None:
             pool.submit(write_gptq_inputs, args.dir).result()
     options = ["--ckpt", str(args.dir / "qwen3"), "--text", str(args.dir / "corpus.txt")]
     options += ["--num-sequences", str(args.sequences), "--seq-len", str(args.seq_len)]
-    options += ["--scheme", "gptq", "--max-memory", "8GB", "--device", "cpu"]
+    options += ["--scheme", "gptq", *make_memory_options("8GB", args.dir), "--device", "cpu"]
     run = run_mlscale(["quantize", *options], args.dir / "gptq")
     print(f"{run.seconds:.0f} s, {run.cpu_s:.0f} CPU s, {run.peak_gb:.2f} GB")
     print(*run.result["notes"], *run.result["tables"]["verification"]["loaders"], sep="\n")
@@ -230,7 +249,8 @@ def measure_overhead(args: argparse.Namespace) -> None:
     outs = [args.dir / mode for mode in ("never", "always")]
     for out in outs:
         out.with_suffix(".json").write_text(json.dumps({"streaming": out.name}))
-    for model in args.models.split(","):
+    models = write_tiny_model(num_hidden_layers=2) if args.models is None else args.models
+    for model in models.split(","):
         for command in args.commands.split(","):
             arguments = [*command.split(), "--ckpt", model, "--device", "cpu", "--quiet"]
             methods = {
@@ -263,7 +283,18 @@ def main() -> None:
     parser.add_argument("--models", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--commands", default="probe,quantize")
     parser.add_argument("--rounds", type=int, default=3)
-    args = parser.parse_args()
+    args = parse_arguments(
+        parser,
+        dir=make_scratch_dir,
+        blocks="2",
+        sequences=2,
+        seq_len=32,
+        models=None,
+        commands="quantize --seq-len 32",
+        rounds=1,
+    )
+    if IS_TINY and args.mode != "write":
+        args.dir /= "tiny"  # a full-size run must not reuse the tiny checkpoints
     args.dir.mkdir(parents=True, exist_ok=True)
     if args.mode == "write":
         write_checkpoints(args.dir, [int(count) for count in args.blocks.split(",")])
