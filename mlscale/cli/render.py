@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
 from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.progress import BarColumn, Progress, TextColumn
 from rich.text import Text
 
 from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
@@ -100,19 +100,37 @@ class _Phase:
     started_s: float
     initial_done: float
     done: float
+    advanced_s: float
 
-    def describe_remaining_time(self, now_s: float) -> str:
-        """Return e.g. ", about 12 min left", or "" if there is no estimate."""
+    def estimate_remaining_s(self, now_s: float) -> float | None:
+        """Extrapolate the mean rate, or return None if there is no estimate."""
         if not self.total or not self.initial_done < self.done < self.total:
-            return ""
-        seconds = (
-            (now_s - self.started_s) * (self.total - self.done) / (self.done - self.initial_done)
-        )
-        if seconds < 90:
-            return f", about {max(seconds, 1):.0f} s left"
-        if seconds < 90 * 60:
-            return f", about {seconds / 60:.0f} min left"
-        return f", about {seconds / 3600:.1f} h left"
+            return None
+        remaining_ratio = (self.total - self.done) / (self.done - self.initial_done)
+        expected_end_s = self.advanced_s + (self.advanced_s - self.started_s) * remaining_ratio
+        if now_s > expected_end_s:  # e.g. the last Atari episode takes hours instead of seconds
+            return None
+        return (now_s - self.started_s) * remaining_ratio
+
+
+def _describe_remaining_time(seconds: float | None) -> str:
+    """Return e.g. ", about 12 min left", or "" if there is no estimate."""
+    if seconds is None:
+        return ""
+    if seconds < 90:
+        return f", about {max(seconds, 1):.0f} s left"
+    if seconds < 90 * 60:
+        return f", about {seconds / 60:.0f} min left"
+    return f", about {seconds / 3600:.1f} h left"
+
+
+def _format_countdown(seconds: float | None) -> str:
+    """Format a remaining time as e.g. 0:12:05."""
+    if seconds is None:
+        return "-:--:--"
+    minutes, whole_seconds = divmod(math.ceil(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02}:{whole_seconds:02}"
 
 
 class TerminalReporter:
@@ -156,23 +174,24 @@ class TerminalReporter:
         if self._quiet:
             return
         text = to_single_line(text)
-        if self._use_bar:
-            self._update_bar(done, total, text)
-        else:
-            self._print_line(done, total, text)
-
-    def _print_line(self, done: float, total: float | None, text: str) -> None:
         now_s = time.monotonic()
-        phase = self._phase
-        if phase is None or total != phase.total or done < phase.done:
-            phase = self._phase = _Phase(total, now_s, initial_done=done, done=done)
-        phase.done = done
-        if now_s - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
+        remaining_s = self._update_phase(done, total, now_s).estimate_remaining_s(now_s)
+        if self._use_bar:
+            self._update_bar(done, total, text, _format_countdown(remaining_s) if total else "")
+        elif now_s - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
             self._last_line_s = now_s
             count = _format_count(done, total) if total else f"{math.floor(done):,}"
-            print_prose(self._console, f"{count} {text}{phase.describe_remaining_time(now_s)}")
+            print_prose(self._console, f"{count} {text}{_describe_remaining_time(remaining_s)}")
 
-    def _update_bar(self, done: float, total: float | None, text: str) -> None:
+    def _update_phase(self, done: float, total: float | None, now_s: float) -> _Phase:
+        if self._phase is None or total != self._phase.total or done < self._phase.done:
+            self._phase = _Phase(total, now_s, initial_done=done, done=done, advanced_s=now_s)
+        elif done > self._phase.done:
+            self._phase.done = done
+            self._phase.advanced_s = now_s
+        return self._phase
+
+    def _update_bar(self, done: float, total: float | None, text: str, countdown: str) -> None:
         count = _format_count(done, total)
         if self._bar is None:
             # If a hangup or Ctrl-C interrupts the start, Rich can neither stop nor restart the bar.
@@ -180,7 +199,12 @@ class TerminalReporter:
             self._bar = self._start_bar(total, text, count)
             self._use_bar = True
         self._bar.update(
-            self._bar.task_ids[0], completed=done, total=total, description=text, count=count
+            self._bar.task_ids[0],
+            completed=done,
+            total=total,
+            description=text,
+            count=count,
+            countdown=countdown,
         )
 
     def _start_bar(self, total: float | None, text: str, count: str) -> Progress:
@@ -188,11 +212,12 @@ class TerminalReporter:
             BarColumn(bar_width=20),
             TextColumn("{task.fields[count]}"),
             TextColumn("{task.description}", markup=False),
-            TimeRemainingColumn(),
+            # Rich estimates from the last 30 s, in which no Atari episode may have ended.
+            TextColumn("{task.fields[countdown]}", style="progress.remaining"),
             console=self._console,
             transient=True,
         )
-        bar.add_task(text, total=total, count=count)
+        bar.add_task(text, total=total, count=count, countdown="")
         bar.start()
         return bar
 

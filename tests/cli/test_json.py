@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from importlib import resources
@@ -218,3 +219,25 @@ def test_reporter_prints_periodic_lines_when_piped(
     assert capsys.readouterr().err == (
         "14/200 playing [x], about 3 min left\n29/200 playing [x], about 3 min left\n"
     )
+
+
+@pytest.mark.parametrize(
+    ("plain", "now_s", "ending"),
+    [
+        (True, 860, "8/10 playing, about 4 min left"),
+        (False, 860, "0:03:35"),
+        (True, 1001, "8/10 playing"),
+        (False, 1001, "-:--:--"),
+    ],
+)
+def test_reporter_keeps_its_estimate_until_it_is_overdue(monkeypatch, plain, now_s, ending):
+    terminal = FakeTerminal()
+    monkeypatch.setattr(sys, "stderr", terminal)
+    monkeypatch.setenv("TERM", "xterm")
+    clock = [0]
+    monkeypatch.setattr(render.time, "monotonic", lambda: clock[0])
+    with render.TerminalReporter(quiet=False, plain=plain) as reporter:
+        for time_s, done in [(0, 0), (800, 8), (now_s, 8)]:
+            clock[0] = time_s
+            reporter.progress(done, 10, "playing")
+    assert re.sub(r"\x1b\[[\d;?]*\w", "", terminal.text).rstrip().endswith(ending)

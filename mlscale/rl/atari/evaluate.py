@@ -9,13 +9,10 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import time
-from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine.factory import make_engine
-from mlscale.core.engine.jobs import JobProgressed, JobRecorded
 from mlscale.core.errors import UserError
 from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes, fit_sweep
@@ -27,6 +24,7 @@ from mlscale.rl.atari.agents.registry import check_games_supported, choose_obser
 from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.evaluated_weights import check_weights_unchanged, save_weights_metadata
+from mlscale.rl.atari.evaluation_progress import EvaluationProgress
 from mlscale.rl.atari.evaluation_scores import index_episodes, score_evaluation
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game, parse_games
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
@@ -60,7 +58,7 @@ from mlscale.rl.atari.stored_scores import describe_default_games
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.engine.jobs import JobEngine, JobEvent
+    from mlscale.core.engine.jobs import JobEngine
     from mlscale.core.runs.run import Run
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.config import EvalConfig
@@ -276,29 +274,3 @@ def _score_published(config: EvalConfig, run: Run, reference: ReferenceScores) -
         protocol={"name": "published", "described": published.protocol},
         baselines=score_published_baselines(chosen, config, reference, skip=published),
     )
-
-
-class EvaluationProgress:
-    """Reports completed episodes and emulator frames per second during an evaluation."""
-
-    def __init__(self, run: Run, completed: int, total: int) -> None:
-        self._reporter = run.reporter
-        self._completed = completed
-        self._total = total
-        self._recorded_frames: Counter[str] = Counter()  # per job, in completed episodes
-        self._seen_frames: Counter[str] = Counter()  # per job, from its last heartbeat
-        self._start_s = time.monotonic()
-
-    def update(self, event: JobEvent) -> None:
-        """Update the progress display from a job event."""
-        key = event.job.key
-        if isinstance(event, JobRecorded):
-            self._completed += 1
-            self._recorded_frames[key] += int(event.record["frames"] or 0)
-        elif isinstance(event, JobProgressed):
-            self._seen_frames[key] = int(event.values["frames"] or 0)
-        frames = (self._recorded_frames | self._seen_frames).total()
-        frames_per_s = frames / max(time.monotonic() - self._start_s, 1e-3)
-        game = find_game(key.partition("/")[0]).display_name
-        text = f"{game}, {frames:,} frames, {frames_per_s:,.0f}/s"
-        self._reporter.progress(self._completed, self._total, text)

@@ -38,9 +38,13 @@ class RolloutHeartbeat:
 
     Args:
         frames: Emulator frames so far, including unfinished episodes.
+        episode_frames: Emulator frames of the longest episode in progress, or 0 if there is none.
+        episode_score: The score of that episode so far.
     """
 
     frames: int
+    episode_frames: int
+    episode_score: int
 
 
 def play_episodes(
@@ -126,7 +130,13 @@ def _step_groups(
             wait(resets, timeout=HEARTBEAT_INTERVAL_S, return_when=FIRST_COMPLETED)
         if time.monotonic() - last_heartbeat_s >= HEARTBEAT_INTERVAL_S:
             last_heartbeat_s = time.monotonic()
-            yield RolloutHeartbeat(sum(group.frames for group in groups))
+            yield _make_heartbeat(groups)
+
+
+def _make_heartbeat(groups: list[EnvGroup]) -> RolloutHeartbeat:
+    episodes = [(env.frames, env.score) for group in groups for env in group.playing_envs]
+    episode_frames, episode_score = max(episodes, default=(0, 0))
+    return RolloutHeartbeat(sum(group.frames for group in groups), episode_frames, episode_score)
 
 
 class EnvGroup:
@@ -156,6 +166,11 @@ class EnvGroup:
         return any(env.playing for env in self._envs)
 
     @property
+    def playing_envs(self) -> list[AsyncAtariEnv]:
+        """The environments that have an episode in progress."""
+        return [env for env in self._envs if env.playing]
+
+    @property
     def resets(self) -> list[Any]:
         """Futures of the pending environment resets."""
         return [env.resetting for env in self._envs if env.resetting is not None]
@@ -168,7 +183,7 @@ class EnvGroup:
     @property
     def frames(self) -> int:
         """Total emulator frames of the group so far."""
-        return self._finished_frames + sum(env.frames for env in self._envs if env.playing)
+        return self._finished_frames + sum(env.frames for env in self.playing_envs)
 
     def collect(self, queue: deque[EpisodeChunk]) -> list[Episode]:
         """Collect each environment's step or finished reset, and return the completed episodes."""

@@ -224,6 +224,6 @@ def run_eval_job(
     with threadpool_limits(POLICY_THREADS, "blas"):
         for event in events:
             if isinstance(event, RolloutHeartbeat):
-                yield Progress({"frames": event.frames})
+                yield Progress(dataclasses.asdict(event))
             else:
                 yield {"game": game, "seed": seed, **dataclasses.asdict(event), **extra_fields}

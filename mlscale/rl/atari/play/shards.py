@@ -69,7 +69,8 @@ class ShardingEngine:
                 job = parents[event.job.key]
                 if isinstance(event, JobProgressed):
                     frames[job.key][event.job.key] = int(event.values["frames"] or 0)
-                    yield JobProgressed(job, {"frames": sum(frames[job.key].values())})
+                    job_frames = sum(frames[job.key].values())
+                    yield JobProgressed(job, {**event.values, "frames": job_frames})
                     continue
                 if isinstance(event, JobFinished):
                     num_unfinished[job.key] -= 1

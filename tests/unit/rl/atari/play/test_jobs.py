@@ -99,7 +99,7 @@ def inspect_job(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
             seen.update(
                 starts=[start for part in starts for start in part], make_agent=make_agent, **kwargs
             )
-            yield RolloutHeartbeat(frames=12)
+            yield RolloutHeartbeat(frames=12, episode_frames=8, episode_score=3)
             yield Episode(episode=0, score=1, frames=4, end="stuck")
 
         with monkeypatch.context() as patch:
@@ -112,7 +112,7 @@ def inspect_job(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
 
 def test_eval_job_converts_events_to_progress_and_records(inspect_job: Callable[..., Any]) -> None:
     assert inspect_job(make_payload(seed=6))["events"] == [
-        Progress({"frames": 12}),
+        Progress({"frames": 12, "episode_frames": 8, "episode_score": 3}),
         {"game": "pong", "seed": 6, "episode": 0, "score": 1, "frames": 4, "end": "stuck"},
     ]
 

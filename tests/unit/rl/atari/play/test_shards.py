@@ -53,14 +53,14 @@ def test_sharding_engine_reports_each_job_once(num_failures: int) -> None:
         def run(self, work, shards, finished):
             for index, shard in enumerate(shards):
                 assert finished[shard.key] == [{"episode": 4}]
-                yield JobProgressed(shard, {"frames": 10})
+                yield JobProgressed(shard, {"frames": 10, "episode_frames": 7})
                 yield JobRecorded(shard, {"episode": index})
                 yield JobFailed(shard, error) if index < num_failures else JobFinished(shard)
 
     events = list(ShardingEngine(ScriptedEngine(), 2).run("", [job], {job.key: [{"episode": 4}]}))
     assert all(event.job is job for event in events)
-    progress = [event.values["frames"] for event in events if isinstance(event, JobProgressed)]
-    assert progress == [10, 20]
+    progress = [event.values for event in events if isinstance(event, JobProgressed)]
+    assert progress == [{"frames": 10, "episode_frames": 7}, {"frames": 20, "episode_frames": 7}]
     assert sum(isinstance(event, JobRecorded) for event in events) == 2
     ends = [event for event in events if isinstance(event, JobFailed | JobFinished)]
     assert ends == [JobFailed(job, error) if num_failures else JobFinished(job)]
