@@ -30,7 +30,7 @@ def summarize_inspection(document: Document) -> Iterator[SummaryBlock]:
     table = plain_table("", "examples", "files", right=("examples",))
     for name in dict.fromkeys([*counts, *files]):
         names = [PurePath(file).name for file in files.get(name, ())]
-        listed = ", ".join(names[:MAX_SHOWN_FILES]) + ", ..." * (len(names) > MAX_SHOWN_FILES)
+        listed = format_truncated_list(names, MAX_SHOWN_FILES)
         table.add_row(name, f"{counts[name]:,}" if name in counts else "", listed)
     yield from (table, "")
     if columns := protocol.get("columns"):

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.report.numbers import format_count
 
 if TYPE_CHECKING:
@@ -135,5 +135,7 @@ def describe_files(names: Sequence[str]) -> str:
         examples.setdefault(Path(name).suffix.lower(), name)
     candidates = dict.fromkeys([*examples.values(), *visible_first[:MAX_LISTED_FILES]])
     listed = sorted(candidates, key=is_hidden)[:MAX_LISTED_FILES]
-    more = ", ..." * (len(names) > len(listed))
-    return f"{format_count(len(names), 'file')} ({', '.join(listed)}{more})"
+    listed_first = listed + [name for name in names if name not in listed]
+    return (
+        f"{format_count(len(names), 'file')} ({format_truncated_list(listed_first, len(listed))})"
+    )

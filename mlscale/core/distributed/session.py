@@ -24,7 +24,7 @@ from mlscale.core.distributed.store import (
     StoreUnreachableError,
     TimeoutStore,
 )
-from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.errors import MlscaleError, UserError, WorkFailed, format_truncated_list
 from mlscale.core.system.shared_directory import is_token_file_visible, shared_directory_token
 
 if TYPE_CHECKING:
@@ -242,8 +242,8 @@ class RankSession:
                 last_beat = beat
             if time.monotonic() >= deadline_s:
                 missing = sorted(keys.keys() - values.keys())
-                names = ", ".join(map(self.describe_rank, missing[:MAX_LISTED_RANKS]))
-                names += ", ..." if len(missing) > MAX_LISTED_RANKS else ""
+                ranks = [self.describe_rank(rank) for rank in missing]
+                names = format_truncated_list(ranks, MAX_LISTED_RANKS)
                 message = f"{names} did not {action} within {self.timeout_s:g} s"
                 raise self.report_failure(ReportedRankFailure(message, RANK_TIMEOUT_HINT))
             time.sleep(POLL_INTERVAL_S)

@@ -24,7 +24,7 @@ from mlscale.core.engine.jobs import (
     Record,
     WorkerLost,
 )
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import UserError, WorkFailed, format_truncated_list
 from mlscale.core.system.files import remove_if_only_run_files
 
 if TYPE_CHECKING:
@@ -126,9 +126,7 @@ class GridOutcome:
         summary = ""
         if self.num_jobs > 1:
             keys = [failure.job.key for failure in self.failures]
-            listed = "; ".join(keys[:MAX_LISTED_FAILURES]) + (
-                "; ..." if len(keys) > MAX_LISTED_FAILURES else ""
-            )
+            listed = format_truncated_list(keys, MAX_LISTED_FAILURES, "; ")
             summary = f" ({len(keys)} of {self.num_jobs} {self.job_label} failed: {listed})"
         error = error_type(f"{first.job.key}: {first.error.message}{summary}", first.error.hint)
         if result.tables or error_type is WorkFailed:

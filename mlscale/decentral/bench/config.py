@@ -124,6 +124,11 @@ class BenchConfig(TrainingRecipe, SweepSettings):
                 "use --engine local, or --replica-engine simulate",
             )
 
+    @property
+    def max_evaluated_replicas(self) -> int:
+        """The maximum number of replicas to evaluate, stored as `judged`."""
+        return self.judged
+
     def training(
         self, algorithm: str, graph: str | None, n: int, *, seed: int, epochs: int
     ) -> TrainConfig:

@@ -78,9 +78,10 @@ def run(config: BenchConfig, run: Run) -> Result:
     engine = make_bench_engine(config, task, len(cells), run)
     baseline = compute_trivial_baseline(task)
     del task, model  # each job loads its own
-    if config.judged < max(config.n):
+    if config.max_evaluated_replicas < max(config.n):
         run.note(
-            f"per-replica accuracy is evaluated on at most {config.judged} evenly spaced replicas"
+            f"per-replica accuracy is evaluated on at most {config.max_evaluated_replicas} evenly "
+            "spaced replicas"
         )
 
     # One job per configuration and seed. Its checkpoints are kept until it finishes.

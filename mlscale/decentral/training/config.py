@@ -332,6 +332,11 @@ class TrainConfig(TrainingRecipe):
         """The maximum number of replicas to evaluate, stored as `judged`."""
         return self.judged
 
+    @property
+    def eval_every_epochs(self) -> int:
+        """The number of epochs between evaluations of replicas, stored as `judged_every_epochs`."""
+        return self.judged_every_epochs
+
     def _check_sync_options(self) -> None:
         used = {
             "--elastic": self.elastic,

@@ -138,7 +138,7 @@ class TrainingSetup:
     def get_evaluated_ranks(self, epoch: int) -> list[int]:
         """Return the ranks that are evaluated individually after a zero-based epoch."""
         config = self.config
-        if (epoch + 1) % config.judged_every_epochs and epoch + 1 < config.epochs:
+        if (epoch + 1) % config.eval_every_epochs and epoch + 1 < config.epochs:
             return []
         return select_evenly_spaced_ranks(config.gpus, config.max_evaluated_replicas)
 

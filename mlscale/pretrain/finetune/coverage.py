@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.labeled.base import get_split_keys
 from mlscale.core.data.labeled.stratify import NO_CLASS, get_automatic_fractions, list_strata
 from mlscale.core.data.labeled.tags import are_span_tags
+from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.numbers import format_count
 
 if TYPE_CHECKING:
@@ -117,5 +118,5 @@ def _list_classes(task: LabeledDataset, names: Collection[str]) -> str:
         count = format_count(len(names), "label")
     else:
         count = format_count(len(names), "entity type" if are_span_tags(task.labels) else "tag")
-    listed = ", ".join(map(repr, sorted(names)[:MAX_LISTED_CLASSES]))
-    return f"{count} ({listed}{', ...' * (len(names) > MAX_LISTED_CLASSES)})"
+    listed = format_truncated_list([repr(name) for name in sorted(names)], MAX_LISTED_CLASSES)
+    return f"{count} ({listed})"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.tables import open_table
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -179,4 +179,4 @@ def cell_to_text(cell: Any) -> str:
 
 def _format_column_names(names: Iterable[str]) -> str:
     nonempty_names = [name for name in names if name]
-    return ", ".join(nonempty_names[:10]) + (", ..." if len(nonempty_names) > 10 else "")
+    return format_truncated_list(nonempty_names, 10)

@@ -145,6 +145,6 @@ def test_corpus_directory_reports_skipped_files_and_tracks_the_others(tmp_path: 
     (tmp_path / "link").symlink_to(tmp_path)
     with record_inputs() as recorder:
         (note,) = open_corpus([str(tmp_path)]).notes
-    assert "skipped 6 files (LICENSE, config.json, labels.csv, ...)" in note
+    assert "skipped 6 files (LICENSE, config.json, labels.csv and 3 more)" in note
     assert "shard" in next(iter(recorder.fingerprints.values())).files
     assert read(tmp_path) == TEXT
