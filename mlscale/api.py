@@ -38,6 +38,13 @@ class RunResult(Result):
         config: The resolved configuration, by config key.
         artifacts: The files that the run wrote, relative to `path`.
         elapsed_s: Wall-clock time in seconds, including earlier attempts of a resumed run.
+
+    Example:
+        >>> result = mlscale.run("qd.run", preset="tiny", seed=3, out="runs/arm")
+        >>> result.path.name, result.config["seed"]
+        ('arm', 3)
+        >>> "archive.csv" in result.artifacts
+        True
     """
 
     path: Path | None = None
@@ -82,8 +89,9 @@ def run(
         Interrupted: On Ctrl-C or a termination signal (exit code 130). The run can be resumed.
 
     Example:
-        >>> result = mlscale.run("qd.run", preset="tiny", out="runs/arm")
-        >>> result.metrics["coverage"].value
+        >>> result = mlscale.run("atari.eval", agent="rainbow", games=["pong", "breakout"])
+        >>> result.status, result.metrics["records_broken"].value
+        ('complete', 0.0)
     """
     declaration = get_command(".".join(command.split()))
     declaration.discard_outputs(options)
@@ -136,6 +144,11 @@ def load_result(path: str | os.PathLike[str]) -> RunResult:
 
     Raises:
         UserError: If the directory does not contain a valid run.
+
+    Example:
+        >>> result = mlscale.run("qd.run", preset="tiny", out="runs/arm")
+        >>> mlscale.load_result("runs/arm").metrics == result.metrics
+        True
     """
     stored = read_run(Path(path))
     try:

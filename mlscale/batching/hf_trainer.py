@@ -109,6 +109,18 @@ class BatchingTrainer(Trainer):
 
     Raises:
         UserError: An argument is invalid or not supported.
+
+    Example:
+        >>> from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
+        >>> from mlscale.batching import BatchingTrainer
+        >>> model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_embd=16, n_head=2))
+        >>> data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(100, (32, 4))]
+        >>> args = TrainingArguments("runs/trainer", num_train_epochs=1, use_cpu=True)
+        >>> trainer = BatchingTrainer(model, args, train_dataset=data, first_batch=16)
+        >>> output = trainer.train()
+        {'train_runtime': ...}
+        >>> len(trainer.decisions)  # one per optimizer step
+        2
     """
 
     def __init__(

@@ -104,6 +104,17 @@ class Batching:
 
     Raises:
         UserError: An argument is invalid, or the model or optimizer is not supported.
+
+    Example:
+        >>> from mlscale.batching import Batching
+        >>> model = nn.Linear(4, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> batching = Batching(model, optimizer, micro_batch=8, first_batch=16)
+        >>> for inputs in torch.randn(2, 8, 4):
+        ...     model(inputs).square().mean().backward()
+        ...     print("optimizer step:", batching.step())
+        optimizer step: False
+        optimizer step: True
     """
 
     def __init__(
@@ -406,6 +417,19 @@ def accelerated(accelerator: Any, model: nn.Module, optimizer: Any, **settings: 
 
     Raises:
         UserError: The accelerator accumulates gradients itself.
+
+    Example:
+        >>> from accelerate import Accelerator
+        >>> from mlscale.batching import accelerated
+        >>> accelerator = Accelerator(cpu=True)
+        >>> model = nn.Linear(4, 1)
+        >>> model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+        >>> batching = accelerated(accelerator, model, optimizer, micro_batch=8, first_batch=16)
+        >>> for inputs in torch.randn(2, 8, 4):
+        ...     accelerator.backward(model(inputs).square().mean())
+        ...     print("optimizer step:", batching.step())
+        optimizer step: False
+        optimizer step: True
     """
     if accelerator.gradient_accumulation_steps != 1:
         raise UserError(

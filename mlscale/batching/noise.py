@@ -92,12 +92,6 @@ def estimate_gradient_noise(
 class GradientNoise:
     """Measures a model's gradient noise during training.
 
-        noise = GradientNoise(model)
-        for inputs, targets in micro_batches:
-            loss_fn(model(inputs), targets).backward()
-            noise.add_part(len(inputs))
-        estimate = noise.measure()  # before gradients are clipped or cleared
-
     Parameter hooks record the gradient norm of each `backward` call. With DistributedDataParallel
     or FSDP2, the last backward pass must average across ranks, and every rank must call `measure`.
 
@@ -106,6 +100,18 @@ class GradientNoise:
 
     Raises:
         UserError: The model has no trainable parameters, or FSDP shards only some of them.
+
+    Example:
+        The gradients of the two samples are 1 and 3, so their variance is 2:
+
+        >>> from mlscale.batching import GradientNoise
+        >>> model = nn.Linear(1, 1, bias=False)
+        >>> noise = GradientNoise(model)
+        >>> for inputs in (torch.tensor([[1.0]]), torch.tensor([[3.0]])):
+        ...     model(inputs).mean().backward()
+        ...     noise.add_part(len(inputs))
+        >>> noise.measure().trace  # before gradients are clipped or cleared
+        2.0
     """
 
     def __init__(self, model: nn.Module) -> None:

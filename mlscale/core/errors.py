@@ -21,6 +21,13 @@ class MlscaleError(Exception):
     Attributes:
         partial: Result of the work completed before the error, which the CLI displays.
         worker_traceback: Traceback from the worker process that raised the error, for --debug.
+
+    Example:
+        >>> try:
+        ...     mlscale.run("qd.run", batch_sise=64)
+        ... except mlscale.MlscaleError as error:
+        ...     print(error.hint)
+        did you mean 'batch_size'? see `mlscale qd run --help`
     """
 
     exit_code = 1
@@ -38,13 +45,29 @@ class MlscaleError(Exception):
 
 
 class UserError(MlscaleError):
-    """Invalid usage or invalid input (exit code 2)."""
+    """Invalid usage or invalid input (exit code 2).
+
+    Example:
+        >>> try:
+        ...     mlscale.run("qd.run", batch_size=0)
+        ... except mlscale.UserError as error:
+        ...     print(error.message)
+        --batch-size must be at least 1, got 0
+    """
 
     exit_code = 2
 
 
 class WorkFailed(MlscaleError):
-    """The input was valid, but the run failed (exit code 1)."""
+    """The input was valid, but the run failed (exit code 1).
+
+    Example:
+        >>> try:
+        ...     mlscale.run("batch.train", preset="tiny", lr=1e30)  # diverges
+        ... except mlscale.WorkFailed as error:
+        ...     print(error.exit_code)
+        1
+    """
 
     exit_code = 1
 
@@ -54,13 +77,29 @@ class DivergenceError(WorkFailed):
 
 
 class GateFailed(MlscaleError):
-    """The run finished, but its result failed a quality gate (exit code 3)."""
+    """The run finished, but its result failed a quality gate (exit code 3).
+
+    Example:
+        >>> try:
+        ...     mlscale.run("qd.run", preset="tiny", require="coverage>=99%")
+        ... except mlscale.GateFailed as error:
+        ...     print(error.partial.metrics["coverage"].value < 0.99)
+        True
+    """
 
     exit_code = 3
 
 
 class Interrupted(MlscaleError):
-    """Ctrl-C or a signal interrupted the run. Completed work is saved (exit code 130)."""
+    """Ctrl-C or a signal interrupted the run. Completed work is saved (exit code 130).
+
+    Example:
+        >>> try:
+        ...     print(mlscale.run("qd.run", preset="tiny", out="runs/arm").status)
+        ... except mlscale.Interrupted:
+        ...     print("repeat the call to resume the run")
+        complete
+    """
 
     exit_code = 130
 

@@ -109,6 +109,18 @@ class Gossip(UnevenInputsJoinable):
     Raises:
         UserError: There is no process group, the model is already wrapped, or the arguments are
             incompatible.
+
+    Example:
+        With `torchrun --nproc-per-node 2`, the gradients are 0 and 1, and their mean is applied:
+
+        >>> from mlscale.decentral import Gossip
+        >>> dist.init_process_group("gloo")
+        >>> model = nn.ParameterDict({"weight": torch.ones(1)})
+        >>> gossip = Gossip(model, torch.optim.SGD(model.parameters(), lr=0.5), graph="exp")
+        >>> (model.weight * dist.get_rank()).backward()
+        >>> gossip.step()  # replaces optimizer.step()
+        >>> model.weight.item()
+        0.75
     """
 
     def __init__(

@@ -95,6 +95,18 @@ class OverlappedGossip(Gossip):
     Raises:
         UserError: The algorithm is not "atc", the model is sharded, or `Gossip` rejects the
             arguments.
+
+    Example:
+        With `torchrun --nproc-per-node 2`:
+
+        >>> from mlscale.decentral import OverlappedGossip
+        >>> dist.init_process_group("gloo")
+        >>> model = nn.ParameterDict({"weight": torch.ones(1)})
+        >>> gossip = OverlappedGossip(model, torch.optim.SGD(model.parameters(), lr=0.5))
+        >>> (model.weight * dist.get_rank()).backward()  # starts the update and the exchange
+        >>> gossip.step()  # waits for them
+        >>> model.weight.item()
+        0.75
     """
 
     def __init__(

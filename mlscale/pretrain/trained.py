@@ -190,6 +190,13 @@ def load_trained(path: Path | str, *, legacy: bool = False) -> LoadedEncoder:
 
     Raises:
         UserError: The model was not found or cannot be loaded.
+
+    Example:
+        >>> from mlscale.pretrain import load_trained
+        >>> result = mlscale.run("pretrain.run", preset="tiny", vocab_size=500, epochs=0.01)
+        >>> encoder = load_trained(result.path)
+        >>> encoder.model(**encoder.inputs(["a short text"])).logits.shape
+        torch.Size([1, ..., 500])
     """
     return load_encoder(path, "MaskedLM", PRETRAINED_MODEL_HINT, legacy=legacy)
 
@@ -203,6 +210,12 @@ def load_tuned(path: Path | str) -> LoadedEncoder:
 
     Raises:
         UserError: The model was not found, cannot be loaded or is not fine-tuned.
+
+    Example:
+        >>> from mlscale.pretrain import load_tuned
+        >>> encoder = load_tuned("cross-encoder/ms-marco-MiniLM-L6-v2")
+        >>> encoder.model(**encoder.inputs(["a short text", "another one"])).logits.shape
+        torch.Size([2, 1])
     """
     tuned = load_encoder(path, None, FINETUNED_MODEL_HINT)
     if tuned.missing:

@@ -18,6 +18,19 @@ class ControllerInput:
         noise_scale: Smoothed gradient noise scale in samples. Infinite if noise dominates the
             gradient estimate, and None before the first measurement.
         lr_share: Scheduled learning rate as a fraction of its peak so far.
+
+    Example:
+        To test a controller without training:
+
+        >>> from mlscale.batching import Controller, ControllerInput
+        >>> class InverseDecay(Controller):
+        ...     def next_batch(self, state):
+        ...         return state.first_batch / state.lr_share
+        >>> state = ControllerInput(
+        ...     batch=32, first_batch=32, samples=640, cosine=None, noise_scale=None, lr_share=0.25
+        ... )
+        >>> InverseDecay().next_batch(state)
+        128.0
     """
 
     batch: float
@@ -33,6 +46,20 @@ class Controller(ABC):
 
     The attributes of a custom subclass are checkpointed, unless it defines `state_dict()` and
     `load_state_dict(state)`. Built-in controllers are stateless.
+
+    Example:
+        >>> from mlscale.batching import Batching, Controller
+        >>> class Doubling(Controller):
+        ...     def next_batch(self, state):
+        ...         return 2 * state.batch
+        >>> model = nn.Linear(4, 1)
+        >>> batching = Batching(model, torch.optim.SGD(model.parameters()), controller=Doubling)
+        >>> for count, inputs in enumerate(torch.randn(6, 4), start=1):
+        ...     model(inputs).backward()
+        ...     if batching.step():
+        ...         print("optimizer step after micro-batch", count)
+        optimizer step after micro-batch 2
+        optimizer step after micro-batch 6
     """
 
     measures: bool = True

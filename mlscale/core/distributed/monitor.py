@@ -56,6 +56,14 @@ class MissingRankError(WorkFailed):
     Attributes:
         rank: The missing rank, or None if it is unknown.
         original_message: The original error message.
+
+    Example:
+        >>> from mlscale.core.distributed import LostRankError, MissingRankError
+        >>> try:
+        ...     raise LostRankError(3)  # as `Gossip.step` does if rank 3 has crashed
+        ... except MissingRankError as error:
+        ...     print("restart rank", error.rank)
+        restart rank 3
     """
 
     def __init__(self, rank: int | None) -> None:
@@ -78,7 +86,13 @@ class MissingRankError(WorkFailed):
 
 
 class LostRankError(MissingRankError):
-    """Another rank's process has exited."""
+    """Another rank's process has exited.
+
+    Example:
+        >>> from mlscale.core.distributed import LostRankError
+        >>> LostRankError(3).message
+        'rank 3 has exited'
+    """
 
     def describe(self, rank_name: str) -> str:
         """Return the error message, given the name of the missing rank."""
@@ -86,7 +100,13 @@ class LostRankError(MissingRankError):
 
 
 class LateRankError(MissingRankError):
-    """Another rank is alive but sent nothing within the process group's timeout."""
+    """Another rank is alive but sent nothing within the process group's timeout.
+
+    Example:
+        >>> from mlscale.core.distributed import LateRankError
+        >>> LateRankError(3).message
+        'rank 3 timed out: it did not respond within the process group timeout'
+    """
 
     def describe(self, rank_name: str) -> str:
         """Return the error message, given the name of the missing rank."""

@@ -63,6 +63,17 @@ def open_run(
     Raises:
         UserError: `out` is not writable, contains a run with different settings or inputs, or
             contains another file with the name of an output.
+
+    Example:
+        >>> from pathlib import Path
+        >>> from mlscale.core.runs import open_run
+        >>> from mlscale.rl.atari import evaluate
+        >>> from mlscale.rl.atari.config import EvalConfig
+        >>> config = EvalConfig(agent="rainbow", report=False)
+        >>> run = open_run("atari.eval", config, out=Path("runs/rainbow"))
+        >>> document = run.finish(evaluate.run(config, run))
+        >>> mlscale.load_result("runs/rainbow").status
+        'complete'
     """
     path = out or _create_default_run_dir(study, name, int(getattr(config, "seed", 0)))
     with translate_write_errors(path):

@@ -24,6 +24,12 @@ class Metric:
         failed_seeds: Number of seeds that diverged or gave no result, and that the value omits. A
             gate on the metric fails unless this is 0.
         higher_is_better: The direction of a custom task's metric, if the task declares it.
+
+    Example:
+        >>> result = mlscale.run("atari.eval", agent="rainbow")
+        >>> metric = result.metrics["hwrns_median"]
+        >>> round(metric.value, 3), metric.ci95  # published scores have one run per game
+        (0.047, None)
     """
 
     value: float | None
@@ -69,6 +75,12 @@ class Result:
         error: Message of the error that ended the run, if any.
         data_digest: Hash of the data of a `--task` or `--data` run, which baseline checks compare.
         test_set: Identifies the test examples of such a run, if its task is not built in.
+
+    Example:
+        >>> accuracy = mlscale.Metric(0.97, unit="fraction", n=3)
+        >>> result = mlscale.Result(study="batch.train", metrics={"accuracy": accuracy})
+        >>> result.status, result.metrics["accuracy"].value
+        ('complete', 0.97)
     """
 
     study: str

@@ -33,6 +33,15 @@ class Task:
         head: Builds a pipeline stage's auxiliary head, given an example of the stage's output.
         loss_denominator: Maps a batch's targets, or its inputs if it has none, to the number that
             the summed loss is divided by. Default: inferred from the loss, and verified.
+
+    Example:
+        >>> def make_task():
+        ...     inputs = torch.randn(100, 8)
+        ...     dataset = torch.utils.data.TensorDataset(inputs, inputs[:, :1].sin())
+        ...     train, test = torch.utils.data.random_split(dataset, [80, 20])
+        ...     return mlscale.Task(lambda: nn.Linear(8, 1), train, test, loss=nn.MSELoss())
+        >>> make_task().model()
+        Linear(in_features=8, out_features=1, bias=True)
     """
 
     model: Callable[[], nn.Module]

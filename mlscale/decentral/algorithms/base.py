@@ -35,6 +35,25 @@ class Algorithm:
     Attributes:
         step: The zero-based training step, which selects the mixing matrix. It is equal in all
             hooks of a step, and the caller advances it.
+
+    Example:
+        With `torchrun --nproc-per-node 2`:
+
+        >>> from mlscale.decentral import Algorithm, Gossip
+        >>> class SignGossip(Algorithm):
+        ...     def transform_gradient(self, g):
+        ...         g.sign_()
+        ...
+        ...     def after_step(self, lr):
+        ...         self.mixer.average(self.x, self.step, into=self.x)
+        >>> dist.init_process_group("gloo")
+        >>> model = nn.ParameterDict({"weight": torch.ones(1)})
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+        >>> gossip = Gossip(model, optimizer, algorithm=SignGossip)
+        >>> (model.weight * 100 * dist.get_rank()).backward()
+        >>> gossip.step()
+        >>> model.weight.item()
+        0.75
     """
 
     summary: ClassVar[str]

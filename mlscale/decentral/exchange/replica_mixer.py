@@ -53,6 +53,20 @@ class ReplicaMixer:
         device: The device on which tensors are exchanged.
         uses_graph: Whether the algorithm has declared that it gossips.
         after_exchange: Called whenever other simulated replicas may have run.
+
+    Example:
+        An algorithm receives it as `self.mixer`. With `torchrun --nproc-per-node 2`:
+
+        >>> from mlscale.decentral import Algorithm, Gossip
+        >>> class PrintMeanRank(Algorithm):
+        ...     def after_step(self, lr):
+        ...         print(self.mixer.mean(torch.tensor([float(self.mixer.rank)])))
+        >>> dist.init_process_group("gloo")
+        >>> model = nn.Linear(1, 1)
+        >>> gossip = Gossip(model, torch.optim.SGD(model.parameters()), algorithm=PrintMeanRank)
+        >>> model(torch.ones(1)).backward()
+        >>> gossip.step()
+        tensor([0.5000])
     """
 
     def __init__(

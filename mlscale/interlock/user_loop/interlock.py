@@ -83,6 +83,22 @@ class Interlock:
     Raises:
         UserError: There is no process group, an argument is invalid, the ranks disagree, or the
             model cannot be split.
+
+    Example:
+        With `torchrun --nproc-per-node 2`:
+
+        >>> from mlscale.interlock import Interlock
+        >>> dist.init_process_group("gloo")
+        >>> model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 8))
+        >>> batch = (torch.eye(8), torch.arange(8))
+        >>> pipeline = Interlock(model, batch, strategy="pairwise")
+        >>> optimizer = torch.optim.Adam(pipeline.parameters(), lr=0.1)
+        >>> for _ in range(30):
+        ...     loss = pipeline.forward_backward(batch)
+        ...     optimizer.step()
+        ...     optimizer.zero_grad()
+        >>> pipeline.evaluate([batch])["accuracy"]
+        1.0
     """
 
     def __init__(

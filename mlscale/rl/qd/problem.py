@@ -34,6 +34,12 @@ class QdProblem(BaseProblem):
 
     Raises:
         UserError: An argument is invalid.
+
+    Example:
+        >>> from mlscale.rl.qd import QdProblem, QdSearch
+        >>> problem = QdProblem(10, descriptor_bounds=[(0, 1), (0, 1)], gene_bounds=(-1, 1))
+        >>> QdSearch(problem, batch_size=64).ask().shape
+        (64, 10)
     """
 
     def __init__(

@@ -101,6 +101,16 @@ class QdSearch:
 
     Raises:
         UserError: An argument is invalid, or the archive or a batch does not fit in memory.
+
+    Example:
+        >>> from mlscale.rl.qd import QdProblem, QdSearch
+        >>> problem = QdProblem(3, descriptor_bounds=[(-1, 1)] * 2, gene_bounds=(-1, 1), offset=-3)
+        >>> search = QdSearch(problem, cells=(4, 4))
+        >>> for _ in range(10):
+        ...     genomes = search.ask()
+        ...     search.tell(-(genomes**2).sum(axis=1), descriptors=genomes[:, :2])
+        >>> search.elites().genomes.shape  # one elite per cell
+        (16, 3)
     """
 
     def __init__(

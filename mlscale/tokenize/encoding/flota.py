@@ -68,6 +68,12 @@ class Flota:
     Args:
         tokenizer: Provides the vocabulary; see `load_tokenizer`.
         max_pieces: Maximum number of subwords per word (k in the paper).
+
+    Example:
+        >>> from mlscale.tokenize import Flota, load_tokenizer
+        >>> flota = Flota(load_tokenizer("google-bert/bert-base-uncased"), max_pieces=3)
+        >>> flota.segment_all(["undesirable"])
+        [['un', 'desirable']]
     """
 
     def __init__(self, tokenizer: Tokenizer, max_pieces: int) -> None:

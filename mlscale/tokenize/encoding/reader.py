@@ -126,6 +126,15 @@ def open_ids(path: Path | str) -> TokenIdFile:
 
     Raises:
         UserError: The files are missing, corrupt or truncated.
+
+    Example:
+        >>> from pathlib import Path
+        >>> from mlscale.tokenize import open_ids
+        >>> _ = Path("corpus.txt").write_text("hello world")
+        >>> bert = "google-bert/bert-base-uncased"
+        >>> result = mlscale.run("tokenize.encode", corpus="corpus.txt", tokenizer=bert)
+        >>> open_ids(result.path).window(0, 2).ids_W.tolist()
+        [7592, 2088]
     """
     file = Path(path)
     target = file / "ids" if file.is_dir() else file.with_suffix("")

@@ -58,6 +58,11 @@ def load_tokenizer(
 
     Raises:
         UserError: There is no tokenizer, or its type is not supported.
+
+    Example:
+        >>> from mlscale.tokenize import load_tokenizer
+        >>> load_tokenizer("google-bert/bert-base-uncased").encode("hello world").ids
+        [7592, 2088]
     """
     path = resolve_model_path(path_or_name, weights=False)
     if not path.exists():

@@ -128,6 +128,15 @@ def make_policy(
 
     Raises:
         UserError: The genome does not fit the policy, or a space is not supported.
+
+    Example:
+        >>> import gymnasium
+        >>> from mlscale.rl.qd import make_policy
+        >>> env = gymnasium.make("Pendulum-v1")
+        >>> policy = make_policy([0.0] * 81, env, hidden=(16,))  # 3 x 16 + 16 + 16 + 1 genes
+        >>> observation, _ = env.reset(seed=0)
+        >>> policy(observation)
+        array([0.], dtype=float32)
     """
     policy = MlpPolicy(env, hidden)
     genome_D = np.asarray(genome, np.float32)  # restores the exact genes from decimal text
