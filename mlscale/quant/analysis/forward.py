@@ -15,9 +15,13 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.training.logit_transform import (
+    IDENTITY_TRANSFORM,
+    LogitTransform,
+    measure_logit_transform,
+)
 from mlscale.core.training.precision import autocast
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, INPUT_IDS_KEY, SCORED_MASK_KEY
-from mlscale.quant.metrics.tiled_logits import IDENTITY_TRANSFORM, LogitTransform
 from mlscale.quant.multimodal import get_text_config, is_prefix_lm
 
 if TYPE_CHECKING:
@@ -34,8 +38,6 @@ OutputKind = Literal["words", "classes", "scores", "hidden states"]
 values, as in ranking, regression and multi-label classification. "hidden states": the final
 activations of a headless model.
 """
-LOGIT_SCALE_KEYS = ("logit_scale", "logits_scaling", "lm_head_multiplier")
-"""Config keys by which models multiply or divide their logits."""
 SCORE_PROBLEM_TYPES = ("regression", "multi_label_classification")
 """Transformers `problem_type` values whose outputs are not normalized by a softmax."""
 
@@ -112,8 +114,16 @@ def find_lm_head(
             logits = forward(sample_inputs).values
         if len(head_inputs) != 1:
             return None
-        transform = _find_logit_transform(get_text_config(model), head(head_inputs[0]), logits)
-    return None if transform is None else (head, transform)
+        head_output = head(head_inputs[0])
+        if head_output.shape != logits.shape:
+            return None
+        if torch.equal(head_output, logits):
+            return head, IDENTITY_TRANSFORM
+        transform = measure_logit_transform(head, lambda: forward(sample_inputs).values)
+        if transform is None:
+            return None
+        is_equal = torch.allclose(transform.apply_(head_output), logits, rtol=1e-6, atol=0)
+    return (head, transform) if is_equal else None
 
 
 def make_lazy_logits_forward(
@@ -134,20 +144,6 @@ def make_lazy_logits_forward(
             )
 
     return run_until_head
-
-
-def _find_logit_transform(config: Any, raw: Tensor, logits: Tensor) -> LogitTransform | None:
-    """Return the transform that turns the head's output into the model's logits, if any does."""
-    if torch.equal(raw, logits):
-        return IDENTITY_TRANSFORM
-    settings = [getattr(config, key, None) for key in LOGIT_SCALE_KEYS]
-    factors = [value for value in settings if isinstance(value, int | float) and value]
-    for scale in (1.0, *factors, *(1 / factor for factor in factors)):
-        transform = LogitTransform(scale, getattr(config, "final_logit_softcapping", None))
-        actual = transform.apply_(raw.clone())
-        if actual.shape == logits.shape and torch.allclose(actual, logits, rtol=1e-6, atol=0):
-            return transform
-    return None
 
 
 def make_forward(model: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:

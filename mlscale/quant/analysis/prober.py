@@ -21,6 +21,7 @@ from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.streaming.tensor import has_lazy_tensors
+from mlscale.core.training.logit_transform import IDENTITY_TRANSFORM
 from mlscale.quant.analysis.block_replay import ReplayableStack, find_replayable_stacks
 from mlscale.quant.analysis.blockwise import BlockRunner, find_standalone_blocks
 from mlscale.quant.analysis.forward import (
@@ -54,7 +55,6 @@ from mlscale.quant.analysis.weight_cache import Int8WeightCache
 from mlscale.quant.analysis.wiring import trace_connectivity
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY, to_truncated_batch
 from mlscale.quant.linears import find_linears
-from mlscale.quant.metrics.tiled_logits import IDENTITY_TRANSFORM
 from mlscale.quant.multimodal import exclude_vision_layers
 from mlscale.quant.streaming.offload import SpareMemory
 

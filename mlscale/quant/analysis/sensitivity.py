@@ -36,7 +36,7 @@ from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.quant.analysis.forward import LazyLogitsOutput
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
-from mlscale.quant.metrics.tiled_logits import compute_hidden_gradient, compute_logits
+from mlscale.quant.metrics.tiled_logits import compute_head_logits, compute_hidden_gradient
 from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_
 from mlscale.quant.schemes.registry import SCHEMES
 
@@ -172,7 +172,7 @@ class GradientPass:
         """Return the gradient of a random projection with respect to `output.rows`."""
         if isinstance(output, LazyLogitsOutput):
             head = output.head
-            values_RV = compute_logits(head, output.rows)
+            values_RV = compute_head_logits(head, output.rows)
             for values_NV in values_RV.chunk(num_examples):  # in place, since logits are large
                 values_NV.copy_(self._sample_direction(values_NV, output.kind))
             return compute_hidden_gradient(head, values_RV)

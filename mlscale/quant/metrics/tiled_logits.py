@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.core.streaming.tensor import LazyTensor, materialize
+from mlscale.core.training.logit_transform import IDENTITY_TRANSFORM, LogitTransform
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -26,22 +27,6 @@ if TYPE_CHECKING:
 TILE_ENTRIES = 512
 GPU_TILE_ENTRIES = 4096
 TILE_ROWS = 4096
-
-
-class LogitTransform(NamedTuple):
-    """A function that a model applies to each logit: a factor, and then Gemma's soft-capping."""
-
-    scale: float = 1.0
-    cap: float | None = None
-
-    def apply_(self, logits: Tensor) -> Tensor:
-        """Transform logits in place."""
-        if self.scale != 1:
-            logits.mul_(self.scale)
-        return logits.div_(self.cap).tanh_().mul_(self.cap) if self.cap else logits
-
-
-IDENTITY_TRANSFORM = LogitTransform()
 
 
 class PositionMetrics(NamedTuple):
@@ -88,7 +73,7 @@ def compare_logits(
 
 
 @torch.no_grad()
-def compute_logits(head: nn.Linear, hidden_TH: Tensor) -> Tensor:
+def compute_head_logits(head: nn.Linear, hidden_TH: Tensor) -> Tensor:
     """Return the logits (T, V). In MKL, tiles are faster than one very wide matmul."""
     logits_TV = hidden_TH.new_empty(len(hidden_TH), head.out_features)
     for tile, weight_CH, bias_C in _iter_tiles(_get_sliceable_weight(head), head.bias):

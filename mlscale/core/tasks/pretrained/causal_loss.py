@@ -23,6 +23,7 @@ from torch.utils.checkpoint import checkpoint
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.tasks.objective import IGNORE_INDEX, LabelLayout, ScoredTargets, upcast
+from mlscale.core.training.logit_transform import LogitTransform, measure_logit_transform
 from mlscale.core.training.modes import evaluation_mode
 
 if TYPE_CHECKING:
@@ -31,9 +32,6 @@ if TYPE_CHECKING:
 NEXT_TOKEN = LabelLayout(shift=True)
 MAX_CHUNK_LOGITS = 1 << 25
 MIN_TRIMMED_LOGITS = 1 << 22
-SMALL_LOGIT, LARGE_LOGIT = 2.0**-12, 2.0**40
-"""A soft cap is linear at the first value, and saturated at the second."""
-MAX_RAMP_LOGIT = 200.0
 LOSS_TOLERANCE, HALF_PRECISION_TOLERANCE = 2e-6, 1e-2
 
 
@@ -92,14 +90,9 @@ class ChunkedLoss:
         total, num_correct = (torch.stack(values).sum() for values in zip(*scores, strict=True))
         return ScoredTargets(total / max(1, num_targets), num_correct)
 
-    def transform(self, logits: Tensor) -> Tensor:
-        """Scale and cap the output layer's logits as the model does."""
-        if self.scale != 1:
-            logits = logits * self.scale
-        return logits if self.cap is None else torch.tanh(logits / self.cap) * self.cap
-
     def _score(self, head: nn.Module, hidden_RD: Tensor, labels_R: Tensor) -> tuple[Tensor, Tensor]:
-        logits_RV = upcast(self.transform(head(hidden_RD)))
+        transform = LogitTransform(self.scale, self.cap)
+        logits_RV = upcast(transform.apply(head(hidden_RD)))
         total = F.cross_entropy(logits_RV, labels_R, reduction="sum")
         if torch.is_grad_enabled():
             return total, labels_R.new_zeros(())
@@ -171,31 +164,16 @@ def _fit_chunked_loss(
     if not math.isclose(loss, expected, rel_tol=LOSS_TOLERANCE):
         return None
 
-    # The logits of a few tokens may be too small to show a cap, so replace them with a wide range.
-    shape, device = outputs.logits.shape, outputs.logits.device
-    ramp = torch.linspace(-MAX_RAMP_LOGIT, MAX_RAMP_LOGIT, shape.numel())
-    ramp[0], ramp[1] = SMALL_LOGIT, LARGE_LOGIT
-    head, dtypes = model.get_output_embeddings(), []
-
-    def replace_logits(_module: nn.Module, _args: Any, logits: Tensor) -> Tensor:
-        dtypes.append(logits.dtype)
-        return ramp.view(logits.shape).to(device, copy=True)
-
-    with head.register_forward_hook(replace_logits):
-        transformed = _call_model(model, batch).logits.flatten().cpu()
-    scale, limit = float(transformed[0]) / SMALL_LOGIT, float(transformed[1])
-    chunked = ChunkedLoss(
-        scale=1.0 if math.isclose(scale, 1, rel_tol=1e-6) else scale,
-        cap=limit if limit < scale * LARGE_LOGIT / 2 else None,
-        router_weight=weight,
-    )
+    head = model.get_output_embeddings()
+    dtypes: list[torch.dtype] = []
+    with head.register_forward_hook(lambda _module, _args, logits: dtypes.append(logits.dtype)):
+        transform = measure_logit_transform(head, lambda: _call_model(model, batch).logits)
+    if transform is None or outputs.logits.shape[:2] != batch.targets.shape:
+        return None
+    chunked = ChunkedLoss(scale=transform.scale, cap=transform.cap, router_weight=weight)
     # A matmul of another shape rounds differently.
     tolerance = 10 * LOSS_TOLERANCE if dtypes == [torch.float32] else HALF_PRECISION_TOLERANCE
-    is_equal = (
-        shape[:2] == batch.targets.shape
-        and torch.allclose(chunked.transform(ramp), transformed, rtol=1e-5, atol=1e-6)
-        and math.isclose(chunked(model, batch).loss, loss, rel_tol=tolerance)
-    )
+    is_equal = math.isclose(chunked(model, batch).loss, loss, rel_tol=tolerance)
     return chunked if is_equal else None
 
 

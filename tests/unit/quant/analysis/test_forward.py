@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,6 +26,8 @@ from transformers import (
 )
 
 from mlscale.core.data.source import DataSource
+from mlscale.core.training.logit_transform import LogitTransform
+from mlscale.quant.analysis.forward import ForwardOutput, find_lm_head
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationData
 
@@ -147,6 +150,28 @@ def test_prober_measures_image_and_audio_models(name: str, kind: str, measure: s
     assert len(measured) > 0.5 * len(prober.linears)
     predicted = prober.estimate_sensitivity()
     assert any(value > 0 for value in predicted.values())
+
+
+@pytest.mark.parametrize(
+    ("process", "expected"),
+    [
+        (lambda logits: logits / 8, LogitTransform(scale=0.125)),
+        (lambda logits: 30 * (logits / 30).tanh(), LogitTransform(cap=30)),
+        (lambda logits: 2 * (logits / 8).tanh(), LogitTransform(scale=0.25, cap=2)),
+        (lambda logits: (logits / 8).clamp(-5, 5), None),
+        (lambda logits: logits[..., :-1], None),
+    ],
+)
+def test_find_lm_head_measures_transform_without_config(process, expected):
+    torch.manual_seed(0)
+    head = torch.nn.Linear(4, 50)
+    model = SimpleNamespace(get_output_embeddings=lambda: head)
+
+    def forward(inputs):
+        return ForwardOutput("words", process(head(inputs["hidden"])))
+
+    result = find_lm_head(model, forward, {"hidden": torch.randn(1, 3, 4)})
+    assert result == (None if expected is None else (head, expected))
 
 
 @pytest.mark.parametrize(("cap", "shift", "width"), [(None, 0, 16), (0.1, 0, 16), (0.1, 1, 99)])

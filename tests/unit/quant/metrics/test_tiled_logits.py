@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from mlscale.core.training.logit_transform import LogitTransform
 from mlscale.quant.metrics import tiled_logits
 
 
@@ -31,7 +32,7 @@ def test_tiled_metrics_apply_the_reference_head_and_the_transform(monkeypatch):
     monkeypatch.setattr(tiled_logits, "TILE_ENTRIES", 16)
     torch.manual_seed(0)
     reference, head, hidden = torch.nn.Linear(8, 50), torch.nn.Linear(8, 50), torch.randn(2, 5, 8)
-    transform = tiled_logits.LogitTransform(scale=3, cap=2)
+    transform = LogitTransform(scale=3, cap=2)
     metrics = tiled_logits.compare_logits(head, hidden, torch.arange(5), transform, reference)
     logits = torch.stack([reference(hidden[0]), head(hidden[1])])
     log_p, log_q = (2 * torch.tanh(3 * logits / 2)).log_softmax(2)
