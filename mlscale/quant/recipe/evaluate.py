@@ -31,7 +31,7 @@ from mlscale.quant.metrics.values import (
 )
 from mlscale.quant.planning.float32 import use_full_float32
 from mlscale.quant.recipe.model import (
-    compute_logits,
+    compute_next_token_logits,
     get_block_norms,
     get_matmul_context,
     get_transformer_blocks,
@@ -120,16 +120,20 @@ def evaluate_quantization(
     sums = {name: LossAccumulator() for name in ("exact", "format", *EVALUATED_SCHEMES)}
     num_positions = 0
     for ids_BT, targets_R in _iter_eval_batches(windows_WT, float_model):
-        reference_RV = compute_logits(float_model, ids_BT).flatten(0, 1)
+        reference_RV = compute_next_token_logits(float_model, ids_BT).flatten(0, 1)
         sums["exact"].add(reference_RV, reference_RV, targets_R)
         with get_matmul_context(number_format, ids_BT.device.type):
             sums["format"].add(
-                reference_RV, compute_logits(trained_model, ids_BT).float().flatten(0, 1), targets_R
+                reference_RV,
+                compute_next_token_logits(trained_model, ids_BT).float().flatten(0, 1),
+                targets_R,
             )
         for name, handler in handlers.items():
             with intercept_matmuls(float_model, linears, handler):
                 sums[name].add(
-                    reference_RV, compute_logits(float_model, ids_BT).flatten(0, 1), targets_R
+                    reference_RV,
+                    compute_next_token_logits(float_model, ids_BT).flatten(0, 1),
+                    targets_R,
                 )
         num_positions += len(targets_R)
     return _compute_mean_metrics(sums, num_positions)
@@ -203,7 +207,7 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
     with intercept_matmuls(model, linears, handler):
         for batch_BT in torch.split(windows_WT, STATISTICS_BATCH_SIZE):
             with residual.record(tuple(range(len(batch_BT)))):
-                compute_logits(model, batch_BT[:, :-1])
+                compute_next_token_logits(model, batch_BT[:, :-1])
     by_linear = {name: {**stats.row(), "sqnr_db": sqnr[name].db} for name, stats in inputs.items()}
     weights = [linear.weight.float().cpu() for linear in linears]
     return {

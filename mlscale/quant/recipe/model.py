@@ -64,7 +64,7 @@ def set_attention_backend(model: nn.Module, device: str) -> None:
     any_model.set_attn_implementation("sdpa" if device.startswith("cuda") else "eager")
 
 
-def compute_logits(model: nn.Module, ids_BT: Tensor) -> Tensor:
+def compute_next_token_logits(model: nn.Module, ids_BT: Tensor) -> Tensor:
     """Return the next-token logits (B, T, V)."""
     output: Any = model(input_ids=ids_BT)
     logits_BTV: Tensor = output.logits

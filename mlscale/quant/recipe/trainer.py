@@ -26,7 +26,7 @@ from mlscale.core.training.optimizers import (
 from mlscale.core.training.step import ManagedOptimizer, build_optimizer
 from mlscale.quant.recipe.model import (
     MasterWeights,
-    compute_logits,
+    compute_next_token_logits,
     get_matmul_context,
     make_model,
     set_attention_backend,
@@ -133,7 +133,7 @@ class RecipeTrainer:
     def _backward(self, ids_BT: Tensor, loss_weight: float) -> float:
         """Accumulate the weighted gradients of a micro-batch and return its mean loss."""
         with get_matmul_context(self._condition.number_format, self._device):
-            logits_BTV = compute_logits(self._master.model, ids_BT[:, :-1])
+            logits_BTV = compute_next_token_logits(self._master.model, ids_BT[:, :-1])
         loss = F.cross_entropy(logits_BTV.float().flatten(0, 1), ids_BT[:, 1:].flatten())
         torch.autograd.backward(self._scaler.scale(loss_weight * loss))
         self._master.accumulate_gradients()

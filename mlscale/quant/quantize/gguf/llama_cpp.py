@@ -59,7 +59,7 @@ def tokenize(path: Path, text: str) -> list[int]:
     return token_ids
 
 
-def compute_logits(
+def compute_prompt_logits(
     path: Path, text: str, on_note: Callable[[str], None] = lambda note: None
 ) -> tuple[Tensor, Tensor]:
     """Run a text of at most 512 tokens, or most of it, through `llama-results`.

@@ -7,20 +7,22 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import Tensor, nn
 
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.loading.gguf_header import read_gguf_header
+from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.architecture import USE_OTHER_FORMAT_HINT
 from mlscale.quant.schemes.gptq import invert_scales
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
-
-    from torch import Tensor, nn
 
     from mlscale.quant.quantize.gguf.matrices import Matrix
 
@@ -30,18 +32,54 @@ ACTIVATION_NOISE_MARGIN = 3.0
 """llama.cpp may deviate by this multiple of the error that int8 activations cause in PyTorch."""
 
 
+@dataclass(frozen=True, slots=True)
+class LogitPair:
+    """The logits of a model and of llama.cpp for the same input.
+
+    Args:
+        expected_TV: The model's logits.
+        actual_TV: llama.cpp's logits.
+        run_model: Computes the model's logits again, including any padding of the vocabulary.
+    """
+
+    expected_TV: Tensor
+    actual_TV: Tensor
+    run_model: Callable[[], Tensor]
+
+    def remove_padding(self) -> LogitPair:
+        """Return the logits of the vocabulary entries that both sides have."""
+        size = min(self.expected_TV.shape[1], self.actual_TV.shape[1])
+        return replace(
+            self, expected_TV=self.expected_TV[:, :size], actual_TV=self.actual_TV[:, :size]
+        )
+
+
 def make_verification_error(detail: str) -> WorkFailed:
     """Return the error for a written file that differs from the quantized model."""
     return WorkFailed(f"the GGUF file does not match its source: {detail}", USE_OTHER_FORMAT_HINT)
 
 
 @torch.inference_mode()
-def compute_logits(model: Any, token_ids_T: Tensor) -> Tensor:
+def compute_model_logits(model: Any, token_ids_T: Tensor) -> Tensor:
     """Return the logits (T, V) of a model on the CPU."""
     logits_TV: Tensor = model(
         input_ids=token_ids_T[None].to(model.device), use_cache=False, return_dict=True
     ).logits[0]
     return logits_TV.cpu()
+
+
+def compute_logit_pair(
+    path: Path, model: Any, text: str, on_note: Callable[[str], None]
+) -> LogitPair:
+    """Run a text through a file in llama.cpp, and the same token IDs through the model.
+
+    Raises:
+        LlamaCppUnavailableError: The program is missing or does not work.
+        WorkFailed: llama.cpp rejects the file.
+    """
+    token_ids_T, actual_TV = llama_cpp.compute_prompt_logits(path, text, on_note)
+    run_model = functools.partial(compute_model_logits, model, token_ids_T)
+    return LogitPair(run_model(), actual_TV, run_model)
 
 
 def compute_relative_error(
@@ -79,8 +117,7 @@ def compare_logits(
 def compare_llama_cpp_logits(
     path: Path,
     matrices: Sequence[Matrix],
-    logits: tuple[Tensor, Tensor],
-    recompute: Callable[[], Tensor],
+    logits: LogitPair,
     *,
     min_tolerance: float = APPROXIMATE_LOGIT_TOLERANCE,
     median: bool = False,
@@ -90,20 +127,19 @@ def compare_llama_cpp_logits(
     Args:
         path: The file that llama.cpp ran.
         matrices: Its matrices in terms of the model's weights.
-        logits: Those of the model and those of llama.cpp, each (T, V).
-        recompute: Runs the model again. Columns beyond V are ignored.
+        logits: The logits of the model and of llama.cpp.
         min_tolerance: The relative error that is allowed in any case.
         median: Whether to compare the median token.
 
     Raises:
         WorkFailed: The error exceeds the tolerance.
     """
-    expected_TV, actual_TV = logits
+    expected_TV = logits.expected_TV
     with _round_activations(path, matrices):
-        rounded_TV = recompute()[:, : expected_TV.shape[1]]
+        rounded_TV = logits.run_model()[:, : expected_TV.shape[1]]
     noise = compute_relative_error(expected_TV, rounded_TV, median=median)
     tolerance = max(ACTIVATION_NOISE_MARGIN * noise, min_tolerance)
-    return compare_logits("llama.cpp", expected_TV, actual_TV, tolerance, median=median)
+    return compare_logits("llama.cpp", expected_TV, logits.actual_TV, tolerance, median=median)
 
 
 @contextlib.contextmanager

@@ -31,7 +31,8 @@ from mlscale.quant.quantize.gguf.logits import (
     APPROXIMATE_LOGIT_TOLERANCE,
     compare_llama_cpp_logits,
     compare_logits,
-    compute_logits,
+    compute_logit_pair,
+    compute_model_logits,
     make_verification_error,
 )
 from mlscale.quant.quantize.gguf.source_tokenizer import (
@@ -235,10 +236,8 @@ def _compare_llama_cpp_logits(
     max_tokens = min(NUM_VERIFICATION_TOKENS, get_context_length(model.config))
     while len(text) > 1 and len(converted.source.encode(text).ids) > max_tokens:
         text = text[: len(text) * 3 // 4]
-    token_ids_T, actual_TV = llama_cpp.compute_logits(path, text, on_note)
-    compute = functools.partial(compute_logits, model, token_ids_T)
-    matrices = convert_model(model, None).matrices
-    return compare_llama_cpp_logits(path, matrices, (compute(), actual_TV), compute)
+    logits = compute_logit_pair(path, model, text, on_note)
+    return compare_llama_cpp_logits(path, convert_model(model, None).matrices, logits)
 
 
 def _compare_parameters(
@@ -280,8 +279,8 @@ def _compare_reloaded_logits(loader: str, model: Any, reloaded: Any) -> float:
     num_tokens = min(NUM_VERIFICATION_TOKENS, get_context_length(config))
     generator = torch.Generator().manual_seed(0)
     token_ids_T = torch.randint(config.vocab_size, (num_tokens,), generator=generator)
-    expected_TV = compute_logits(model, token_ids_T)
-    actual_TV = compute_logits(reloaded, token_ids_T)
+    expected_TV = compute_model_logits(model, token_ids_T)
+    actual_TV = compute_model_logits(reloaded, token_ids_T)
     tolerance = (
         APPROXIMATE_LOGIT_TOLERANCE if uses_exact_gelu(config) else TRANSFORMERS_LOGIT_TOLERANCE
     )

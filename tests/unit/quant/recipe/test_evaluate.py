@@ -15,7 +15,7 @@ from mlscale.quant.metrics.values import crest_factor_per_token, kurtosis_per_to
 from mlscale.quant.recipe import evaluate
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization
-from mlscale.quant.recipe.model import compute_logits, get_block_norms, make_model
+from mlscale.quant.recipe.model import compute_next_token_logits, get_block_norms, make_model
 from mlscale.quant.recipe.quantities import (
     DISTRIBUTION_METRICS,
     LOSS_METRICS,
@@ -47,8 +47,10 @@ def compute_reference_metrics(
     """Compute the loss, KL divergence and top-1 agreement per position in float64."""
     nll, kl, agreed = [], [], []
     for window in windows:
-        p = F.log_softmax(compute_logits(original, window[None, :-1])[0].double(), dim=1)
-        q = F.log_softmax(compute_logits(quantized, window[None, :-1])[0].double(), dim=1)
+        p = F.log_softmax(compute_next_token_logits(original, window[None, :-1])[0].double(), dim=1)
+        q = F.log_softmax(
+            compute_next_token_logits(quantized, window[None, :-1])[0].double(), dim=1
+        )
         nll += [-float(q[k, window[k + 1]]) for k in range(16)]
         kl += (p.exp() * (p - q)).sum(dim=1).tolist()
         agreed += [int(p[k].argmax() == q[k].argmax()) for k in range(16)]
@@ -137,7 +139,7 @@ def test_model_statistics_match_hooked_layer_inputs(
         )
         for linear in linears
     ]
-    compute_logits(model, windows[:, :-1])
+    compute_next_token_logits(model, windows[:, :-1])
     for hook in hooks:
         hook.remove()
     stats = compute_model_statistics(model, windows)

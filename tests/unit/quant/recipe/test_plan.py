@@ -7,7 +7,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from mlscale.quant.recipe.config import RecipeConfig, make_410m_config
-from mlscale.quant.recipe.model import compute_logits, make_model
+from mlscale.quant.recipe.model import compute_next_token_logits, make_model
 from mlscale.quant.recipe.plan import (
     count_parameters,
     estimate_flops_per_token,
@@ -33,7 +33,7 @@ def test_flop_estimate_matches_torch_flop_counter(shape: RecipeConfig) -> None:
     model.set_attn_implementation("eager")
     ids_BT = torch.zeros(2, shape.length, dtype=torch.long)
     with FlopCounterMode(display=False) as counter:
-        compute_logits(model, ids_BT).sum().backward()
+        compute_next_token_logits(model, ids_BT).sum().backward()
     assert estimate_flops_per_token(shape) * ids_BT.numel() == counter.get_total_flops()
 
 

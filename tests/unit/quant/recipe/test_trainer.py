@@ -12,7 +12,7 @@ from torch.nn import functional as F
 from mlscale.core.errors import DivergenceError
 from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.config import RecipeConfig
-from mlscale.quant.recipe.model import compute_logits
+from mlscale.quant.recipe.model import compute_next_token_logits
 from mlscale.quant.recipe.plan import compute_learning_rate, sum_learning_rates
 from mlscale.quant.recipe.text import TokenizedCorpus
 from mlscale.quant.recipe.trainer import RecipeTrainer
@@ -60,7 +60,9 @@ def test_first_train_step_matches_adamw_and_decays_only_matrices(
     before = copy_weights(trainer)
     model = trainer.build_float32_model()
     ids = torch.from_numpy(tokens.sample_batch(0, seed=0, batch=4, length=16))
-    loss = F.cross_entropy(compute_logits(model, ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten())
+    loss = F.cross_entropy(
+        compute_next_token_logits(model, ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten()
+    )
     loss.backward()
     step = trainer.train_step()
     assert step.loss == pytest.approx(float(loss.detach()), rel=1e-6)
@@ -209,7 +211,9 @@ def test_dropout_applies_only_during_training(
     trainer.train_step()
     ids = torch.zeros(1, 4, dtype=torch.long)
     for model in (trainer.get_trained_model(), trainer.build_float32_model()):
-        assert torch.equal(compute_logits(model, ids), compute_logits(model, ids))
+        assert torch.equal(
+            compute_next_token_logits(model, ids), compute_next_token_logits(model, ids)
+        )
     plain = make_trainer(config, tokens)
     assert (
         plain.train_step().loss

@@ -15,7 +15,7 @@ import torch
 
 from mlscale.core.streaming.files import iter_chunks
 from mlscale.core.streaming.tensor import materialize
-from mlscale.quant.quantize.gguf.logits import compute_logits
+from mlscale.quant.quantize.gguf.logits import compute_model_logits
 from mlscale.quant.quantize.gguf.template.files import make_mismatch_error
 
 if TYPE_CHECKING:
@@ -71,13 +71,13 @@ def compute_scores(template: Template, model: Any, prompts: Sequence[list[int]])
     ):
         # The model is causal, so one pass also covers all prompts that are its prefixes
         longest = max(prompts, key=len)
-        compute_logits(model, torch.tensor(longest))
+        compute_model_logits(model, torch.tensor(longest))
         last_states = []
         for token_ids in prompts:
             if token_ids == longest[: len(token_ids)]:
                 last_states.append(states[0][len(token_ids) - 1])
             else:
-                compute_logits(model, torch.tensor(token_ids))
+                compute_model_logits(model, torch.tensor(token_ids))
                 last_states.append(states[-1][-1])
     head_LI = materialize(template.tensors[SCORE_HEAD]).float()
     return (torch.stack(last_states) @ head_LI.T).softmax(-1)

@@ -19,8 +19,9 @@ from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.logits import (
     ACTIVATION_NOISE_MARGIN,
     APPROXIMATE_LOGIT_TOLERANCE,
+    LogitPair,
     compare_llama_cpp_logits,
-    compute_logits,
+    compute_logit_pair,
     compute_relative_error,
 )
 from mlscale.quant.quantize.gguf.matrices import Matrix
@@ -91,7 +92,7 @@ class TemplateVerifier:
         notes: list[str] = []
         for output in self._outputs:
             try:
-                logits, _ = self._run(output, self._template.paths, 1, notes.append)
+                logits = self._run(output, self._template.paths, 1, notes.append)
             except llama_cpp.LlamaCppUnavailableError:
                 continue  # `verify` reports it
             except WorkFailed as failure:
@@ -100,7 +101,7 @@ class TemplateVerifier:
                 self._obstacles[output] = obstacle
                 notes.append(f"WARNING: the installed llama.cpp cannot run the template: {reason}")
             else:
-                notes += self._compare_template(output, *logits)
+                notes += self._compare_template(output, logits)
         return notes
 
     def verify(self, path: Path, on_progress: Callable[[int, int, str], None]) -> GgufVerification:
@@ -128,7 +129,7 @@ class TemplateVerifier:
             notes.append(f"token IDs not verified in llama.cpp: {error}")
         for output in self._outputs:
             try:
-                logits, compute = self._run(output, [path], NUM_QUANTIZED_COPIES, notes.append)
+                logits = self._run(output, [path], NUM_QUANTIZED_COPIES, notes.append)
             except llama_cpp.LlamaCppUnavailableError as error:
                 skip_reason = str(error)
                 notes.append(f"{output} not verified in llama.cpp: {error}")
@@ -138,7 +139,6 @@ class TemplateVerifier:
                     path,
                     self._contents.matrices,
                     logits,
-                    compute,
                     min_tolerance=self._min_tolerances[output],
                     median=output == LOGITS,
                 )
@@ -154,13 +154,15 @@ class TemplateVerifier:
             notes=tuple(notes),
         )
 
-    def _compare_template(self, output: str, expected_TV: Tensor, actual_TV: Tensor) -> list[str]:
-        if not actual_TV.isfinite().all():
+    def _compare_template(self, output: str, logits: LogitPair) -> list[str]:
+        if not logits.actual_TV.isfinite().all():
             raise UserError(
                 f"the template's {output} in llama.cpp are NaN or infinite",
                 "convert the checkpoint with --outtype bf16, or use another build of llama.cpp",
             )
-        error = compute_relative_error(expected_TV, actual_TV, median=output == LOGITS)
+        error = compute_relative_error(
+            logits.expected_TV, logits.actual_TV, median=output == LOGITS
+        )
         finding = (
             f"the template's {output} in llama.cpp differ from the checkpoint's by {error:.0%}"
         )
@@ -176,8 +178,8 @@ class TemplateVerifier:
 
     def _run(
         self, output: str, paths: Sequence[Path], num_copies: int, on_note: Callable[[str], None]
-    ) -> tuple[tuple[Tensor, Tensor], Callable[[], Tensor]]:
-        """Return the unpadded logits of the model and llama.cpp, and what runs the model."""
+    ) -> LogitPair:
+        """Return the unpadded logits of the model and of llama.cpp."""
         if output in self._obstacles:
             raise llama_cpp.LlamaCppUnavailableError(self._obstacles[output])
         free = get_available_memory()
@@ -188,24 +190,21 @@ class TemplateVerifier:
             raise llama_cpp.LlamaCppUnavailableError("it would not fit in the remaining memory")
         max_tokens = int(self._template.header.get_number("context_length")) or MAX_PROMPT_CHARS
         text = TOKENIZER_TEST_PROSE[: min(MAX_PROMPT_CHARS, max_tokens // 2)]
-        run = self._run_logits if output == LOGITS else self._run_scores
-        actual_TV, compute = run(paths[0].absolute(), text, on_note)
-        expected_TV = compute()[:, : actual_TV.shape[1]]
-        return (expected_TV, actual_TV[:, : expected_TV.shape[1]]), compute
+        path = paths[0].absolute()
+        if output == SCORES:
+            logits = self._run_scores(path, text, on_note)
+        else:
+            logits = compute_logit_pair(path, self._model, text, on_note)
+        return logits.remove_padding()
 
-    def _run_logits(
-        self, path: Path, text: str, on_note: Callable[[str], None]
-    ) -> tuple[Tensor, Callable[[], Tensor]]:
-        token_ids_T, actual_TV = llama_cpp.compute_logits(path, text, on_note)
-        return actual_TV, lambda: compute_logits(self._model, token_ids_T)
-
-    def _run_scores(
-        self, path: Path, text: str, on_note: Callable[[str], None]
-    ) -> tuple[Tensor, Callable[[], Tensor]]:
+    def _run_scores(self, path: Path, text: str, on_note: Callable[[str], None]) -> LogitPair:
         words = text.split()[:NUM_SCORED_PROMPTS]
         prompts = [" ".join(words[: count + 1]) for count in range(len(words))]
         actual = reranker.to_logits(llama_cpp.compute_rank_scores(path, prompts, on_note))
         token_ids = [llama_cpp.tokenize(path, prompt) for prompt in prompts]
-        return actual, lambda: reranker.to_logits(
-            reranker.compute_scores(self._template, self._model, token_ids)
-        )
+
+        def run_model() -> Tensor:
+            scores = reranker.compute_scores(self._template, self._model, token_ids)
+            return reranker.to_logits(scores)
+
+        return LogitPair(run_model(), actual, run_model)

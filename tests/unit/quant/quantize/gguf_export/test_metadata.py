@@ -61,7 +61,7 @@ SCALING = {"rope.scaling.type": "linear", "rope.scaling.factor": 8.0, "rope.freq
 )
 def test_read_gguf_gives_the_logits_of_llama_cpp(architecture, num_layers, settings, tmp_path):
     write_gemma(tmp_path / "a.gguf", architecture, num_layers, settings)
-    ids, expected = llama_cpp.compute_logits(tmp_path / "a.gguf", CORPUS[0])
+    ids, expected = llama_cpp.compute_prompt_logits(tmp_path / "a.gguf", CORPUS[0])
     with torch.no_grad():
         actual = read_gguf(tmp_path / "a.gguf").model(ids[None]).logits[0]
     assert (actual - expected).norm() < 0.01 * expected.norm()

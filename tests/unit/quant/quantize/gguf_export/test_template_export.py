@@ -185,7 +185,7 @@ def test_errors_precede_calibration(make_config, tmp_path, monkeypatch) -> None:
         with pytest.raises(UserError, match="although the weights are equal"):
             export(make_config(None, template), tmp_path / "a")
     output = torch.arange(4), torch.full((4, 8), torch.nan)
-    monkeypatch.setattr(llama_cpp, "compute_logits", lambda *_: output)
+    monkeypatch.setattr(llama_cpp, "compute_prompt_logits", lambda *_: output)
     with pytest.raises(UserError, match="NaN or infinite"):
         export(make_config(), tmp_path / "a")
 
