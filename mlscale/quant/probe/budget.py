@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import math
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.runs.run import Run
 from mlscale.quant.fused import expand_to_fused_groups, split_into_fused_units
 from mlscale.quant.quantize.allocation import Candidate, SizeErrorFrontier
-from mlscale.quant.quantize.config import QuantizeConfig
-from mlscale.quant.quantize.formats import exclude_unsupported_layers
+from mlscale.quant.quantize.formats import find_layers_to_exclude
 from mlscale.quant.quantize.mixed_precision import INT8_SCHEME, UNQUANTIZED, compute_layer_bytes
 from mlscale.quant.quantize.replacement import find_irreplaceable_layers
 from mlscale.quant.quantize.results import compute_stored_bytes
@@ -87,8 +84,5 @@ def _find_unsupported_layers(prober: Prober) -> list[str]:
     # `quant quantize` splits fused experts into linear layers first.
     names = (layer.name for layer in skipped if prober.linears[layer.name].kind != "expert")
     unsupported = expand_to_fused_groups(names, prober.wiring.fused)
-    if layers := [layer for name, layer in prober.linears.items() if name not in unsupported]:
-        config = QuantizeConfig(ckpt=Path("model"))
-        silent_run = Run("quant.quantize", config)
-        unsupported += exclude_unsupported_layers(config, prober.model, layers, silent_run)[1]
-    return unsupported
+    layers = [layer for name, layer in prober.linears.items() if name not in unsupported]
+    return unsupported + find_layers_to_exclude(prober.model, layers, INT8_SCHEME)

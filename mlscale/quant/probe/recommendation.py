@@ -19,7 +19,8 @@ from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.options import CalibrationOptions, CheckpointConfig
 from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.quantize.config import QuantizeConfig
-from mlscale.quant.schemes.quantizers import compute_row_scales, fake_quantize_rows
+from mlscale.quant.runtime.convolution import fake_quantize_conv_input
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 if TYPE_CHECKING:
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
@@ -149,8 +150,7 @@ class RecommendationEvaluator:
         def handle(product: MatmulCall) -> torch.Tensor:
             if product.conv_input is None or product.linear.name in kept:
                 return quantize(product)
-            scale_B11 = compute_row_scales(product.conv_input.flatten(1).float(), 8).unsqueeze(2)
-            x_RI = (product.x / scale_B11).round_().mul_(scale_B11).flatten(0, 1)
+            x_RI = fake_quantize_conv_input(product.x, product.conv_input).flatten(0, 1)
             return product.shaped(x_RI @ fake_quantize_rows(product.load_weight()).T)
 
         return handle if self.layout.is_exportable else quantize

@@ -85,32 +85,39 @@ MAX_UNSUPPORTED_WEIGHT_FRACTION = 0.1
 """Up to this fraction of weights stays in 16 bits if that makes compressed-tensors usable."""
 
 
+def find_layers_to_exclude(model: Any, layers: Sequence[LinearRef], scheme: str) -> list[str]:
+    """Return the few unsupported layers that stay in 16 bits so that compressed-tensors is usable.
+
+    For example, ViT has one patch-embedding convolution, and all its other layers are `nn.Linear`.
+    The list is empty if they have too many weights, or if the format is unusable in any case.
+    """
+    unsupported = [layer for layer in layers if layer.kind in UNSUPPORTED_LAYER_LABELS]
+    if not unsupported or _find_model_incompatibility(model, scheme):
+        return []
+    num_unsupported = sum(layer.num_weights for layer in unsupported)
+    num_weights = sum(layer.num_weights for layer in layers)
+    if num_unsupported / num_weights > MAX_UNSUPPORTED_WEIGHT_FRACTION:
+        return []
+    return [layer.name for layer in unsupported]
+
+
 def exclude_unsupported_layers(
     config: QuantizeConfig, model: Any, layers: Sequence[LinearRef], run: Run
 ) -> tuple[list[LinearRef], list[str]]:
-    """Keep a few unsupported layers in 16 bits so that compressed-tensors can be used.
-
-    For example, ViT has one patch-embedding convolution, and all its other layers are `nn.Linear`.
+    """Apply `find_layers_to_exclude`, unless another format is requested.
 
     Returns:
         The layers to quantize, and the names of the excluded layers.
     """
-    unsupported = [layer for layer in layers if layer.kind in UNSUPPORTED_LAYER_LABELS]
-    fraction = sum(layer.num_weights for layer in unsupported) / sum(
-        layer.num_weights for layer in layers
-    )
-    wants_compressed = config.format in (
-        "auto",
-        COMPRESSED_TENSORS,
-    ) and not _find_model_incompatibility(config, model)
-    if not unsupported or fraction > MAX_UNSUPPORTED_WEIGHT_FRACTION or not wants_compressed:
+    if config.format not in ("auto", COMPRESSED_TENSORS):
         return list(layers), []
-    names = [layer.name for layer in unsupported]
-    run.note(
-        f"kept in 16 bits because {COMPRESSED_TENSORS} does not support convolutions: "
-        f"{format_name_list(names, 2)}"
-    )
-    return [layer for layer in layers if layer.kind not in UNSUPPORTED_LAYER_LABELS], names
+    names = find_layers_to_exclude(model, layers, config.scheme)
+    if names:
+        run.note(
+            f"kept in 16 bits because {COMPRESSED_TENSORS} does not support convolutions: "
+            f"{format_name_list(names, 2)}"
+        )
+    return [layer for layer in layers if layer.name not in names], names
 
 
 def exclude_unloadable_experts(
@@ -121,7 +128,7 @@ def exclude_unloadable_experts(
     Returns:
         The layers to quantize, and the names of the excluded layers.
     """
-    if config.format != COMPRESSED_TENSORS or _find_model_incompatibility(config, model):
+    if config.format != COMPRESSED_TENSORS or _find_model_incompatibility(model, config.scheme):
         return list(layers), []
     slices, layouts = find_expert_slices(model), find_expert_layouts(model)
     unloadable = {name for name, location in slices.items() if location.module not in layouts}
@@ -135,9 +142,9 @@ def exclude_unloadable_experts(
     return remaining, [layer.name for layer in layers if layer.name in unloadable]
 
 
-def _find_model_incompatibility(config: QuantizeConfig, model: Any) -> str:
+def _find_model_incompatibility(model: Any, scheme: str) -> str:
     """Return why compressed-tensors does not support this scheme or architecture, or ""."""
-    if config.scheme == "llm-int8":
+    if scheme == "llm-int8":
         return "llm-int8 keeps outlier features in 16 bits"
     # transformers splits some weights while loading (e.g. DINOv2), which fails for quantized ones
     if any(
@@ -195,7 +202,7 @@ def select_export_format(
     model = prober.model
     layers = [prober.linears[name] for name in schemes]
     reason = (
-        _find_model_incompatibility(config, model)
+        _find_model_incompatibility(model, config.scheme)
         or _find_unsupported_layers(model, layers, reference)
         or _find_expert_incompatibility(config, model, layers, schemes)
         or _find_packing_incompatibility(model, layers, schemes)

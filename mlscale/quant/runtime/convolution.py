@@ -14,10 +14,22 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.quant.runtime.layers import Int8Linear
-from mlscale.quant.schemes.quantizers import fake_quantize_rows
+from mlscale.quant.schemes.quantizers import compute_row_scales
 
 CONV_INNER_LAYER = "matrix"
 """Name of the submodule that stores a quantized convolution's weight."""
+
+
+def fake_quantize_conv_input(values: Tensor, x_BCHW: Tensor) -> Tensor:
+    """Quantize and dequantize a convolution's input with one int8 scale per sample.
+
+    Args:
+        values: (B, ...) values to round: the input itself, or its unfolded patches.
+        x_BCHW: The whole input, which determines the scales. Strided patches may omit its maximum.
+    """
+    scale_B1 = compute_row_scales(x_BCHW.flatten(1).float())
+    scale = scale_B1.view([-1] + [1] * (values.dim() - 1))
+    return (values / scale).round_().mul_(scale)
 
 
 class QuantizedConv(nn.Module):
@@ -57,7 +69,8 @@ class QuantizedConv(nn.Module):
         """Return the outputs (B, O, H, W) in the input dtype."""
         x = x_BCHW.detach().float()
         if isinstance(self.matrix, Int8Linear):
-            x = fake_quantize_rows(x.flatten(1)).view(x.shape)
+            x = x.contiguous()
+            x = fake_quantize_conv_input(x, x)
         return self.convolve(x).to(x_BCHW.dtype)
 
     def convolve(self, x_BCHW: Tensor) -> Tensor:
