@@ -22,6 +22,7 @@ from mlscale.core.gates.declarations import (
     read_conditions,
 )
 from mlscale.core.runs.files import RunPolicy
+from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
@@ -90,7 +91,7 @@ PROBE_METRICS = MetricSet(
     conditions={
         "data": _identify_data("protocol.text"),
         "sampling": _read_spread,
-        "scheme": "protocol.judged",
+        "scheme": f"protocol.{PRIMARY_SCHEME_KEY}",
         "length": "config.length",
     },
     worst_values=at_least_zero("top1", "coverage"),
@@ -120,7 +121,7 @@ DIFF_METRICS = MetricSet(
     higher=("mean_sqnr_change", "least_sqnr_change"),
     lower=("relative_change",),
     neither=("same", "changed", "added", "removed", "reshaped"),
-    conditions=read_conditions("protocol", "compared", "judged"),
+    conditions=read_conditions("protocol", "compared", PRIMARY_SCHEME_KEY),
 )
 SURVEY_METRICS = MetricSet(
     lower=prefix_names("{model}/", "outlier_features", "max_activation", "kl"),

@@ -10,6 +10,8 @@ from typing import Any, Final, Literal, NotRequired, TypedDict
 
 ERROR_KEY: Final = "damage"
 """The stored key of the scalar quantization error, in records and rows."""
+PRIMARY_SCHEME_KEY: Final = "judged"
+"""The stored key, in `protocol`, of the scheme that the headline metrics describe."""
 
 Remedy = Literal["none", "smoothquant", "llm-int8", "keep"]
 """The advice for a layer. Only `--min-sqnr-db` recommends other schemes for single layers."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.rows import LayerDiffRow, MetricChange, ModelDiffRow
 from mlscale.quant.formatting import format_name_list
 
@@ -77,7 +78,7 @@ def compare_probes(first: Mapping[str, Any], second: Mapping[str, Any]) -> Probe
         UserError: A result does not have the structure that `quant probe` writes.
     """
     try:
-        scheme = str(second["protocol"]["judged"])
+        scheme = str(second["protocol"][PRIMARY_SCHEME_KEY])
         before = {row["name"]: row for row in first["tables"]["layers"]}
         after = {row["name"]: row for row in second["tables"]["layers"]}
         layers = [

@@ -14,6 +14,7 @@ from mlscale.core.resources.allocator import get_peak_resident_memory, get_resid
 from mlscale.core.resources.devices import resolve_device
 from mlscale.core.resources.limits import get_available_memory
 from mlscale.core.runs.results import Metric, Result
+from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.checkpoints import read_checkpoint_pair
 from mlscale.quant.diff.probes import compare_probes, is_probe_run, read_probe_result
 from mlscale.quant.diff.tensors import compare_tensors, compute_total_relative_change
@@ -149,7 +150,7 @@ def _diff_probe_runs(config: DiffConfig, run: Run) -> Result:
     return Result(
         study=run.study,
         metrics=metrics,
-        protocol={"compared": "probes", "judged": scheme, "change": "second minus first"},
+        protocol={"compared": "probes", PRIMARY_SCHEME_KEY: scheme, "change": "second minus first"},
         tables={"layers": diff.layers, "model": diff.model, "only": diff.unmatched},
     )
 

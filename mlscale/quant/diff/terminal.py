@@ -9,6 +9,7 @@ from mlscale.core.report.summary import (
     SummaryBlock,
     named_table,
 )
+from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -78,7 +79,7 @@ def _format_shape(shape: list[int] | None) -> str:
 
 
 def _summarize_probe_diff(document: Document) -> Iterator[SummaryBlock]:
-    tables, scheme = document["tables"], document["protocol"]["judged"]
+    tables, scheme = document["tables"], document["protocol"][PRIMARY_SCHEME_KEY]
     metric, title = next(
         (key, title)
         for key, title in MODEL_METRIC_TITLES.items()

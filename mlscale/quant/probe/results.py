@@ -12,7 +12,7 @@ from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.analysis.inputs import LARGEST_ROWS_SAMPLE_FRACTION, MAX_INPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME, MAX_OUTPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
-from mlscale.quant.analysis.rows import CoverageTable
+from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY, CoverageTable
 from mlscale.quant.analysis.sensitivity import (
     GRADIENT_RANKING_DESCRIPTION,
     GRADIENT_TOKEN_BUDGET,
@@ -282,7 +282,7 @@ def build_probe_protocol(
             and DECODER_INPUT_IDS_KEY not in examples.inputs[0],
         },
         "schemes": list(schemes),
-        "judged": PRIMARY_SCHEME,
+        PRIMARY_SCHEME_KEY: PRIMARY_SCHEME,
         "ranking": ranking,
         "ranking_warning": _get_ranking_warning(checkpoint, examples),
         "ranking_predicted": GRADIENT_RANKING_DESCRIPTION,

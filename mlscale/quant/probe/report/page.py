@@ -16,6 +16,7 @@ from mlscale.core.report.numbers import (
 )
 from mlscale.core.runs import environment
 from mlscale.core.runs.results import to_jsonable
+from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.experts import describe_unreached_experts
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.identification import build_identification_section
@@ -79,7 +80,7 @@ def write_report(run: Run, result: Result) -> None:
         run,
         result,
         title=_format_title(getattr(run.config, "ckpt", None), has_model=has_model),
-        cards=build_metric_cards(metrics, str(protocol.get("judged", ""))),
+        cards=build_metric_cards(metrics, str(protocol.get(PRIMARY_SCHEME_KEY, ""))),
         sections=(
             *sections,
             build_definitions_section(protocol, has_model=has_model),
@@ -130,7 +131,7 @@ def _build_model_sections(
 def _build_heatmap_section(
     run: Run, rows: Sequence[LayerRow], protocol: Mapping[str, Any]
 ) -> list[Section]:
-    scheme, names = str(protocol.get("judged", "w8a8")), [row["name"] for row in rows]
+    scheme, names = str(protocol.get(PRIMARY_SCHEME_KEY, "w8a8")), [row["name"] for row in rows]
     tooltips = {
         row["name"]: format_layer_tooltip(row, num_rows=len(rows), protocol=protocol)
         for row in rows
@@ -200,7 +201,7 @@ PROTOCOL_LABELS = {
     "sqnr": "SQNR",
     "sqnr_rows": "SQNR sampling",
     "input_rows": "input statistics sampling",
-    "judged": "headline scheme",
+    PRIMARY_SCHEME_KEY: "headline scheme",
     "ranking": "ranked by",
     "outlier_rule": "outlier features",
     "massive_rule": "massive activations",
