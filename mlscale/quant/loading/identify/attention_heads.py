@@ -43,16 +43,16 @@ HEAD_COUNT_REJECTION_RATIO = 0.85
 """A head count is contradicted if its correlation is below this fraction of the best one."""
 
 VALUE_OUTPUT_PROJECTION_NAMES = (
-    ("self.value", "output.dense"),
-    ("attention.value", "output.dense"),
-    ("value", "dense"),
-    ("v_proj", "o_proj"),
-    ("v_proj", "out_proj"),
-    ("v_lin", "out_lin"),
-    ("v", "o"),
-    ("wv", "wo"),
-    ("c_attn", "c_proj"),
-    ("query_key_value", "dense"),
+    ("self.value", "output.dense"),  # BERT
+    ("attention.value", "output.dense"),  # ViT's published checkpoints
+    ("value", "dense"),  # ALBERT
+    ("v_proj", "o_proj"),  # Llama
+    ("v_proj", "out_proj"),  # OPT and BART
+    ("v_lin", "out_lin"),  # DistilBERT
+    ("v", "o"),  # T5
+    ("wv", "wo"),  # Llama in Meta's format
+    ("c_attn", "c_proj"),  # GPT-2
+    ("query_key_value", "dense"),  # GPT-NeoX
 )
 """Names of the value (or fused QKV) and output projections within one attention module."""
 

@@ -67,7 +67,7 @@ def check_tokenizer(model: Any, tokenizer: Any) -> TokenizerEvidence:
     """Check a tokenizer by the model's loss, or by its embeddings if the loss is inconclusive."""
     loss = compute_loss(model, tokenizer)
     is_low = loss is not None and loss < MAX_FRACTION_OF_UNIFORM_LOSS * math.log(len(tokenizer))
-    # An encoder-decoder can copy any tokens, so its loss alone does not confirm the tokenizer.
+    # An encoder-decoder such as T5 can copy any tokens, so a low loss alone confirms nothing.
     if is_low and not model.config.is_encoder_decoder:
         return TokenizerEvidence(loss, "loss")
     accuracy = compute_plural_pair_accuracy(model.get_input_embeddings().weight, tokenizer)

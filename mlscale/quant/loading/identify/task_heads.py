@@ -40,11 +40,11 @@ FINE_TUNING_TASKS = (
 )
 """Task heads to try after the pretraining heads, by the names of their Transformers mappings."""
 CLASSIFIER_WEIGHT_NAMES = (
-    "classifier.weight",
-    "classifier.1.weight",
-    "classifier.out_proj.weight",
-    "classification_head.out_proj.weight",
-    "score.weight",
+    "classifier.weight",  # BERT and ViT
+    "classifier.1.weight",  # ResNet
+    "classifier.out_proj.weight",  # RoBERTa
+    "classification_head.out_proj.weight",  # BART and T5
+    "score.weight",  # GPT-2 and Llama
 )
 """Names of output layers that have one row per label."""
 LABEL_CONFIG_KEYS = ("id2label", "label2id", "num_labels", "_num_labels", "problem_type")
@@ -87,7 +87,7 @@ def build_from_base_config(
 def _resize_outputs(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) -> dict[str, Any]:
     """Return the settings with the vocabulary size and label count that the weights have."""
     resized = dict(settings)
-    if isinstance(settings.get("text_config"), dict):
+    if isinstance(settings.get("text_config"), dict):  # e.g. Gemma 3 with its vision tower
         embeddings = {name: weights[name] for name in weights if "embed_tokens" in name}
         resized["text_config"] = _resize_outputs(settings["text_config"], embeddings)
     table, vocab_size = find_embedding_table(weights), settings.get("vocab_size")
@@ -112,7 +112,7 @@ def _select_classes(
     """Return the first class that has all its weights and leaves the fewest tensors unused.
 
     A sequence classifier that the config does not name is followed by the token classifier, if that
-    fits too.
+    fits too. BERT's two classifiers have the same tensors, except for the pooler.
     """
     declared = config.settings.get("architectures") or ()
     architecture = find_architecture(config, contents.tensors, None)

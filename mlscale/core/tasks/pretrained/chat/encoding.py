@@ -220,7 +220,7 @@ class RecordEncoder:
             for span in spans:
                 if batch.encodings:
                     start, end = self._find_tokens(batch.encodings[index], input_ids, text, span)
-                else:  # a Python tokenizer has no offsets
+                else:  # a Python tokenizer, such as ByT5's, has no offsets
                     start, end = (
                         count_common_prefix(self.tokenize(text[:k]), input_ids) for k in span
                     )
@@ -234,7 +234,8 @@ class RecordEncoder:
         indices, get_span = range(len(input_ids)), encoding.token_to_chars
         start = bisect.bisect_right(indices, span[0], key=lambda index: get_span(index)[1])
         end = bisect.bisect_left(indices, span[1], key=lambda index: get_span(index)[0])
-        # A header's token may absorb the whitespace at either edge of the turn.
+        # A header's token may absorb the whitespace at either edge of the turn. Phi-3's special
+        # tokens strip it on their right, and Phi-4's on both sides.
         if start < end and input_ids[start] in self._control_ids:
             start += text[span[0] : get_span(start)[1]].isspace()
         if start < end and input_ids[end - 1] in self._control_ids:

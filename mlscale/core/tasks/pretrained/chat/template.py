@@ -112,7 +112,8 @@ class ChatTemplate:
         self, messages: list[Message], *, add_generation_prompt: bool = False
     ) -> str:
         """Return the text of an example conversation, or "" if the template rejects it."""
-        for system in ([], [{"role": "system", "content": "Rules"}]):  # a template may require one
+        # A custom template may require a system prompt. None of TRL's or llama.cpp's does.
+        for system in ([], [{"role": "system", "content": "Rules"}]):
             with contextlib.suppress(UserError):
                 return self.render(
                     system + messages,
@@ -127,7 +128,7 @@ class ChatTemplate:
         if "tool_calls" not in message:
             return message
         converted = message | {"tool_calls": list(map(self._convert_call, message["tool_calls"]))}
-        if not converted["tool_calls"]:  # templates test for the key
+        if not converted["tool_calls"]:  # Llama 3.1 and gpt-oss test for the key
             del converted["tool_calls"]
         return converted
 

@@ -249,7 +249,7 @@ class TurnLocator:
             return [(start, end), *deferred]
         if content or any(name in self._text[cursor:limit] for name in list_called_tools(message)):
             raise _make_error(f"message {index + 1} lacks the chat template's usual delimiters")
-        return deferred
+        return deferred  # Seed-OSS does not end the turn of an empty message
 
     def _find_start(
         self, cursor: int, content: Span | None, limit: int, role: str, delimiters: TurnDelimiters

@@ -1,4 +1,15 @@
-"""Account for every tensor of a template and every parameter of its model, block by block."""
+"""Account for every tensor of a template and every parameter of its model, block by block.
+
+In block 0 of a Llama template, `MatrixMatcher` finds the rows of seven matrices, such as
+`blk.0.attn_q.weight`, in the linear layers of `model.layers.0`. `match_parameters` then pairs the
+two norms. Anything that remains on either side is an error, with these exceptions:
+
+    Only in the template   RoPE factors (Gemma 4), a score head (Qwen3 rerankers), multi-token
+                           prediction (Qwen3.5), and saved tensors that the model ignores (the key
+                           projections of Gemma 4's blocks that share another block's)
+    Only in the model      A vision tower (Gemma 3), zero biases (Cohere 2), scalars that become
+                           metadata (Apertus's xIELU), and a head equal to the embedding (Mamba)
+"""
 
 from __future__ import annotations
 
@@ -148,7 +159,7 @@ def _tie_like_template(model: Any, *, has_head: bool) -> None:
 
 
 def _list_folded_factors(template: Template, model: Any) -> Tensor:
-    """Return the factors that rows may have. Multipliers in the metadata are not in the rows."""
+    """Return the factors that rows may have. Granite's multipliers are metadata instead."""
     is_in_metadata = bool(template.header.get_number("embedding_scale"))
     return torch.ones(1) if is_in_metadata else list_scale_factors(model.config)
 

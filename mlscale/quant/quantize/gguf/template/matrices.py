@@ -1,6 +1,7 @@
 """Find the rows of a template's matrices among the weights of a model, by their values.
 
-Row hashes propose a match, which is then verified element by element. No architecture is named.
+Row hashes propose a match, which is then verified element by element. No rule is specific
+to an architecture.
 
 For example, the converter interleaves the two halves of each head of Llama's `q_proj`:
 
@@ -10,11 +11,14 @@ For example, the converter interleaves the two halves of each head of Llama's `q
 All four hashes of `attn_q` occur in `q_proj`, so that weight is tried first. Pairing equal hashes
 gives `Piece(q_proj, rows=[0, 1, 2, 3], positions=[0, 2, 1, 3])`. Other conversions need more:
 
-    Fused, split or stacked rows (Mixtral's experts)   One piece for each weight that has any rows
+    Split or stacked rows (Mixtral's experts)          One piece for each weight that has any rows
     Permuted columns (Qwen3.5's `ssm_out`)             A hash that ignores the order of columns
     Transposed heads (DeepSeek V3's `attn_k_b`)        Hashes of the template's columns
     Scaled rows (Falcon-H1's multipliers)              A hash of the signs
     Equal weights (duplicated layers)                  Each row is assigned once, in model order
+
+Embeddings and heads keep their order, so `match_table` compares them without hashes. The converter
+removes the padding rows of Gemma 3's embedding, and appends rows of zeros to Gemma 3n's.
 
 Shape letters: R rows; I columns; N indexed rows; F factors.
 """

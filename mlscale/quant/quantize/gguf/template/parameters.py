@@ -2,6 +2,16 @@
 
 Only changes that the model explains are accepted. Any offset or factor would also accept the norms
 of another fine-tune.
+
+For example, Gemma 2's norms multiply by 1 + weight, so the converter stores a weight of [0.5, -0.5]
+as [1.5, 0.5]. `_is_zero_centered_norm` runs the module to detect this, and the sum is then compared
+with each remaining tensor of that size in the block. These other changes are accepted:
+
+    `A_log` stored as `-exp(A_log)`    Mamba, Falcon-H1 and Qwen3.5
+    Several parameters in one tensor   Gemma 3n's `altup_proj`
+    One parameter in several tensors   gpt-oss's `gate_up_proj_bias`
+    Another order of the values        GPT-NeoX's `attn_qkv.bias`, and Qwen3.5's `ssm_conv1d`
+    A bias scaled like its matrix      Falcon-H1, if its config enables biases
 """
 
 from __future__ import annotations
@@ -117,7 +127,7 @@ def _is_zero_centered_norm(module: nn.Module, weight: Tensor) -> bool:
     x = torch.arange(1.0, weight.numel() + 1).view(1, 1, *weight.shape)
     try:
         return not torch.func.functional_call(module, values, (x,)).any()
-    except Exception:  # noqa: BLE001 - a gated norm takes further arguments
+    except Exception:  # noqa: BLE001 - Qwen3.5's gated norm takes further arguments
         return False
 
 
