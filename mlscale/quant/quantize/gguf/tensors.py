@@ -3,6 +3,9 @@
 `w8a8` and `w4-group` become Q8_0 and Q4_0 with the encoders of the `gguf` package. With any
 encoder, the model receives the dequantized weights, so its metrics describe the file.
 
+`GgufEncoder` is not a substitute for these encoders: it searches for each block's scale instead of
+deriving it from the largest magnitude, so it writes different bytes for the same type.
+
 Shape letters: O output features, I input features.
 
 Source: the `gguf` package (tensor names and block formats).
