@@ -1,4 +1,4 @@
-"""Format names and byte counts for messages."""
+"""Format names for messages."""
 
 from __future__ import annotations
 
@@ -25,13 +25,3 @@ def sanitize_for_display(name: str, max_length: int = 120) -> str:
         for char in name
     )
     return clean if len(clean) <= max_length else f"{clean[: max_length - 3]}..."
-
-
-def format_bytes(num_bytes: int) -> str:
-    """Format a byte count with a decimal unit, e.g. "1.5 GB"."""
-    value = float(num_bytes)
-    for unit in ("bytes", "kB", "MB", "GB"):
-        if value < 1000:
-            return f"{value:.0f} {unit}" if unit == "bytes" else f"{value:.1f} {unit}"
-        value /= 1000
-    return f"{value:,.1f} TB"

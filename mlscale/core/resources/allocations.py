@@ -205,10 +205,14 @@ def count_mlp_parameters(*widths: int) -> int:
 
 
 def format_bytes(num_bytes: int) -> str:
-    """Format a size of any magnitude in MB, GB or TB."""
-    size = Decimal(num_bytes)  # A float overflows for the largest settings.
-    if num_bytes < 10**9:
-        return f"{size / 10**6:,.0f} MB"
-    if num_bytes < 10**12:
-        return f"{size / 10**9:,.1f} GB"
-    return f"{size / 10**12:{',.1f' if num_bytes < 10**18 else '.1e'}} TB"
+    """Format a byte count of any magnitude with a decimal unit, e.g. "1.5 GB"."""
+    if num_bytes < 1000:
+        return f"{num_bytes:.0f} bytes"
+    if num_bytes >= 10**18:  # A float overflows for the largest settings.
+        return f"{Decimal(num_bytes) / 10**12:.1e} TB"
+    size = num_bytes / 1000
+    for unit in ("kB", "MB", "GB"):
+        if size < 1000:
+            return f"{size:.1f} {unit}"
+        size /= 1000
+    return f"{size:,.1f} TB"

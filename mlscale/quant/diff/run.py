@@ -10,6 +10,7 @@ import torch
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.resources.allocator import get_peak_resident_memory, get_resident_memory
 from mlscale.core.resources.devices import resolve_device
 from mlscale.core.resources.limits import get_available_memory
@@ -18,7 +19,6 @@ from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.checkpoints import read_checkpoint_pair
 from mlscale.quant.diff.probes import compare_probes, is_probe_run, read_probe_result
 from mlscale.quant.diff.tensors import compare_tensors, compute_total_relative_change
-from mlscale.quant.formatting import format_bytes
 from mlscale.quant.options import parse_memory_size
 from mlscale.quant.planning.placement import RESERVED_BYTES
 from mlscale.quant.streaming.pairs import count_unchunked_values

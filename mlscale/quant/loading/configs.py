@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.quant.formatting import format_bytes
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.loading.checkpoint import CustomModelCodeNote, get_text_settings
 from mlscale.quant.loading.file_formats import get_regular_file_size, make_read_error
 

@@ -13,7 +13,7 @@ import zipfile
 from typing import TYPE_CHECKING, BinaryIO, Literal
 
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.quant.formatting import format_bytes
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.loading import unsupported_formats
 
 if TYPE_CHECKING:

@@ -15,10 +15,11 @@ from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.resources.allocator import get_resident_memory
 from mlscale.core.resources.limits import get_available_memory
 from mlscale.core.streaming.tensor import defer_operations
-from mlscale.quant.formatting import format_bytes, format_name_list, sanitize_for_display
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.gguf_config import find_unsupported_variant, restore_gguf_config_values
 from mlscale.quant.loading.gguf_defaults import restore_inference_defaults
 from mlscale.quant.loading.gguf_header import GgufHeader, read_gguf_header

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.resources.allocator import (
     get_peak_resident_memory,
     get_resident_memory,
@@ -22,7 +23,6 @@ from mlscale.core.resources.limits import count_usable_cpus, get_available_memor
 from mlscale.core.resources.size_checks import are_size_checks_enabled
 from mlscale.core.streaming.tensor import has_lazy_tensors, materialize
 from mlscale.core.training.precision import check_dtype_supported
-from mlscale.quant.formatting import format_bytes
 from mlscale.quant.options import parse_memory_size
 from mlscale.quant.planning.float32 import use_full_float32
 from mlscale.quant.planning.workload import FLOAT32_BYTES, ModelSize

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.quant.formatting import format_bytes
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.quantize.config import GGUF_SIZES
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.analysis.output_error import make_error_accumulator
-from mlscale.quant.formatting import format_bytes
 from mlscale.quant.fused import FusedGroup, split_into_fused_units
 from mlscale.quant.quantize.allocation import (
     Candidate,

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.runs.files import REPLACED_RUN_DIR, discard_replaced_run
 from mlscale.core.system.files import translate_write_errors
-from mlscale.quant.formatting import format_bytes
 from mlscale.quant.linears import find_linears
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.quantize.allocation import get_size_budget

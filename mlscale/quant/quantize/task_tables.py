@@ -17,7 +17,7 @@ from mlscale.core.data.header import is_blank_cell
 from mlscale.core.data.labeled.cells import parse_list_cell
 from mlscale.core.data.labeled.records import make_indicator_parser
 from mlscale.core.data.source import hash_texts
-from mlscale.core.errors import UserError, find_closest_match
+from mlscale.core.errors import UserError, find_closest_match, format_truncated_list
 from mlscale.quant.calibration.columns import DETECTED_COLUMNS
 from mlscale.quant.calibration.conversations import describe_rendering, iter_rendered_records
 from mlscale.quant.calibration.dataset_reader import DatasetReader, name_text_roles
@@ -327,5 +327,5 @@ def _parse_label(label: Any, config: Any) -> int:
         f"unknown label {str(label)[:40]!r}: the model has no such class",
         f"did you mean {suggestion!r}?"
         if suggestion
-        else f"the model's labels: {', '.join(list(classes)[:8])}",
+        else f"the model's labels: {format_truncated_list(list(classes), 8)}",
     )

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import format_count
 from mlscale.core.report.summary import Document, StyledText, SummaryBlock, named_table
-from mlscale.quant.formatting import format_bytes, format_name_list
+from mlscale.core.resources.allocations import format_bytes
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.terminal import (
     MAX_LISTED_NAMES,
     NUM_WORST_LAYERS,

@@ -12,7 +12,8 @@ from mlscale.core.report.numbers import (
     format_interval,
     format_magnitude,
 )
-from mlscale.quant.formatting import format_bytes, format_name_list
+from mlscale.core.resources.allocations import format_bytes
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.schemes import has_predicted_ranking
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Sectio
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import format_interval, format_magnitude
+from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.experts import describe_unreached_experts
-from mlscale.quant.formatting import format_bytes
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

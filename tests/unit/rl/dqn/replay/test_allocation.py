@@ -78,6 +78,6 @@ def test_train_counts_only_filled_part_of_replay_buffer(monkeypatch: pytest.Monk
     config = TrainConfig(steps=10, agent="dqn", learn=LearnConfig(hidden=(2,)))
     train(config, Run("rl.train", config))
     config = dataclasses.replace(config, steps=100_000)  # a MountainCar transition takes 30 bytes
-    with pytest.raises(UserError, match=r"replay buffer: .* at least 3 MB") as caught:
+    with pytest.raises(UserError, match=r"replay buffer: .* at least 3\.0 MB") as caught:
         train(config, Run("rl.train", config))
     assert "learn.replay_steps" in str(caught.value.hint)
