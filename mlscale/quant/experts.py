@@ -74,7 +74,8 @@ def find_routers(model: nn.Module) -> dict[str, nn.Module]:
 
 def describe_unreached_experts(table: ExpertsTable) -> str:
     """Describe how many experts the calibration data reached; "" if none was used."""
-    unreached, total = table["unreached"], format_count(table["num_experts"], "expert")
+    unreached = table["unreached"]
+    total = format_count(table["num_experts"], "expert")
     if unreached is None or not table["num_experts"]:
         return ""
     if (borrowed := table.get("borrowed")) is not None:
@@ -101,7 +102,8 @@ def build_experts_table(
             calibration.
         routers: Names of the routers.
     """
-    names, routers = [name for name in dict.fromkeys(experts) if name], list(routers)
+    names = [name for name in dict.fromkeys(experts) if name]
+    routers = list(routers)
     if not names and not routers:
         return None
     missed = set(unreached or ())

@@ -31,7 +31,8 @@ def build_identification_section(protocol: Mapping[str, Any]) -> list[Section]:
 
 def _collect_facts(identification: Mapping[str, Any]) -> dict[str, str]:
     facts = {}
-    base_model, config = identification.get("base_model"), identification.get("config_source")
+    base_model = identification.get("base_model")
+    config = identification.get("config_source")
     if base_model:
         facts["base model"] = f"{base_model}, {identification['base_model_method']}"
     if config not in LOCAL_CONFIG_SOURCES:
@@ -47,7 +48,8 @@ def _collect_facts(identification: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _describe_evidence(identification: Mapping[str, Any]) -> str:
-    loss, confirmed_by = identification.get("loss"), identification.get("confirmed_by")
+    loss = identification.get("loss")
+    confirmed_by = identification.get("confirmed_by")
     if confirmed_by == "loss":
         return f"confirmed by a loss of {loss:.2f} on English text"
     verdict = "confirmed by the token embeddings" if confirmed_by else "not confirmed"

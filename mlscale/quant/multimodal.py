@@ -58,7 +58,8 @@ def find_vision_prefixes(model: Any) -> tuple[str, ...]:
     """
     if not is_vision_language_model(model):
         return ()
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     backbone = next(name for name, module in model.named_modules() if module is model.base_model)
     return tuple(
         f"{backbone}.{name}.".lstrip(".")

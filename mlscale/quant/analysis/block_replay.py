@@ -136,7 +136,8 @@ def find_replayable_stacks(
     blocks = [block for stack in stacks for block in stack]
     with record_blocks(blocks, lambda block, record: calls.append((block, copy_record(record)))):
         expected = run()
-    order, records = [block for block, _ in calls], dict(calls)
+    order = [block for block, _ in calls]
+    records = dict(calls)
     called_once = [stack for stack in stacks if all(order.count(block) == 1 for block in stack)]
     verified: list[ReplayableStack] = []
 

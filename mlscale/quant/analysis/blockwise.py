@@ -49,13 +49,16 @@ class BlockRunner:
         batches: Sequence[CalibrationBatch],
         memory: SpareMemory,
     ) -> None:
-        self._stacks, self._batches, self._memory = stacks, batches, memory
+        self._stacks = stacks
+        self._batches = batches
+        self._memory = memory
         self._stack_indices = {
             block: index for index, stack in enumerate(stacks) for block in stack.blocks
         }
         self._records: list[dict[int, tuple[nn.Module, Any]]] = [{} for _ in batches]
         self.blocks = list(self._stack_indices)
-        self.num_finished, self.is_repeating = 0, False
+        self.num_finished = 0
+        self.is_repeating = False
 
     def finish_blocks(self, count: int, run: Callable[[CalibrationBatch], object]) -> None:
         """Run the first `count` blocks, unless they are finished, and skip them from now on."""

@@ -265,7 +265,8 @@ class ResidualStreamMonitor:
             # The first dimension may also count windows of each example.
             record.sequences.add(self._sequences[row * len(self._sequences) // len(x_BNI)])
             if abs(hit.value) > abs(record.value):
-                record.value, record.times_median = hit.value, hit.times_median
+                record.value = hit.value
+                record.times_median = hit.times_median
 
     def build_massive_rows(self) -> list[MassiveActivationRow]:
         """Return the `build_massive_rows` table: one row per block and feature, in block order."""
@@ -340,7 +341,8 @@ def sample_rows_stratified(x_RI: Tensor, max_rows: int, seed: int) -> WeightedSa
     num_largest = int(LARGEST_ROWS_SAMPLE_FRACTION * max_rows)
     norm_R = torch.linalg.vector_norm(x_RI, dim=1).cpu().nan_to_num_(float("inf"))
     order_R = norm_R.argsort(descending=True, stable=True)
-    largest, others = order_R[:num_largest], order_R[num_largest:].sort().values
+    largest = order_R[:num_largest]
+    others = order_R[num_largest:].sort().values
     sampled = others[sample_row_indices(len(others), max_rows - num_largest, seed)]
     index_S, order_S = torch.cat((largest, sampled)).sort()
     weight_S = torch.ones(max_rows)

@@ -217,7 +217,8 @@ class _InterceptionMode(TorchFunctionMode):
         is_batch = input.dim() == weight.dim()
         images = input if is_batch else input[None]
         patches = _extract_patches(images, weight.shape[2:], stride, padding, dilation)
-        patches_BLI, size = patches.flatten(1, -2), patches.shape[1:-1]
+        patches_BLI = patches.flatten(1, -2)
+        size = patches.shape[1:-1]
         exact = lambda: func(input, weight, bias, stride, padding, dilation, groups)  # noqa: E731
 
         def shaped(y_RO: Tensor) -> Tensor:

@@ -147,7 +147,8 @@ class LogitsComparison(KLDivergenceAccumulator):
             return
         self._numbers += _list_row_numbers(batch, reference)
         for index in range(len(reference.values)):
-            p_NV, q_NV = reference.get_example(index), quantized.get_example(index)
+            p_NV = reference.get_example(index)
+            q_NV = quantized.get_example(index)
             self._kl.append(kl_divergence_per_position(p_NV, q_NV))
             self._agrees.append(top1_agreement_per_position(p_NV, q_NV))
             if reference.kind == "words":

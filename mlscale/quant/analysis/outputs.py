@@ -99,7 +99,8 @@ class ReferenceCache:
     """
 
     def __init__(self, handler: MatmulHandler, max_bytes: int) -> None:
-        self._handler, self._free_bytes = handler, max_bytes
+        self._handler = handler
+        self._free_bytes = max_bytes
         self._num_calls: Counter[str] = Counter()
         self.calls: list[SampledCall] = []
         self.outputs: list[ForwardOutput] = []
@@ -125,7 +126,8 @@ class ReferenceCache:
     def _reserve(self, num_bytes: int) -> None:
         self._free_bytes -= num_bytes
         if not self.is_complete:
-            self.calls, self.outputs = [], []
+            self.calls = []
+            self.outputs = []
 
 
 class OutputSqnrPass:
@@ -148,7 +150,9 @@ class OutputSqnrPass:
         schemes: Sequence[str],
         weights: Int8WeightCache | None = None,
     ) -> None:
-        self._inputs, self._scales, self._schemes = inputs, scales, tuple(schemes)
+        self._inputs = inputs
+        self._scales = scales
+        self._schemes = tuple(schemes)
         self._weights = weights or Int8WeightCache()
         self.by_name = {name: OutputStatistics() for name in inputs}
 
@@ -160,8 +164,11 @@ class OutputSqnrPass:
 
     def add(self, call: SampledCall) -> None:
         """Measure each scheme's error on the sampled rows of one call."""
-        name, x_SI, weight_S = call.linear.name, call.x_SI, call.weight_S
-        stats, w_OI = self.by_name[name], materialize(call.linear.weight).float()
+        name = call.linear.name
+        x_SI = call.x_SI
+        weight_S = call.weight_S
+        stats = self.by_name[name]
+        w_OI = materialize(call.linear.weight).float()
         stats.num_calls += 1
         stats.num_sampled += len(x_SI)
         y_SO = x_SI @ w_OI.T
@@ -227,7 +234,8 @@ def iter_quantized_outputs(
         quantize: `SimulatedInt8Weight`, or a cached version of it.
     """
     weight = quantize(w_OI, None)
-    w8a8_SO, rounded_OI = weight.matmul(x_SI), weight.quantized.dequantize()
+    w8a8_SO = weight.matmul(x_SI)
+    rounded_OI = weight.quantized.dequantize()
     outliers_K = find_outlier_features(call_maxima_I[None])
     inliers_SO = None
     for name in schemes:
@@ -267,8 +275,11 @@ class QuantizingHandler:
         kept: Collection[str] = (),
         weights: Int8WeightCache | None = None,
     ) -> None:
-        self._scheme, self._inputs, self._scales = scheme, inputs, scales
-        self._kept, self._weights = frozenset(kept), weights or Int8WeightCache()
+        self._scheme = scheme
+        self._inputs = inputs
+        self._scales = scales
+        self._kept = frozenset(kept)
+        self._weights = weights or Int8WeightCache()
 
     def __call__(self, product: MatmulCall) -> Tensor:
         """Return the layer's quantized output."""
@@ -284,7 +295,8 @@ class QuantizingHandler:
             scale_I = self._scales[name]
             return self._weights.quantize(name, w_OI, scale_I).matmul(x_TI / scale_I)
         if self._scheme == "llm-int8":
-            weight, outliers_K = self._weights.quantize(name, w_OI), find_outlier_features(x_TI)
+            weight = self._weights.quantize(name, w_OI)
+            outliers_K = find_outlier_features(x_TI)
             if not len(outliers_K):
                 return weight.matmul(x_TI)
             y_TO = weight.matmul(x_TI.index_fill(1, outliers_K, 0.0))

@@ -142,7 +142,9 @@ class Prober:
         dtype: str = "float32",
         memory: SpareMemory | None = None,
     ) -> None:
-        self.model, self.examples, self._batch_tokens = model, examples, batch_tokens
+        self.model = model
+        self.examples = examples
+        self._batch_tokens = batch_tokens
         self._on_progress = on_progress
         self.report_status = getattr(on_progress, "report_status", lambda description: None)
         self.coverage = find_linears(model)
@@ -150,7 +152,8 @@ class Prober:
             self.coverage = exclude_vision_layers(self.coverage, model)
         self.linears = {linear.name: linear for linear in self.coverage.linears}
         self.device = self.coverage.linears[0].tensor.device
-        self._dtype, self.memory = dtype, memory or SpareMemory()
+        self._dtype = dtype
+        self.memory = memory or SpareMemory()
         forward = forward or make_forward(model)
         self.forward = run_on_device(forward, self.device, dtype)
         self.exact_forward = run_on_device(forward, self.device)
@@ -161,7 +164,8 @@ class Prober:
             self.kind = self.exact_forward(trace_inputs).kind
 
         self.wiring = trace_connectivity(model, self.coverage.linears, run_trace)
-        self.lazy_logits_forward, self.has_compact_outputs = self.forward, self.kind != "words"
+        self.lazy_logits_forward = self.forward
+        self.has_compact_outputs = self.kind != "words"
         self._gradient_forward = self.exact_forward
         if self.kind == "words":
             self._enable_lazy_logits(trace_inputs)
@@ -326,7 +330,8 @@ class Prober:
         kept: Collection[str] = (),
     ) -> float:
         """Measure the end-to-end error with every layer quantized except those in `kept`."""
-        accumulator, batches = make_error_accumulator(self.kind), self.list_batches()
+        accumulator = make_error_accumulator(self.kind)
+        batches = self.list_batches()
         handler = self.make_quantizing_handler(calibration, scheme, kept)
         self.accumulate_error(accumulator, batches, self.iter_outputs(batches), handler)
         return accumulator.quantization_error

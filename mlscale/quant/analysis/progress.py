@@ -22,12 +22,15 @@ class ProgressCounter:
     """
 
     def __init__(self, run: Run) -> None:
-        self._reporter, self._done, self.total = run.reporter, 0, 0
+        self._reporter = run.reporter
+        self._done = 0
+        self.total = 0
         self._fraction = 0.0
 
     def __call__(self, description: str) -> None:
         """Report one completed step, with a description of it."""
-        self._done, self._fraction = self._done + 1, 0.0
+        self._done = self._done + 1
+        self._fraction = 0.0
         self._reporter.progress(min(self._done, self.total), self.total, description)
 
     def report_status(self, description: str) -> None:

@@ -111,7 +111,9 @@ class GradientPass:
         seed: int = 0,
         scratch_dir: Path | None = None,
     ) -> None:
-        self._model, self._linears, self._forward = model, linears, forward
+        self._model = model
+        self._linears = linears
+        self._forward = forward
         self._rng = torch.Generator().manual_seed(seed)
         self.scale = 0.0
         self._scratch_dir = scratch_dir
@@ -248,7 +250,8 @@ class SensitivityEstimator(GradientPass):
             return y
         name = product.linear.name
         with torch.no_grad():
-            x_RI, w_OI = product.rows, product.load_weight()
+            x_RI = product.rows
+            w_OI = product.load_weight()
             # The rounding error of a 16-bit output would be as large as the quantization error.
             exact = y if y.dtype == torch.float32 else product.shaped(x_RI @ w_OI.T)
             layer: Any = self._scheme.prepare(w_OI, None)

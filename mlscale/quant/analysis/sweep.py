@@ -113,7 +113,9 @@ class SweepRunner:
         forward: Callable[[ModelInputs], ForwardOutput],
         batch: CalibrationBatch,
     ) -> None:
-        self._model, self._forward, self._batch = model, forward, batch
+        self._model = model
+        self._forward = forward
+        self._batch = batch
         self._blocks = list(blocks)
         self._modules = [model.get_submodule(name) for name in blocks]
         self._stacks = find_replayable_stacks(

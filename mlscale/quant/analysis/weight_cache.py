@@ -51,7 +51,8 @@ class SimulatedInt8Weight:
         Without a fast `torch._int_mm`, the sums are in float32. That rounds only sums above 2^24,
         by far less than the quantization error, and is faster than the exact `int8_matmul`.
         """
-        codes_OI, scale_O = self.quantized.codes, self.quantized.scale.flatten()
+        codes_OI = self.quantized.codes
+        scale_O = self.quantized.scale.flatten()
         if not x_TI.is_cpu or can_use_int_mm(x_TI, codes_OI):
             codes_TI, scale_T1 = quantize_per_token(x_TI)
             return dequantize_accumulators(int8_matmul(codes_TI, codes_OI), scale_T1, scale_O, None)

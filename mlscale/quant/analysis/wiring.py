@@ -96,7 +96,8 @@ def trace_connectivity(
             written[_get_feature_view_key(output)] = names[module]
 
     def handler(product: MatmulCall) -> Tensor:
-        x, name = product.x, product.linear.name
+        x = product.x
+        name = product.linear.name
         calls[name] += 1
         order[name] = None
         row_counts.add(x.shape[:-1].numel())

@@ -69,11 +69,11 @@ def load_calibration_audio(
     rate = int(extractor.sampling_rate)
     if directory is None:
         rng = np.random.default_rng(seed)
-        waveforms, notes = (
-            [synthesize_tone(rate, rng) for _ in range(num_examples)],
-            [SYNTHETIC_AUDIO_NOTE],
-        )
-        name, origin, kind = "tones", f"synthetic voice-like harmonics, seed {seed}", "tones"
+        waveforms = [synthesize_tone(rate, rng) for _ in range(num_examples)]
+        notes = [SYNTHETIC_AUDIO_NOTE]
+        name = "tones"
+        origin = f"synthetic voice-like harmonics, seed {seed}"
+        kind = "tones"
     else:
         paths = _find_wav_files(directory)
         paths = spread_items(paths) if is_spread else paths
@@ -84,7 +84,9 @@ def load_calibration_audio(
         if rates:
             rate_list = ", ".join(f"{file_rate:,}" for file_rate in rates)
             notes.append(f"resampled from {rate_list} to {rate:,} Hz")
-        name, origin, kind = f"audio in {directory.name or directory}", str(directory), "sounds"
+        name = f"audio in {directory.name or directory}"
+        origin = str(directory)
+        kind = "sounds"
     inputs = []
     for waveform_S in waveforms:
         features = extractor(

@@ -91,7 +91,8 @@ class DatasetReader:
         self._notes: list[str] = []
         self._roles: dict[str, str] = {}
         self._counts = Counter({self._split: 0, "skipped": 0, "truncated": 0})
-        self.shards, unused = [path], []
+        self.shards = [path]
+        unused = []
         if path.is_dir():
             files = resolve_dataset(path, held_out=held_out)
             self.shards = files.shards.pop("train")

@@ -86,7 +86,8 @@ def _generate_greedy(model: Any, batch: CalibrationBatch) -> Iterator[Tensor]:
     has_ended_B = torch.zeros(size, dtype=torch.bool)
     try:
         with torch.inference_mode(), quiet_transformers():
-            encoded, cache = model.get_encoder()(**batch.inputs), None
+            encoded = model.get_encoder()(**batch.inputs)
+            cache = None
             while len(tokens) < MAX_TARGET_TOKENS and not bool(has_ended_B.all()):
                 result = model(
                     encoder_outputs=encoded,

@@ -259,7 +259,8 @@ def _read_captions(
         if len(columns) < 2:
             return []
         for line, row in table.rows():
-            name, caption = row[columns["image"]], str(row[columns["text"]] or "").strip()
+            name = row[columns["image"]]
+            caption = str(row[columns["text"]] or "").strip()
             if not caption:
                 continue
             with table.errors_at(line):
@@ -280,7 +281,8 @@ def _read_passages(
     config: CalibrationSettings, checkpoint: Checkpoint, length: int, count: int
 ) -> list[Tensor]:
     """Return `count` token sequences (N,) of `--text`, which repeat if the text is too short."""
-    text, tokenizer = config.text, checkpoint.tokenizer
+    text = config.text
+    tokenizer = checkpoint.tokenizer
     prefix, suffix = ([], []) if text.endswith(".npy") else get_special_token_ids(tokenizer)
     passages = load_sequences(
         text,

@@ -48,13 +48,16 @@ def load_calibration_images(
     """
     processor = load_processor(checkpoint)
     if directory is None:
-        images, origin = crop_sample_photographs(num_examples), "scikit-learn and matplotlib"
-        name, notes = "crops of three sample photographs", list[str]()
+        images = crop_sample_photographs(num_examples)
+        origin = "scikit-learn and matplotlib"
+        name = "crops of three sample photographs"
+        notes = list[str]()
     else:
         paths = find_media_files(directory, IMAGE_SUFFIXES, "images")
         paths = spread_items(paths) if is_spread else paths
         images = [read_image(path) for path in paths[:num_examples]]
-        origin, name = str(directory), f"images in {directory.name or directory}"
+        origin = str(directory)
+        name = f"images in {directory.name or directory}"
         notes = describe_too_few_examples(len(paths), num_examples, "image")
     inputs = []
     for image in images:

@@ -73,7 +73,8 @@ def load_calibration_data(
 def _load_for_modality(
     config: CalibrationSettings, checkpoint: Checkpoint, reporter: Reporter | None, *, mixed: bool
 ) -> CalibrationData:
-    model, columns = checkpoint.model, select_columns(config)
+    model = checkpoint.model
+    columns = select_columns(config)
     assert model is not None  # noqa: S101 - checked by the caller
     modality = MODALITY_BY_INPUT_NAME[str(getattr(model, "main_input_name", INPUT_IDS_KEY))]
     is_multimodal = is_vision_language_model(model)

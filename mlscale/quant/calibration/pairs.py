@@ -76,7 +76,8 @@ def load_text_pairs(
     Raises:
         UserError: The table cannot be read.
     """
-    path, tokenizer = Path(text), checkpoint.tokenizer
+    path = Path(text)
+    tokenizer = checkpoint.tokenizer
     if tokenizer is None or not text or not path.exists():
         return None
     reader = DatasetReader(path, selection, held_out=held_out)
@@ -103,7 +104,8 @@ def load_text_pairs(
 
 def _find_source_and_target(opened: ColumnTable, reader: DatasetReader) -> dict[str, str]:
     """Return the "text" and "answer" columns of a table, or {} if it lacks either."""
-    names, where = opened.table.names, opened.table.name
+    names = opened.table.names
+    where = opened.table.name
     selection, _ = reader.columns.drop_missing(names, where)
     candidates = [name for name in names if not match_column([selection.text or ""], [name])]
     target = match_column([selection.label] if selection.label else TARGET_COLUMN_NAMES, candidates)
@@ -133,7 +135,8 @@ def load_sentence_pairs(
     Raises:
         UserError: The table cannot be read.
     """
-    path, tokenizer = Path(text), checkpoint.tokenizer
+    path = Path(text)
+    tokenizer = checkpoint.tokenizer
     if tokenizer is None or not text or not path.exists():
         return None
     reader = DatasetReader(path, selection)
@@ -189,7 +192,8 @@ def _describe_pairs(
 ) -> tuple[DataSource, list[str]]:
     """Return the provenance of the pairs, and notes on how they were read."""
     digest = hash_texts(part for pair in pairs for part in pair)
-    source, notes = reader.make_source(digest, "the texts, line by line"), [*reader.list_notes()]
+    source = reader.make_source(digest, "the texts, line by line")
+    notes = [*reader.list_notes()]
     if spread is None:
         return source, notes
     return mark_sampling(source, "spread"), notes + spread.list_notes()

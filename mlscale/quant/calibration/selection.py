@@ -84,7 +84,8 @@ def select_tokens(
         for passage in content.passages:
             yield tokenize_prefix(passage + separator, tokenizer, max(MAX_RECORD_TOKENS, length))
 
-    notes, methods = [], ["spread"] if sampling == "spread" else []
+    notes = []
+    methods = ["spread"] if sampling == "spread" else []
     shared_fraction = 0.0
     if content.has_records and sampling != "start":
         shared_fraction = _measure_shared_fraction(_find_shared_text(tokenize()), length)
@@ -152,7 +153,8 @@ def _iter_deduplicated_chunks(
             shared.extend(record.new_shared_ids)
             yield record.own_ids
 
-    num_own, period = 0, (SHARED_SEQUENCE_PERIOD - 1) * length
+    num_own = 0
+    period = (SHARED_SEQUENCE_PERIOD - 1) * length
     for index, chunk in _iter_chunks(iter_own_ids(), length):
         yield index, chunk
         num_own += len(chunk)
@@ -186,7 +188,8 @@ def _find_shared_text(records: Iterable[list[int]]) -> Iterator[_Record]:
             break
     seen: set[int] = set()
     for ids, windows in itertools.chain(preview, hashed):
-        is_shared, new_shared_ids = [False] * len(ids), []
+        is_shared = [False] * len(ids)
+        new_shared_ids = []
         start = 0
         for is_match, run in itertools.groupby([key in seen or counts[key] > 1 for key in windows]):
             stop = start + len(list(run))

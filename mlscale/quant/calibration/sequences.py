@@ -76,7 +76,8 @@ def load_text_calibration_data(
     Raises:
         UserError: The calibration text is invalid.
     """
-    tokenizer, settings = checkpoint.tokenizer, get_text_settings(checkpoint.config)
+    tokenizer = checkpoint.tokenizer
+    settings = get_text_settings(checkpoint.config)
     max_length = get_max_length(checkpoint)
     length = min(config.length, max_length)
     sequences = None
@@ -194,7 +195,8 @@ def mask_tokens(sequences: CalibrationData, tokenizer: Any, *, seed: int = 0) ->
     """
     rng = torch.Generator().manual_seed(seed)
     special = torch.tensor(sorted(tokenizer.all_special_ids))
-    masked, targets = [], []
+    masked = []
+    targets = []
     for ids_N in sequences.ids:
         is_masked_N = torch.rand(len(ids_N), generator=rng) < MASK_PROBABILITY
         is_masked_N &= ~torch.isin(ids_N, special)

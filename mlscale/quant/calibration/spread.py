@@ -76,7 +76,8 @@ class SpreadReader:
         self.shards = [shard for shard in shards if shard in sizes]
         self.is_complete = len(sizes) == len(shards)
         self._fractions = {shard: size / total for shard, size in sizes.items()}
-        self._max_chars, self._max_records = max_chars, max_records
+        self._max_chars = max_chars
+        self._max_records = max_records
         self._num_parts = 0
         self._truncated: dict[str, None] = {}
 
@@ -97,7 +98,8 @@ class SpreadReader:
             self._count_part(shard, is_truncated=len(text) > max_chars)
             return _split_passages(text, passage_chars), notes
         part_bytes = min(max_chars, max(MIN_PART_BYTES, passage_chars))
-        num_parts, passages = max_chars // part_bytes, []
+        num_parts = max_chars // part_bytes
+        passages = []
         with shard.open("rb") as stream:
             for number in range(num_parts):
                 stream.seek(shard.stat().st_size * number // num_parts)
@@ -131,7 +133,8 @@ class SpreadReader:
         max_records = self._max_records * fraction / len(parts)
         records = []
         for part in parts:
-            num_chars, is_truncated = 0, False
+            num_chars = 0
+            is_truncated = False
             for count, record in enumerate(read(part)):
                 if is_truncated := num_chars >= max_chars or count >= max_records:
                     break
@@ -196,7 +199,8 @@ def _replace_rows(table: InputTable, name: str, rows: Iterator[TableRow]) -> Inp
 def _split_lines(file: TextFile, max_parts: int) -> list[TextFile]:
     """Divide a file into byte ranges of whole lines, which errors name by their first byte."""
     size = file.path.stat().st_size
-    count, offsets = min(max_parts, size // MIN_PART_BYTES), {0, size}
+    count = min(max_parts, size // MIN_PART_BYTES)
+    offsets = {0, size}
     with file.path.open("rb") as stream:
         for number in range(1, count):
             stream.seek(size * number // count)

@@ -115,7 +115,8 @@ def read_calibration_text(
 
 def _take_texts(texts: Iterable[str], max_chars: int) -> list[str]:
     """Consume only the texts within the first `max_chars` characters of their concatenation."""
-    parts, length = [], -len(TEXT_SEPARATOR)
+    parts = []
+    length = -len(TEXT_SEPARATOR)
     for text in texts:
         parts.append(text)
         length += len(TEXT_SEPARATOR) + len(text)
@@ -130,7 +131,9 @@ class _FileReader:
     def __init__(
         self, reader: DatasetReader, tokenizer: Any, max_chars: int, spread_length: int | None
     ) -> None:
-        self.reader, self._tokenizer, self._max_chars = reader, tokenizer, max_chars
+        self.reader = reader
+        self._tokenizer = tokenizer
+        self._max_chars = max_chars
         self._passage_chars = INITIAL_CHARS_PER_TOKEN * (spread_length or 0)
         self.spread = None
         if spread_length:
@@ -155,7 +158,8 @@ class _FileReader:
     def _read_file(self, path: Path) -> list[str]:
         if not is_table_file(path):
             return self._read_plain_text(path)
-        reader, records = self.reader, {}
+        reader = self.reader
+        records = {}
         try:
             with reader.open(
                 path, max_bytes=self.spread.get_max_bytes(path) if self.spread else None

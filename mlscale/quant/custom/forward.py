@@ -102,7 +102,8 @@ def make_input_copier(model: nn.Module) -> Callable[[Tensor], Tensor]:
     weight = next((param for param in model.parameters() if param.is_floating_point()), None)
     if weight is None:
         return Tensor.clone
-    device, dtype = weight.device, weight.dtype
+    device = weight.device
+    dtype = weight.dtype
     return lambda x: x.to(device, dtype if x.is_floating_point() else x.dtype, copy=True)
 
 

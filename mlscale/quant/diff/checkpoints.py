@@ -150,7 +150,8 @@ def _read_quantized_checkpoint(
     directory = find_quantized_model_dir(path)
     description = read_quant_metadata(directory)
     tensors = read_quantized_state_dict(directory, description, lazy=True)
-    layers, transposed = description["layers"], set(description.get("transposed", ()))
+    layers = description["layers"]
+    transposed = set(description.get("transposed", ()))
     tied = {
         name: tensors[source] for name, source in description["tied"].items() if source in tensors
     }

@@ -33,7 +33,8 @@ def summarize_diff(document: Document) -> Iterator[SummaryBlock]:
 
 
 def _summarize_tensor_diff(document: Document) -> Iterator[SummaryBlock]:
-    metrics, rows = document["metrics"], document["tables"]["tensors"]
+    metrics = document["metrics"]
+    rows = document["tables"]["tensors"]
     counts = {
         name: int(metrics[name]["value"])
         for name in ("same", "changed", "reshaped", "removed", "added")
@@ -79,7 +80,8 @@ def _format_shape(shape: list[int] | None) -> str:
 
 
 def _summarize_probe_diff(document: Document) -> Iterator[SummaryBlock]:
-    tables, scheme = document["tables"], document["protocol"][PRIMARY_SCHEME_KEY]
+    tables = document["tables"]
+    scheme = document["protocol"][PRIMARY_SCHEME_KEY]
     metric, title = next(
         (key, title)
         for key, title in MODEL_METRIC_TITLES.items()

@@ -87,8 +87,10 @@ class OutlierMonitor:
         self.num_steps = 0
         self.history: list[dict[str, float]] = []
         self.tables: dict[str, Any] = {}
-        self._model, self._max_examples = model, max_examples
-        self._per_layer, self._log = per_layer, log
+        self._model = model
+        self._max_examples = max_examples
+        self._per_layer = per_layer
+        self._log = log
         self._batches = None if batches is None else read_fixed_batches(batches)
         self._is_checked = False
         self._notes: set[str] = set()
@@ -146,7 +148,8 @@ class OutlierMonitor:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the step count and the history from `state_dict`."""
-        self.num_steps, self.history = state["num_steps"], list(state["history"])
+        self.num_steps = state["num_steps"]
+        self.history = list(state["history"])
 
     def _advance(self, step: int) -> bool:
         """Set the step count, which may repeat or jump, and return whether a measurement is due."""

@@ -33,8 +33,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 SOURCE_NAME = "in-memory batches"
-ATTENTION_MASK_KEY, DECODER_MASK_KEY = "attention_mask", "decoder_attention_mask"
-LABELS_KEY, POSITION_IDS_KEY, TOKEN_TYPE_IDS_KEY = "labels", "position_ids", "token_type_ids"
+ATTENTION_MASK_KEY = "attention_mask"
+DECODER_MASK_KEY = "decoder_attention_mask"
+LABELS_KEY = "labels"
+POSITION_IDS_KEY = "position_ids"
+TOKEN_TYPE_IDS_KEY = "token_type_ids"  # noqa: S105
 DATA_KIND_BY_INPUT_NAME = {
     INPUT_IDS_KEY: "ids",
     "pixel_values": "images",
@@ -167,7 +170,9 @@ def _iter_examples(
 ) -> Iterator[tuple[dict[str, Tensor], Tensor | None]]:
     """Yield each unpadded example of a batch, with its per-token labels (N,) if it has any."""
     main_key = str(model.main_input_name)
-    main, mask_BN, labels_BN = batch[main_key], batch.get(ATTENTION_MASK_KEY), batch.get(LABELS_KEY)
+    main = batch[main_key]
+    mask_BN = batch.get(ATTENTION_MASK_KEY)
+    labels_BN = batch.get(LABELS_KEY)
     if main_key == INPUT_IDS_KEY and mask_BN is not None and mask_BN.shape != main.shape:
         raise UserError(
             f"{ATTENTION_MASK_KEY} has shape {tuple(mask_BN.shape)}, but {INPUT_IDS_KEY} has shape "

@@ -143,12 +143,14 @@ def _get_base_name(source: WeightsFile, adapter: LoraAdapter, like: str) -> str:
 
 def _find_model_class(adapter: LoraAdapter, settings: Any) -> Any:
     """Return the class that the adapter was trained with, or None if its config does not say."""
-    task, mapping = adapter.settings.get("task_type"), adapter.settings.get("auto_mapping")
+    task = adapter.settings.get("task_type")
+    mapping = adapter.settings.get("auto_mapping")
     if task in PEFT_TASK_MAPPINGS:
         return _get_task_class(task, settings)
     if not isinstance(mapping, dict) or not mapping.get("base_model_class"):
         return None
-    name, library = str(mapping["base_model_class"]), str(mapping.get("parent_library"))
+    name = str(mapping["base_model_class"])
+    library = str(mapping.get("parent_library"))
     model_class = getattr(transformers, name, None)
     is_model = isinstance(model_class, type) and issubclass(
         model_class, transformers.PreTrainedModel

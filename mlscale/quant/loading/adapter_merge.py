@@ -108,7 +108,8 @@ def _load_adapter(model: Any, adapter: LoraAdapter) -> Any:
 
 def _merge(model: Any, wrapped: Any) -> None:
     """Merge the adapter, and check that the outputs stay the same."""
-    expected, tied_keys = _compute_sample_output(model), dict(model.all_tied_weights_keys)
+    expected = _compute_sample_output(model)
+    tied_keys = dict(model.all_tied_weights_keys)
     was_tied = bool(getattr(model.config, "tie_word_embeddings", False))
     _copy_shared_parameters(model)  # an update must not reach the other users of a weight
     if has_lazy_tensors(model):

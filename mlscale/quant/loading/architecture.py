@@ -94,7 +94,8 @@ def find_architecture(
             notes=tuple(notes),
         )
     if any(CROSS_ATTENTION_PATTERN.fullmatch(name) for name in tensors.weights):
-        match, why_not = None, UNKNOWN_ENCODER_DECODER_REASON
+        match = None
+        why_not = UNKNOWN_ENCODER_DECODER_REASON
     if match is None:
         return _make_unknown_architecture(
             None, tensors.weights, why_not or UNKNOWN_ARCHITECTURE_REASON, notes
@@ -284,7 +285,9 @@ def _build_match(
 ) -> FamilyMatch:
     outer, has_base = _split_base_prefix(family, prefix)
     pattern = re.compile("|".join(family.heads) or "(?!)")
-    state, heads, unused = {}, {}, []
+    state = {}
+    heads = {}
+    unused = []
     for name, tensor in weights.items():
         inner = name.removeprefix(outer) if name.startswith(outer) else ""
         if inner and pattern.fullmatch(inner):

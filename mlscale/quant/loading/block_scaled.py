@@ -204,7 +204,8 @@ def _parse_weight(
     if not (scales.is_floating_point() or scales.dtype == torch.uint8):
         raise ValueError(f"its scales have the unsupported dtype {scales.dtype}")
     if codes.dtype not in FP8_DTYPES:
-        shape, block = (*shape[:-1], 2 * shape[-1]), FP4_BLOCK
+        shape = (*shape[:-1], 2 * shape[-1])
+        block = FP4_BLOCK
     elif scales.numel() == math.prod(shape[:-2]):
         scales = scales.view(*shape[:-2], 1, 1)
         block = (shape[-2], shape[-1])

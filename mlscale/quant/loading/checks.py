@@ -129,7 +129,8 @@ def deduplicate_tied_weights(
         The unique weights, and a mapping from each removed name to the name that was kept.
     """
     seen: dict[tuple[object, ...], str] = {}
-    unique, tied = {}, {}
+    unique = {}
+    tied = {}
     for name, tensor in weights.items():
         identity = (tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())
         if identity in seen:

@@ -212,7 +212,8 @@ def build_checkpoint(
     )
     architecture = find_architecture(config, contents.tensors, heads)
     if skip_reason:
-        built, model_notes = ModelBuildResult(model=None, failure_reason=skip_reason), list[str]()
+        built = ModelBuildResult(model=None, failure_reason=skip_reason)
+        model_notes = list[str]()
     else:
         built = build_model(architecture, contents.path)
         model_notes = [*architecture.notes, *built.notes]

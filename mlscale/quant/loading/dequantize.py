@@ -27,8 +27,11 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-PACKED_WEIGHT_KEY, SCALE_KEY, SHAPE_KEY = "weight_packed", "weight_scale", "weight_shape"
-ZERO_POINT_KEY, GROUP_INDEX_KEY = "weight_zero_point", "weight_g_idx"
+PACKED_WEIGHT_KEY = "weight_packed"
+SCALE_KEY = "weight_scale"
+SHAPE_KEY = "weight_shape"
+ZERO_POINT_KEY = "weight_zero_point"
+GROUP_INDEX_KEY = "weight_g_idx"
 AFFINE_KEYS = frozenset(
     {"weight", PACKED_WEIGHT_KEY, SCALE_KEY, SHAPE_KEY, ZERO_POINT_KEY, GROUP_INDEX_KEY}
 )
@@ -107,7 +110,8 @@ def _dequantize_layer(stored: Mapping[str, Tensor], scheme: Mapping[str, Any] | 
     }
     args = {} if scheme is None else scheme["weights"]
     if SHAPE_KEY in tensors and args:
-        num_in, num_words = int(tensors[SHAPE_KEY][-1]), tensors[PACKED_WEIGHT_KEY].shape[-1]
+        num_in = int(tensors[SHAPE_KEY][-1])
+        num_words = tensors[PACKED_WEIGHT_KEY].shape[-1]
         if args.get("type") == "int" and num_words != -(-num_in * args["num_bits"] // 32):
             raise ValueError(f"the weights do not have {args['num_bits']} bits, as in the config")
     if scheme is None or GROUP_INDEX_KEY in tensors or find_spec("compressed_tensors") is None:
@@ -131,7 +135,8 @@ def _dequantize_layer(stored: Mapping[str, Tensor], scheme: Mapping[str, Any] | 
 
 def _dequantize_affine(tensors: Mapping[str, Tensor], args: Mapping[str, Any]) -> Tensor:
     """Compute `(codes - zero point) * scale` for 4-bit or 8-bit integers, or FP8."""
-    scale, zero = tensors.get(SCALE_KEY), tensors.get(ZERO_POINT_KEY)
+    scale = tensors.get(SCALE_KEY)
+    zero = tensors.get(ZERO_POINT_KEY)
     bits = _get_num_bits(tensors)
     is_affine = scale is not None and scale.dtype == torch.float32 and tensors.keys() <= AFFINE_KEYS
     if scale is None or not is_affine or bits not in (4, 8):
@@ -157,7 +162,8 @@ def _dequantize_affine(tensors: Mapping[str, Tensor], args: Mapping[str, Any]) -
 def _get_num_bits(tensors: Mapping[str, Tensor]) -> int | None:
     """Return the bits per weight if the tensors show it."""
     if SHAPE_KEY in tensors and PACKED_WEIGHT_KEY in tensors:
-        num_in, num_words = int(tensors[SHAPE_KEY][-1]), tensors[PACKED_WEIGHT_KEY].shape[-1]
+        num_in = int(tensors[SHAPE_KEY][-1])
+        num_words = tensors[PACKED_WEIGHT_KEY].shape[-1]
         return next((bits for bits in (8, 4) if -(-num_in * bits // 32) == num_words), None)
     return 8 if "weight" in tensors and tensors["weight"].element_size() == 1 else None
 

@@ -281,7 +281,8 @@ def is_onnx(file: BinaryIO, size_bytes: int) -> bool:
         return False
     while True:
         tag = _read_varint(file)
-        number, wire = tag >> 3, tag & 7
+        number = tag >> 3
+        wire = tag & 7
         if tag < 0 or ONNX_WIRE_TYPES.get(number) != wire:
             return False
         value = _read_varint(file)

@@ -136,7 +136,8 @@ def _check_complete(path: Path, header: GgufHeader) -> None:
     """Reject a file that ends before its last tensor does, e.g. an interrupted download."""
     import gguf
 
-    size, last = path.stat().st_size, max(header.tensors.values(), key=lambda info: info.offset)
+    size = path.stat().st_size
+    last = max(header.tensors.values(), key=lambda info: info.offset)
     if last.tensor_type not in gguf.GGML_QUANT_SIZES:  # the reader reports an unknown type
         return
     end = last.offset + count_gguf_bytes(math.prod(last.shape), last.tensor_type)
@@ -173,9 +174,11 @@ def _check_all_tensors_are_used(path: Path, header: GgufHeader, model: Any) -> N
 
 def _check_fits(path: Path, header: GgufHeader, num_bytes: int, max_memory: str) -> None:
     """Reject a file whose weights cannot be dequantized all at once."""
-    free, limit = get_available_memory(), "the available memory"
+    free = get_available_memory()
+    limit = "the available memory"
     if max_memory and (remaining := parse_memory_size(max_memory) - get_resident_memory()) < free:
-        free, limit = remaining, f"--max-memory {max_memory} allows"
+        free = remaining
+        limit = f"--max-memory {max_memory} allows"
     if num_bytes > free:
         raise UserError(
             f"dequantizing {path} needs about {format_bytes(num_bytes)}, more than {limit}, and "

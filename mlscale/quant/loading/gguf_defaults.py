@@ -89,7 +89,8 @@ def _list_pooling_modes(config: Mapping[str, Any]) -> list[str]:
     if named := config.get("pooling_mode"):
         modes = [named] if isinstance(named, str) else list(map(str, named))
     else:
-        prefix, flags = "pooling_mode_", {"pooling_mode_mean_tokens": True, **config}
+        prefix = "pooling_mode_"
+        flags = {"pooling_mode_mean_tokens": True, **config}
         modes = [key.removeprefix(prefix) for key in flags if key.startswith(prefix) and flags[key]]
     omits_prompt = config.get("include_prompt") is False and modes != ["lasttoken"]
     return modes + ["pooling without the prompt"] * omits_prompt

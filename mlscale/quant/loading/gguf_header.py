@@ -21,7 +21,8 @@ SCALAR_STRUCT_FORMATS = {
     0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d",
 }  # fmt: skip
 """`struct` format of each scalar value type."""
-STRING_VALUE_TYPE, ARRAY_VALUE_TYPE = 8, 9
+STRING_VALUE_TYPE = 8
+ARRAY_VALUE_TYPE = 9
 F32_TENSOR_TYPE = 0
 BLOCK_NAME_PATTERN = re.compile(r"blk\.(\d{1,9})\.")
 MAX_TENSOR_DIMS = 8
@@ -105,7 +106,9 @@ def read_gguf_header(path: Path, *, allow_part: bool = False) -> GgufHeader:
 
 class _Reader:
     def __init__(self, raw: mmap.mmap, path: Path) -> None:
-        self.raw, self.path, self.position = raw, path, 4
+        self.raw = raw
+        self.path = path
+        self.position = 4
 
     def read_header(self, *, allow_part: bool) -> GgufHeader:
         version = self.read_scalar("I")
@@ -114,7 +117,8 @@ class _Reader:
                 f"{self.path} has GGUF version {version}; versions 2 and 3 are supported",
                 "convert it with a newer llama.cpp, or pass the original weights",
             )
-        num_tensors, num_values = self.read_scalar("Q"), self.read_scalar("Q")
+        num_tensors = self.read_scalar("Q")
+        num_values = self.read_scalar("Q")
         metadata: dict[str, Any] = {}
         arrays: dict[str, list[Any]] = {}
         entries = {}
@@ -160,7 +164,8 @@ class _Reader:
         )
 
     def reject_split_file(self, metadata: dict[str, Any]) -> None:
-        index, count = metadata.get("split.no", 0), metadata.get("split.count")
+        index = metadata.get("split.no", 0)
+        count = metadata.get("split.count")
         if isinstance(index, int) and isinstance(count, int) and count > 1:
             raise UserError(
                 f"{self.path} is part {index + 1} of {count} of a split GGUF file",
@@ -191,7 +196,8 @@ class _Reader:
             return self.read_scalar(SCALAR_STRUCT_FORMATS[value_type])
         if value_type != ARRAY_VALUE_TYPE:
             raise ValueError(f"unknown GGUF value type {value_type}")
-        item_type, count = self.read_scalar("I"), self.read_scalar("Q")
+        item_type = self.read_scalar("I")
+        count = self.read_scalar("Q")
         if item_type in SCALAR_STRUCT_FORMATS:
             return list(self.read_scalars(SCALAR_STRUCT_FORMATS[item_type], count))
         # Each item consumes at least 8 bytes, so the file's size bounds a corrupt count.
@@ -205,7 +211,8 @@ class _Reader:
                 f"a GGUF tensor has {num_dims} dimensions, more than {MAX_TENSOR_DIMS}"
             )
         shape = self.read_scalars("Q", num_dims)[::-1]
-        tensor_type, offset = self.read_scalar("I"), self.read_scalar("Q")
+        tensor_type = self.read_scalar("I")
+        offset = self.read_scalar("Q")
         # No tensor type takes less than one bit per element.
         if offset > len(self.raw) or math.prod(shape) > 32 * len(self.raw):
             raise ValueError("a GGUF tensor extends past the end of the file")

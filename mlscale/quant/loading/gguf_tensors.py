@@ -60,7 +60,8 @@ def read_gguf_tensors_lazily(
         ValueError: A tensor is invalid.
         NotImplementedError: The `gguf` package cannot dequantize a tensor type.
     """
-    file, tensors = WeightsReader(path), {}
+    file = WeightsReader(path)
+    tensors = {}
     for name, gguf_name in get_gguf_names(header.architecture, config, names).items():
         if gguf_name not in header.tensors:
             continue

@@ -136,7 +136,8 @@ def read_vocabulary(header: GgufHeader) -> Vocabulary | None:
         for key, value in (header.metadata | header.arrays).items()
         if key.startswith("tokenizer.ggml.")
     }
-    model, tokens = values.get("model"), values.get("tokens")
+    model = values.get("model")
+    tokens = values.get("tokens")
     is_sentencepiece = model == SENTENCEPIECE_TOKENIZER_MODEL
     name = "default" if is_sentencepiece else values.get("pre", "")
     name = PRE_TOKENIZER_ALIASES.get(name, name)

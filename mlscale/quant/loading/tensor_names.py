@@ -48,7 +48,9 @@ def strip_wrapper_prefix(
     prefixes = find_model_prefixes(tensors, expected, base)
     if prefixes == [""]:
         return tensors
-    wrapper, outside, inside = prefixes[0], {}, {}
+    wrapper = prefixes[0]
+    outside = {}
+    inside = {}
     for name, tensor in tensors.items():
         owner = max(filter(name.startswith, prefixes), key=len, default=None)
         if owner is None:

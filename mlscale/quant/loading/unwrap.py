@@ -63,7 +63,8 @@ def extract_state_dict(content: Any, path: Path) -> RawWeights:
         return _extract_from_module(content)
     if not isinstance(content, Mapping):
         raise _make_not_a_dict_error(content, path)
-    kind, notes = "state dict", list[str]()
+    kind = "state dict"
+    notes = list[str]()
     for _ in range(MAX_STATE_DICT_NESTING_DEPTH):
         key = _find_state_dict_key(content, notes)
         if key is None:

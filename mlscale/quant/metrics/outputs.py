@@ -138,7 +138,8 @@ def top1_agreement_per_position(reference_TV: Tensor, logits_TV: Tensor) -> Tens
 
 def nll_per_position(logits_TV: Tensor, targets_T: Tensor) -> Tensor:
     """Compute the negative log-likelihood of each target token (T,), in nats."""
-    chunk, targets_T = _get_chunk_rows(logits_TV), targets_T.to(logits_TV.device)
+    chunk = _get_chunk_rows(logits_TV)
+    targets_T = targets_T.to(logits_TV.device)
     pairs = zip(torch.split(logits_TV, chunk), torch.split(targets_T, chunk), strict=True)
     losses = [F.cross_entropy(z_TV.float(), t_T, reduction="none") for z_TV, t_T in pairs]
     return torch.cat(losses).cpu()

@@ -126,7 +126,8 @@ def _compare_chunk(
 ) -> PositionMetrics:
     shape = hidden_KTH.shape[:2]
     sum_dtype = torch.float32 if hidden_KTH.device.type == "mps" else torch.float64
-    max_KT, target_KT = hidden_KTH.new_full(shape, -torch.inf), hidden_KTH.new_zeros(shape)
+    max_KT = hidden_KTH.new_full(shape, -torch.inf)
+    target_KT = hidden_KTH.new_zeros(shape)
     top_KT = hidden_KTH.new_zeros(shape, dtype=torch.int64)
     sum_KT, gap_KT = hidden_KTH.new_zeros((2, *shape), dtype=sum_dtype)
     for tile, logits_KTC in _iter_logit_tiles(heads, hidden_KTH):

@@ -307,7 +307,8 @@ class OutlierFeatureCounter:
         fractions_SI = self.outlier_fractions()
         if not fractions_SI.numel():
             return []
-        sites_I, positions_I = (fractions_SI > 0).float().mean(dim=0), pool(fractions_SI)
+        sites_I = (fractions_SI > 0).float().mean(dim=0)
+        positions_I = pool(fractions_SI)
         largest_I = fractions_SI.amax(dim=0)
         qualifies_I = (sites_I >= OUTLIER_MIN_SITE_FRACTION) & (
             positions_I >= OUTLIER_MIN_POSITION_FRACTION

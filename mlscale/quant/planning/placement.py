@@ -69,7 +69,9 @@ class Placement:
     """
 
     def __init__(self, config: ModelExecutionConfig, run: Run) -> None:
-        self._run, self._mode, self._flag_value = run, config.streaming, config.max_memory
+        self._run = run
+        self._mode = config.streaming
+        self._flag_value = config.max_memory
         self.device = run.device = resolve_device(config.device)
         check_dtype_supported(config.dtype, self.device)
         if torch.get_num_threads() > count_usable_cpus():  # PyTorch ignores a cgroup's CPU quota
@@ -145,7 +147,8 @@ class Placement:
             self._settings.enter_context(limit_freed_memory(limit))
             if FRAGMENTATION_FACTOR * working <= self._get_free_bytes():
                 self._settings.enter_context(reuse_large_allocations())
-        self._size, self._workload = size, workload
+        self._size = size
+        self._workload = workload
         self._divide_spare_memory()
         move_model(model, self.device)
 
@@ -162,8 +165,10 @@ class Placement:
 
     def _divide_spare_memory(self) -> None:
         """Give the streamed weights of one block priority over the activations."""
-        size, workload = self._size, self._workload
-        forward, peak = size.estimate_forward_bytes(workload), size.estimate_working_bytes(workload)
+        size = self._size
+        workload = self._workload
+        forward = size.estimate_forward_bytes(workload)
+        peak = size.estimate_working_bytes(workload)
         resident = 0 if self.is_streaming else size.estimate_resident_bytes(workload)
         # The first pass reads the embedding as well as a block, and the last one two LM heads.
         wanted = FLOAT32_BYTES * (size.block_weights + 2 * size.vocab_size * size.hidden_size)

@@ -60,7 +60,8 @@ def write_quantization_advice(
     Returns:
         The `advice` table, and the layers of `KEEP_FILE`.
     """
-    target, floor_db = config.target_kl, config.floor_db
+    target = config.target_kl
+    floor_db = config.floor_db
 
     @functools.cache
     def select_for_budget(scheme: str) -> list[str]:
@@ -327,7 +328,8 @@ def find_fewest_layers_to_keep(
 
 class _KeptSetSearch:
     def __init__(self, measure_error: Callable[[Sequence[str]], float], target: float) -> None:
-        self._measure_error, self._target = measure_error, target
+        self._measure_error = measure_error
+        self._target = target
         self._error_cache: dict[tuple[str, ...], float] = {}
 
     def _meets_target(self, kept: Sequence[str]) -> bool:
@@ -340,7 +342,8 @@ class _KeptSetSearch:
         """Bisect for a prefix of the layer ranking that just meets the error target."""
         if self._meets_target(()):
             return ()
-        too_few, enough = 0, len(ranked)
+        too_few = 0
+        enough = len(ranked)
         while enough - too_few > 1:
             middle = (too_few + enough) // 2
             if self._meets_target(ranked[:middle]):

@@ -34,7 +34,8 @@ class Int8Layout:
     def __init__(self, prober: Prober, *, is_exportable: bool) -> None:
         self.is_exportable = is_exportable
         self.unsupported = _find_unsupported_layers(prober) if is_exportable else []
-        self._groups, self._task_heads = prober.wiring.fused, prober.coverage.task_heads
+        self._groups = prober.wiring.fused
+        self._task_heads = prober.coverage.task_heads
         self._extra_bytes = {
             name: compute_layer_bytes(layer, UNQUANTIZED) - compute_layer_bytes(layer, INT8_SCHEME)
             for name, layer in prober.linears.items()

@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 RECOMMENDED = "recommended"
 ALTERNATIVE_SCHEMES = ("smoothquant", "llm-int8")
-NUM_ADDITIONAL_EXAMPLES, MAX_HELD_OUT_EXAMPLES = 4, 16
+NUM_ADDITIONAL_EXAMPLES = 4
+MAX_HELD_OUT_EXAMPLES = 16
 NEGLIGIBLE_KL = 0.005
 """Nats per position. It raises the perplexity of a calibrated model by about 0.5%."""
 NEGLIGIBLE_RELATIVE_ERROR = 0.001
@@ -100,7 +101,8 @@ class RecommendationEvaluator:
         self, config: ProbeConfig, kept: Sequence[str], data: EvaluationData
     ) -> RecommendationTable:
         """Build the `recommendation` table for the layers to keep in 16 bits."""
-        layout, errors = self.layout, self._measure(kept, data)
+        layout = self.layout
+        errors = self._measure(kept, data)
         sizes = {PRIMARY_SCHEME: 0, RECOMMENDED: layout.count_extra_bytes(kept)}
         return {
             "keep": list(kept),
@@ -119,7 +121,8 @@ class RecommendationEvaluator:
         }
 
     def _measure(self, kept: Sequence[str], data: EvaluationData) -> dict[str, ErrorEstimate]:
-        prober, layout = self.prober, self.layout
+        prober = self.prober
+        layout = self.layout
         handlers = {
             PRIMARY_SCHEME: self._make_export_handler(layout.unsupported),
             RECOMMENDED: self._make_export_handler([*layout.unsupported, *kept]),
@@ -130,11 +133,14 @@ class RecommendationEvaluator:
             for name in ALTERNATIVE_SCHEMES:
                 handlers[name] = prober.make_quantizing_handler(self.calibration, name)
         selected = data.examples.select(data.indices)
-        batches, numbers = prober.list_batches(selected), range(selected.num_examples)
-        comparisons, references = {}, None
+        batches = prober.list_batches(selected)
+        numbers = range(selected.num_examples)
+        comparisons = {}
+        references = None
         if data.examples is prober.examples:
             start = data.examples.split(data.indices.start)[0].num_examples
-            batches, numbers = prober.list_batches(), range(start, start + len(numbers))
+            batches = prober.list_batches()
+            numbers = range(start, start + len(numbers))
             needed = [i for i, batch in enumerate(batches) if set(batch.numbers) & set(numbers)]
             batches = [batches[index] for index in needed]
             references = [self.references[index] for index in needed] if self.references else None

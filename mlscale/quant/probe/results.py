@@ -83,7 +83,8 @@ def build_layer_rows(
     ranks = {name: rank for rank, name in enumerate(rank_layers(scores), start=1)}
     rows = []
     for name, linear in prober.linears.items():
-        input_stats, sqnr_db = calibration.inputs.by_name[name], outputs.by_name[name].db()
+        input_stats = calibration.inputs.by_name[name]
+        sqnr_db = outputs.by_name[name].db()
         bitsandbytes_db = sqnr_db.pop(BITSANDBYTES_SCHEME, None)
         norm = prober.wiring.fed_by[name]
         gains_I = prober.wiring.gains.get(norm)

@@ -136,7 +136,8 @@ def _describe_workload(
     config: ProbeConfig, checkpoint: Checkpoint, examples: CalibrationData | None
 ) -> Workload:
     """Describe the work on the examples, or on the largest ones that the config allows."""
-    batch_tokens, length = max(config.batch_tokens, config.length), config.length
+    batch_tokens = max(config.batch_tokens, config.length)
+    length = config.length
     if examples is not None:
         batch_tokens = count_batch_tokens(examples, config.batch_tokens)
         length = count_batch_tokens(examples, 1)

@@ -60,7 +60,8 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
 
 
 def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
-    coverage, protocol = document["tables"]["coverage"], document["protocol"]
+    coverage = document["tables"]["coverage"]
+    protocol = document["protocol"]
     weights = coverage["covered_weights"] + coverage["missed_weights"]
     excluded = ", ".join(
         f"{reason} {format_compact(size)}" for reason, size in coverage["left_out"].items()
@@ -96,7 +97,8 @@ def _summarize_end_to_end_error(document: Document) -> Iterator[SummaryBlock]:
 
 
 def _summarize_sensitive_layers(document: Document) -> Iterator[SummaryBlock]:
-    tables, protocol = document["tables"], document["protocol"]
+    tables = document["tables"]
+    protocol = document["protocol"]
     table = build_sensitive_layers_table(tables["layers"], protocol)
     yield replace(short_table(table), max_width=MAX_LAYER_TABLE_WIDTH)
     yield f"ranked by {protocol['ranking']}"
@@ -141,7 +143,8 @@ def _summarize_outliers(tables: dict[str, Any]) -> Iterator[SummaryBlock]:
 
 
 def _summarize_advice(document: Document) -> Iterator[SummaryBlock]:
-    advice, threshold_db = document["tables"]["advice"], document["config"]["floor_db"]
+    advice = document["tables"]["advice"]
+    threshold_db = document["config"]["floor_db"]
     counts = ", ".join(f"{name} {count}" for name, count in sorted(advice["remedies"].items()))
     if threshold_db is not None:
         yield f"remedies to reach {threshold_db:g} dB SQNR: {counts}"

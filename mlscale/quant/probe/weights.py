@@ -128,7 +128,8 @@ def build_gain_rows(state: Mapping[str, Tensor]) -> list[NormGainRow]:
 
 def _iter_weight_matrices(state: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
     """Yield the linear and convolution weights as (O, I) matrices, one per expert if stacked."""
-    transposed, embedding_shape = _has_transposed_gpt2_weights(state), _get_embedding_shape(state)
+    transposed = _has_transposed_gpt2_weights(state)
+    embedding_shape = _get_embedding_shape(state)
     for name, tensor in state.items():
         if not tensor.is_floating_point() or tensor.dim() < 2 or not tensor.numel():
             continue
@@ -183,7 +184,8 @@ def _compute_weight_sqnr(
     w_OI: Tensor, schemes: Iterable[str] = WEIGHT_QUANTIZERS
 ) -> dict[str, float]:
     """Compute a weight's SQNR in dB under weight-only schemes, a few rows at a time."""
-    signal, noise = 0.0, dict.fromkeys(schemes, 0.0)
+    signal = 0.0
+    noise = dict.fromkeys(schemes, 0.0)
     for rows_OI in iter_chunks(w_OI.float()):
         chunk_OI = rows_OI.contiguous()  # GPT-2 stores its weights transposed
         signal += sum_of_squares(chunk_OI)

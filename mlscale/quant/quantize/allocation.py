@@ -65,7 +65,8 @@ class SizeErrorFrontier:
             errors = np.add.outer(self.errors, [option.error for option in options]).ravel()
             kept = _find_frontier(sizes, errors)
             self._origins.append(kept)
-            self.sizes, self.errors = sizes[kept], errors[kept]
+            self.sizes = sizes[kept]
+            self.errors = errors[kept]
 
     def __len__(self) -> int:
         return len(self.sizes)
@@ -81,7 +82,8 @@ class SizeErrorFrontier:
     def select_for_size(self, max_bytes: int) -> list[Candidate]:
         """Return the best allocation of at most `max_bytes`, which must reach `sizes[0]`."""
         index = int(np.searchsorted(self.sizes, max_bytes, side="right")) - 1
-        chosen, remainder = self[index], max_bytes - int(self.sizes[index])
+        chosen = self[index]
+        remainder = max_bytes - int(self.sizes[index])
         while upgrades := [
             (current.error - option.error, layer, choice)
             for layer, (current, options) in enumerate(zip(chosen, self._candidates, strict=True))
@@ -133,11 +135,16 @@ def check_size_budget(
         return
     size = format_bytes(min_bytes)
     if config.target_mb:
-        flag, value, minimum = "--target-mb", config.target_mb, min_bytes / 1e6
+        flag = "--target-mb"
+        value = config.target_mb
+        minimum = min_bytes / 1e6
     else:
-        flag, value, minimum = "--target-bpw", config.target_bpw or 0, 8 * min_bytes / num_weights
+        flag = "--target-bpw"
+        value = config.target_bpw or 0
+        minimum = 8 * min_bytes / num_weights
         size += f" ({minimum:.2f} bits per weight)"
-    given, hint = f"{flag} {value:g}", f"{flag} {math.floor(100 * minimum + 1) / 100:.2f}"
+    given = f"{flag} {value:g}"
+    hint = f"{flag} {math.floor(100 * minimum + 1) / 100:.2f}"
     if config.gguf_size:
         given = f"--gguf-size {config.gguf_size} ({GGUF_SIZES[config.gguf_size]} bits per weight)"
         larger = (f"--gguf-size {name}" for name, bits in GGUF_SIZES.items() if bits > minimum)

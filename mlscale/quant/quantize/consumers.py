@@ -205,7 +205,9 @@ def _load_remote_code(directory: Path) -> nn.Module:
 def _temporary_module_cache() -> Iterator[None]:
     """Keep transformers from copying remote code into the user's Hugging Face cache."""
     module_utils: Any = dynamic_module_utils
-    original, path, modules = module_utils.HF_MODULES_CACHE, list(sys.path), set(sys.modules)
+    original = module_utils.HF_MODULES_CACHE
+    path = list(sys.path)
+    modules = set(sys.modules)
     with tempfile.TemporaryDirectory() as cache:
         module_utils.HF_MODULES_CACHE = cache
         try:

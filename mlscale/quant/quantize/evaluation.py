@@ -47,7 +47,8 @@ class ReferenceOutputs(Sequence[ForwardOutput]):
     """
 
     def __init__(self, prober: Prober, batches: Sequence[CalibrationBatch]) -> None:
-        store, copy_head = ActivationStore(prober.memory), functools.cache(_copy_off_device)
+        store = ActivationStore(prober.memory)
+        copy_head = functools.cache(_copy_off_device)
         self._outputs: list[ForwardOutput] = []
         with prober.memory.cache_weights(batches):
             for output in prober.iter_outputs(batches):
@@ -109,7 +110,8 @@ class Evaluator:
 
     def compare(self) -> Comparison:
         """Evaluate the quantized model, and free the outputs of the unquantized one."""
-        comparison, logit_error = make_output_comparison(self._prober.kind), None
+        comparison = make_output_comparison(self._prober.kind)
+        logit_error = None
         outputs = self._prober.iter_outputs(self._sample_batches)
         with torch.inference_mode(), self._prober.memory.cache_weights(self._sample_batches):
             for index, batch in enumerate(self._sample_batches):
@@ -119,6 +121,7 @@ class Evaluator:
                     logit_error = compute_logit_error(after, before)
                 del before, after
         self.reference_outputs.clear()
-        row, task_row = comparison.row(), self._task.compare() if self._task else None
+        row = comparison.row()
+        task_row = self._task.compare() if self._task else None
         degradation = find_severe_degradation(row, logit_error, task_row)
         return Comparison(row if self.batches else None, task_row, degradation)

@@ -214,7 +214,8 @@ def _write_gguf_export(
             on_progress=run.reporter.progress,
         )
         return
-    contents, tensors = summary.gguf_file.contents, summary.gguf_file.list_tensors()
+    contents = summary.gguf_file.contents
+    tensors = summary.gguf_file.list_tensors()
     label = get_type_label(tensors)
     if config.has_target:
         bits_per_weight = 8 * count_file_bytes(contents.metadata, tensors) / contents.num_weights

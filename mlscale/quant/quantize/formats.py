@@ -130,7 +130,8 @@ def exclude_unloadable_experts(
     """
     if config.format != COMPRESSED_TENSORS or _find_model_incompatibility(model, config.scheme):
         return list(layers), []
-    slices, layouts = find_expert_slices(model), find_expert_layouts(model)
+    slices = find_expert_slices(model)
+    layouts = find_expert_layouts(model)
     unloadable = {name for name, location in slices.items() if location.module not in layouts}
     remaining = [layer for layer in layers if layer.name not in unloadable]
     if len(remaining) in (0, len(layers)):
@@ -260,7 +261,8 @@ def _find_expert_incompatibility(
     config: QuantizeConfig, model: Any, layers: Sequence[LinearRef], schemes: Mapping[str, str]
 ) -> str:
     """Return why Transformers cannot load these quantized experts, or ""."""
-    slices, layouts = find_expert_slices(model), find_expert_layouts(model)
+    slices = find_expert_slices(model)
+    layouts = find_expert_layouts(model)
     experts = [linear for linear in layers if linear.name in slices]
     if any(slices[linear.name].module not in layouts for linear in experts):
         return f"transformers cannot load quantized experts into {type(model).__name__}"

@@ -39,7 +39,8 @@ def select_layers(
     Raises:
         UserError: `--keep` is invalid, or no layer remains.
     """
-    coverage, groups = prober.coverage, prober.wiring.fused
+    coverage = prober.coverage
+    groups = prober.wiring.fused
     names = [linear.name for linear in coverage.linears]
     failed = [layer.name for layer in irreplaceable]
     siblings = expand_to_fused_groups(failed, groups)[len(failed) :]

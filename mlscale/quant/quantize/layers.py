@@ -152,7 +152,9 @@ class _PartQuantizer:
         gptq_scales: GptqScales,
     ) -> None:
         self._gptq_scales = gptq_scales
-        self._model, self._schemes, self._on_progress = prober.model, schemes, on_progress
+        self._model = prober.model
+        self._schemes = schemes
+        self._on_progress = on_progress
         self._maxima: dict[str, Tensor] = {}
         self._divisors: dict[str, Tensor] = {}
         self.unsmoothed: list[SkippedLayer] = []

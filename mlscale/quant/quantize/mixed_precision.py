@@ -99,7 +99,8 @@ def allocate_bits(
         return {layer.name: by_name[layer.name] for layer in layers if by_name[layer.name]}
 
     def measure_error(index: int) -> float:
-        comparison, schemes = make_error_accumulator(prober.kind), get_schemes(frontier[index])
+        comparison = make_error_accumulator(prober.kind)
+        schemes = get_schemes(frontier[index])
         evaluate_fake_quantized(prober, schemes, batches, reference_outputs, comparison)
         return comparison.quantization_error
 
@@ -170,7 +171,8 @@ def _bisect_for_error(target: float, count: int, measure_error: Callable[[int], 
         if error <= target:
             enough = middle
         else:
-            too_small, lowest_error = middle, min(lowest_error, error)
+            too_small = middle
+            lowest_error = min(lowest_error, error)
     if 0 < enough == count - 1:
         raise UserError(
             f"--target-kl {target:g} cannot be reached with any layer quantized: the lowest "

@@ -37,8 +37,9 @@ EXPORT_PATTERNS = (
     "config.json",
     *AUXILIARY_PATTERNS,
 )
-AT_FDCWD, RENAME_EXCHANGE = -100, 2
-"""Arguments of Linux's `renameat2`."""
+# Arguments of Linux's `renameat2`.
+AT_FDCWD = -100
+RENAME_EXCHANGE = 2
 
 
 def list_export_files(run_path: Path) -> set[Path]:
@@ -58,7 +59,8 @@ def publish_export(run: Run, run_path: Path) -> None:
     Raises:
         WorkFailed: The disk is full. The earlier model is unchanged.
     """
-    staging, directory = run_path / EXPORT_STAGING_DIR, run_path / MODEL_SUBDIR
+    staging = run_path / EXPORT_STAGING_DIR
+    directory = run_path / MODEL_SUBDIR
     names = [f"{MODEL_SUBDIR}/{name}" for name in find_files(staging, ("**/*",))]
     with translate_write_errors(directory):
         for path in _list_files(staging):
@@ -79,7 +81,8 @@ def publish_export(run: Run, run_path: Path) -> None:
 
 def recover_model(run_path: Path) -> None:
     """Put the earlier model back if a process was killed between the renames, or else delete it."""
-    previous, directory = run_path / PREVIOUS_MODEL_DIR, run_path / MODEL_SUBDIR
+    previous = run_path / PREVIOUS_MODEL_DIR
+    directory = run_path / MODEL_SUBDIR
     with translate_write_errors(directory):
         if previous.exists() and not directory.exists():
             previous.rename(directory)

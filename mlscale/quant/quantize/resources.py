@@ -98,7 +98,8 @@ def check_disk_space(config: QuantizeConfig, model: nn.Module, run_path: Path | 
         blocks=max(0, block_bytes - _count_bytes((run_path / BLOCKS_DIR).glob("*"))),
         export=max(0, export_bytes - _count_bytes((run_path / EXPORT_STAGING_DIR).rglob("*"))),
     )
-    needed, free = sum(space), shutil.disk_usage(run_path).free
+    needed = sum(space)
+    free = shutil.disk_usage(run_path).free
     replaced = (run_path / REPLACED_RUN_DIR).rglob("*")
     fits_if_deleted = needed <= free + _count_bytes([*list_export_files(run_path), *replaced])
     if needed <= free or (fits_if_deleted and _is_overwriting(run_path)):

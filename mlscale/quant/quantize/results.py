@@ -152,7 +152,8 @@ def build_result(
         header = read_gguf_header(run.path / MODEL_SUBDIR / GGUF_FILE_NAME)
         metrics["bytes_per_token"] = Metric(count_bytes_per_token(header), "bytes", 1)
     if summary.experts and "borrowed" in summary.experts:
-        num_borrowed, num_experts = len(summary.experts["borrowed"]), summary.experts["num_experts"]
+        num_borrowed = len(summary.experts["borrowed"])
+        num_experts = summary.experts["num_experts"]
         metrics["borrowing_experts"] = Metric(num_borrowed, "experts", num_experts)
     metrics["bits_per_weight"] = Metric(8 * limited_bytes / num_weights, "bits", 1)
     if summary.experts and (unreached := summary.experts["unreached"]) is not None:

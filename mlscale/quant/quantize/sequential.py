@@ -94,7 +94,9 @@ def _split_into_parts(
         cost = linear.num_weights + (0 if leaders[linear.name] in part_leaders else hessian_bytes)
         if part and num_bytes + cost > MAX_PART_BYTES:
             yield tuple(part)
-            part, part_leaders, num_bytes = [], set(), 0
+            part = []
+            part_leaders = set()
+            num_bytes = 0
             cost = linear.num_weights + hessian_bytes
         part.append(linear)
         part_leaders.add(leaders[linear.name])
@@ -118,7 +120,8 @@ class _HessianAccumulator:
         get_rows: Callable[[MatmulCall], Tensor],
     ) -> None:
         self._get_rows = get_rows
-        self._leaders, self._expected_calls = leaders, expected_calls
+        self._leaders = leaders
+        self._expected_calls = expected_calls
         self._num_calls = 0
         self._hessians: dict[str, Tensor] = {}
 
@@ -195,7 +198,9 @@ class SequentialCalibrator:
                 that its weights do not change afterward.
             get_rows: Returns the inputs (T, I) that a call adds, and may count them.
         """
-        prober, runner, index = self._prober, self._runner, self._find_block(block_name)
+        prober = self._prober
+        runner = self._runner
+        index = self._find_block(block_name)
         runner.finish_blocks(self._num_final_blocks if index is None else index, self._run)
         runs_whole_block = finishes_block or any(map(is_expert, linears))
         num_calls = sum(prober.wiring.calls[linear.name] for linear in linears)
@@ -238,10 +243,12 @@ class SequentialCalibrator:
             self._num_final_blocks = index + 1
 
     def _find_block(self, name: str) -> int | None:
-        block, blocks = self._prober.model.get_submodule(name), self._runner.blocks
+        block = self._prober.model.get_submodule(name)
+        blocks = self._runner.blocks
         return blocks.index(block) if block in blocks else None
 
     def _run(self, batch: CalibrationBatch) -> None:
-        block, example = self._runner.num_finished + 1, batch.numbers[-1] + 1
+        block = self._runner.num_finished + 1
+        example = batch.numbers[-1] + 1
         self._prober.report_status(f"calibrating block {block} on example {example}")
         self._prober.lazy_logits_forward(batch.inputs)

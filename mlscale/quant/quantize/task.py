@@ -43,7 +43,8 @@ class TaskEvaluator:
     """
 
     def __init__(self, task: EvalTask, forward: Callable[[ModelInputs], ForwardOutput]) -> None:
-        self._task, self._forward = task, forward
+        self._task = task
+        self._forward = forward
         self._before = self._score_examples()
 
     def compare(self) -> TaskMetricRow:
@@ -52,16 +53,24 @@ class TaskEvaluator:
         before_N, after_N = torch.cat(self._before).double(), torch.cat(after).double()
         if self._task.kind == "language modeling":
             change = perplexity_change(self._before, after)
-            before, current = float(before_N.mean().exp()), float(after_N.mean().exp())
-            metric, value, ci95 = "perplexity", change.value, change.ci95
+            before = float(before_N.mean().exp())
+            current = float(after_N.mean().exp())
+            metric = "perplexity"
+            value = change.value
+            ci95 = change.ci95
         elif self._task.kind == "regression":
             labels_N = torch.tensor(self._task.labels, dtype=torch.float64)
-            before, current = _correlate(before_N, labels_N), _correlate(after_N, labels_N)
-            metric, value = "correlation", current - before
+            before = _correlate(before_N, labels_N)
+            current = _correlate(after_N, labels_N)
+            metric = "correlation"
+            value = current - before
             ci95 = _bootstrap_correlation_change(before_N, after_N, labels_N)
         else:
-            before, current = float(before_N.mean()), float(after_N.mean())
-            metric, value, ci95 = "accuracy", current - before, self._compute_accuracy_ci(after)
+            before = float(before_N.mean())
+            current = float(after_N.mean())
+            metric = "accuracy"
+            value = current - before
+            ci95 = self._compute_accuracy_ci(after)
         return {
             "measured": metric,
             "before": before,
@@ -110,7 +119,8 @@ def _correlate(scores_N: Tensor, labels_N: Tensor) -> float:
 def _bootstrap_correlation_change(
     before_N: Tensor, after_N: Tensor, labels_N: Tensor
 ) -> ConfidenceInterval:
-    rng, changes = torch.Generator().manual_seed(0), []
+    rng = torch.Generator().manual_seed(0)
+    changes = []
     for _ in range(NUM_BOOTSTRAP_SAMPLES):
         rows_N = torch.randint(len(labels_N), labels_N.shape, generator=rng)
         old, new = (_correlate(scores[rows_N], labels_N[rows_N]) for scores in (before_N, after_N))
@@ -121,7 +131,8 @@ def _bootstrap_correlation_change(
 
 def build_task_metrics(row: TaskMetricRow) -> dict[str, Metric]:
     """Convert a task evaluation row to result metrics."""
-    name, num_examples = row["measured"], row["texts"]
+    name = row["measured"]
+    num_examples = row["texts"]
     unit = {"perplexity": "relative", "accuracy": "share of labels"}.get(name, "")
     return {
         f"task_{name}": Metric(row["after"], "" if name == "perplexity" else unit, num_examples),

@@ -83,7 +83,8 @@ def read_eval_task(
             f"--task {path} needs a text model with a tokenizer, which {checkpoint.path} does not "
             "provide"
         )
-    name, length = type(model).__name__, min(length, get_max_length(checkpoint))
+    name = type(model).__name__
+    length = min(length, get_max_length(checkpoint))
     if name.endswith("ForSequenceClassification"):
         return _read_texts(path, checkpoint, length, columns, _get_classifier_kind(model.config))
     if name.endswith("ForTokenClassification"):
@@ -131,7 +132,8 @@ def _read_texts(
 ) -> EvalTask:
     """Read texts, sentence pairs or conversations, and their labels if `kind` needs them."""
     model: Any = checkpoint.model
-    tokenizer, has_labels = checkpoint.tokenizer, kind != "language modeling"
+    tokenizer = checkpoint.tokenizer
+    has_labels = kind != "language modeling"
     reader = DatasetReader(path, selection, held_out=True, is_labeled=has_labels)
     rows: list[tuple[str, ...]] = []
     labels: list[Any] = []
@@ -225,16 +227,12 @@ def _iter_tagged_rows(
         if sentence_role:
             is_start = not is_blank_cell(cells["sentence"]) and cells["sentence"] != sentence_id
             sentence_id = cells["sentence"] if is_start else sentence_id
-            words, tags = (
-                [cells["words"] or ""],
-                ["O" if is_blank_cell(cells["tags"]) else cells["tags"]],
-            )
+            words = [cells["words"] or ""]
+            tags = ["O" if is_blank_cell(cells["tags"]) else cells["tags"]]
         else:
-            is_start, words, tags = (
-                True,
-                parse_list_cell(cells["words"]),
-                parse_list_cell(cells["tags"]),
-            )
+            is_start = True
+            words = parse_list_cell(cells["words"])
+            tags = parse_list_cell(cells["tags"])
         with table.errors_at(line):
             if len(words) != len(tags) or not words:
                 raise UserError(

@@ -36,7 +36,9 @@ LOAD_INSTRUCTIONS = {
 
 def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     """Summarize a quantized model: size, output error, lowest-SQNR layers and export status."""
-    tables, metrics, protocol = document["tables"], document["metrics"], document["protocol"]
+    tables = document["tables"]
+    metrics = document["metrics"]
+    protocol = document["protocol"]
     if "layers" not in tables:
         return
     scheme = SCHEME_LABELS.get(protocol["scheme"], protocol["scheme"])
@@ -145,7 +147,8 @@ def _describe_task(task: TaskMetricRow) -> str:
 
 
 def _summarize_output_error(document: Document) -> Iterator[SummaryBlock]:
-    row, protocol = document["tables"]["model"], document["protocol"]
+    row = document["tables"]["model"]
+    protocol = document["protocol"]
     if row is None:
         return
     compared = protocol["compared_on"]

@@ -229,7 +229,8 @@ def _run_unrounded(
 
     def make_hook(name: str, counterpart: ReferenceLayer) -> Callable[..., Tensor]:
         def hook(module: nn.Module, args: tuple[Tensor, ...], output: Tensor) -> Tensor:
-            x, (weight, bias) = args[0], counterpart.dequantize()
+            x = args[0]
+            weight, bias = counterpart.dequantize()
             if name in unchecked and output.numel():
                 _compare_weights(name, module, weight, bias)
                 _compare_layer_output(name, x, output, counterpart, weight.flatten(1))
@@ -267,7 +268,8 @@ def _bound_rounding_error(x: Tensor, output: Tensor, module: nn.Module, w_OI: Te
         return 0.0
     x_TI = x.flatten(1) if is_convolution else x.reshape(-1, x.shape[-1])
     if isinstance(layer, SmoothedInt8Linear) and not is_convolution:
-        x_TI, w_OI = x_TI / layer.divisor, w_OI * layer.divisor
+        x_TI = x_TI / layer.divisor
+        w_OI = w_OI * layer.divisor
     rows_per_step = output.numel() / (len(w_OI) * len(x_TI))
     bound = l2_norm(compute_row_scales(x_TI)) * l2_norm(w_OI) * math.sqrt(rows_per_step)
     # A single token is not rounded in memory, so the errors are not independent: the worst case

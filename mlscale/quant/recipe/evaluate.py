@@ -185,7 +185,8 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
         `PER_SITE_METRICS` for each site, e.g. "crest/attention in".
     """
     linears = find_linears(model).linears
-    inputs, sqnr = {}, {linear.name: SqnrAccumulator() for linear in linears}
+    inputs = {}
+    sqnr = {linear.name: SqnrAccumulator() for linear in linears}
     for linear in linears:
         zeros_I = torch.zeros(linear.weight.shape[1], device=linear.weight.device)
         inputs[linear.name] = InputStatistics(zeros_I, zeros_I, max_rows=None)
@@ -196,7 +197,8 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
     )
 
     def handler(product: MatmulCall) -> Tensor:
-        name, x_RI = product.linear.name, product.rows
+        name = product.linear.name
+        x_RI = product.rows
         inputs[name].add(x_RI)
         sqnr[name].add(x_RI @ product.linear.weight.T, w8a8.output(name, x_RI))
         if name.endswith(NORM_FED_LAYERS):

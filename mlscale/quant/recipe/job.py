@@ -45,7 +45,8 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
     """
     names: Record = dict(payload["names"])
     config = from_dict(RecipeConfig, dict(payload["config"]), where="the job config")
-    condition, device = parse_condition(names), str(payload["device"])
+    condition = parse_condition(names)
+    device = str(payload["device"])
     if device == "cpu":
         set_torch_threads()
         keep_freed_memory()
@@ -120,7 +121,8 @@ def _train(
         norms.append(step.grad_norm)
         if trainer.step % config.record_steps == 0 or trainer.step == config.steps:
             records.append({"step": trainer.step, **_summarize_steps(losses, norms)})
-            losses, norms = [], []
+            losses = []
+            norms = []
             if directory is not None and trainer.step < config.steps:
                 trainer.save(directory, records)
             yield records[-1]

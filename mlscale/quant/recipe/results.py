@@ -92,7 +92,8 @@ def build_result(
         status: "failed" if some training runs are missing.
     """
     rows = build_condition_rows(run.records, config)
-    effect_rows, correlation_rows = compute_factor_effects(rows), compute_error_correlations(rows)
+    effect_rows = compute_factor_effects(rows)
+    correlation_rows = compute_error_correlations(rows)
     protocol: dict[str, Any] = {
         "parameters": count_parameters(config),
         "conditions": len(make_conditions(config)),
@@ -155,7 +156,8 @@ def build_condition_rows(
 
     Diverged and unfinished runs are listed, but excluded from the means.
     """
-    control, ablation_axes = get_control_condition(config), make_ablation_axes(config)
+    control = get_control_condition(config)
+    ablation_axes = make_ablation_axes(config)
     rows = []
     for condition in make_conditions(config):
         runs = group_by_outcome(records, **condition.to_dict())

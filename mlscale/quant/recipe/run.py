@@ -95,7 +95,8 @@ def run(config: RecipeConfig, run: Run) -> Result:
 
 def _fit_to_machine(config: RecipeConfig, run: Run, engine: JobEngine) -> JobEngine:
     """Check the memory and the CPU budget, and report both if both are exceeded."""
-    device, jobs_per_seed = engine.device or "cpu", len(make_conditions(config))
+    device = engine.device or "cpu"
+    jobs_per_seed = len(make_conditions(config))
     errors = []
     try:
         estimate = functools.partial(estimate_training, device=device)

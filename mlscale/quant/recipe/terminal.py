@@ -50,7 +50,8 @@ def summarize_recipe(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the recipes of a sweep and its estimated compute and memory cost."""
-    metrics, protocol = document["metrics"], document["protocol"]
+    metrics = document["metrics"]
+    protocol = document["protocol"]
     table = plain_table("estimate", "value", right=("value",))
     for name, title in PLAN_METRIC_LABELS.items():
         text = f"{title} {protocol[name]}" if name == "device_days" else title

@@ -82,8 +82,12 @@ class RecipeTrainer:
         vocab_size: int,
         device: str,
     ) -> None:
-        self._config, self._condition, self._seed = config, condition, seed
-        self._tokens, self._vocab_size, self._device = tokens, vocab_size, device
+        self._config = config
+        self._condition = condition
+        self._seed = seed
+        self._tokens = tokens
+        self._vocab_size = vocab_size
+        self._device = device
         self.step = 0
         model = self._build_model()
         self._master = MasterWeights(model, condition.number_format)

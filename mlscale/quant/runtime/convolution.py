@@ -43,7 +43,9 @@ class QuantizedConv(nn.Module):
 
     def __init__(self, matrix: nn.Module, kernel: tuple[int, ...], options: dict[str, Any]) -> None:
         super().__init__()
-        self.matrix, self.kernel, self._options = matrix, kernel, options
+        self.matrix = matrix
+        self.kernel = kernel
+        self._options = options
         self.stride = options["stride"]  # Whisper reads this attribute
 
     @classmethod

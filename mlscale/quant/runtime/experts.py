@@ -181,7 +181,8 @@ def to_stored_experts(
 ) -> dict[str, Tensor]:
     """Convert the experts and routers of a state dict to their layout in the file."""
     renamed = {key: new for layout in layouts.values() for key, new in layout["renamed"].items()}
-    slices, group = find_expert_slices(model), find_stored_group_size(model)
+    slices = find_expert_slices(model)
+    group = find_stored_group_size(model)
     stored: dict[str, Tensor] = {}
     for key, tensor in tensors.items():
         owner, _, part = key.rpartition(".")
@@ -224,13 +225,15 @@ def from_stored_experts(
             torch.cat([state_dict.pop(f"{part}.{key}") for part in parts])
             for key in ("weight_packed", "weight_scale", "weight_shape")
         )
-        layer, unsigned = metadata["layers"][name], view_int32_as_bytes(packed)
+        layer = metadata["layers"][name]
+        unsigned = view_int32_as_bytes(packed)
         if "group" in layer:
             state_dict[f"{name}.pairs"] = unsigned[:, : (layer["in"] + 1) // 2]
             scale = scale[:, :: scale.shape[1] * layer["group"] // layer["in"]].contiguous()
         else:
             codes_OI = (unsigned[:, : layer["in"]] ^ INT8_SIGN_BIT).view(torch.int8)
-            state_dict[f"{name}.codes"], scale = codes_OI, scale.flatten()
+            state_dict[f"{name}.codes"] = codes_OI
+            scale = scale.flatten()
         state_dict[f"{name}.scale"] = scale
     return state_dict
 

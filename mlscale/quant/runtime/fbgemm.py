@@ -76,7 +76,8 @@ class FbgemmInt8Block:
             self._packed = torch.ops.quantized.linear_prepack(_to_qint8(rest_OI), None)
             sparse = excess_OI.to_sparse_csr()
             self._row_offsets = sparse.crow_indices().int()  # int64 is converted at every call
-            self._columns, self._values = sparse.col_indices().int(), sparse.values().float()
+            self._columns = sparse.col_indices().int()
+            self._values = sparse.values().float()
             self._excess_OI = torch.sparse_csr_tensor(  # shares their memory
                 self._row_offsets, self._columns, self._values, sparse.shape
             )

@@ -41,7 +41,8 @@ CUDA_MIN_ROWS = 17
 CUDA_SIZE_MULTIPLE = 8
 BENCHMARK_TOKENS, BENCHMARK_FEATURES = 64, 512
 """Shape of the matmul that kernels are timed on. It takes 8 to 20 ms without VNNI."""
-SLOW_CALL_S, MAX_SLOWDOWN = 0.01, 20
+SLOW_CALL_S = 0.01
+MAX_SLOWDOWN = 20
 """A kernel this much slower than float32 is a reference implementation, and is not timed again."""
 MAX_TIMING_TRIALS = 3
 
@@ -203,7 +204,8 @@ def is_kernel_fast(matmul: Callable[[Tensor, Tensor], Tensor]) -> bool:
     """
     codes_TI = torch.ones(BENCHMARK_TOKENS, BENCHMARK_FEATURES, dtype=torch.int8)
     codes_OI = torch.ones(BENCHMARK_FEATURES, BENCHMARK_FEATURES, dtype=torch.int8)
-    x_TI, w_OI = codes_TI.float(), codes_OI.float()
+    x_TI = codes_TI.float()
+    w_OI = codes_OI.float()
     num_threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:

@@ -272,7 +272,9 @@ class Int4Linear(nn.Module):
         bias: Tensor | None = None,
     ) -> None:
         super().__init__()
-        self.in_features, self.out_features, self.group = in_features, len(pairs), group
+        self.in_features = in_features
+        self.out_features = len(pairs)
+        self.group = group
         self.register_buffer("pairs", pairs)
         self.register_buffer("scale", scale)
         self.register_buffer("bias", bias)

@@ -209,7 +209,8 @@ def _convert_to_compressed_format(
     opt_names: dict[str, list[str]] = {}
     if can_export_as_opt(model):
         opt_names = map_gpt2_to_opt_names(model_config)
-        tensors, model_config = to_opt_state_dict(tensors, opt_names), to_opt_config(model_config)
+        tensors = to_opt_state_dict(tensors, opt_names)
+        model_config = to_opt_config(model_config)
 
     def list_names(layer: str) -> list[str]:
         """Return the names by which loaders match a layer: in Transformers, and in the file."""
@@ -224,7 +225,8 @@ def _convert_to_compressed_format(
     )
     # Otherwise, a hook decompresses the weights when the model is first called. `generate` runs the
     # vision tower before that, and sentence-transformers calls `forward` directly.
-    quantization, vision_prefixes = model_config["quantization_config"], find_vision_prefixes(model)
+    quantization = model_config["quantization_config"]
+    vision_prefixes = find_vision_prefixes(model)
     is_encoder = is_sentence_model(model) and len(quantization["config_groups"]) == 1
     if is_encoder or any(f"{name}.".startswith(vision_prefixes) for name in layers):
         quantization["dequantize"] = True

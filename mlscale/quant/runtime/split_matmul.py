@@ -77,8 +77,11 @@ def is_split_matmul_correct() -> bool:
     rng = torch.Generator().manual_seed(0)
     codes_TI = torch.randint(-MAX_CLIPPED_CODE, MAX_CLIPPED_CODE, (32, 256), generator=rng)
     codes_OI = torch.randint(-127, 128, (48, 256), generator=rng)
-    codes_TI[0], codes_TI[1], codes_TI[2, ::4] = MAX_CLIPPED_CODE, -MAX_CLIPPED_CODE, 127
-    codes_OI[0], codes_OI[1] = 127, -127
+    codes_TI[0] = MAX_CLIPPED_CODE
+    codes_TI[1] = -MAX_CLIPPED_CODE
+    codes_TI[2, ::4] = 127
+    codes_OI[0] = 127
+    codes_OI[1] = -127
     try:
         weight = SplitMatmulWeight(codes_OI.to(torch.int8))
         sums_TO = weight.matmul(codes_TI.to(torch.int8), torch.ones(len(codes_OI)))

@@ -65,7 +65,8 @@ class QuantizedLayer(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """Return the layer's outputs in the input dtype."""
         buffers: Any = self
-        inputs, bias = x.float(), None if buffers.bias is None else buffers.bias.float()
+        inputs = x.float()
+        bias = None if buffers.bias is None else buffers.bias.float()
         if self.kernel:
             if "codes" in self._buffers:  # one activation scale per sample
                 inputs = fake_quantize_rows(inputs.flatten(1)).view(x.shape)
@@ -80,10 +81,8 @@ class QuantizedLayer(nn.Module):
 
         # LLM.int8(): multiply outlier features separately, in float16 unless they overflow it
         is_outlier_I = inputs.flatten(0, -2).abs().amax(0) >= self.metadata["threshold"]
-        outliers, half_outliers = (
-            inputs[..., is_outlier_I],
-            inputs[..., is_outlier_I].half().float(),
-        )
+        outliers = inputs[..., is_outlier_I]
+        half_outliers = inputs[..., is_outlier_I].half().float()
         outlier_output = F.linear(
             torch.where(half_outliers.isinf(), outliers, half_outliers),
             self.weight[:, is_outlier_I],
@@ -154,7 +153,8 @@ def run_expert(experts: Any, index: int, x_RH: Tensor) -> Tensor:
     """Compute the output (R, H) of one expert, without its routing weights."""
 
     def project(name: str, x: Tensor) -> Any:
-        y, biases = getattr(experts, name)[index](x), getattr(experts, f"{name}_bias", None)
+        y = getattr(experts, name)[index](x)
+        biases = getattr(experts, f"{name}_bias", None)
         return y if biases is None else y + biases[index]
 
     if not hasattr(experts, "gate_up_proj"):

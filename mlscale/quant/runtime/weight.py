@@ -103,7 +103,8 @@ class Int8WeightModule(nn.Module):
         """Restore the `codes` buffer before PyTorch saves, loads, copies or moves the module."""
         if self._packed is not None:
             with torch.inference_mode(mode=False):  # inference tensors cannot be modified later
-                self.codes, self._packed = pad_row_stride(self._packed.unpack()), None
+                self.codes = pad_row_stride(self._packed.unpack())
+                self._packed = None
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Any:
         self._unpack()

@@ -151,7 +151,9 @@ def select_levels(
     errors_IO = w_IO[factor.order_I]  # each row turns from weights into errors when it is quantized
     levels_IO = torch.empty_like(errors_IO)
     features = factor.order_I.tolist()
-    feedback_II, scales, inverses = factor.feedback_II, scale_GO.unbind(), inverse_GO.unbind()
+    feedback_II = factor.feedback_II
+    scales = scale_GO.unbind()
+    inverses = inverse_GO.unbind()
     for first in range(0, len(features), GPTQ_PANEL_SIZE):
         panel = slice(first, first + GPTQ_PANEL_SIZE)
         targets = torch.addmm(errors_IO[panel], feedback_II[panel, :first], errors_IO[:first])
@@ -159,7 +161,8 @@ def select_levels(
             start = first + number * GPTQ_BLOCK_SIZE
             block = slice(start, start + GPTQ_BLOCK_SIZE)
             targets_JO.addmm_(feedback_II[block, first:start], errors_IO[first:start])
-            errors_JO, feedback_JJ = errors_IO[block], feedback_II[block, block].tril(-1)
+            errors_JO = errors_IO[block]
+            feedback_JJ = feedback_II[block, block].tril(-1)
             for feature, target_O, error_O, feedback_J in zip(
                 features[block], targets_JO, errors_JO, feedback_JJ, strict=True
             ):
@@ -187,7 +190,8 @@ def quantize_gptq(w_OI: Tensor, hessian_II: Tensor, group: int, bits: int = 4) -
     Raises:
         HessianError: The Hessian is not finite, or damping does not make it positive definite.
     """
-    factor, qmax = factor_hessian(hessian_II), get_qmax(bits)
+    factor = factor_hessian(hessian_II)
+    qmax = get_qmax(bits)
     scale_OG = quantize_groups(w_OI, group, bits).scale
     levels_IO = select_levels(
         w_OI.T.contiguous(),

@@ -71,7 +71,8 @@ def find_outlier_features(x_TI: Tensor, threshold: float = OUTLIER_THRESHOLD) ->
 
 def add_outlier_matmul_(y_TO: Tensor, x_TI: Tensor, w_OI: Tensor, outliers_K: Tensor) -> Tensor:
     """Add the float16 matmul of the outlier features to the output (T, O), in place."""
-    x_TK, w_OK = x_TI[:, outliers_K], w_OI[:, outliers_K]
+    x_TK = x_TI[:, outliers_K]
+    w_OK = w_OI[:, outliers_K]
     return y_TO.addmm_(round_to_float16(x_TK), round_to_float16(w_OK).T)
 
 

@@ -46,7 +46,8 @@ class QuantizedTensor:
     def dequantize(self) -> Tensor:
         """Return the dequantized float32 values (R, C)."""
         values_RC = self.codes.to(self.scale.dtype)
-        num_columns, num_groups = values_RC.shape[1], self.scale.shape[1]
+        num_columns = values_RC.shape[1]
+        num_groups = self.scale.shape[1]
         if num_groups == 1:
             return values_RC.mul_(self.scale)
         if num_groups * self.group == num_columns:

@@ -46,7 +46,8 @@ def is_prefix(rows: Rows) -> bool:
 
 def read_rows(matrix: Tensor, rows: Rows) -> Tensor:
     """Return a CPU copy of at least one row of a possibly lazy matrix, without caching it."""
-    index_R, width = to_index(rows), matrix.shape[1]
+    index_R = to_index(rows)
+    width = matrix.shape[1]
     first, last = int(index_R.min()), int(index_R.max()) + 1
     if not (isinstance(matrix, LazyTensor) and matrix.is_contiguous()):
         return materialize(matrix)[index_R.to(matrix.device)].cpu()

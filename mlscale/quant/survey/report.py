@@ -42,7 +42,8 @@ def write_report(run: Run, result: Result) -> None:
     """Plot the metrics against model size and write `report.html` to the run directory."""
     from mlscale.core.report.build import build_report, write_html_report  # imports the templates
 
-    rows, findings = result.tables["models"], result.tables["findings"]
+    rows = result.tables["models"]
+    findings = result.tables["findings"]
     figure = FigureBlock(
         svg=render_figure(run, "size", lambda fig: plot_against_size(fig, rows), height_in=3.0),
         caption="Each marker is one model. Lines connect the models of one architecture.",

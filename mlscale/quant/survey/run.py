@@ -96,7 +96,8 @@ def _measure_model(config: ProbeConfig, run: Run, scratch_dir: Path | None) -> M
         placement.reserve_logits(is_compact=prober.has_compact_outputs)
         calibration = prober.calibrate()
         error = prober.compare_outputs(calibration, PRIMARY_SCHEME).row()
-    inputs, change = calibration.inputs, error["perplexity_change"]
+    inputs = calibration.inputs
+    change = error["perplexity_change"]
     kl_low, kl_high = error["kl_ci95"] or (None, None)
     warnings = [note for note in run.notes if note.startswith(WARNING_PREFIX)]
     return {
@@ -118,8 +119,10 @@ class _ModelReporter:
     """Reports one model's progress as a part of the survey's, and discards its notes."""
 
     def __init__(self, reporter: Reporter, name: str, index: int, num_models: int) -> None:
-        self._reporter, self._name = reporter, name
-        self._index, self._num_models = index, num_models
+        self._reporter = reporter
+        self._name = name
+        self._index = index
+        self._num_models = num_models
 
     def note(self, text: str) -> None:
         """Discard a note. Warnings are stored in the model's record."""

@@ -62,7 +62,8 @@ def check_test_classes(train: Iterable[str], test: Iterable[str]) -> list[str]:
     Raises:
         UserError: The two have no class in common, so the test metrics would be meaningless.
     """
-    known, tested = set(train), set(test)
+    known = set(train)
+    tested = set(test)
     unseen = tested - known
     if not unseen:
         return []

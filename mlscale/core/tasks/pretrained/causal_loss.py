@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 NEXT_TOKEN = LabelLayout(shift=True)
 MAX_CHUNK_LOGITS = 1 << 25
 MIN_TRIMMED_LOGITS = 1 << 22
-LOSS_TOLERANCE, HALF_PRECISION_TOLERANCE = 2e-6, 1e-2
+LOSS_TOLERANCE = 2e-6
+HALF_PRECISION_TOLERANCE = 1e-2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +52,8 @@ class ChunkedLoss:
 
     def __call__(self, model: Any, batch: Batch) -> ScoredTargets:
         """Return a batch's mean loss and, if gradients are disabled, its correct predictions."""
-        head, features = model.get_output_embeddings(), []
+        head = model.get_output_embeddings()
+        features = []
 
         def intercept_features(_module: nn.Module, args: tuple[Tensor, ...]) -> Tensor:
             features.append(args[0])
@@ -59,7 +61,8 @@ class ChunkedLoss:
 
         with head.register_forward_pre_hook(intercept_features):
             outputs = _call_model(model, batch)
-        (hidden_BTD,), vocab_size = features, outputs.logits.shape[-1]
+        (hidden_BTD,) = features
+        vocab_size = outputs.logits.shape[-1]
         scored = self.score(head, vocab_size, hidden_BTD, batch.targets, batch.num_targets)
         if self.router_weight and batch.num_targets:
             loss = scored.loss + self.router_weight * outputs.aux_loss
@@ -130,7 +133,8 @@ def check_loss(model: Any, batch: Batch) -> LossCheck:
         _unwrap(model).training = True  # enables the loss terms of training, but no dropout
         try:
             outputs = _call_model(model, batch, labels=batch.targets)
-            loss, logits_BTV = float(outputs.loss), outputs.logits
+            loss = float(outputs.loss)
+            logits_BTV = outputs.logits
         except torch.OutOfMemoryError:
             raise
         except Exception as error:  # models share no exception type
@@ -157,7 +161,9 @@ def _fit_chunked_loss(
     model: Any, batch: Batch, outputs: Any, cross_entropy: float
 ) -> ChunkedLoss | None:
     """Return the chunked loss that reproduces a model's `outputs`, if there is one."""
-    loss, router_loss, weight = float(outputs.loss), getattr(outputs, "aux_loss", None), 0.0
+    loss = float(outputs.loss)
+    router_loss = getattr(outputs, "aux_loss", None)
+    weight = 0.0
     if router_loss is not None:
         weight = getattr(model.config.get_text_config(), "router_aux_loss_coef", 0.0)
     expected = cross_entropy + (float(weight * outputs.aux_loss) if weight else 0.0)

@@ -77,7 +77,9 @@ class CausalModels:
     def __init__(
         self, checkpoint: PretrainedModel, options: TaskOptions, built: PretrainedTask
     ) -> None:
-        self.checkpoint, self.options, self.max_length = checkpoint, options, built.max_length
+        self.checkpoint = checkpoint
+        self.options = options
+        self.max_length = built.max_length
         self.loss_check: LossCheck | None = None
         self.notes: list[str] = []
         self._bases: dict[torch.device, Any] = {}

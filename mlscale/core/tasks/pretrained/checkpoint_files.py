@@ -57,7 +57,8 @@ class CheckpointFiles:
         transforms = getattr(model, "_weight_conversions", None) or []
         renamings = [t for t in transforms if isinstance(t, core_model_loading.WeightRenaming)]
         converters = [t for t in transforms if isinstance(t, core_model_loading.WeightConverter)]
-        state, names = model.state_dict(), {}
+        state = model.state_dict()
+        names = {}
         for key in self._files:
             name, _ = core_model_loading.rename_source_key(
                 key, renamings, converters, model.base_model_prefix, state

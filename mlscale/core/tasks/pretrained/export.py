@@ -202,7 +202,8 @@ class PretrainedExport:
         options = {"save_embedding_layers": saves_embeddings or "auto"}
         model.save_pretrained(directory, state_dict=_load_adapter_state(model, options), **options)
 
-        class_names, lr_factor = self.checkpoint.class_names, get_lr_factor(model)
+        class_names = self.checkpoint.class_names
+        lr_factor = get_lr_factor(model)
         if class_names is None and lr_factor == 1:
             return
         weights_file = directory / ADAPTER_WEIGHT_FILES[0]

@@ -39,7 +39,8 @@ class ProcessedImages:
     """A dataset of images that are resized and normalized by the model's image processor."""
 
     def __init__(self, split: ImageSplit, processor: Any, class_ids: Mapping[str, int]) -> None:
-        self._read, self._processor = split.read, processor
+        self._read = split.read
+        self._processor = processor
         self.targets = [class_ids[label] for label in split.labels]
 
     def __len__(self) -> int:
@@ -70,7 +71,8 @@ def build_image_classification_task(
         raise UserError(f"{data} has only one class of images", HUB_OFFLINE_HINT)
     notes = [] if test_split is None else check_test_classes(train_split.labels, test_split.labels)
     model.config.problem_type = "single_label_classification"
-    class_ids, processor = model.set_classes(classes), model.load_image_processor()
+    class_ids = model.set_classes(classes)
+    processor = model.load_image_processor()
     train: Any = ProcessedImages(train_split, processor, class_ids)
     if test_split is None:
         order = make_rng(0, "held-out images").permutation(len(train))

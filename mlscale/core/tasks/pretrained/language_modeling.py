@@ -49,7 +49,8 @@ if TYPE_CHECKING:
 MAX_HELD_OUT_SEQUENCES = 5_000
 MASKED_FRACTION = 0.15
 """Source: Devlin et al. 2018 (arXiv 1810.04805), section 3.1, also for the two fractions below."""
-MASK_TOKEN_FRACTION, RANDOM_TOKEN_FRACTION = 0.8, 0.1
+MASK_TOKEN_FRACTION = 0.8
+RANDOM_TOKEN_FRACTION = 0.1
 
 
 class PackedSequences:
@@ -65,7 +66,9 @@ class PackedSequences:
     def __init__(
         self, tokens_P: NDArray[np.int32], seq_len: int, prefix: list[int], suffix: list[int]
     ) -> None:
-        self._tokens_P, self.prefix, self._suffix = tokens_P, prefix, suffix
+        self._tokens_P = tokens_P
+        self.prefix = prefix
+        self._suffix = suffix
         self.num_text_tokens = seq_len - len(prefix) - len(suffix)
 
     def __len__(self) -> int:
@@ -90,8 +93,10 @@ class MaskedSequences:
     """
 
     def __init__(self, sequences: PackedSequences, tokenizer: Any, *, is_fixed: bool) -> None:
-        self._sequences, self._is_fixed = sequences, is_fixed
-        self._mask_id, self._vocab_size = tokenizer.mask_token_id, len(tokenizer)
+        self._sequences = sequences
+        self._is_fixed = is_fixed
+        self._mask_id = tokenizer.mask_token_id
+        self._vocab_size = len(tokenizer)
 
     def __len__(self) -> int:
         """Return the number of sequences."""
@@ -123,7 +128,8 @@ def build_language_modeling_task(
     Raises:
         UserError: The corpus is unreadable or too short, or the tokenizer has no mask token.
     """
-    tokenizer, is_masked = model.load_tokenizer(), objective == "masked-lm"
+    tokenizer = model.load_tokenizer()
+    is_masked = objective == "masked-lm"
     if is_masked and tokenizer.mask_token_id is None:
         raise UserError(f"masked-lm needs a mask token, but the tokenizer of {model.name} has none")
     seq_len = model.choose_seq_len(options.seq_len, objective)
@@ -146,11 +152,10 @@ def build_language_modeling_task(
         test_P, test_digest, test_notes = read(test_corpus, max_tokens=None)
         test_name = options.test_data or f"the held-out split of {data}"
         _check_length(test_P, test_name, stride, min_sequences=1)
-        digest, notes = digest + test_digest, notes + test_notes
+        digest = digest + test_digest
+        notes = notes + test_notes
     else:
-        num_sequences = len(train_P) // stride
-        num_test = min(MAX_HELD_OUT_SEQUENCES, max(1, int(HELD_OUT_FRACTION * num_sequences)))
-        split = (num_sequences - num_test) * stride
+        split = stride * _count_training_sequences(len(train_P) // stride)
         train_P, test_P = train_P[:split], train_P[split:]
 
     train_P = train_P if max_train is None else train_P[: max_train * stride]
@@ -174,6 +179,12 @@ def build_language_modeling_task(
         f"the text after {max_train} training sequences" if max_train and fraction else "default"
     )
     return PretrainedTask(definition, tokenizer, source, notes, selection, seq_len, train_P)
+
+
+def _count_training_sequences(num_sequences: int) -> int:
+    """Return the number of sequences that remain after the end of a corpus is held out."""
+    num_test = min(MAX_HELD_OUT_SEQUENCES, max(1, int(HELD_OUT_FRACTION * num_sequences)))
+    return num_sequences - num_test
 
 
 def _open_corpora(data: str, options: TaskOptions) -> tuple[Corpus, Corpus | None]:

@@ -186,13 +186,15 @@ def _defer_quantized_layers(model: Any, settings: Any, *, is_stored: bool) -> bo
         source = weight.lazy_storage.source if isinstance(weight, LazyTensor) else None
         if isinstance(source, _StoredQuantizedWeight):
             build = functools.partial(_read_layer, layer, source)
-            shape, dtype = list(source.codes.shape), source.codes.dtype
+            shape = list(source.codes.shape)
+            dtype = source.codes.dtype
         elif is_stored:
             return False
         else:
             weight = weight.T if isinstance(originals[name], Conv1D) else weight
             build = functools.partial(_quantize_layer, layer, weight, options)
-            shape, dtype = [(weight.numel() + 1) // 2, 1], torch.uint8
+            shape = [(weight.numel() + 1) // 2, 1]
+            dtype = torch.uint8
         placeholder = nn.Parameter(LazyTensor.from_source(ZeroSource(dtype), shape), False)
         vars(placeholder).update(options)  # PEFT reads them
         layer.weight, layer.bias = placeholder, originals[name].bias
@@ -227,7 +229,8 @@ def _quantize_layer(
 def _read_layer(layer: Any, stored: _StoredQuantizedWeight, device: torch.device) -> Any:
     from bitsandbytes.nn.modules import Int8Params, Params4bit
 
-    loaded, codes = _copy_layer(layer), materialize(stored.codes.to(device))
+    loaded = _copy_layer(layer)
+    codes = materialize(stored.codes.to(device))
     statistics = {name: materialize(value) for name, value in stored.statistics.items()}
     if "SCB" in statistics:
         weight: Any = Int8Params(codes, requires_grad=False, SCB=statistics["SCB"])

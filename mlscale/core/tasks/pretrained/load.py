@@ -60,7 +60,8 @@ def load_pretrained_task(
     """
     assert options.model is not None  # noqa: S101 - checked by the configuration
     assert options.data is not None  # noqa: S101
-    name, data = options.model, _resolve_data("--data", options.data)
+    name = options.model
+    data = _resolve_data("--data", options.data)
     if options.test_data is not None:
         options = replace(options, test_data=_resolve_data("--test-data", options.test_data))
         if (

@@ -36,7 +36,8 @@ def read_base_model_name(adapter: Path) -> str:
     file = adapter / ADAPTER_CONFIG_FILE
     try:
         config = json.loads(file.read_bytes())
-        base, revision = config["base_model_name_or_path"], config.get("revision")
+        base = config["base_model_name_or_path"]
+        revision = config.get("revision")
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise UserError(f"cannot read {file}: {summarize_error(error)}") from None
     if not base:
@@ -123,7 +124,8 @@ def _list_routers(model: Any) -> list[str]:
 
 def can_train_rows(model: Any) -> bool:
     """Return whether PEFT's trainable tokens, which replace both layers' `forward`, are exact."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     is_lookup = type(embedding).forward is nn.Embedding.forward
     is_scaled_lookup = hasattr(embedding, "embed_scale")  # Gemma
     return (is_lookup or is_scaled_lookup) and type(head) is nn.Linear

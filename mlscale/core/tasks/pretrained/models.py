@@ -319,14 +319,17 @@ def open_pretrained_model(name: str, lora_rank: int | None = None) -> Pretrained
     Raises:
         UserError: The model does not exist, or Transformers cannot train it.
     """
-    directory, base_name, adapter = _find_directory(name), name, None
+    directory = _find_directory(name)
+    base_name = name
+    adapter = None
     if (directory / ADAPTER_CONFIG_FILE).is_file() and not (directory / "config.json").is_file():
         if lora_rank:
             raise UserError(
                 f"{name} is already an adapter", "remove --lora-rank to train it further"
             )
         require_peft("training an adapter")
-        adapter, base_name = directory, read_base_model_name(directory)
+        adapter = directory
+        base_name = read_base_model_name(directory)
         try:
             directory = _find_directory(base_name)
         except UserError as error:

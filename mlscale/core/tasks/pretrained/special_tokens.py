@@ -145,8 +145,11 @@ class StoppedExamples(Dataset[Any]):
     def __init__(
         self, examples: Any, tokenizer: Any, end_ids: Sequence[int], stop_id: int, seq_len: int
     ) -> None:
-        self._examples, self._tokenizer = examples, tokenizer
-        self._end_ids, self._stop_id, self._seq_len = end_ids, stop_id, seq_len
+        self._examples = examples
+        self._tokenizer = tokenizer
+        self._end_ids = end_ids
+        self._stop_id = stop_id
+        self._seq_len = seq_len
 
     def __len__(self) -> int:
         """Return the number of examples."""

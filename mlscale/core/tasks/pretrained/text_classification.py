@@ -52,8 +52,11 @@ class TextCollator:
     def __init__(
         self, tokenizer: Any, seq_len: int, kind: str, class_ids: Mapping[str, int], num_labels: int
     ) -> None:
-        self._tokenizer, self._seq_len, self._kind = tokenizer, seq_len, kind
-        self._class_ids, self._num_labels = class_ids, num_labels
+        self._tokenizer = tokenizer
+        self._seq_len = seq_len
+        self._kind = kind
+        self._class_ids = class_ids
+        self._num_labels = num_labels
 
     def __call__(self, examples: list[Example]) -> dict[str, Tensor]:
         """Return the model's keyword arguments for a batch."""
@@ -154,7 +157,8 @@ def _choose_splits(
     dataset: LabeledDataset, test_data: str | None, columns: ColumnSelection
 ) -> tuple[Sequence[Example], Sequence[Example], list[str]]:
     """Return the training examples, the test examples and the reader's notes."""
-    splits, notes = dataset.source_splits, [*dataset.notes]
+    splits = dataset.source_splits
+    notes = [*dataset.notes]
     if test_data is not None:
         kind = next(name for name, kind in TASK_TYPES_BY_OPTION.items() if kind == dataset.kind)
         columns = replace(columns, preferred=get_text_columns(dataset.columns))

@@ -61,7 +61,8 @@ def plan_tokens(
         may_add_rows: Whether the adapter may be extended by rows of the embedding and the head.
     """
     assert built.train_tokens_P is not None  # noqa: S101
-    tokenizer, plan = built.processor, TokenPlan(built.definition.train)
+    tokenizer = built.processor
+    plan = TokenPlan(built.definition.train)
     target_ids, context_ids = find_used_tokens(built.train_tokens_P)
 
     end_ids = {find_template_end(tokenizer, options.get_template_date()), tokenizer.eos_token_id}

@@ -33,7 +33,8 @@ class TokenRows(TrainableTokensLayer):
 
     def _get_rows(self, adapter: str) -> tuple[Tensor, Tensor]:
         """Return the token IDs (K,) and their rows (K, D)."""
-        weight_VD, param_KD = self.base_layer.weight, self.trainable_tokens_delta[adapter]
+        weight_VD = self.base_layer.weight
+        param_KD = self.trainable_tokens_delta[adapter]
         rows_KD = self.lr_factor * param_KD.detach() + (param_KD - param_KD.detach())
         ids_K = torch.tensor(self.token_indices[adapter]).to(param_KD.device)
         return ids_K, rows_KD.to(weight_VD.dtype)

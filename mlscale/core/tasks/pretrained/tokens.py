@@ -51,7 +51,8 @@ def tokenize_corpus(
         corpus.on_note = notes.append
         return _encode(_iter_segments(corpus, end_id), tokenizer, max_tokens), notes
 
-    opening_notes, settings = list(corpus.notes), [corpus.paths, corpus.column, end_id]
+    opening_notes = list(corpus.notes)
+    settings = [corpus.paths, corpus.column, end_id]
     cache_file = None if max_tokens else find_cache_file(corpus.paths, tokenizer, settings)
     tokens_P, notes = load_tokens(cache_file, tokenize)
     return tokens_P[:max_tokens], hash_arrays([tokens_P[:max_tokens]]), opening_notes + notes
@@ -82,7 +83,8 @@ def _split_into_segments(blocks: Iterable[str]) -> Iterator[str]:
             size += len(line)
             if size >= SEGMENT_CHARS:
                 yield "".join(lines)
-                lines, size = [], 0
+                lines = []
+                size = 0
     if lines:
         yield "".join(lines)
 

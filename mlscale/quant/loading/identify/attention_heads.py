@@ -118,7 +118,8 @@ def score_head_counts(weights: Mapping[str, Tensor]) -> HeadCountScores:
     if not layers:
         return HeadCountScores({}, 0)
     layers = layers[:: math.ceil(len(layers) / MAX_EXAMINED_LAYERS)]
-    num_values, width = len(layers[0].value_KD), len(layers[0].output_QD)
+    num_values = len(layers[0].value_KD)
+    width = len(layers[0].output_QD)
     size = min(width, MAX_EXAMINED_FEATURES)
     row_P, column_P = torch.triu_indices(size, size, offset=1)
     dependence_P = torch.zeros(len(row_P))

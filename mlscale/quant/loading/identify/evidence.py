@@ -134,7 +134,8 @@ def compute_plural_pair_accuracy(table_VD: Tensor, tokenizer: Any) -> float | No
     if len(pairs) < MIN_PLURAL_PAIRS:
         return None
     plural_PD, word_PD = (table_VD[list(ids)] for ids in zip(*pairs, strict=True))
-    plural_PD, word_PD = plural_PD - plural_PD.mean(dim=0), word_PD - word_PD.mean(dim=0)
+    plural_PD = plural_PD - plural_PD.mean(dim=0)
+    word_PD = word_PD - word_PD.mean(dim=0)
     # Neighboring IDs have similar frequencies, so frequency cannot explain a difference.
     own_P = F.cosine_similarity(word_PD, plural_PD)
     other_P = F.cosine_similarity(word_PD, plural_PD.roll(1, dims=0))

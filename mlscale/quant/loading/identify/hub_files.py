@@ -54,7 +54,8 @@ class HubFiles:
         Raises:
             UserError: They are neither cached nor available for download.
         """
-        repo, cached = model.label, _find_in_cache(model)
+        repo = model.label
+        cached = _find_in_cache(model)
         if cached is not None and _is_complete(cached):
             return cached
         if huggingface_hub.is_offline_mode():

@@ -56,7 +56,8 @@ class PreprocessorResolver:
         like: str,
         like_folder: Path | None,
     ) -> None:
-        self._files, self._contents = files, contents
+        self._files = files
+        self._contents = contents
         self._like = None if like_folder is None else (f"--base-model {like}", like_folder)
         self._tokenizer = None
         if tokenizer:

@@ -106,8 +106,10 @@ class _Resolver:
         files: HubFiles,
         preprocessing: PreprocessorResolver,
     ) -> None:
-        self._contents, self._heads = contents, heads
-        self._files, self._preprocessing = files, preprocessing
+        self._contents = contents
+        self._heads = heads
+        self._files = files
+        self._preprocessing = preprocessing
         self._scores: HeadCountScores | None = None
 
     @property
@@ -193,7 +195,9 @@ class _Resolver:
                 continue
             gain = _compute_loss_gain(checkpoint, best)
             if gain > BASE_MODEL_LOSS_MARGIN:
-                best, best_base, alternatives = self._attach_hub_files(checkpoint, base), base, []
+                best = self._attach_hub_files(checkpoint, base)
+                best_base = base
+                alternatives = []
             elif gain > -BASE_MODEL_LOSS_MARGIN:
                 alternatives.append(base.repo)
         if not alternatives:
@@ -271,7 +275,8 @@ class _Resolver:
             return checkpoint
         if checkpoint.identification.confirmed_by and checkpoint.identification.loss is not None:
             losses = {count: self._compute_loss(config, count, checkpoint) for count in head_counts}
-            num_heads, method = min(losses, key=losses.__getitem__), "loss"
+            num_heads = min(losses, key=losses.__getitem__)
+            method = "loss"
             if num_heads != head_counts[0]:
                 checkpoint = build_checkpoint(self._contents, config, num_heads)
                 checkpoint = self._preprocessing.attach(checkpoint)
@@ -312,10 +317,8 @@ def _conflicts_with_base_model(
     base: BaseModelEntry, stated: ModelConfigInfo, heads: int | None
 ) -> bool:
     """Return whether `--num-heads` or the stored hyperparameters rule out a base model."""
-    known, expected = (
-        parse_architecture_hints(stated.settings, heads),
-        parse_architecture_hints(base.config, None),
-    )
+    known = parse_architecture_hints(stated.settings, heads)
+    expected = parse_architecture_hints(base.config, None)
     pairs = (
         (known.heads, _get_num_heads(base.config)),
         (known.rotary_base, expected.rotary_base),

@@ -90,7 +90,8 @@ def _resize_outputs(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) 
     if isinstance(settings.get("text_config"), dict):  # e.g. Gemma 3 with its vision tower
         embeddings = {name: weights[name] for name in weights if "embed_tokens" in name}
         resized["text_config"] = _resize_outputs(settings["text_config"], embeddings)
-    table, vocab_size = find_embedding_table(weights), settings.get("vocab_size")
+    table = find_embedding_table(weights)
+    vocab_size = settings.get("vocab_size")
     if table is not None and isinstance(vocab_size, int):
         if 0 < len(table) - vocab_size <= MAX_ADDED_TOKENS:
             resized["vocab_size"] = len(table)

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-ROW_HEIGHT_IN, MARGIN_HEIGHT_IN = 0.34, 0.9
+ROW_HEIGHT_IN = 0.34
+MARGIN_HEIGHT_IN = 0.9
 STRIP_PLOT_JITTER = 0.26
 LOG_AXIS_MIN_RATIO = 10.0
 """Ratio of the largest to the smallest value above which an axis is logarithmic."""
@@ -305,7 +306,8 @@ def _plot_activation_heatmap(axes: Axes, bar_axes: Axes, site: ActivationHeatmap
     largest = max(map(max, values)) or 1.0
     smallest = min((value for row in values for value in row if value > 0), default=largest)
     vmin = min(max(smallest, largest * MIN_RELATIVE_MAGNITUDE), largest / 10)
-    tokens, channels = site["tokens_per_cell"], site["channels_per_cell"]
+    tokens = site["tokens_per_cell"]
+    channels = site["channels_per_cell"]
     image = axes.imshow(
         [[max(value, vmin) for value in row] for row in values],
         norm=LogNorm(vmin, largest),

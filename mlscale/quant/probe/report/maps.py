@@ -56,12 +56,10 @@ class HeatmapValues:
         format_value: Callable[[float], str],
         details: Mapping[str, str],
     ) -> None:
-        self.by_name, self.scale, self.format_value, self.details = (
-            by_name,
-            scale,
-            format_value,
-            details,
-        )
+        self.by_name = by_name
+        self.scale = scale
+        self.format_value = format_value
+        self.details = details
 
     def level(self, name: str) -> float | None:
         """Return a layer's color level in [0, 1], or None if the layer was not measured."""
@@ -165,7 +163,10 @@ def collect_sqnr_values(
     return {row["name"]: row[key][scheme] for row in rows if scheme in row[key]}
 
 
-ROW_HEIGHT_IN, COLUMN_WIDTH_IN, MARGIN_HEIGHT_IN, LABEL_WIDTH_IN = 0.2, 0.42, 1.1, 2.6
+ROW_HEIGHT_IN = 0.2
+COLUMN_WIDTH_IN = 0.42
+MARGIN_HEIGHT_IN = 1.1
+LABEL_WIDTH_IN = 2.6
 CHAR_WIDTH_IN = 0.075
 MAX_LABEL_CHARS = 34
 MISSING_CELL_COLOR = "#f0f0f0"

@@ -131,7 +131,8 @@ def _build_model_sections(
 def _build_heatmap_section(
     run: Run, rows: Sequence[LayerRow], protocol: Mapping[str, Any]
 ) -> list[Section]:
-    scheme, names = str(protocol.get(PRIMARY_SCHEME_KEY, "w8a8")), [row["name"] for row in rows]
+    scheme = str(protocol.get(PRIMARY_SCHEME_KEY, "w8a8"))
+    names = [row["name"] for row in rows]
     tooltips = {
         row["name"]: format_layer_tooltip(row, num_rows=len(rows), protocol=protocol)
         for row in rows
@@ -273,7 +274,8 @@ def build_coverage_section(table: ProbeCoverageTable | None) -> list[Section]:
 
 def build_reproduction_section(run: Run, protocol: Mapping[str, Any]) -> Section:
     """Build the section with the command, calibration data and versions behind a result."""
-    config, env = to_dict(run.config), environment.describe_environment()
+    config = to_dict(run.config)
+    env = environment.describe_environment()
     text = protocol.get("text")
     facts = {
         "command": env["command"],

@@ -43,7 +43,8 @@ def describe_recommendation(
         name: math.inf if row["error"] is None else row["error"]
         for name, row in table["models"].items()
     }
-    plain, recommended = errors.pop("w8a8"), errors.pop("recommended")
+    plain = errors.pop("w8a8")
+    recommended = errors.pop("recommended")
     is_sufficient = plain <= table["acceptable_error"]
     layers = f"{format_count(len(table['keep']), 'layer')} in 16 bits"
     if is_sufficient:
@@ -90,7 +91,8 @@ def _describe_dominant_layer(rows: Sequence[LayerRow], kept: Container[str]) -> 
 
 
 def _describe_omissions(tables: Mapping[str, Any], protocol: Mapping[str, Any]) -> dict[str, str]:
-    coverage, facts = tables["coverage"], {}
+    coverage = tables["coverage"]
+    facts = {}
     omitted = [
         f"{row['reason']} ({format_compact(row['weights'])} weights: "
         f"{format_name_list(row['names'], 1)})"

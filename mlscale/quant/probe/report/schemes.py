@@ -298,5 +298,6 @@ def _summarize_scheme(rows: Sequence[Mapping[str, Any]], scheme: str, key: str) 
     values = [value for row in rows if (value := row[key].get(scheme)) is not None]
     if not values:
         return (scheme, None, None, None, None, 0)
-    median, mean = statistics.median(values), statistics.fmean(values)
+    median = statistics.median(values)
+    mean = statistics.fmean(values)
     return (scheme, min(values), median, mean, max(values), len(values))

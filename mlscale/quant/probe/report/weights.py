@@ -43,7 +43,8 @@ NUM_LOWEST_SQNR_WEIGHTS = 10
 
 def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
     """Build the sections of a weights-only probe report."""
-    rows, gains = _sort_and_shorten(tables["weights"]), tables.get("gains") or []
+    rows = _sort_and_shorten(tables["weights"])
+    gains = tables.get("gains") or []
     full_table = _build_weights_table(
         rows, f"All {len(rows)} weight matrices. A dash means no error."
     )

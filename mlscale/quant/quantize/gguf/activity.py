@@ -18,10 +18,8 @@ MIN_CALIBRATION_TOKENS, MAX_CALIBRATION_TOKENS = 4096, 131_072
 
 def get_active_expert_fraction(header: GgufHeader) -> float:
     """Return the fraction of the routed experts that each token uses; 1 for a dense model."""
-    num_used, num_experts = (
-        header.get_number("expert_used_count"),
-        header.get_number("expert_count"),
-    )
+    num_used = header.get_number("expert_used_count")
+    num_experts = header.get_number("expert_count")
     return num_used / num_experts if num_used and num_experts else 1.0
 
 
@@ -33,7 +31,8 @@ def count_calibration_tokens(hidden_size: int, active_fraction: float) -> int:
 
 def is_multi_token_prediction(header: GgufHeader, name: str) -> bool:
     """Return whether a tensor belongs to the extra blocks for speculative decoding."""
-    block, num_blocks = BLOCK_NAME_PATTERN.match(name), header.get_number("block_count")
+    block = BLOCK_NAME_PATTERN.match(name)
+    num_blocks = header.get_number("block_count")
     first = num_blocks - header.get_number("nextn_predict_layers")
     return block is not None and first <= int(block[1]) < num_blocks
 

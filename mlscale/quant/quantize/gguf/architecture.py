@@ -175,7 +175,8 @@ def _check_gpt2(config: Any) -> list[str]:
 
 
 def _check_rope(config: Any) -> None:
-    rope, rope_type = config.rope_parameters, _get_rope_type(config)
+    rope = config.rope_parameters
+    rope_type = _get_rope_type(config)
     if rope.get("partial_rotary_factor") not in (None, 1):
         raise _unsupported_setting_error(f"partial_rotary_factor={rope['partial_rotary_factor']}")
     if rope_type == "yarn":

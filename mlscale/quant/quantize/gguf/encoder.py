@@ -74,8 +74,11 @@ class GgufEncoder:
         progress: ProgressCounter,
         run: Run,
     ) -> None:
-        self.config, self.prober, self.layout = config, prober, layout
-        self.progress, self.run = progress, run
+        self.config = config
+        self.prober = prober
+        self.layout = layout
+        self.progress = progress
+        self.run = run
         self._steps = StepStore(store, layout.matrices, run)
         self._gradients: GradientStatistics | None = None
         self.inputs: dict[Piece, CalibrationInputs] = {}
@@ -87,7 +90,8 @@ class GgufEncoder:
             UserError: `--reuse-errors` does not match.
             WorkFailed: The statistics are not finite, or the disk is full.
         """
-        errors, device = None, self.prober.device
+        errors = None
+        device = self.prober.device
         if self.config.reuse_errors is not None:
             errors = TensorErrors.load(self.config.reuse_errors, fingerprint, device)
         elif self.run.path is not None:  # a resumed run
@@ -131,7 +135,8 @@ class GgufEncoder:
         for matrix, type_name in quantized.items():
             for piece in matrix.pieces:
                 tensors, inputs = self._steps.load((piece, type_name))
-                packed[piece], self.inputs[piece] = tensors["rows"], inputs or "own"
+                packed[piece] = tensors["rows"]
+                self.inputs[piece] = inputs or "own"
         return packed
 
     def _find_pending(self, names: Mapping[Matrix, str]) -> dict[Weight, list[tuple[Piece, str]]]:
@@ -143,7 +148,8 @@ class GgufEncoder:
         }
 
     def _get_gradients(self) -> GradientStatistics:
-        step, prober = (None, GRADIENTS_STEP), self.prober
+        step = (None, GRADIENTS_STEP)
+        prober = self.prober
         if self._gradients is None and step in self._steps:
             tensors = self._steps.load(step)[0]
             self._gradients = GradientStatistics.from_state_dict(tensors, prober.device)
@@ -162,7 +168,8 @@ class GgufEncoder:
         matrices = self.layout.quantizable
         pending = self._find_pending(dict.fromkeys(matrices, ERRORS_STEP))
         self.progress.total += sum(map(len, pending.values()))
-        gradients, examples = self._get_gradients(), self.prober.examples
+        gradients = self._get_gradients()
+        examples = self.prober.examples
         num_examples = -(-PREDICTION_TOKENS * examples.num_examples // examples.num_positions)
         examples = examples.split(num_examples)[0]
         self.run.note(f"the prediction of the errors uses {describe_sequences(examples.inputs)}")

@@ -69,12 +69,14 @@ class ExpertInputs:
     @torch.inference_mode()
     def compute_mean(self, linear: LinearRef, sum_II: Tensor | None) -> tuple[Tensor | None, bool]:
         """Return the mean Hessian of an expert's layer if it has any, and whether it borrowed."""
-        count, module = self.counts[linear.name], self._modules.get(linear.name)
+        count = self.counts[linear.name]
+        module = self._modules.get(linear.name)
         own_II = None if sum_II is None else sum_II / count
         samples = [] if module is None else self._samples[module]
         if not samples or count >= samples[0].shape[1]:
             return own_II, False
-        x_TH, inputs = torch.cat(samples), list[Tensor]()
+        x_TH = torch.cat(samples)
+        inputs = list[Tensor]()
         with linear.module.register_forward_pre_hook(lambda _, args: inputs.append(args[0])):
             run_expert(module, int(str(linear.expert).rpartition(".")[2]), x_TH)
         layer_II = inputs[0].T @ inputs[0] / len(x_TH)

@@ -167,7 +167,8 @@ def _round_input(tensor_type: int, _: nn.Module, inputs: tuple[Tensor, ...]) -> 
     """Round a layer's input to its 16-bit type, or to int8 with one scale per block of its type."""
     import gguf
 
-    x, quantization = inputs[0], gguf.GGMLQuantizationType(tensor_type)
+    x = inputs[0]
+    quantization = gguf.GGMLQuantizationType(tensor_type)
     block_size = gguf.GGML_QUANT_SIZES[quantization][0]
     if block_size == 1:
         return x.bfloat16().to(x.dtype) if quantization.name == "BF16" else x

@@ -52,7 +52,8 @@ class Piece:
     @property
     def values(self) -> Tensor:
         """The current values (R, I) as the file arranges them, which may be lazy."""
-        w_OI, rows = self.weight.values, self.rows
+        w_OI = self.weight.values
+        rows = self.rows
         if self.num_transposed:
             return self._transpose(read_rows(w_OI, rows)).to(w_OI.device)
         if self._is_copy and isinstance(rows, range) and rows.step == 1:
@@ -137,7 +138,8 @@ class Matrix:
 
     def to_tensor(self, type_name: str, packed: Mapping[Piece, Tensor]) -> GgufTensor:
         """Assemble the current values, and the encoded rows if the type is a quantized one."""
-        num_rows, rows = math.prod(self.shape[:-1]), None
+        num_rows = math.prod(self.shape[:-1])
+        rows = None
         values = scatter_rows([(piece.positions, piece.values) for piece in self.pieces], num_rows)
         if self.pieces[0] in packed:
             rows = scatter_rows([(item.positions, packed[item]) for item in self.pieces], num_rows)

@@ -60,8 +60,11 @@ class GgufQuantizer:
 
     def __init__(self, encoder: GgufEncoder) -> None:
         self._encoder = encoder
-        self._config, self._prober, self._layout = encoder.config, encoder.prober, encoder.layout
-        self._progress, self._run = encoder.progress, encoder.run
+        self._config = encoder.config
+        self._prober = encoder.prober
+        self._layout = encoder.layout
+        self._progress = encoder.progress
+        self._run = encoder.run
 
     def quantize(
         self,
@@ -80,13 +83,16 @@ class GgufQuantizer:
             UserError: The KL target cannot be reached, or `--reuse-errors` does not match.
             WorkFailed: The model's values are not finite, or the disk is full.
         """
-        config, prober, run = self._config, self._prober, self._run
+        config = self._config
+        prober = self._prober
+        run = self._run
         ReferenceOutput(prober)  # raises an error that names the layer if activations overflow
         run.reporter.note(describe_compute_setup(config.dtype, run.device))
         if config.uses_gptq:
             run.note(prober.examples.source.format_summary())
         self._progress.total += count_pieces(self._layout.matrices)
-        errors, frontier = {}, None
+        errors = {}
+        frontier = None
         if config.has_target:
             errors = self._encoder.get_errors(fingerprint)
             candidates = [list_candidates(item, errors[item]) for item in self._layout.selected]
@@ -144,7 +150,8 @@ class GgufQuantizer:
         def measure_kl(index: int) -> float:
             types = dict.fromkeys(self._layout.matrices, "F16") | get_types(index)
             self._progress.total += count_pieces(types)
-            packed, kl = self._encoder.encode(types), KLDivergenceAccumulator()
+            packed = self._encoder.encode(types)
+            kl = KLDivergenceAccumulator()
             weights = {
                 weight: decode_weight(weight, pieces, packed)
                 for weight, pieces in group_by_weight(types).items()

@@ -44,7 +44,8 @@ def write_report(run: Run, result: Result) -> None:
 
 
 def _describe_file(result: Result) -> dict[str, str]:
-    metrics, row = result.metrics, result.tables["model"]
+    metrics = result.metrics
+    row = result.tables["model"]
     values = {
         "Size": format_bytes(int(metrics["output_bytes"].value or 0)),
         "Read per generated token": format_bytes(int(metrics["bytes_per_token"].value or 0)),
@@ -91,7 +92,8 @@ def build_tensor_table(table: GgufTable) -> SortableTable:
 
 def plot_curve(figure: Figure, result: Result) -> None:
     """Plot the predicted KL divergence against the file size, and mark the written file."""
-    table, row = result.tables["gguf"], result.tables["model"]
+    table = result.tables["gguf"]
+    row = result.tables["model"]
     size_mb = (result.metrics["output_bytes"].value or 0) / 1e6
     min_kl = MIN_PLOTTED_KL_FRACTION * table["predicted_kl"]
     sizes, errors = zip(

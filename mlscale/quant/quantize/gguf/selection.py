@@ -18,15 +18,18 @@ if TYPE_CHECKING:
 
 MAX_KL_SEARCH_ROUNDS = 3
 """Allocations that are encoded and measured for `--target-kl`, unless none has met it yet."""
-KL_SEARCH_AIM, KL_SEARCH_TOLERANCE = 0.92, 0.8
-"""The search aims at the first fraction of the target, and accepts the second."""
+KL_SEARCH_AIM = 0.92
+"""The fraction of the target KL divergence at which the search aims."""
+KL_SEARCH_TOLERANCE = 0.8
+"""The smallest fraction of the target that the search accepts."""
 
 
 def select_uniform_types(matrices: Sequence[Matrix], type_name: str, run: Run) -> dict[Matrix, str]:
     """Give each matrix one type, or else the smallest type with as many bits that fits its rows."""
     if type_name not in BLOCK_TYPES:
         return dict.fromkeys(matrices, type_name)
-    requested, types = BLOCK_TYPES[type_name], {}
+    requested = BLOCK_TYPES[type_name]
+    types = {}
     for matrix in matrices:
         fitting = list_block_types(matrix.shape[-1])
         larger = [item for item in fitting if item.bits_per_weight >= requested.bits_per_weight]
@@ -56,13 +59,16 @@ def search_for_kl(
     Raises:
         UserError: Even the largest allocation exceeds the target.
     """
-    too_small, enough = -1, len(frontier)
-    ratio, num_rounds = 1.0, 0
+    too_small = -1
+    enough = len(frontier)
+    ratio = 1.0
+    num_rounds = 0
     while enough - too_small > 1:
         margin = 2.0 ** max(0, num_rounds + 1 - MAX_KL_SEARCH_ROUNDS)
         index = frontier.find_smallest(KL_SEARCH_AIM * target / (ratio * margin))
         index = min(max(index, too_small + 1), enough - 1)
-        error, predicted = measure(index), float(frontier.errors[index])
+        error = measure(index)
+        predicted = float(frontier.errors[index])
         num_rounds += 1
         too_small, enough = (too_small, index) if error <= target else (index, enough)
         is_close = KL_SEARCH_TOLERANCE * target <= error <= target

@@ -121,8 +121,10 @@ class TokenizerTest:
         `may_omit_eos`.
         """
         for text in self.texts:
-            encoding, actual = self.source.encode(text), encode(text)
-            expected, sequences = [*self.prefix, *encoding.ids], encoding.sequence_ids
+            encoding = self.source.encode(text)
+            actual = encode(text)
+            expected = [*self.prefix, *encoding.ids]
+            sequences = encoding.sequence_ids
             has_only_eos = sequences[-1:] == [None] and sequences[0] is not None
             if actual != expected and not (
                 may_omit_eos and has_only_eos and actual == expected[:-1]

@@ -132,7 +132,8 @@ def compute_gradient_statistics(
 
     linears = [*(item for item in prober.coverage.linears if item.name in sums), head_linear]
     gradients = GradientPass(model, linears, prober.exact_forward, scratch_dir=scratch_dir)
-    batches, num_tokens = select_gradient_batches(prober.examples), 0
+    batches = select_gradient_batches(prober.examples)
+    num_tokens = 0
     with prober.memory.cache_weights(batches), contextlib.ExitStack() as hooks:
         for table in (item for item in weights if item is embedding or item.role == "table"):
             hook = functools.partial(watch_table, table)
@@ -186,7 +187,8 @@ def iter_hessian_factors(
     calibrator = SequentialCalibrator(prober, batches)
     for block in split_into_blocks(prober, linears, uses_hessians=True):
         for part in block.parts:
-            experts, is_last = ExpertInputs(prober.model, part, num_tokens), part is block.parts[-1]
+            experts = ExpertInputs(prober.model, part, num_tokens)
+            is_last = part is block.parts[-1]
             with experts.record():
                 hessians = calibrator.compute_hessians(
                     block.name, part, finishes_block=is_last, get_rows=experts.count_rows

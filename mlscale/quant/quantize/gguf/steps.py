@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.blocks import BlockStore
     from mlscale.quant.quantize.gguf.matrices import Matrix, Piece
 
-GRADIENTS_STEP, ERRORS_STEP = "gradients", "errors"
+GRADIENTS_STEP = "gradients"
+ERRORS_STEP = "errors"
 Step = tuple["Piece | None", str]
 """A piece and either a type name or `ERRORS_STEP`, or None and `GRADIENTS_STEP`."""
 
@@ -33,7 +34,8 @@ class StepStore:
         steps: list[Step] = [(None, GRADIENTS_STEP)]
         pieces = [piece for matrix in matrices for piece in matrix.pieces]
         steps += [(piece, name) for piece in pieces for name in (ERRORS_STEP, *BLOCK_TYPES)]
-        self._store, self._indices = store, {step: index for index, step in enumerate(steps)}
+        self._store = store
+        self._indices = {step: index for index, step in enumerate(steps)}
         self._results: dict[Step, tuple[dict[str, Tensor], Any]] = {}
         if store is not None and store.begin(["gguf", *BLOCK_TYPES]):
             run.note("discarded unfinished work that is incomplete or had other inputs or options")

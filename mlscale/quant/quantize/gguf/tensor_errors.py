@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.gguf.matrices import Piece
     from mlscale.quant.schemes.gptq import HessianFactor
 
-NUM_SAMPLED_ROWS, NUM_SAMPLED_EXPERT_ROWS = 64, 16
+NUM_SAMPLED_ROWS = 64
+NUM_SAMPLED_EXPERT_ROWS = 16
 UNMEASURED_TYPE = "Q8_0"
 """The only quantized type for a layer whose effect on the output is unknown."""
 
@@ -81,7 +82,8 @@ class TensorErrors:
         try:
             tensors, metadata = read_safetensors_lazily(path)
             gradients = GradientStatistics.from_state_dict(tensors, device)
-            errors, is_same = json.loads(metadata["errors"]), metadata["fingerprint"] == fingerprint
+            errors = json.loads(metadata["errors"])
+            is_same = metadata["fingerprint"] == fingerprint
         except (AttributeError, LookupError, OSError, TypeError, ValueError):
             raise UserError(f"cannot read {path}", "remove --reuse-errors") from None
         if not is_same:
@@ -150,7 +152,8 @@ def predict_matrix_errors(
     w_OI = w_OI if is_large else materialize(w_OI)
     energy_O = torch.cat([chunk.square().sum(1) for chunk in iter_chunks(w_OI)]).cpu().double()
     cumulative_O = (energy_O * row_weights_O.cpu()).cumsum(0)
-    block_types, total = list_block_types(w_OI.shape[1]), float(cumulative_O[-1])
+    block_types = list_block_types(w_OI.shape[1])
+    total = float(cumulative_O[-1])
     if not total > 0:
         return {block_type.name: 0.0 for block_type in block_types}
     quantiles_R = (torch.arange(num_rows, dtype=torch.float64) + 0.5) / num_rows

@@ -129,7 +129,8 @@ def fake_quantize_gguf_weights(
         input features is not a multiple of the block size.
     """
     type_name = GGUF_TENSOR_TYPES[scheme]
-    replaced, skipped = [], []
+    replaced = []
+    skipped = []
     for index, linear in enumerate(linears):
         on_progress(linear.name)
         w_OI = linear.weight
@@ -204,7 +205,8 @@ def list_gguf_tensors(
     matrices: Mapping[str, StoredMatrix] | None = None,
 ) -> list[GgufTensor]:
     """List the tensors of a model's GGUF file in order, without reading any weight."""
-    architecture, quantized = GGUF_ARCHITECTURES[model.config.model_type], set(quantized)
+    architecture = GGUF_ARCHITECTURES[model.config.model_type]
+    quantized = set(quantized)
     tensors = []
     if (rope_factors := compute_rope_factors(model)) is not None:
         tensors.append(GgufTensor(ROPE_FACTORS_TENSOR, rope_factors, "F32"))
@@ -233,7 +235,8 @@ def map_tensor_names(model: Any) -> dict[str, str]:
     Raises:
         UserError: A parameter has no counterpart in llama.cpp.
     """
-    config, embedding = model.config, model.get_input_embeddings().weight
+    config = model.config
+    embedding = model.get_input_embeddings().weight
     names = [
         name
         for name, param in model.named_parameters(remove_duplicate=False)

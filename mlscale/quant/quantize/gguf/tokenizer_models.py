@@ -117,7 +117,8 @@ def _get_merges(model: Mapping[str, Any]) -> list[BpeMerge]:
 
 def _apply_merges(token: str, ranks: Mapping[BpeMerge, int]) -> tuple[list[str], int]:
     """Run BPE on a string. Return its symbols and the rank of the last merge (-1 if none)."""
-    symbols, rank = list(token), -1
+    symbols = list(token)
+    rank = -1
     while candidates := [
         (ranks[pair], index) for index, pair in enumerate(pairwise(symbols)) if pair in ranks
     ]:

@@ -120,7 +120,8 @@ def verify_gguf(
     path = (directory / GGUF_FILE_NAME).absolute()
     is_streamed = has_lazy_tensors(model)
     verification = _verify_tokenizer_and_llama_cpp(path, model, tokenizer, is_streamed=is_streamed)
-    loaders, checks = list(verification.loaders), list(verification.checks)
+    loaders = list(verification.loaders)
+    checks = list(verification.checks)
     notes = list(verification.notes)
     relative_error = None
     if is_streamed:
@@ -244,7 +245,8 @@ def _compare_parameters(
     model: Any, reloaded: Any, on_progress: Callable[[int, int, str], None]
 ) -> None:
     """Compare each parameter with the file's, holding at most one layer of either in memory."""
-    params, stored_params = dict(model.named_parameters()), dict(reloaded.named_parameters())
+    params = dict(model.named_parameters())
+    stored_params = dict(reloaded.named_parameters())
     for index, (name, param) in enumerate(params.items()):
         compare_stored_values(name, stored_params.get(name), param)
         on_progress(index + 1, len(params), f"verifying {name}")

@@ -254,7 +254,8 @@ def find_inserted_ids(source: Tokenizer, vocab_size: int) -> tuple[int | None, i
     positions = [index for index, sequence in enumerate(encoding.sequence_ids) if sequence == 0]
     if not positions:
         raise make_unsupported_tokenizer_error("it encodes the text 'a test' as no tokens")
-    prefix, suffix = encoding.ids[: positions[0]], encoding.ids[positions[-1] + 1 :]
+    prefix = encoding.ids[: positions[0]]
+    suffix = encoding.ids[positions[-1] + 1 :]
     if len(prefix) > 1 or len(suffix) > 1:
         raise make_unsupported_tokenizer_error(
             "it inserts more than one token before or after the text"

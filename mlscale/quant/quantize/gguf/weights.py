@@ -72,7 +72,8 @@ class Weight:
 
     def overwrite(self, values_OI: Tensor) -> float:
         """Replace the weight for good, and return the SQNR of the new values in dB."""
-        weight, sqnr = self.values, SqnrAccumulator()
+        weight = self.values
+        sqnr = SqnrAccumulator()
         is_lazy = isinstance(weight, LazyTensor)
         values_OI = values_OI if is_lazy else materialize(values_OI)
         for before, after in iter_chunk_pairs(weight, values_OI, str(weight.device)):
@@ -87,8 +88,10 @@ class Weight:
 
 def list_weights(model: Any) -> dict[str, Weight]:
     """Return the linear layers and embeddings of a language model by name, without its routers."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
-    routers, vision = find_routers(model), find_vision_prefixes(model)
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
+    routers = find_routers(model)
+    vision = find_vision_prefixes(model)
     modules = {
         name: module
         for name, module in model.named_modules(remove_duplicate=False)
@@ -98,7 +101,8 @@ def list_weights(model: Any) -> dict[str, Weight]:
     owners: dict[int, dict[str, nn.Module]] = defaultdict(dict)
     for name, module in modules.items():
         owners[module.get_parameter("weight").data_ptr()][name] = module
-    weights, is_tied = {}, head.weight is embedding.weight
+    weights = {}
+    is_tied = head.weight is embedding.weight
     roles: dict[nn.Module, WeightRole] = {embedding: "embedding", head: "head"}
     for name, module in modules.items():
         sharing = owners[module.get_parameter("weight").data_ptr()]

@@ -160,7 +160,8 @@ def write_tensors(
         WorkFailed: The disk is full.
     """
     header = _serialize_header(metadata, tensors, label)
-    num_written, total = 0, sum(tensor.num_bytes for tensor in tensors)
+    num_written = 0
+    total = sum(tensor.num_bytes for tensor in tensors)
     path = directory / GGUF_FILE_NAME
     with translate_write_errors(path):
         directory.mkdir(parents=True, exist_ok=True)
@@ -219,7 +220,8 @@ def _serialize_header(metadata: GgufMetadata, tensors: Sequence[GgufTensor], lab
     writer.add_file_type(gguf.LlamaFileType[f"MOSTLY_{label}"])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     for tensor in tensors:
-        shape, tensor_type = tuple(tensor.values.shape), get_tensor_type(tensor.type_name)
+        shape = tuple(tensor.values.shape)
+        tensor_type = get_tensor_type(tensor.type_name)
         writer.add_tensor_info(
             tensor.name, shape, np.dtype(np.float32), tensor.num_bytes, tensor_type
         )
@@ -234,7 +236,8 @@ def _serialize(writer: Any) -> tuple[tuple[Any, ...], bytes]:
 
     # The writer only takes paths, so the buffer takes the place of the file that it would open.
     buffer: Any = io.BytesIO()
-    writer.fout, writer.state = [buffer], gguf.WriterState.EMPTY
+    writer.fout = [buffer]
+    writer.state = gguf.WriterState.EMPTY
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_ti_data_to_file()

@@ -63,7 +63,8 @@ def search_scales(w_IO: Tensor, importance_I: Tensor, block_type: BlockType) -> 
         importance_I: (I,) positive weight of each input feature's squared error.
         block_type: The type to search scales for.
     """
-    num_rows, num_features = w_IO.shape[1], len(w_IO)
+    num_rows = w_IO.shape[1]
+    num_features = len(w_IO)
     if w_IO.is_cpu:
         num_rows = min(num_rows, CPU_TILE_ROWS)
         num_features = block_type.block_size * (CPU_TILE_NUMEL // num_rows // block_type.block_size)
@@ -109,7 +110,8 @@ def _fit_without_offset(
     w_GSO: Tensor, importance_G1S: Tensor, block_type: BlockType
 ) -> tuple[Tensor, Tensor]:
     """Map the peak of each group near the lowest level, which has the largest magnitude."""
-    lowest, step = block_type.levels[0], block_type.levels[1] - block_type.levels[0]
+    lowest = block_type.levels[0]
+    step = block_type.levels[1] - block_type.levels[0]
     inverse_peak_G1O = invert_scales(_find_peak(w_GSO))[:, None]
     targets = [lowest + step * shift for shift in PEAK_SHIFTS]
     if not isinstance(block_type.levels, range):  # mirrored levels form a different grid
@@ -126,8 +128,10 @@ def fit_scales(
     round_: Callable[[Tensor], Tensor],
 ) -> Tensor:
     """Round with each trial's inverse scales (G, 1, O), and return the best fitted scales."""
-    levels_GSO, products_GSO = torch.empty_like(w_GSO), torch.empty_like(w_GSO)
-    cross, energy = [], []
+    levels_GSO = torch.empty_like(w_GSO)
+    products_GSO = torch.empty_like(w_GSO)
+    cross = []
+    energy = []
     for inverse_G1O in inverses:
         round_(torch.mul(w_GSO, inverse_G1O, out=levels_GSO))
         cross.append(importance_G1S @ torch.mul(levels_GSO, w_GSO, out=products_GSO))
@@ -143,13 +147,17 @@ def _fit_with_offset(
 ) -> tuple[Tensor, Tensor]:
     """Map the minimum and maximum of each group near the lowest and the highest level."""
     is_offset_negative = block_type.multipliers is not None  # the multipliers are unsigned
-    min_G1O, mean_G1O = w_GSO.amin(1, keepdim=True), importance_G1S @ w_GSO
+    min_G1O = w_GSO.amin(1, keepdim=True)
+    mean_G1O = importance_G1S @ w_GSO
     if is_offset_negative:
         min_G1O.clamp_(max=0)
     unit_GSO = (w_GSO - min_G1O).mul_(invert_scales(w_GSO.amax(1, keepdim=True) - min_G1O))
     centered_GSO = w_GSO - mean_G1O
-    levels_GSO, products_GSO = torch.empty_like(w_GSO), torch.empty_like(w_GSO)
-    means, cross, energy = [], [], []
+    levels_GSO = torch.empty_like(w_GSO)
+    products_GSO = torch.empty_like(w_GSO)
+    means = []
+    cross = []
+    energy = []
     for low, high in itertools.product(END_SHIFTS, repeat=2):
         span = block_type.levels[-1] - low - high
         block_type.round_(torch.mul(unit_GSO, span, out=levels_GSO).add_(low))

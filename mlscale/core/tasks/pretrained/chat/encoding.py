@@ -58,7 +58,9 @@ class RecordEncoder:
     """
 
     def __init__(self, tokenizer: Any, today: date, *, train_on_all: bool = False) -> None:
-        self.tokenizer, self.today, self.train_on_all = tokenizer, today, train_on_all
+        self.tokenizer = tokenizer
+        self.today = today
+        self.train_on_all = train_on_all
         self.findings: Counter[str] = Counter()
         self._added_tokens: dict[str, int] = tokenizer.get_added_vocab()
         self._control_ids = {index for token, index in self._added_tokens.items() if token.strip()}
@@ -71,7 +73,8 @@ class RecordEncoder:
             UserError: The tokenizer has no chat template or end token, the template fails, or the
                 assistant's turns cannot be located.
         """
-        completions, chats = {}, {}
+        completions = {}
+        chats = {}
         for index, record in enumerate(records):
             if isinstance(record, Conversation) and self.tokenizer.chat_template:
                 with _name_conversation(record):
@@ -231,7 +234,8 @@ class RecordEncoder:
         self, encoding: Any, input_ids: list[int], text: str, span: Span
     ) -> tuple[int, int]:
         """Return the range of the tokens that overlap a span."""
-        indices, get_span = range(len(input_ids)), encoding.token_to_chars
+        indices = range(len(input_ids))
+        get_span = encoding.token_to_chars
         start = bisect.bisect_right(indices, span[0], key=lambda index: get_span(index)[1])
         end = bisect.bisect_left(indices, span[1], key=lambda index: get_span(index)[0])
         # A header's token may absorb the whitespace at either edge of the turn. Phi-3's special
@@ -264,7 +268,8 @@ def _list_omissions(
 ) -> Iterator[str]:
     """Describe the parts of a conversation that its text lacks. `said` has each turn's text."""
     for index, message in enumerate(record.messages):
-        role, content = message["role"], message["content"].strip()
+        role = message["role"]
+        content = message["content"].strip()
         turn = said.get(index, text)
         if content and index not in contents:
             yield f"the chat template drops the content of {role} messages"

@@ -167,7 +167,8 @@ def _choose_splits(dataset: RecordDataset, test_data: str | None) -> tuple[Recor
 
     This updates `dataset` to the files that are used.
     """
-    records, files = dataset.records, dataset.files
+    records = dataset.records
+    files = dataset.files
     test_split = (
         None if test_data else next((name for name in ("test", "dev") if name in records), None)
     )

@@ -41,7 +41,8 @@ class ChatExamples(Dataset[Any]):
     """The examples of one split, which are stored one after another in `stored_P`."""
 
     def __init__(self, stored_P: NDArray[np.int32], lengths: Sequence[int]) -> None:
-        self._stored_P, self._offsets = stored_P, np.cumsum([0, *lengths])
+        self._stored_P = stored_P
+        self._offsets = np.cumsum([0, *lengths])
 
     def __len__(self) -> int:
         """Return the number of examples."""

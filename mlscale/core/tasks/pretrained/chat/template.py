@@ -20,7 +20,8 @@ Span = tuple[int, int]
 
 DATE_DIRECTIVES = (*"aAbBcCdDeFGHIjmMpRSTuUVwWxXyYzZf", "-d", "-m", "-H", "-I")
 GENERATION_MARKER = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
-EXAMPLE_FUNCTION, EXAMPLE_CALL_ID = "probe_function", "probe0001"
+EXAMPLE_FUNCTION = "probe_function"
+EXAMPLE_CALL_ID = "probe0001"
 EXAMPLE_QUESTION: Message = {"role": "user", "content": "ProbeQuestion"}
 EXAMPLE_CALL: Message = {
     "role": "assistant",
@@ -63,7 +64,8 @@ class ChatTemplate:
     """
 
     def __init__(self, source: str, special_tokens: dict[str, Any], *, has_tools: bool) -> None:
-        self._source, self._special_tokens = source, special_tokens
+        self._source = source
+        self._special_tokens = special_tokens
         self._example_tools = [EXAMPLE_TOOL] if has_tools else None
         self.has_markers = GENERATION_MARKER.search(source) is not None
         self._needs_parts = self._needs_json_text = False

@@ -163,7 +163,9 @@ class TurnLocator:
     """
 
     def __init__(self, messages: list[Message], text: str, contents: dict[int, Span]) -> None:
-        self._messages, self._text, self._contents = messages, text, contents
+        self._messages = messages
+        self._text = text
+        self._contents = contents
         self._roles = [message["role"] for message in messages]
         self._context = sorted(
             span for index, span in contents.items() if self._roles[index] != "assistant"

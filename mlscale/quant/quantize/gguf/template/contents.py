@@ -113,13 +113,15 @@ def match_template(
         others = {}
         for name, tensor in stored[block].items():
             if not _may_be_quantized(name, tensor):
-                others[name], copied[name] = tensor, UNQUANTIZED_REASON
+                others[name] = tensor
+                copied[name] = UNQUANTIZED_REASON
             elif matrix := _match_matrix(matcher, name, tensor):
                 matrices[name] = matrix
             elif name in TABLE_ROLES:
                 raise _make_values_error([name])
             else:
-                others[name], copied[name] = tensor, NOT_LINEAR_REASON
+                others[name] = tensor
+                copied[name] = NOT_LINEAR_REASON
         extra, missing = _match_others(model, others, parameters[block], matcher, factors_F)
         if extra := [name for name in extra if not _is_among(others[name], ignored)]:
             raise _make_values_error(extra)
@@ -149,7 +151,8 @@ def _unfuse_experts(model: Any) -> None:
 
 
 def _tie_like_template(model: Any, *, has_head: bool) -> None:
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     if has_head and head.weight is embedding.weight:
         head.weight = copy.deepcopy(embedding.weight)
     elif not has_head and head.weight is not embedding.weight:
@@ -228,7 +231,8 @@ def _is_among(stored: Tensor, candidates: Iterable[Tensor]) -> bool:
 def _is_implied(template: Template, name: str, tensor: Tensor) -> bool:
     """Return whether a parameter needs no tensor: a zero bias, or a block's scalar setting."""
     if tensor.numel() == 1 and (block := LAYER_NAME_PATTERN.match(name)):
-        suffix, index = f".{name.rpartition('.')[2]}", int(block[1])
+        suffix = f".{name.rpartition('.')[2]}"
+        index = int(block[1])
         arrays = (values for key, values in template.header.arrays.items() if key.endswith(suffix))
         return any(values[index : index + 1] == [float(tensor)] for values in arrays)
     return name.endswith("bias") and not any(chunk.any() for chunk in iter_chunks(tensor))

@@ -103,7 +103,8 @@ def _list_part_names(name: str) -> list[str]:
     match = PART_SUFFIX_PATTERN.search(name)
     if match is None or not int(match[1]):
         return [name]
-    stem, count = name[: match.start()], int(match[1])
+    stem = name[: match.start()]
+    count = int(match[1])
     return [f"{stem}-{index + 1:05}-of-{count:05}.gguf" for index in range(count)]
 
 

@@ -106,7 +106,8 @@ class _RowIndex:
         owners_N = np.repeat(np.arange(len(weights)), [len(keys_R) for keys_R in distinct])
         keys_N = np.concatenate(distinct)
         order_N = keys_N.argsort()
-        self._keys_N, self._owners_N = keys_N[order_N], owners_N[order_N]
+        self._keys_N = keys_N[order_N]
+        self._owners_N = owners_N[order_N]
 
     def rank_weights(self, keys_R: Keys) -> Iterator[tuple[Weight, Keys]]:
         """Yield the weights that have any of the hashes: the most first, then in model order."""
@@ -123,7 +124,8 @@ def _pair_equal_keys(first: Keys, second: Keys) -> tuple[Indices, Indices]:
     """Pair the indices of equal hashes, in the order of `first`. Repeated ones pair in order."""
 
     def make_distinct(keys: Keys) -> Keys:
-        order, numbers = keys.argsort(kind="stable"), np.empty_like(keys)
+        order = keys.argsort(kind="stable")
+        numbers = np.empty_like(keys)
         numbers[order] = np.arange(len(keys)) - keys[order].searchsorted(keys[order])
         return keys + numbers
 
@@ -251,7 +253,8 @@ def _is_stored(piece: Piece, stored_RI: Tensor) -> bool:
 
 
 def _iter_row_pairs(piece: Piece, stored_RI: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    values_RI, step = piece.values, max(1, READ_CHUNK_NUMEL // stored_RI.shape[1])
+    values_RI = piece.values
+    step = max(1, READ_CHUNK_NUMEL // stored_RI.shape[1])
     for start in range(0, len(values_RI), step):
         chunk = slice(start, start + step)
         yield materialize(values_RI[chunk]), read_rows(stored_RI, piece.positions[chunk])

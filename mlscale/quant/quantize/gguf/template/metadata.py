@@ -68,7 +68,8 @@ def _check_tokens(header: GgufHeader, tokenizer: Any, num_rows: int) -> None:
     types = dict(enumerate(header.arrays.get("tokenizer.ggml.token_type", ())))
     tokens = {index: token for token, index in tokenizer.get_vocab().items()}
     for index in range(max(num_rows, len(stored))):
-        ours, theirs = tokens.get(index), stored.get(index)
+        ours = tokens.get(index)
+        theirs = stored.get(index)
         if ours == theirs:
             continue
         is_padding = theirs in (None, f"[PAD{index}]") or types.get(index) == TokenType.UNUSED
@@ -125,6 +126,7 @@ def _iter_setting_differences(header: GgufHeader, config: dict[str, Any]) -> Ite
         ours = [value for value in values if isinstance(value, int | float)]
         if key == "rope.scaling.factor":
             is_scaled = any(item.get("rope_type") in ("linear", "yarn") for item in ropes)
-            theirs, ours = theirs or 1, ours if is_scaled else [1]
+            theirs = theirs or 1
+            ours = ours if is_scaled else [1]
         if theirs and ours and not any(math.isclose(theirs, item, rel_tol=1e-5) for item in ours):
             yield f"{key} is {theirs:g}, not {ours[0]:g}"

@@ -44,11 +44,10 @@ def check_score_head(template: Template, model: Any, tokenizer: Any | None) -> N
     Raises:
         UserError: A row is not, or is in no row at all if its label is not a token.
     """
-    stored_LI, head = (
-        materialize(template.tensors[SCORE_HEAD]),
-        model.get_output_embeddings().weight,
-    )
-    header, vocabulary = template.header, tokenizer.get_vocab() if tokenizer else {}
+    stored_LI = materialize(template.tensors[SCORE_HEAD])
+    head = model.get_output_embeddings().weight
+    header = template.header
+    vocabulary = tokenizer.get_vocab() if tokenizer else {}
     labels = dict(
         enumerate(header.arrays.get(f"{header.architecture}.classifier.output_labels", ()))
     )

@@ -58,7 +58,8 @@ if TYPE_CHECKING:
 
 KEY_PREFIX = "tokenizer.ggml."
 STOP_KEYS = ("eos_token_id", "eot_token_id", "eom_token_id")
-LLAMA_CPP_CHECK, STORED_CHECK = "token IDs in llama.cpp", "stored vocabulary"
+LLAMA_CPP_CHECK = "token IDs in llama.cpp"
+STORED_CHECK = "stored vocabulary"
 MAX_TESTED_TOKENS = 256
 """Gemma 3 has thousands of added tokens, and llama.cpp searches the test text for each of them."""
 
@@ -155,7 +156,8 @@ def _add_stop_tokens(
     header: GgufHeader, model: Any, tokenizer: Any
 ) -> tuple[dict[str, Any], list[str]]:
     """Give each stop token that llama.cpp would not recognize one of the unused keys."""
-    tokens, stored = _get(header, "tokens"), [_get(header, key) for key in STOP_KEYS]
+    tokens = _get(header, "tokens")
+    stored = [_get(header, key) for key in STOP_KEYS]
     missing = [
         index
         for index in list_stop_ids(tokenizer, model)
@@ -223,7 +225,8 @@ def _correct_splitting(header: GgufHeader, spec: Mapping[str, Any]) -> dict[str,
 
 
 def _make_test(header: GgufHeader, source: Tokenizer, spec: Mapping[str, Any]) -> TokenizerTest:
-    limits, num_tokens = find_limitations(spec), len(_get(header, "tokens"))
+    limits = find_limitations(spec)
+    num_tokens = len(_get(header, "tokens"))
     # Runs of whitespace, which are added tokens in Gemma, already occur in the other texts
     added = [
         token
@@ -257,7 +260,9 @@ def _compare(header: GgufHeader, test: TokenizerTest) -> _Comparison:
 
 
 def _apply(header: GgufHeader, changes: Mapping[str, Any]) -> GgufHeader:
-    writer, metadata, arrays = make_writer(), dict(header.metadata), dict(header.arrays)
+    writer = make_writer()
+    metadata = dict(header.metadata)
+    arrays = dict(header.arrays)
     add_by_type = {
         bool: writer.add_bool,
         int: writer.add_uint32,

@@ -44,12 +44,15 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.gguf.template.files import Template
 
 MAX_PROMPT_CHARS = 200
-EXPECTED_TEMPLATE_ERROR, MAX_TEMPLATE_ERROR = 0.05, 0.25
-"""Relative logit errors of a template above which it gets a warning, and is rejected."""
+EXPECTED_TEMPLATE_ERROR = 0.05
+"""Relative logit error above which a template gets a warning."""
+MAX_TEMPLATE_ERROR = 0.25
+"""Relative logit error above which a template is rejected."""
 LLAMA_CPP_OVERHEAD_BYTES = 400 * 10**6
 NUM_QUANTIZED_COPIES = 2
 """llama.cpp maps the file, and repacks quantized matrices for the CPU."""
-LOGITS, SCORES = "logits", "reranker scores"
+LOGITS = "logits"
+SCORES = "reranker scores"
 NUM_SCORED_PROMPTS = 16
 
 
@@ -72,7 +75,9 @@ class TemplateVerifier:
         model: Any,
         max_memory: int | None,
     ) -> None:
-        self._template, self._contents, self._model = template, contents, model
+        self._template = template
+        self._contents = contents
+        self._model = model
         self._tokenization = tokenization
         self._max_memory = max_memory
         self._outputs = [] if reranker.lacks_lm_head(template, model) else [LOGITS]
@@ -110,16 +115,19 @@ class TemplateVerifier:
         Raises:
             WorkFailed: llama.cpp rejects the file, or its tensors, token IDs or outputs differ.
         """
-        file, infos = WeightsReader(path), read_gguf_header(path).tensors
+        file = WeightsReader(path)
+        infos = read_gguf_header(path).tensors
         for index, item in enumerate(self._contents.tensors):
             tensor = item.to_tensor("F32", {}) if isinstance(item, Matrix) else item
             stored = open_gguf_tensor(file, infos[tensor.name])
             compare_stored_values(tensor.name, stored, tensor.values)
             on_progress(index + 1, len(infos), f"verifying {tensor.name}")
-        checks, notes = ["stored tensors"], list[str]()
+        checks = ["stored tensors"]
+        notes = list[str]()
         errors: list[float] = []
         skip_reason = ""
-        test, check = self._tokenization.test, self._tokenization.passed_check
+        test = self._tokenization.test
+        check = self._tokenization.passed_check
         try:
             if test is not None and check == LLAMA_CPP_CHECK:
                 compare_llama_cpp_tokens(path.absolute(), test)
