@@ -45,7 +45,8 @@ def summarize_inspection(document: Document) -> Iterator[SummaryBlock]:
     for number, example in enumerate(tables["examples"], 1):
         yield from ("", f"example {number}")
         for name, text in example.items():
-            yield f"  {name}: {text[:MAX_SHOWN_CHARS]!r}" + "..." * (len(text) > MAX_SHOWN_CHARS)
+            ellipsis = "..." if len(text) > MAX_SHOWN_CHARS else ""
+            yield f"  {name}: {text[:MAX_SHOWN_CHARS]!r}{ellipsis}"
 
 
 DATA_INSPECT_COMMAND = Command(

@@ -110,7 +110,7 @@ class BatchSizeBranches:
 
         def report_progress() -> None:
             total = config.branch_seeds * num_sizes * self._length
-            text = label + ", evaluating" * trainer.is_evaluating
+            text = f"{label}, evaluating" if trainer.is_evaluating else label
             self._run.reporter.progress(earlier + trainer.step - self._start, total, text)
 
         with self._make_trainer(multiple) as trainer:

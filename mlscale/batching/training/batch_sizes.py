@@ -59,7 +59,7 @@ def fit_batch_sizes(
     num_examples = len(task.train)
     if batch < micro_batch * (2 if controller.measures else 1):
         smallest = "two micro-batches" if controller.measures else "a micro-batch"
-        reason = "measuring gradient noise requires at least two; " * controller.measures
+        reason = "measuring gradient noise requires at least two; " if controller.measures else ""
         raise UserError(
             f"{flag} {batch} is less than {smallest} of {micro_batch}",
             f"{reason}lower --micro-batch-size or raise {flag}",

@@ -171,10 +171,9 @@ def _resolve_directory(root: Path, *, held_out: bool) -> DatasetFiles:
         kind = "validation or test" if held_out else "training"
         problem = f"several {kind} splits" if groups[first] else f"no {kind} split"
         listed = [group[0] for group in groups[first]] or names
-        raise UserError(
-            f"{root} has {problem}" + f": {describe_files(listed)}" * bool(listed),
-            f"pass the {kind} file itself",
-        )
+        if listed:
+            problem += f": {describe_files(listed)}"
+        raise UserError(f"{root} has {problem}", f"pass the {kind} file itself")
     chosen: dict[SplitName, list[str]] = {"train": groups[first][0]}
     for split in () if held_out else HELD_OUT_SPLITS:
         if group := _match_held_out_split(root, chosen["train"][0], split, groups[split]):

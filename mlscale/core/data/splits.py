@@ -82,7 +82,7 @@ def select_named_splits(
         raise UserError(f"{dataset} has no split {wanted!r}", f"splits: {', '.join(names)}")
     selected: dict[SplitName, str] = {"train": first} if held_out else found
     unused = ", ".join(name for name in names if name not in selected.values())
-    return selected, (f"{dataset}: skipped the splits {unused}",) * bool(unused)
+    return selected, (f"{dataset}: skipped the splits {unused}",) if unused else ()
 
 
 def infer_split(name: str, *, is_strict: bool = False) -> SplitName | None:

@@ -131,7 +131,9 @@ class Capacity:
             yield self._get_gpu_usage(device, [x for x in allocations if x.device == device])
         threads = tuple((x, x.num_copies * (x.num_threads + x.is_process)) for x in allocations)
         yield Usage(threads, self._max_threads, "threads", "thread limit")
-        files = tuple((x, x.num_copies * x.is_process * OPEN_FILES_PER_PROCESS) for x in host)
+        files = tuple(
+            (x, x.num_copies * OPEN_FILES_PER_PROCESS if x.is_process else 0) for x in host
+        )
         yield Usage(files, self._max_open_files, "open files", "ulimit -n")
 
     def _iter_host_memory_usages(self, allocations: Sequence[Allocation]) -> Iterator[Usage]:

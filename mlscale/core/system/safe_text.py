@@ -66,7 +66,8 @@ def escape_csv_cell(value: object) -> object:
     if not isinstance(value, str):
         return value
     begins_like_formula = value.lstrip().startswith(_FORMULA_PREFIXES) and not _is_number(value)
-    return "'" * begins_like_formula + escape_control_chars(value, keep=_CSV_WHITESPACE)
+    prefix = "'" if begins_like_formula else ""
+    return prefix + escape_control_chars(value, keep=_CSV_WHITESPACE)
 
 
 def format_csv_row(cells: Iterable[object]) -> str:

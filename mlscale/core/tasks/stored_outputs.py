@@ -99,7 +99,9 @@ def _join(leaves: list[Any], padding: Padding | None) -> Any:
     if padding is None:
         raise ShapeMismatchError
     sizes_by_dim = list(zip(*(leaf.shape[1:] for leaf in leaves), strict=True))
-    shape = [max(sizes) + padding.extra * (len(set(sizes)) > 1) for sizes in sizes_by_dim]
+    shape = [
+        max(sizes) + padding.extra if len(set(sizes)) > 1 else max(sizes) for sizes in sizes_by_dim
+    ]
     return torch.cat([_pad(leaf, shape, padding.value) for leaf in leaves])
 
 

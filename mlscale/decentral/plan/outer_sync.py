@@ -52,7 +52,7 @@ def _build_row(
     config: PlanConfig, num_ranks: int, inner_steps: int, options: SyncOptions
 ) -> OuterSyncRow:
     is_timed = options.round_seconds is not None
-    latency_s = config.latency_s * (num_ranks > 1)
+    latency_s = config.latency_s if num_ranks > 1 else 0.0
     num_fragments = options.count_fragments(inner_steps)
     shard_size = math.ceil(math.ceil(config.num_params / num_fragments) / num_ranks)
     shard_bytes = ShardFormat.for_size(options.dtype, shard_size).num_bytes

@@ -50,12 +50,21 @@ OUTER_SYNC_COLUMNS = {
 }
 
 
+def _format_sync_options(row: OuterSyncRow) -> str:
+    options: list[str] = [row["dtype"]]
+    if row["overlap"]:
+        options.append("overlap")
+    if row["timed"]:
+        options.append("timed")
+    return ", ".join(options)
+
+
 def build_outer_sync_table(rows: Sequence[OuterSyncRow]) -> SortableTable:
     """Build the table of the options of local and diloco from the rows of one world size."""
     cells: list[dict[str, Any]] = [
         {
             **row,
-            "options": row["dtype"] + ", overlap" * row["overlap"] + ", timed" * row["timed"],
+            "options": _format_sync_options(row),
             "megabytes": row["bytes"] / 1e6,
         }
         for row in rows

@@ -386,5 +386,7 @@ class Interlock:
             self._has_warned_of_growth = True
             route = self._stage.route
             would_help = route.has_head and route.training_loss != index
-            remedy = "pass local_loss_weight=1, or " * (would_help and not self.local_loss_weight)
+            remedy = ""
+            if would_help and not self.local_loss_weight:
+                remedy = "pass local_loss_weight=1, or "
             warnings.warn(f"{message}; {remedy}lower the learning rate", stacklevel=3)

@@ -93,7 +93,9 @@ def _describe_undefined_metrics(task: LabeledDataset) -> Iterator[str]:
             metrics = "F1 scores"
         elif task.kind == "classes" and len(targets := set(task.targets(examples))) == 1:
             lacks_positives = len(task.labels) == 2 and targets != {1}
-            metrics = "Matthews correlations" + " and binary F1 scores" * lacks_positives
+            metrics = "Matthews correlations"
+            if lacks_positives:
+                metrics += " and binary F1 scores"
         if metrics:
             yield (
                 f"{task.name}: all {title} examples have the same label, so their {metrics} are "

@@ -140,7 +140,7 @@ def _count_truncated(
     return replace(
         task,
         source=replace(task.source, usage=usage),
-        split_notes=task.split_notes + (note,) * bool(num_truncated),
+        split_notes=(*task.split_notes, note) if num_truncated else task.split_notes,
     )
 
 

@@ -74,7 +74,8 @@ def name_batch_items(batch: Any, model: nn.Module, notes: list[str]) -> dict[str
     else:
         items = list(batch) if isinstance(batch, tuple | list) else [batch]
         has_mask = len(items) > 1 and _is_padding_mask(items[1], items[0])
-        named = dict(zip([main_key, *[ATTENTION_MASK_KEY] * has_mask], items, strict=False))
+        item_keys = [main_key, ATTENTION_MASK_KEY] if has_mask else [main_key]
+        named = dict(zip(item_keys, items, strict=False))
         if len(items) > 1:
             notes.append(
                 f"the {len(items)} items of each batch are read as ({', '.join(named)}"

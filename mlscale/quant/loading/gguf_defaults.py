@@ -93,4 +93,4 @@ def _list_pooling_modes(config: Mapping[str, Any]) -> list[str]:
         flags = {"pooling_mode_mean_tokens": True, **config}
         modes = [key.removeprefix(prefix) for key in flags if key.startswith(prefix) and flags[key]]
     omits_prompt = config.get("include_prompt") is False and modes != ["lasttoken"]
-    return modes + ["pooling without the prompt"] * omits_prompt
+    return [*modes, "pooling without the prompt"] if omits_prompt else modes

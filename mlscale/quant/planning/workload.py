@@ -147,10 +147,12 @@ class ModelSize:
         layer = max(NUM_WEIGHT_COPIES * self.largest_layer, self.largest_table)
         tokens = workload.batch_tokens
         activations = tokens * NUM_ACTIVATION_COPIES * self.widest_layer
+        gradient_tokens = min(tokens, MAX_GRADIENT_SEQ_LEN) if workload.uses_gradients else 0
+        verification_tokens = min(tokens, MAX_VERIFICATION_TOKENS) if workload.exports else 0
         logit_tokens = max(
             NUM_LOGIT_COPIES * workload.logit_tokens,
-            workload.uses_gradients * NUM_GRADIENT_LOGIT_COPIES * min(tokens, MAX_GRADIENT_SEQ_LEN),
-            workload.exports * NUM_VERIFICATION_LOGIT_COPIES * min(tokens, MAX_VERIFICATION_TOKENS),
+            NUM_GRADIENT_LOGIT_COPIES * gradient_tokens,
+            NUM_VERIFICATION_LOGIT_COPIES * verification_tokens,
         )
         logits = (logit_tokens + workload.cached_logit_tokens) * self.vocab_size
         cached = workload.cached_tokens * self.hidden_size
@@ -158,8 +160,9 @@ class ModelSize:
         return FLOAT32_BYTES * num_values + self._estimate_part_bytes(workload)
 
     def _estimate_part_bytes(self, workload: Workload) -> int:
-        hessian_bytes = workload.uses_hessians * FLOAT32_BYTES * self.block_hessians
-        return min(MAX_PART_BYTES, workload.exports * self.block_weights + hessian_bytes)
+        hessian_bytes = FLOAT32_BYTES * self.block_hessians if workload.uses_hessians else 0
+        export_bytes = self.block_weights if workload.exports else 0
+        return min(MAX_PART_BYTES, export_bytes + hessian_bytes)
 
     def estimate_resident_bytes(self, workload: Workload) -> int:
         """Estimate the additional memory if the weights and saved activations are not on disk."""

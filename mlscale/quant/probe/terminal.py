@@ -131,8 +131,9 @@ def _summarize_outliers(tables: dict[str, Any]) -> Iterator[SummaryBlock]:
         largest = max(massive, key=lambda row: abs(row["value"]))
         features = list(dict.fromkeys(str(row["feature"]) for row in massive))
         sites = len({row["site"] for row in massive})
+        noun = "features" if len(features) > 1 else "feature"
         yield (
-            f"massive activations: feature{'s' * (len(features) > 1)} "
+            f"massive activations: {noun} "
             f"{format_name_list(features, MAX_LISTED_NAMES)} "
             f"in {format_count(sites, 'block')}, up to {abs(largest['value']):,.0f} "
             f"({largest['times_median']:,.0f}x median)"

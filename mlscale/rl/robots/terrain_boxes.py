@@ -150,7 +150,7 @@ def _arrange_foot_boxes(heights: Sequence[int], preferred_axis: int) -> Floats:
         )
         is_duplicate = (heights[index], shift) in used
         used.add((heights[index], shift))
-        shifts_Q3[index] = [*shift, -UNUSED_BOX_DEPTH_M * is_duplicate]
+        shifts_Q3[index] = [*shift, -UNUSED_BOX_DEPTH_M if is_duplicate else 0.0]
     return shifts_Q3
 
 

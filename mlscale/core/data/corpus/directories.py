@@ -102,8 +102,9 @@ def _list_directory(root: Path, column: str, split: CorpusSplit) -> CorpusListin
     readable = [name for name in entries if roles[name] == wanted]
     skipped = [name for name in entries if roles[name] != wanted]
     if not readable:
+        other_files = f", only {describe_files(skipped)}" if skipped else ""
         raise UserError(
-            f"{root} has no text files" + f", only {describe_files(skipped)}" * bool(skipped),
+            f"{root} has no text files{other_files}",
             f"expected {', '.join(sorted(DIRECTORY_TEXT_SUFFIXES))}, or JSON Lines with the "
             f"column {column!r}; pass other tables by name, and extract archives",
         )
@@ -123,11 +124,10 @@ def _list_directory(root: Path, column: str, split: CorpusSplit) -> CorpusListin
             has_other_suffixes |= DIRECTORY_TEXT_SUFFIXES.isdisjoint(suffixes)
     track_input(root, () if has_other_suffixes else DIRECTORY_TEXT_SUFFIXES)
     if skipped:
-        has_tables = any(get_content_suffix(root / name) in NAMED_ONLY_SUFFIXES for name in skipped)
-        listing.notes.append(
-            f"{root}: skipped {describe_files(skipped)}"
-            + "; CSV, TSV and Excel tables are read only if passed by name" * has_tables
-        )
+        note = f"{root}: skipped {describe_files(skipped)}"
+        if any(get_content_suffix(root / name) in NAMED_ONLY_SUFFIXES for name in skipped):
+            note += "; CSV, TSV and Excel tables are read only if passed by name"
+        listing.notes.append(note)
     return listing
 
 
@@ -145,7 +145,7 @@ def select_split_files(
     all_held_out = {name for group in held_out.values() for name in group}
     if split == "all":
         note = f"{root}: including the held-out {describe_files(sorted(all_held_out))}"
-        return names, [note] * bool(held_out)
+        return names, [note] if held_out else []
     if not held_out:
         if split == "held_out" and all(
             infer_split(name, is_strict=True) == "train" for name in names

@@ -79,7 +79,7 @@ def load_conll(path: Path, files: DatasetFiles, label: str | None = None) -> Lab
         splits[split_name] = examples
         for index, file in enumerate(shards):
             shard, file_notes = read_conll(file, label)
-            prefix = f"{index} " * (len(shards) > 1)  # documents are numbered per file
+            prefix = f"{index} " if len(shards) > 1 else ""  # documents are numbered per file
             examples += [replace(item, group=item.group and prefix + item.group) for item in shard]
             notes |= dict.fromkeys(file_notes)
     return make_labeled_dataset(

@@ -110,9 +110,9 @@ def load_class_directories(
                     rows[split_name].append(RawExample(text.strip(), class_dir.name))
     if not rows["train"]:
         raise UserError(f"{split_dirs['train']} has no text files in its class directories")
-    notes = [f"{num_non_utf8:,} files are not valid UTF-8 and were read as Windows-1252"] * bool(
-        num_non_utf8
-    )
+    notes = []
+    if num_non_utf8:
+        notes.append(f"{num_non_utf8:,} files are not valid UTF-8 and were read as Windows-1252")
     if skipped:
         names = sorted(os.path.relpath(file, path) for file in skipped)
         notes.append(f"{path}: skipped {describe_files(names)}; expected CLASS/FILE")

@@ -231,7 +231,8 @@ def _summarize_advice(
     skipped = advice["skip_modules"]
     num_kept = format_count(len(advice["keep"]), "layer")
     is_sqnr_rule = floor_db is not None and advice["target"] is None
-    facts = {f"keep in 16-bit precision{' despite other remedies' * is_sqnr_rule}": num_kept}
+    qualifier = " despite other remedies" if is_sqnr_rule else ""
+    facts = {f"keep in 16-bit precision{qualifier}": num_kept}
     if skipped:
         facts["skip in W8A8 tools"] = (
             f"{format_count(len(skipped), 'module')}: the heads, any MoE routers or unmeasured "

@@ -181,7 +181,7 @@ def plot_aggregate_intervals(
         known = [(y, agent["aggregates"].get(name)) for y, agent in enumerate(agents)]
         _plot_intervals(axes, [(y, aggregate) for y, aggregate in known if aggregate])
         is_better_low = name.endswith("_gap")
-        axes.set_title(title + " \N{DOWNWARDS ARROW}" * is_better_low, fontsize=9)
+        axes.set_title(title + " \N{DOWNWARDS ARROW}" if is_better_low else title, fontsize=9)
         axes.set_yticks(range(len(agents)), [truncate_label(agent["agent"]) for agent in agents])
         axes.set_ylim(len(agents) - 0.4, -0.6)
         hide_axes_frame(axes, grid="x")

@@ -146,7 +146,8 @@ def _get_affine_law(model: MjModel, actuator: int) -> tuple[float, float, float,
     gear = _get_gear(model, actuator)
     gain = model.actuator_gainprm[actuator, 0]
     is_affine = model.actuator_biastype[actuator] == mujoco.mjtBias.mjBIAS_AFFINE
-    offset, position, velocity = model.actuator_biasprm[actuator, :3] * is_affine
+    bias_3 = model.actuator_biasprm[actuator, :3] if is_affine else (0.0, 0.0, 0.0)
+    offset, position, velocity = bias_3
     if model.actuator_gaintype[actuator] == mujoco.mjtGain.mjGAIN_PID:
         gain = -position
     return gear * gain, gear * offset, -position * gear**2, -velocity * gear**2

@@ -251,7 +251,9 @@ def _find_feet(
     def rank(geom: int) -> tuple[bool, float]:
         is_sphere = model.geom_type[geom] == mujoco.mjtGeom.mjGEOM_SPHERE
         bottom = compute_geom_bottom(model, data, geom)
-        return geom not in solid_geoms, bottom - SPHERE_PREFERENCE_M * is_sphere
+        if is_sphere:
+            bottom -= SPHERE_PREFERENCE_M
+        return geom not in solid_geoms, bottom
 
     return [min(shank, key=rank) for shank in shanks]
 
