@@ -67,11 +67,11 @@ def open_run(
     Example:
         >>> from pathlib import Path
         >>> from mlscale.core.runs import open_run
-        >>> from mlscale.rl.atari import evaluate
+        >>> from mlscale.rl.atari.evaluate import run as evaluate
         >>> from mlscale.rl.atari.config import EvalConfig
         >>> config = EvalConfig(agent="rainbow", report=False)
         >>> run = open_run("atari.eval", config, out=Path("runs/rainbow"))
-        >>> document = run.finish(evaluate.run(config, run))
+        >>> document = run.finish(evaluate(config, run))
         >>> mlscale.load_result("runs/rainbow").status
         'complete'
     """

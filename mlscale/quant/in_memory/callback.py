@@ -45,6 +45,18 @@ class OutlierMonitorCallback(TrainerCallback):
 
     Raises:
         UserError: An argument is invalid.
+
+    Example:
+        >>> from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+        >>> from mlscale.quant import OutlierMonitorCallback
+        >>> model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_embd=16, n_head=2))
+        >>> data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(100, (32, 4))]
+        >>> args = TrainingArguments("runs/trainer", max_steps=4, use_cpu=True)
+        >>> callback = OutlierMonitorCallback(every=2)
+        >>> output = Trainer(model, args, train_dataset=data, callbacks=[callback]).train()
+        {...}
+        >>> [metrics["step"] for metrics in callback.monitor.history]
+        [2, 4]
     """
 
     def __init__(

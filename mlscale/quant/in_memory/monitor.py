@@ -45,14 +45,6 @@ LLM_INT8_RULE = "6.0"
 class OutlierMonitor:
     """Measures the outlier metrics of `quant probe` every few steps, without changing training.
 
-    Example:
-        monitor = OutlierMonitor(model, every=500)
-        for batch in loader:
-            ...
-            optimizer.step()
-            if metrics := monitor.step(batch):
-                print(metrics["outliers/max_abs"])
-
     Args:
         model: Model that is being trained, as for `probe_model`.
         every: Number of steps between measurements.
@@ -69,6 +61,17 @@ class OutlierMonitor:
 
     Raises:
         UserError: An argument is invalid, or the model is not supported.
+
+    Example:
+        >>> from mlscale.quant import OutlierMonitor
+        >>> model = nn.Sequential(nn.Linear(4, 2))
+        >>> monitor = OutlierMonitor(model, every=500)
+        >>> batch = torch.tensor([[1.0, -60.0, 2.0, 0.5]])
+        >>> for _ in range(1000):
+        ...     if metrics := monitor.step(batch):  # after optimizer.step()
+        ...         print(monitor.num_steps, metrics["outliers/max_abs"])
+        500 60.0
+        1000 60.0
     """
 
     def __init__(

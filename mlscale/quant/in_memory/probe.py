@@ -69,6 +69,14 @@ def probe_model(
     Raises:
         UserError: An argument is invalid, no layer can be analyzed, or the model fails on a batch.
         WorkFailed: The unquantized model produces non-finite values.
+
+    Example:
+        >>> from transformers import GPT2Config, GPT2LMHeadModel
+        >>> from mlscale.quant import probe_model
+        >>> model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_embd=16, n_head=2))
+        >>> result = probe_model(model, {"input_ids": torch.randint(100, (2, 16))})
+        >>> result.metrics["kl"].value < 0.01  # int8 barely changes a model without outliers
+        True
     """
     check_counts(max_batches=max_batches, max_examples=1 if max_examples is None else max_examples)
     config = ProbeConfig(

@@ -67,6 +67,14 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
 
     Raises:
         UserError: The directory has no quantized model, or its files are corrupt or inconsistent.
+
+    Example:
+        >>> from mlscale.quant import load_quantized
+        >>> ckpt = "sentence-transformers/all-MiniLM-L6-v2"
+        >>> result = mlscale.run("quant.quantize", ckpt=ckpt, num_sequences=2, seq_len=32)
+        >>> model = load_quantized(result.path)
+        >>> model(torch.tensor([[101, 7592, 102]])).last_hidden_state.shape
+        torch.Size([1, 3, 384])
     """
     model = restore_quantized_model(Path(folder))
     keep_freed_memory()

@@ -1,7 +1,24 @@
 """Layouts of score tables.
 
-A long table has one score per row. A wide table has one agent or one game per column. A chart
-exported from Weights & Biases has one run per column. Logs of a single run are read by `logs`.
+These three tables give the same two entries, (dqn, Pong, 16) and (dqn, Breakout, 54):
+
+    Long                A column per agent      A column per game
+    agent,game,score    game,dqn                agent,Pong,Breakout
+    dqn,Pong,16         Pong,16                 dqn,16,54
+    dqn,Breakout,54     Breakout,54
+
+The first has a score column. Without one, game names in the header select the third layout, and
+otherwise a game column selects the second. pandas leaves the header of its index empty, so an
+unnamed first column also counts as a game column.
+
+The files of some tools are recognized first, in this order. `logs` and `dreamer` read most of them.
+
+    Header                              Written by                   A row has
+    r,l,t                               Stable-Baselines3's Monitor  an episode
+    task,method,seed,xs,ys              DreamerV3                    a run's learning curve
+    (an event file)                     TensorBoard                  a step of one run
+    Step,RUN - charts/episodic_return   Weights & Biases' export     a step of each run
+    Wall time,Step,Value                TensorBoard's export         a step of one run
 """
 
 from __future__ import annotations
