@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,8 @@ import numpy as np
 from quant_gptq import SEQ_LEN, format_mean_ratio
 from quant_streaming import run_mlscale
 from text_corpus import read_held_out_texts
+from tiny_inputs import make_scratch_dir, write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.quant.analysis.outputs import QuantizingHandler
@@ -35,7 +38,8 @@ MODELS = (
     "EleutherAI/pythia-160m",
     "google-bert/bert-base-uncased",
 )
-NUM_SEQUENCES, PASSAGE_CHARS = 12, 1000
+NUM_SEQUENCES = 2 if IS_TINY else 12
+PASSAGE_CHARS = 1000
 SQNR_THRESHOLD_DB = 25.0
 
 
@@ -85,7 +89,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--dir", type=Path, required=True, help="Directory for the runs")
     parser.add_argument("--models", default=",".join(MODELS))
-    args = parser.parse_args()
+    args = parse_arguments(
+        parser, dir=make_scratch_dir, models=partial(write_tiny_model, num_hidden_layers=2)
+    )
     args.dir.mkdir(parents=True, exist_ok=True)
     texts, path = read_held_out_texts(args.dir), args.dir / "held_out.txt"
     starts = range(0, NUM_SEQUENCES * PASSAGE_CHARS, PASSAGE_CHARS)

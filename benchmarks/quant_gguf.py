@@ -30,6 +30,8 @@ from typing import TYPE_CHECKING, Any
 
 from measure import alternate, format_ratios, run_command
 from text_corpus import read_held_out_texts, read_package
+from tiny_inputs import make_scratch_dir, write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.quant.calibration.mixed_text import load_mixed_text
 from mlscale.quant.loading.gguf_header import read_gguf_header
@@ -38,8 +40,11 @@ from mlscale.quant.quantize.gguf.activity import count_bytes_per_token
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-SEQ_LEN = 512
-HELD_OUT_CHARS = 8000
+SEQ_LEN = 128 if IS_TINY else 512
+HELD_OUT_CHARS = 1000 if IS_TINY else 8000
+NUM_SPEED_ROUNDS = 1 if IS_TINY else 3
+MAX_KL_ATTEMPTS = 10
+"""On a busy machine, `llama-perplexity` can exit without writing the end of its output."""
 OTHER_LANGUAGES = {
     "German": ("fortunes-de", "usr/share/games/fortunes/de/zitate"),
     "Russian": ("fortunes-ru", "usr/share/games/fortunes/ru/book"),
@@ -98,14 +103,14 @@ def measure_kl(path: Path, source: Path, language: str, directory: Path) -> tupl
             *("--chunks", str(NUM_CHUNKS[language]), "--kl-divergence-base", f"{logits}.tmp"),
         )
         Path(f"{logits}.tmp").rename(logits)
-    output = run_llama_cpp(
-        "llama-perplexity",
-        *("-m", path, "-c", str(SEQ_LEN), "--kl-divergence", "--kl-divergence-base", logits),
-    ).stdout
-    match = re.search(r"Mean +KLD: +(\S+) ± +(\S+)", output)
-    if match is None:
-        sys.exit(f"{output}\nllama-perplexity printed no KL divergence")
-    return float(match[1]), float(match[2])
+    for _ in range(MAX_KL_ATTEMPTS):
+        output = run_llama_cpp(
+            "llama-perplexity",
+            *("-m", path, "-c", str(SEQ_LEN), "--kl-divergence", "--kl-divergence-base", logits),
+        ).stdout
+        if match := re.search(r"Mean +KLD: +(\S+) ± +(\S+)", output):
+            return float(match[1]), float(match[2])
+    sys.exit(f"{output}\nllama-perplexity printed no KL divergence")
 
 
 def measure_generation(path: Path) -> float:
@@ -165,7 +170,7 @@ def compare(model: str, type_name: str, args: argparse.Namespace) -> dict[str, A
     if args.speed:
         commands = {tool: partial(measure_generation, path) for tool, path in files.items()}
         path = directory / f"{type_name}-speed.json"
-        row["tokens_per_s"] = measure_once(path, partial(alternate, commands, 3))
+        row["tokens_per_s"] = measure_once(path, partial(alternate, commands, NUM_SPEED_ROUNDS))
     return row
 
 
@@ -230,7 +235,12 @@ def main() -> None:
     stages.add_argument("--speed", action="store_true", help="Also time generation")
     parser.add_argument("--sequences", type=int, default=32, help="Calibration sequences")
     parser.add_argument("--figure", type=Path, help="Image file to plot the results to")
-    args = parser.parse_args()
+    args = parse_arguments(
+        parser, dir=make_scratch_dir, models=write_tiny_model, types="Q4_K_M,Q4_K_M+", sequences=2
+    )
+    if IS_TINY:
+        args.templates = args.templates or args.dir
+        args.dir /= "tiny"  # a full-size run must not reuse the tiny measurements
     args.dir.mkdir(parents=True, exist_ok=True)
     write_texts(args.dir)
     rows = []

@@ -9,12 +9,17 @@ is also measured with its words shuffled, which keeps its vocabulary but prevent
 from __future__ import annotations
 
 import argparse
+import contextlib
+import sys
 from pathlib import Path
 
 import numpy as np
 import torch
+from tiny_inputs import make_scratch_dir, write_tiny_model, write_tiny_text
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale import load_result
+from mlscale.cli.main import run_command
 from mlscale.core.config import from_dict
 from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import read_run
@@ -28,8 +33,26 @@ from mlscale.quant.quantize.gguf.plan import plan_gguf_export
 from mlscale.quant.quantize.gguf.weights import use_weights
 from mlscale.quant.streaming.rows import read_rows
 
-SEQ_LEN, NUM_SEQUENCES = 512, 2
+SEQ_LEN = 64 if IS_TINY else 512
+NUM_SEQUENCES = 2
 GROUPS = {"all": "", "embedding": "token_embd", "attention": ".attn_", "feed-forward": ".ffn_"}
+
+
+def write_tiny_run() -> Path:
+    """Quantize a random model, with its F16 export as the template, and return the run."""
+    directory = make_scratch_dir()
+    common = ["quant", "quantize", "--ckpt", write_tiny_model(), "--format", "gguf", "--quiet"]
+    common += ["--seq-len", str(SEQ_LEN), "--device", "cpu"]
+    template = str(directory / "f16/model/model.gguf")
+    runs = {
+        "f16": ["--gguf-type", "F16"],
+        "run": ["--gguf-template", template, "--target-bpw", "5", "--num-sequences", "4"],
+    }
+    for name, options in runs.items():
+        with contextlib.redirect_stdout(sys.stderr):
+            if exit_code := run_command([*common, *options, "--out", str(directory / name)]):
+                sys.exit(exit_code)
+    return directory / "run"
 
 
 @torch.no_grad()
@@ -38,7 +61,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("run", type=Path)
     parser.add_argument("texts", type=Path, nargs="+")
-    args = parser.parse_args()
+    args = parse_arguments(parser, run=write_tiny_run, texts=lambda: [write_tiny_text()])
     config = from_dict(QuantizeConfig, read_run(args.run).config, where=str(args.run))
     run, path = Run("quant.quantize", config), args.run / "model/model.gguf"
     checkpoint = read_checkpoint(config, run)

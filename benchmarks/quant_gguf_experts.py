@@ -20,6 +20,8 @@ from unittest import mock
 
 import torch
 from text_corpus import read_package
+from tiny_inputs import write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.prober import Prober
@@ -36,7 +38,9 @@ from mlscale.quant.schemes import gptq
 from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 from mlscale.quant.schemes.ggml.encode import encode_matrix
 
-SEQ_LEN, NUM_HELD_OUT, SPAN = 512, 2, 32
+SEQ_LEN = 64 if IS_TINY else 512
+NUM_HELD_OUT = 2
+SPAN = 32
 SPANISH = ("fortunes-es", ("usr/share/games/fortunes/es/sabiduria.fortunes",))
 
 
@@ -80,6 +84,11 @@ class RouterWeightedInputs(ExpertInputs):
         super()._sample(module, args, kwargs)
 
 
+def write_tiny_moe() -> Path:
+    """Save a random mixture-of-experts model, and return its directory."""
+    return Path(write_tiny_model("granitemoe", num_local_experts=3, num_experts_per_tok=2))
+
+
 @torch.no_grad()
 def main() -> None:
     """Print the KL divergence of each variant, and its ratio to that of the default."""
@@ -87,7 +96,7 @@ def main() -> None:
     parser.add_argument("--model", type=Path, default="ibm-granite/granite-3.1-1b-a400m-instruct")
     parser.add_argument("--blocks", type=int, default=6)
     parser.add_argument("--sequences", type=int, default=16)
-    args = parser.parse_args()
+    args = parse_arguments(parser, model=write_tiny_moe, blocks=1, sequences=2)
     config = QuantizeConfig(ckpt=args.model, sequences=args.sequences, length=SEQ_LEN)
     checkpoint = read_checkpoint(config, Run("quant.quantize", config))
     unfuse_experts(model := checkpoint.model)

@@ -26,11 +26,13 @@ from typing import Any
 
 import numpy as np
 from measure import Measurement, alternate, format_median_and_range, format_ratios, run_command
+from tiny_inputs import make_scratch_dir, write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments, report_omitted_peer
 
 SEQ_LEN, GROUP_SIZE, BATCH_SIZE = 256, 64, 4
 NUM_CALIBRATION_SEQUENCES, NUM_EVAL_SEQUENCES = 16, 4
 """The defaults of `mlscale quant quantize`."""
-HELD_OUT_SEQUENCES_PER_SOURCE = 21
+HELD_OUT_SEQUENCES_PER_SOURCE = 1 if IS_TINY else 21
 PEER_SETTINGS = ("memoryless_minmax:0.01", "imatrix_mse:0.01", "imatrix_mse:0.1")
 """Observer and damping: the defaults, and the importance-weighted search of its documentation."""
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
@@ -138,12 +140,16 @@ def compare(model: str, args: argparse.Namespace) -> None:
             command += ["--scheme", "gptq", "--text", ids_path, "--device", "cpu", "--out", out]
         return run_command(command, env=ONE_THREAD | {"HF_HUB_OFFLINE": "1"})
 
-    first = {name: run(name) for name in (*PEER_SETTINGS, "mlscale")}
+    peer_settings = PEER_SETTINGS if args.peer else ()
+    first = {name: run(name) for name in (*peer_settings, "mlscale")}
     exports = [args.dir / name / "model" for name in first]
     kl = dict(zip(first, measure_kl(directory, exports, np.concatenate(held_out)), strict=True))
     for name, values in kl.items():
         ratio, cpu_s = format_mean_ratio(kl["mlscale"], values), first[name].cpu_s
         print(f"{model}, {name}: KL {values.mean():.4f}, mlscale / this {ratio}, {cpu_s:.0f} s")
+    if not args.peer:
+        report_omitted_peer("llm-compressor", "pass the Python of its environment with --peer")
+        return
     names = ("mlscale", min(PEER_SETTINGS, key=lambda name: kl[name].mean()))
     later = alternate({name: partial(run, name) for name in names}, args.rounds - 1)
     for key, unit in (("cpu_s", 1), ("peak_bytes", 1e9)):
@@ -166,7 +172,9 @@ def main() -> None:
         "--models", default="HuggingFaceTB/SmolLM2-135M-Instruct,EleutherAI/pythia-160m"
     )
     parser.add_argument("--rounds", type=int, default=3)
-    args = parser.parse_args()
+    args = parse_arguments(
+        parser, peer=None, dir=make_scratch_dir, models=write_tiny_model, rounds=1
+    )
     args.dir.mkdir(parents=True, exist_ok=True)
     for model in args.models.split(","):
         compare(model, args)

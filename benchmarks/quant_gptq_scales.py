@@ -18,6 +18,8 @@ from typing import Any
 
 import numpy as np
 import torch
+from tiny_inputs import write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.output_error import make_output_comparison
@@ -38,7 +40,7 @@ REFERENCE_MODELS = (
     "google-bert/bert-base-uncased",
     "google/vit-base-patch16-224",
 )
-NUM_RESAMPLES = 10_000
+NUM_RESAMPLES = 100 if IS_TINY else 10_000
 
 
 class Experiment:
@@ -116,7 +118,7 @@ def main() -> None:
     parser.add_argument("--examples", type=int, default=32, help="Number of held-out examples")
     parser.add_argument("--calibration-sets", type=int, default=1)
     parser.add_argument("--audio", type=Path, help="WAV files to use instead of synthetic tones")
-    args = parser.parse_args()
+    args = parse_arguments(parser, models=write_tiny_model, examples=2)
     for model in args.models.split(","):
         config = QuantizeConfig(ckpt=Path(model), audio=args.audio)
         experiment = Experiment(config, args.examples, args.calibration_sets)

@@ -33,6 +33,7 @@ from importlib.util import find_spec
 from typing import Any, TypeAlias
 
 import torch
+from tiny_mode import IS_TINY, parse_arguments, report_omitted_peer
 from torch import Tensor, nn
 
 from mlscale.core.data.hub_models import resolve_model_path
@@ -94,6 +95,8 @@ def make_implementations(num_tokens: int, num_in: int, num_out: int) -> dict[str
     layers["quantize_dynamic"] = lambda: dynamic(x)
     if find_spec("torchao"):
         layers["torchao, eager"] = make_torchao_layer(float_layer, x)
+    elif IS_TINY:
+        report_omitted_peer("torchao", "it is not installed")
     return layers
 
 
@@ -184,7 +187,7 @@ def main() -> None:
     parser.add_argument("--models", default="", help="comma-separated checkpoints to time instead")
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--clock", choices=CLOCKS, default="cpu")
-    arguments = parser.parse_args()
+    arguments = parse_arguments(parser, shapes="32x64x64", rounds=2)
     if arguments.rounds < 2:
         parser.error("--rounds must be at least 2 to compute quartiles")
     warnings.simplefilter("ignore")  # quantize_dynamic is deprecated

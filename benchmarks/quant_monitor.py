@@ -20,6 +20,7 @@ import statistics
 
 import torch
 from measure import format_median_and_range, measure_cpu_seconds
+from tiny_mode import parse_arguments
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.quant import OutlierMonitor
@@ -113,15 +114,16 @@ def main() -> None:
     parser.add_argument("--sizes", nargs="+", choices=SIZES, default=["tiny", "small"])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--end-to-end", action="store_true")
-    args = parser.parse_args()
+    args = parse_arguments(parser, sizes=["tiny"], rounds=1)
     torch.set_num_threads(1)
     columns = [
         "training step, ms",
         "measurement, ms",
         "other steps, µs",
         f"overhead at every={DEFAULT_INTERVAL}, median (min to max)",
-        *["end to end"] * args.end_to_end,
     ]
+    if args.end_to_end:
+        columns.append("end to end")
     print(f"| model | {' | '.join(columns)} |\n| --- |{' ---: |' * len(columns)}")
     for size in args.sizes:
         benchmark_size(size, args.rounds, end_to_end=args.end_to_end)

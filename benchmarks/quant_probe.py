@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING
 
 import torch
 from measure import format_median_and_range, format_ratios, measure_cpu_seconds
+from tiny_inputs import write_tiny_model
+from tiny_mode import parse_arguments
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.resources.allocator import (
@@ -127,7 +129,9 @@ def main() -> None:
     parser.add_argument("--sequences", type=int, default=8)
     parser.add_argument("--length", type=int, default=256)
     parser.add_argument("--full", action="store_true")
-    args = parser.parse_args()
+    args = parse_arguments(
+        parser, checkpoints=lambda: [Path(write_tiny_model())], rounds=1, sequences=2, length=32
+    )
     torch.set_num_threads(1)
     for checkpoint in args.checkpoints:
         benchmark_checkpoint(

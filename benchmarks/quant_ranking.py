@@ -36,6 +36,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
+from tiny_inputs import write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments
 from torch.nn import functional as F
 
 from mlscale.core.data.hub_models import resolve_model_path
@@ -61,7 +63,7 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.linears import LinearRef
 
-NUM_BOOTSTRAP_RESAMPLES = 2_000
+NUM_BOOTSTRAP_RESAMPLES = 20 if IS_TINY else 2_000
 HIDDEN_STATES_KIND = "hidden states"
 SQNR_SCORE = "output SQNR, negative"
 INPUT_STATISTICS = (
@@ -259,6 +261,8 @@ class BootstrapCorrelation(NamedTuple):
         value, draws = self
         if other is not None:
             value, draws = value - other.value, draws - other.draws
+        if math.isnan(value):
+            return "undefined"  # the score is the same for all layers
         low, high = np.nanpercentile(draws, [2.5, 97.5])
         return f"{value:.3f} ({low:.3f} to {high:.3f})"
 
@@ -337,7 +341,9 @@ def main() -> None:
     parser.add_argument("--length", type=int, default=256)
     parser.add_argument("--keep")
     parser.add_argument("--most-s", type=float, default=math.inf)
-    args = parser.parse_args()
+    args = parse_arguments(
+        parser, checkpoints=lambda: [write_tiny_model()], seen=2, unseen=2, length=32
+    )
     torch.set_num_threads(1)
     for argument in args.checkpoints:
         checkpoint, _, text = argument.partition("=")

@@ -8,12 +8,14 @@ with -1.
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import re
-import sys
 from pathlib import Path
 
 import numpy as np
+from tiny_inputs import make_scratch_dir
+from tiny_mode import parse_arguments
 
 ACIDS = (
     "CC(=O){}", "CCC(=O){}", "CC(C)C(=O){}", "c1ccccc1C(=O){}", "Cc1ccc(C(=O){})cc1",
@@ -57,7 +59,25 @@ def encode_reactions(vocabulary: list[str]) -> np.ndarray:
     return table
 
 
-if __name__ == "__main__":
-    np.save(
-        sys.argv[2], encode_reactions(Path(sys.argv[1]).read_text(encoding="utf-8").splitlines())
+def write_tiny_vocabulary() -> Path:
+    """Write a vocabulary of a few SMILES tokens, and return its path."""
+    path = make_scratch_dir() / "vocab.txt"
+    path.write_text("\n".join(["[UNK]", "[CLS]", "[SEP]", ">>", *"CNOc1()=."]), encoding="utf-8")
+    return path
+
+
+def main() -> None:
+    """Write the token IDs and print their shape."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("vocabulary", type=Path)
+    parser.add_argument("ids", type=Path)
+    args = parse_arguments(
+        parser, vocabulary=write_tiny_vocabulary, ids=lambda: make_scratch_dir() / "ids.npy"
     )
+    table = encode_reactions(args.vocabulary.read_text(encoding="utf-8").splitlines())
+    np.save(args.ids, table)
+    print(f"{len(table)} reactions of up to {table.shape[1]} tokens")
+
+
+if __name__ == "__main__":
+    main()

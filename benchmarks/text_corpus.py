@@ -3,7 +3,8 @@
 Run: python benchmarks/text_corpus.py FILE [--mb 200] [--packages DIR]
 
 The sources are concatenated in the order of `SOURCES` and truncated to the requested size. The
-packages are downloaded with `apt-get download` and unpacked, not installed.
+packages are downloaded with `apt-get download` and unpacked, not installed. `--tiny` generates
+their files instead.
 """
 
 from __future__ import annotations
@@ -14,6 +15,9 @@ import re
 import subprocess
 import tempfile
 from pathlib import Path
+
+from tiny_inputs import generate_text, make_scratch_dir
+from tiny_mode import IS_TINY, parse_arguments
 
 SOURCES = {
     "dict-gcide": ("usr/share/dictd/*.dict.dz",),
@@ -36,21 +40,41 @@ HELD_OUT_SOURCES = {
     "zlib1g-dev": ("usr/include/zlib.h", "#ifndef ZLIB_H"),
 }
 """The file in each Debian package, and a regular expression for the start of its excerpt."""
+GENERATED_HEADER = "\nAppendix A. Hacker Folklore\n#ifndef ZLIB_H\n"
+"""Matches the start of every excerpt."""
+GZIP_SUFFIXES = (".gz", ".dz")
+
+
+def unpack_package(name: str, directory: Path, root: Path) -> None:
+    """Unpack a package into `root`, after downloading it to `directory` if it is missing."""
+    if not any(directory.glob(f"{name}_*.deb")):
+        subprocess.run(["apt-get", "download", name], cwd=directory, check=True)  # noqa: S607
+    archive = next(directory.glob(f"{name}_*.deb"))
+    subprocess.run(["dpkg-deb", "-x", archive, root], check=True)  # noqa: S607
+
+
+def generate_package(name: str, patterns: tuple[str, ...], root: Path) -> None:
+    """Write one file of generated text for each pattern, in place of a package's files."""
+    for pattern in patterns:
+        path = root / pattern.replace("*", "x")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        data = (GENERATED_HEADER + generate_text(seed=name + pattern)).encode()
+        path.write_bytes(gzip.compress(data) if path.suffix in GZIP_SUFFIXES else data)
 
 
 def read_package(name: str, patterns: tuple[str, ...], directory: Path) -> bytes:
     """Return the matching files of a package, separated by blank lines."""
-    if not any(directory.glob(f"{name}_*.deb")):
-        subprocess.run(["apt-get", "download", name], cwd=directory, check=True)  # noqa: S607
     texts = {}
     with tempfile.TemporaryDirectory() as root:
-        archive = next(directory.glob(f"{name}_*.deb"))
-        subprocess.run(["dpkg-deb", "-x", archive, root], check=True)  # noqa: S607
+        if IS_TINY:
+            generate_package(name, patterns, Path(root))
+        else:
+            unpack_package(name, directory, Path(root))
         for pattern in patterns:
             for path in sorted(Path(root).glob(pattern)):
                 if not path.is_symlink():
                     data = path.read_bytes()
-                    texts[gzip.decompress(data) if path.suffix in (".gz", ".dz") else data] = None
+                    texts[gzip.decompress(data) if path.suffix in GZIP_SUFFIXES else data] = None
     return b"\n\n".join([*texts, b""])
 
 
@@ -73,7 +97,7 @@ def main() -> None:
     parser.add_argument("file", type=Path)
     parser.add_argument("--mb", type=float, default=200)
     parser.add_argument("--packages", type=Path, help="directory for the .deb files")
-    arguments = parser.parse_args()
+    arguments = parse_arguments(parser, file=lambda: make_scratch_dir() / "corpus.txt")
     remaining = int(arguments.mb * 1e6)
     with arguments.file.open("wb") as file, tempfile.TemporaryDirectory() as temporary:
         for name, patterns in SOURCES.items():
