@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from measure import Measurement, alternate, format_median_and_range, format_ratios, run_command
+from tiny_mode import IS_TINY, parse_arguments, should_run_peer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -152,6 +153,8 @@ def compare_with_peers(num_episodes: int, options: argparse.Namespace) -> None:
     methods = {"mlscale": functools.partial(run_mlscale, BENCHMARKS_DIR.parent, arguments)}
     for peer in options.peers.split(","):
         name, _, num_envs = peer.partition(":")
+        if name == "envpool" and not options.envpool_site and not should_run_peer("envpool"):
+            continue
         label = f"{PEER_NAMES[name]}, {num_envs} environments"
         methods[label] = functools.partial(run_peer, peer, num_episodes, options)
     print(f"\n{options.game}, {options.policy} policy, {num_episodes} episodes\n")
@@ -164,6 +167,8 @@ def compare_with_checkout(options: argparse.Namespace) -> None:
     if not (checkouts["other checkout"] / "mlscale" / "__init__.py").is_file():
         sys.exit(f"{options.against} is not a checkout of mlscale")
     arguments = [*README_ARGUMENTS, *(["--games", options.games] if options.games else [])]
+    if IS_TINY:
+        arguments += ["--episodes", options.episodes]
     methods = {
         name: functools.partial(run_mlscale, path, arguments) for name, path in checkouts.items()
     }
@@ -209,7 +214,9 @@ def main() -> None:
     parser.add_argument("--against", type=Path, help="another checkout of mlscale")
     parser.add_argument("--games", help="with --against, a subset of the agent's games")
     parser.add_argument("--play", help=argparse.SUPPRESS)
-    options = parser.parse_args()
+    options = parse_arguments(
+        parser, episodes="1", rounds=1, peers="envpool:2,vector:1", games="pong"
+    )
     if options.play:
         name, _, num_envs = options.play.partition(":")
         play = {"envpool": play_envpool, "vector": play_vector_env}[name]

@@ -24,10 +24,9 @@ import sys
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+from tiny_mode import parse_arguments
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from numpy.typing import NDArray
 
     from mlscale.rl.dqn.training.components import ExperienceCollector
@@ -154,7 +153,7 @@ def print_coverage_table(game: str, results: dict[ExplorationPolicy, list[Covera
         print(f"| {policy} | {', '.join(map(str, cells))} | {ratio:.2f} | {rewards} |", flush=True)
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
+def main() -> None:
     """Run every policy on every game with every seed and print a table per game."""
     import torch
 
@@ -165,7 +164,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--steps", type=int, default=8_000, help="Agent steps, summed over all environments."
     )
     parser.add_argument("--seeds", type=int, default=2)
-    options = parser.parse_args(arguments)
+    options = parse_arguments(
+        parser, games=["freeway"], policies=["random 1", "low_rank 4"], steps=256, seeds=1
+    )
     torch.set_num_threads(1)
     chosen = options.policies or list(map(str, POLICIES))
     policies = [policy for policy in POLICIES if str(policy) in chosen]

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import torch
 from measure import alternate, format_ratios
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.batching.controllers.schedules import FixedBatchSize
 from mlscale.batching.loop import Batching
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.base import TrainingTask
 
 MICRO_BATCHES_PER_STEP = 4
+MICRO_BATCH_SIZES = (1,) if IS_TINY else (1, 4, 16)
 
 
 def make_batching(
@@ -60,11 +62,11 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--steps", type=int, default=4)
-    arguments = parser.parse_args()
+    arguments = parse_arguments(parser, rounds=1, steps=1)
     torch.set_num_threads(1)
     task = make_task("text-gpt", max_train=64)
     print(f"{sum(param.numel() for param in task.make_model(0).parameters()):,} parameters")
-    for micro_batch in (1, 4, 16):
+    for micro_batch in MICRO_BATCH_SIZES:
         for every in (1, 10):
             plain = make_batching(task, micro_batch, measures=False)
             measured = make_batching(task, micro_batch, measures=True, every=every)

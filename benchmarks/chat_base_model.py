@@ -8,6 +8,7 @@ settings. The conversations are short questions about numbers and words.
 
 from __future__ import annotations
 
+import argparse
 import json
 import random
 import subprocess
@@ -18,9 +19,13 @@ from typing import Any
 import peft
 import torch
 import transformers
+from tiny_inputs import make_scratch_dir, write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
-NUM_CONVERSATIONS, NUM_PROMPTS, MAX_NEW_TOKENS = 300, 20, 40
+NUM_CONVERSATIONS = 20 if IS_TINY else 300
+NUM_PROMPTS = 2 if IS_TINY else 20
+MAX_NEW_TOKENS = 4 if IS_TINY else 40
 WORDS = ("apple", "river", "garden", "pencil", "window", "tiger", "cloud", "bridge", "candle")
 COMMANDS = (
     "decentral train --model base --data chats.jsonl --lora-rank 8 --gpus 1 --batch-size 8 "
@@ -66,11 +71,12 @@ def stops_in_llama_cpp(file: Path, prompt: str) -> bool:
 
 def main(directory: Path) -> None:
     """Train, export, and print how many held-out prompts stop with each way of loading."""
-    tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
-    instruct = transformers.AutoTokenizer.from_pretrained(f"{MODEL}-Instruct")
+    base = write_tiny_model() if IS_TINY else MODEL
+    tokenizer = transformers.AutoTokenizer.from_pretrained(base)
+    instruct = transformers.AutoTokenizer.from_pretrained(base if IS_TINY else f"{MODEL}-Instruct")
     tokenizer.chat_template = instruct.chat_template
     tokenizer.save_pretrained(directory / "base")
-    transformers.AutoModelForCausalLM.from_pretrained(MODEL).save_pretrained(directory / "base")
+    transformers.AutoModelForCausalLM.from_pretrained(base).save_pretrained(directory / "base")
     chats = [
         [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
         for question, answer in make_exchanges()
@@ -97,4 +103,6 @@ def main(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]).resolve())
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", type=Path)
+    main(parse_arguments(parser, directory=make_scratch_dir).directory.resolve())

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 import transformers
 from measure import run_command
+from tiny_mode import IS_TINY, parse_arguments
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed._tools.mem_tracker import MemTracker
@@ -29,6 +30,9 @@ from mlscale.decentral.training.optimizer import make_optimizer
 
 SHAPE_KEYS = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
 SHAPES = {"tiny": (16, 16, 1, 8), "3B": (3072, 8192, 28, 24), "8B": (4096, 14336, 32, 32)}
+VOCAB_SIZE = 1_024 if IS_TINY else 128_256
+TRACED_MODELS = ("tiny",) if IS_TINY else ("3B", "8B")
+TRAINED_MODEL = "tiny" if IS_TINY else "3B"
 NF4_BITS = 4 + 8 / 64 + 32 / (64 * 256)
 """Per weight, with an 8-bit scale per 64 weights and a float32 scale per 256 of those."""
 LORA_RANK = 16
@@ -38,7 +42,7 @@ def write_model(directory: Path, name: str, *, is_random: bool) -> int:
     """Save a bfloat16 model, and return its size. Unless `is_random`, the file is sparse."""
     config = transformers.LlamaConfig(
         **dict(zip(SHAPE_KEYS, SHAPES[name], strict=True)),
-        vocab_size=128_256,
+        vocab_size=VOCAB_SIZE,
         num_key_value_heads=8,
         max_position_embeddings=8_192,
         tie_word_embeddings=name == "3B",
@@ -105,12 +109,12 @@ def trace(directory: Path) -> None:
     (directory / "text.txt").write_text("a b c d\n" * 5_000)
     common = {"task": "transformers", "data": str(directory / "text.txt"), "dtype": "bfloat16"}
     common |= {"lora_rank": LORA_RANK, "optimizer": "adamw"}
-    for name in SHAPES:
+    for name in {"tiny", *TRACED_MODELS}:
         write_model(directory / name, name, is_random=name == "tiny")
     tiny = load_task(TrainConfig(model=str(directory / "tiny"), **common))
     tiny.make_model(0)  # verifying the chunked loss needs real values
     print("model  tokens  checkpointing  traced GB  4-bit GB  lower bound GB")
-    for name in ("3B", "8B"):
+    for name in TRACED_MODELS:
         for seq_len, checkpointing in ((2_048, False), (2_048, True), (8_192, True)):
             config = TrainConfig(
                 model=str(directory / name),
@@ -135,7 +139,7 @@ def trace(directory: Path) -> None:
 
 def measure_command(directory: Path) -> None:
     """Print the peak memory of one step, evaluation, checkpoint and export on two replicas."""
-    num_params = write_model(directory / "base", "3B", is_random=True)
+    num_params = write_model(directory / "base", TRAINED_MODEL, is_random=True)
     (directory / "text.txt").write_text("a b c d\n" * 12)
     flags = (
         f"--model ./base --data text.txt --lora-rank {LORA_RANK} --dtype bfloat16 --gpus 2 "
@@ -162,7 +166,7 @@ def measure_command(directory: Path) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=["trace", "command"])
-    part = {"trace": trace, "command": measure_command}[parser.parse_args().part]
+    part = {"trace": trace, "command": measure_command}[parse_arguments(parser).part]
     torch.manual_seed(0)
     with tempfile.TemporaryDirectory() as scratch:
         part(Path(scratch))

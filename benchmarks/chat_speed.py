@@ -26,6 +26,8 @@ from measure import (
     measure_cpu_seconds,
     run_command,
 )
+from tiny_inputs import write_tiny_model
+from tiny_mode import IS_TINY, parse_arguments
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ENV = {
@@ -35,7 +37,7 @@ ENV = {
     "TOKENIZERS_PARALLELISM": "false",
 }
 FLAGS = (
-    f"decentral train --model {MODEL} --data chats.jsonl --test-data held_out.jsonl --lora-rank 8 "
+    "decentral train --data chats.jsonl --test-data held_out.jsonl --lora-rank 8 "
     "--gpus 1 --batch-size 4 --epochs 1 --lr 0.0002 --device cpu --out run --overwrite --json"
 )
 
@@ -54,7 +56,7 @@ def write_chats(path: Path, count: int, num_exchanges: int) -> None:
             print(json.dumps({"messages": [make_message(*turn) for turn in turns]}), file=file)
 
 
-def train_with_trl() -> None:
+def train_with_trl(model: str) -> None:
     """Train, evaluate, checkpoint and export with the settings of `FLAGS`."""
     from datasets import Dataset
     from peft import LoraConfig
@@ -80,22 +82,24 @@ def train_with_trl() -> None:
         report_to="none",
     )
     lora = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM")
-    trainer = SFTTrainer(MODEL, config, train_dataset=train, eval_dataset=test, peft_config=lora)
+    trainer = SFTTrainer(model, config, train_dataset=train, eval_dataset=test, peft_config=lora)
     trainer.train()
     trainer.save_model()
     print(trainer.evaluate()["eval_loss"])
 
 
-def compare_training(num_rounds: int) -> None:
+def compare_training(model: str, num_rounds: int) -> None:
     """Compare the whole commands."""
-    write_chats(Path("chats.jsonl"), 32, 1)
+    write_chats(Path("chats.jsonl"), 4 if IS_TINY else 32, 1)
     write_chats(Path("held_out.jsonl"), 4, 1)
+    train = ["-m", "mlscale", *FLAGS.split(), "--model", model]
     commands = {
-        "SFTTrainer": [__file__, "trl"],
-        "mlscale": ["-m", "mlscale", *FLAGS.split()],
-        "mlscale --engine simulate": ["-m", "mlscale", *FLAGS.split(), "--engine", "simulate"],
+        "SFTTrainer": [__file__, "trl", "--model", model],
+        "mlscale": train,
+        "mlscale --engine simulate": [*train, "--engine", "simulate"],
     }
-    run_command([sys.executable, "-c", "from trl import SFTTrainer"])  # compiles its bytecode
+    if not IS_TINY:
+        run_command([sys.executable, "-c", "from trl import SFTTrainer"])  # compiles its bytecode
     methods = {
         name: functools.partial(run_command, [sys.executable, *args])
         for name, args in commands.items()
@@ -117,18 +121,19 @@ def compare_training(num_rounds: int) -> None:
             print(f"  {format_median_and_range(own)} {unit}, ratio {format_ratios(own, peer)}")
 
 
-def compare_preparation(num_rounds: int) -> None:
+def compare_preparation(model_name: str, num_rounds: int) -> None:
     """Compare reading, labeling and caching a file with tokenizing its parsed conversations."""
     from mlscale.core.tasks.pretrained.chat.task import build_chat_task
     from mlscale.core.tasks.pretrained.models import open_pretrained_model
     from mlscale.decentral.training.config import TrainConfig
 
-    write_chats(Path("chats.jsonl"), 20_000, 3)
+    write_chats(Path("chats.jsonl"), 100 if IS_TINY else 20_000, 3)
     chats = [json.loads(line)["messages"] for line in Path("chats.jsonl").read_text().splitlines()]
-    model, cached_s = open_pretrained_model(MODEL), []
+    model = open_pretrained_model(model_name)
+    cached_s: list[float] = []
     tokenizer = model.load_tokenizer()
     model.choose_seq_len(None, "causal-lm")  # imports the model's code
-    options = TrainConfig(task="transformers", model=MODEL, data="chats.jsonl")
+    options = TrainConfig(task="transformers", model=model_name, data="chats.jsonl")
     build = functools.partial(
         build_chat_task, model, "causal-lm", "chats.jsonl", options, None, seed=0
     )
@@ -154,13 +159,13 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=["train", "prepare", "trl"])
     parser.add_argument("--rounds", type=int, default=3)
-    arguments = parser.parse_args()
+    parser.add_argument("--model", default=MODEL, help="Hub model ID or absolute path")
     os.environ.update(ENV)
+    arguments = parse_arguments(parser, rounds=1, model=write_tiny_model)
     if arguments.part == "trl":
-        train_with_trl()
+        train_with_trl(arguments.model)
     else:
         with tempfile.TemporaryDirectory() as scratch:
             os.chdir(scratch)
-            (compare_training if arguments.part == "train" else compare_preparation)(
-                arguments.rounds
-            )
+            compare = compare_training if arguments.part == "train" else compare_preparation
+            compare(arguments.model, arguments.rounds)

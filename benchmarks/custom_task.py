@@ -26,6 +26,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from measure import alternate, format_median_and_range, format_ratios, run_command
+from tiny_mode import parse_arguments
 
 WORKLOAD = Path(__file__).resolve().with_name("custom_task_workload.py")
 NUM_RANKS, BATCH_SIZE, LR = 2, 32, 3e-4
@@ -83,7 +84,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--epochs", type=int, default=2)
-    args = parser.parse_args()
+    args = parse_arguments(parser, rounds=1, epochs=1)
     print(f"Python {platform.python_version()}, torch {version('torch')}, {platform.machine()}")
     commands = build_commands(args.epochs)
     methods = {name: partial(measure_training, command) for name, command in commands.items()}

@@ -14,13 +14,19 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from tiny_mode import IS_TINY
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
-VOCAB_SIZE, SEQ_LEN, WIDTH, NUM_LAYERS, NUM_CLASSES = 16_384, 64, 256, 4, 4
-NUM_TRAIN_EXAMPLES, NUM_TEST_EXAMPLES = 1_024, 256
+VOCAB_SIZE = 128 if IS_TINY else 16_384
+SEQ_LEN = 64
+WIDTH = 16 if IS_TINY else 256
+NUM_LAYERS = 1 if IS_TINY else 4
+NUM_CLASSES = 4
+NUM_TRAIN_EXAMPLES = 128 if IS_TINY else 1_024
+NUM_TEST_EXAMPLES = 64 if IS_TINY else 256
 NUM_KEYWORDS = 16
 WEIGHT_DECAY = 1e-4
 

@@ -39,6 +39,7 @@ import torch
 import torch._dynamo
 import torch.distributed as dist
 from measure import alternate, format_ratios
+from tiny_mode import parse_arguments
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -259,7 +260,7 @@ def main() -> None:
     parser.add_argument("--tables", default=",".join(TABLES))
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--steps", type=int, default=5)
-    args = parser.parse_args()
+    args = parse_arguments(parser, ranks="2", params="10k", rounds=1, steps=1)
     print(f"Python {platform.python_version()}, torch {torch.__version__}, {platform.machine()}")
     for table in args.tables.split(","):
         for size in [1] if table == "overhead" else map(int, args.ranks.split(",")):

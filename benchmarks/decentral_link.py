@@ -43,6 +43,7 @@ import torch
 import torch.distributed as dist
 from measure import format_median_and_range, format_ratios
 from namespaces import ADDRESS, create_namespaces
+from tiny_mode import parse_arguments
 from torch import nn
 
 from mlscale.core.resources.allocator import keep_freed_memory
@@ -312,7 +313,7 @@ def main() -> None:
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--results", help=argparse.SUPPRESS)
     parser.add_argument("--latencies", default="", help=argparse.SUPPRESS)
-    args = parser.parse_args()
+    args = parse_arguments(parser, ranks=3, params="50k", rounds=1)
     args.latencies = [float(latency) for latency in args.latencies.split(",") if latency]
     if args.measure:
         run_rank(args)

@@ -28,23 +28,29 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from measure import format_median_and_range
 from namespaces import ADDRESS, create_namespaces, run_checked
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.runs.metrics_log import read_records
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
 TRAIN = "-m mlscale decentral train --optimizer adamw --lr 0.001 --batch-size 64 --out run"
-BUILT_IN_TASK = "--task fashion_mnist-mlp"
+ROUND_LENGTH = "--inner-steps 4" if IS_TINY else ""
+"""An epoch of the digits has fewer steps than a default round."""
+BUILT_IN_TASK = "--task digits" if IS_TINY else "--task fashion_mnist-mlp"
 PACED_TASK = f"--task {Path(__file__).with_name('paced_task.py')}:make_task --algorithm diloco"
 EPOCHS, SLOW_MBIT, FAST_MBIT = 8, 15, 1_000
 STRAGGLER_STEP_SECONDS = (0.02, 0.02, 0.06)
-FAULT_STEP_SECONDS, FAULT_TIMEOUT_S = 0.05, 30
+FAULT_STEP_SECONDS = 0.3 if IS_TINY else 0.05
+FAULT_TIMEOUT_S = 30
+FAULTS = ("killed", "frozen", "disconnected")
 RUN_LIMIT_S = 900
 
 
@@ -124,7 +130,7 @@ def sum_epochs(result: dict, key: str) -> float:
 def measure_link(seed: int) -> dict[str, float]:
     """Compare overlapped int8 DiLoCo with all-reduce and plain DiLoCo."""
     common = f"{BUILT_IN_TASK} --seed {seed}"
-    diloco = f"{common} --epochs {EPOCHS} --algorithm diloco"
+    diloco = f"{common} --epochs {EPOCHS} --algorithm diloco {ROUND_LENGTH}"
     half = run_torchrun(f"{common} --epochs {EPOCHS // 2} --algorithm allreduce", SLOW_MBIT, (0, 0))
     fast = run_torchrun(f"{diloco} --sync-dtype int8 --overlap-sync", SLOW_MBIT, (0, 0))
     plain = run_simulation(diloco)
@@ -169,7 +175,7 @@ def wait_until(condition: Callable[[], object]) -> float:
 
 def run_elastic(seed: int, fault: str | None) -> tuple[list[dict], float]:
     """Return all machines' results, and the seconds until the others continued after the fault."""
-    options = f"{PACED_TASK} --seed {seed} --epochs {EPOCHS} --elastic --gpus 3"
+    options = f"{PACED_TASK} --seed {seed} --epochs {EPOCHS} --elastic --gpus 3 {ROUND_LENGTH}"
     options += f" --coordinator {ADDRESS}.1 --timeout {FAULT_TIMEOUT_S}"
     with create_cluster(3, FAST_MBIT) as cluster:
 
@@ -194,11 +200,11 @@ def run_elastic(seed: int, fault: str | None) -> tuple[list[dict], float]:
         return [cluster.read_result(*entry) for entry in enumerate(processes)], stall_s
 
 
-def measure_faults(seed: int) -> dict[str, float]:
+def measure_faults(seed: int, faults: Sequence[str]) -> dict[str, float]:
     """Compare disturbed elastic runs with an undisturbed one."""
     (reference, *_), _ = run_elastic(seed, None)
     values = {}
-    for fault in ("killed", "frozen", "disconnected"):
+    for fault in faults:
         results, stall_s = run_elastic(seed, fault)
         digests = {result["protocol"]["outer_parameters_sha256"] for result in results}
         ratio = get_metric(results[0], "test_loss") / get_metric(reference, "test_loss")
@@ -213,11 +219,16 @@ def measure_faults(seed: int) -> dict[str, float]:
 
 def main() -> None:
     """Run the benchmarks."""
-    tables = {"link": measure_link, "straggler": measure_straggler, "faults": measure_faults}
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--tables", default=",".join(tables))
+    parser.add_argument("--tables", default="link,straggler,faults")
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS)
     parser.add_argument("--seeds", type=int, default=3)
-    args = parser.parse_args()
+    args = parse_arguments(parser, seeds=1, faults=["frozen"])
+    tables = {
+        "link": measure_link,
+        "straggler": measure_straggler,
+        "faults": partial(measure_faults, faults=args.faults),
+    }
     if os.geteuid():
         sys.exit("network namespaces need root")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ensures that the namespaces are removed

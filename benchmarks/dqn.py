@@ -43,6 +43,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
 from measure import alternate, format_median_and_range, format_ratios
+from tiny_mode import IS_TINY, parse_arguments
 
 MOUNTAINCAR_BATCH_SIZE = 64
 
@@ -151,6 +152,10 @@ TASKS = {
         make_pong_trainers, warm_up_steps=1_024, steps=2_048, step_multiple=1_024
     ),
 }
+TINY_TASKS = {
+    "mountaincar": BenchmarkTask(make_mountaincar_trainers, warm_up_steps=100, steps=32),
+    "pong": BenchmarkTask(make_pong_trainers, warm_up_steps=32, steps=32, step_multiple=32),
+}
 
 
 def measure_throughput(train: TrainFn, steps: int) -> float:
@@ -184,8 +189,8 @@ def main() -> None:
     parser.add_argument(
         "--variants", action="store_true", help="Add more replay DQN variants (pong task)."
     )
-    arguments = parser.parse_args()
-    task = TASKS[arguments.task]
+    arguments = parse_arguments(parser, rounds=1)
+    task = TINY_TASKS[arguments.task] if IS_TINY else TASKS[arguments.task]
     steps = arguments.steps or task.steps
     if steps % task.step_multiple:
         parser.error(f"--steps must be a multiple of {task.step_multiple} for {arguments.task}")

@@ -9,11 +9,13 @@ resident memory, both as multiples of 100,000 frames of 84 x 84 bytes.
 
 from __future__ import annotations
 
+import argparse
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.resources.allocator import get_peak_resident_memory
 
@@ -22,7 +24,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-TRANSITIONS, NUM_ENVS = 100_000, 8
+TRANSITIONS = 1_000 if IS_TINY else 100_000
+NUM_ENVS = 8
 FRAME_SHAPE = (84, 84)
 FRAMES_BYTES = TRANSITIONS * FRAME_SHAPE[0] * FRAME_SHAPE[1]
 
@@ -109,6 +112,8 @@ def measure_buffer(make: Callable[[], BufferAdapter]) -> tuple[int, int]:
 
 def main() -> None:
     """Fill every replay buffer and print its memory use."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parse_arguments(parser)
     for name, make in BUFFER_FACTORIES.items():
         with ProcessPoolExecutor(1, get_context("spawn")) as process:
             num_bytes, resident_bytes = process.submit(measure_buffer, make).result()

@@ -19,20 +19,26 @@ from importlib.metadata import version
 from multiprocessing import get_context
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from tiny_mode import IS_TINY, report_omitted_peer
+
 from mlscale.rl.dqn.atari.presets import make_parallel_preset
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-THREADS = 2
+THREADS = 1 if IS_TINY else 2
 NUM_ENVS = 8
 STEPS_PER_UPDATE = 4
 BATCH, DISCOUNT, LR, MAX_GRAD_NORM, EPSILON = 32, 0.99, 2.5e-4, 10.0, 0.05
 TARGET_EVERY_STEPS = 2_000
-REPLAY_STEPS = 10_000
+REPLAY_STEPS = 256 if IS_TINY else 10_000
 START_STEPS = REPLAY_STEPS + NUM_ENVS  # no updates until the replay buffer is full
 PQN_CONFIG = make_parallel_preset()
+if IS_TINY:
+    PQN_CONFIG = dataclasses.replace(
+        PQN_CONFIG, lanes=4, rollout=dataclasses.replace(PQN_CONFIG.rollout, steps=8, batch=16)
+    )
 
 
 class TrainingHandle(NamedTuple):
@@ -146,6 +152,8 @@ def make_implementations(
     others: dict[str, Callable[[int], None]] = {}
     if cleanrl is not None:
         others["CleanRL, PQN"] = CleanRlProcess(cleanrl)
+    elif IS_TINY:
+        report_omitted_peer("CleanRL", "pass its script with --cleanrl")
     if variants:
         others |= {
             "mlscale dqn, default dtype": ReplayDqnProcess(

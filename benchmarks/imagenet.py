@@ -19,6 +19,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from PIL import Image
+from tiny_mode import IS_TINY, parse_arguments
 from torch.utils.data import DataLoader, Dataset
 
 from mlscale.core.data.image_transforms import sample_crop_box
@@ -27,8 +28,14 @@ from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.tasks.registry import make_task
 from mlscale.decentral.algorithms.dsgd import AdaptThenCombine
 
-NUM_SOURCES, BATCH_SIZE, NUM_STEPS = 64, 32, 3
-LOADER_IMAGES, LOADER_ROUNDS = 1280, 7
+NUM_SOURCES = 64
+BATCH_SIZE = 32
+NUM_STEPS = 1 if IS_TINY else 3
+LOADER_IMAGES = 64 if IS_TINY else 1280
+LOADER_ROUNDS = 1 if IS_TINY else 7
+NUM_TRAIN_IMAGES = 64 if IS_TINY else 1_281_167
+NUM_TEST_IMAGES = 4 if IS_TINY else 50_000
+NUM_CLASSES = 2 if IS_TINY else 1000
 
 
 def write_directory(root: Path, num_train: int, num_test: int, num_classes: int) -> None:
@@ -127,14 +134,15 @@ class MeasuredSteps(AdaptThenCombine):
         wall_s = time.time() - float(os.environ["BENCHMARK_START_S"])
         print(
             f"rank {self.mixer.rank}, {event}: {wall_s:.1f} s, CPU {time.process_time():.1f} s, "
-            f"RSS {now_gb:.2f} GB, peak {peak_gb:.2f} GB",
+            f"RSS {now_gb:.2f} GB, peak {peak_gb:.2f} GB\n",
+            end="",  # a single write, so that the lines of the ranks do not merge
             flush=True,
         )
 
 
 def measure_startup(root: Path) -> None:
     """Start the preset under torchrun, on a directory with as many files as ImageNet."""
-    write_directory(root / "data", 1_281_167, 50_000, 1000)
+    write_directory(root / "data", NUM_TRAIN_IMAGES, NUM_TEST_IMAGES, NUM_CLASSES)
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     command += ["--local-addr", "127.0.0.1", "--nproc-per-node", "2", "-m", "mlscale"]
     command += [
@@ -148,6 +156,8 @@ def measure_startup(root: Path) -> None:
         "data",
     ]
     command += ["--algorithm", f"{Path(__file__).resolve()}:MeasuredSteps", "--out", "run"]
+    if IS_TINY:
+        command += ["--batch-size", "2"]
     env = os.environ | {"BENCHMARK_START_S": str(time.time())}
     done = subprocess.run(command, cwd=root, env=env, capture_output=True, text=True, check=False)
     if done.stderr.count(f"step {NUM_STEPS} ends") != 2:
@@ -158,7 +168,7 @@ def measure_startup(root: Path) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=["loader", "startup"])
-    measure = measure_loader if parser.parse_args().part == "loader" else measure_startup
+    measure = measure_loader if parse_arguments(parser).part == "loader" else measure_startup
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as temporary:
         measure(Path(temporary))

@@ -31,6 +31,7 @@ import torch
 import torch._dynamo
 import torch.distributed as dist
 from measure import alternate, format_ratios
+from tiny_mode import IS_TINY, parse_arguments
 from torch import nn
 
 from mlscale.core.tasks.registry import make_task
@@ -54,7 +55,8 @@ if TYPE_CHECKING:
 
 HEAD_TIME = 0.3
 HIDDEN_SIZE = 64
-NUM_BATCHES, NUM_WARMUP_BATCHES = 14, 5
+NUM_BATCHES = 3 if IS_TINY else 14
+NUM_WARMUP_BATCHES = 1 if IS_TINY else 5
 
 
 class SleepingIdentity(torch.autograd.Function):
@@ -254,7 +256,7 @@ def main() -> None:
         default="one,local,end-to-end,gpipe",
         help="Strategies that --rounds compares with 1F1B. one is a single process.",
     )
-    arguments = parser.parse_args()
+    arguments = parse_arguments(parser, stages="4", micro_batches="4", unit=0.004)
     if arguments.rounds:
         compare_real_compute(arguments.rounds, arguments.strategies.split(","))
         return

@@ -9,6 +9,7 @@ that of the same process with a tiny model. It needs Linux, 10 GB of memory and 
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import re
 import subprocess
@@ -17,14 +18,15 @@ import tempfile
 import time
 from pathlib import Path
 
-from chat_memory import LORA_RANK, SHAPES, write_model
+from chat_memory import LORA_RANK, SHAPES, VOCAB_SIZE, write_model
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.resources.allocations import ADAM_BYTES_PER_PARAM
 from mlscale.interlock.routing import compute_gradient_routes
 
 NUM_STAGES = 4
 NUM_TOKENS = 16
-VOCAB_SIZE = 128_256
+SHAPE = "small" if IS_TINY else "3B"
 OPTIONS = (
     f"--model model --data train.txt --test-data test.txt --seq-len {NUM_TOKENS} --epochs 1 "
     f"--batch-size 1 --micro-batches 1 --stages {NUM_STAGES} --strategy end-to-end --device cpu "
@@ -66,9 +68,12 @@ def measure_peaks(shape: str) -> tuple[int, list[int]]:
 
 def main() -> None:
     """Print each process's memory, and calculate what the heads of pairwise training would add."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parse_arguments(parser)
+    SHAPES["small"] = (64, 64, NUM_STAGES, 8)
     SHAPES["baseline"] = (16, 16, NUM_STAGES, 8)
     _, baselines = measure_peaks("baseline")
-    num_parameters, peaks = measure_peaks("3B")
+    num_parameters, peaks = measure_peaks(SHAPE)
     print(f"{num_parameters:,} parameters")
     names = ["command", *(f"stage {index + 1}" for index in range(NUM_STAGES))]
     for name, peak, baseline in zip(names, peaks, baselines, strict=True):
@@ -77,7 +82,7 @@ def main() -> None:
             f"{(peak - baseline) / num_parameters:.2f} bytes per parameter"
         )
     num_heads = sum(route.has_head for route in compute_gradient_routes(NUM_STAGES, reach=2))
-    head_bytes = ADAM_BYTES_PER_PARAM * (VOCAB_SIZE + 1) * SHAPES["3B"][0]
+    head_bytes = ADAM_BYTES_PER_PARAM * (VOCAB_SIZE + 1) * SHAPES[SHAPE][0]
     print(
         f"calculated: pairwise adds {num_heads} heads of {head_bytes / 1e9:.2f} GB each, or "
         f"{head_bytes / num_parameters:.2f} bytes per parameter in their stages"

@@ -7,15 +7,17 @@ Shape letters: R seeds; G games; B resamples; N scores of all games; K statistic
 
 from __future__ import annotations
 
+import argparse
 import functools
 
 import numpy as np
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.statistics import bootstrap as stats
 
-NUM_TRIALS = 1_000
-NUM_RESAMPLES = 1_000
-NUM_REFERENCE_SEEDS = 200_000
+NUM_TRIALS = 10 if IS_TINY else 1_000
+NUM_RESAMPLES = 100 if IS_TINY else 1_000
+NUM_REFERENCE_SEEDS = 1_000 if IS_TINY else 200_000
 """Seeds of the sample that stands in for the population IQM."""
 
 
@@ -37,6 +39,8 @@ def compute_aggregates(x_BN: stats.FloatArray, num_runs_G: stats.IntArray) -> st
 
 def main() -> None:
     """Print the coverage by number of games, score distribution and number of seeds."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parse_arguments(parser)
     rng = np.random.default_rng(0)
     print("| games | distribution | seeds | mean | IQM | median |")
     print("| --- " * 6 + "|")

@@ -6,12 +6,15 @@ import os
 import time
 
 import numpy as np
+from tiny_mode import IS_TINY
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import mlscale
 from mlscale.core.tasks.registry import make_task as make_builtin_task
 
+BUILT_IN_TASK = "digits" if IS_TINY else "fashion_mnist-mlp"
+NUM_PIXELS = 64 if IS_TINY else 784
 NUM_TRAIN_EXAMPLES = 30_000
 
 
@@ -29,13 +32,15 @@ class Pacer(nn.Identity):
 
 
 def build_model() -> nn.Module:
-    """Build the MLP 784-32-10."""
-    return nn.Sequential(Pacer(), nn.Flatten(), nn.Linear(784, 32), nn.ReLU(), nn.Linear(32, 10))
+    """Build an MLP with 32 hidden units."""
+    return nn.Sequential(
+        Pacer(), nn.Flatten(), nn.Linear(NUM_PIXELS, 32), nn.ReLU(), nn.Linear(32, 10)
+    )
 
 
 def make_task() -> mlscale.Task:
     """Return the task."""
-    builtin = make_builtin_task("fashion_mnist-mlp", max_train=NUM_TRAIN_EXAMPLES)
+    builtin = make_builtin_task(BUILT_IN_TASK, max_train=NUM_TRAIN_EXAMPLES)
     train, test = (
         TensorDataset(*split.take(np.arange(len(split)))) for split in (builtin.train, builtin.test)
     )

@@ -24,6 +24,7 @@ from __future__ import annotations
 import argparse
 import re
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Callable  # noqa: TC003 - keeps the imports together
@@ -33,8 +34,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from measure import alternate, format_ratios
+from measure import alternate, format_ratios, run_command
 from pretrain_continued import compare_commands
+from tiny_inputs import make_scratch_dir, write_tiny_masked_lm, write_tiny_text
+from tiny_mode import IS_TINY, parse_arguments
 from transformers import (
     DataCollatorForLanguageModeling,
     PreTrainedTokenizerFast,
@@ -67,8 +70,12 @@ from mlscale.tokenize.tokenizer.loading import load_tokenizer
 if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-SEQUENCE_LENGTH, WARMUP_STEPS, TRAINER_MICRO_BATCH, MASKING_RATE = 512, 2, 8, 0.15
+SEQUENCE_LENGTH = 512
+WARMUP_STEPS = 2
+TRAINER_MICRO_BATCH = 1 if IS_TINY else 8
+MASKING_RATE = 0.15
 MIN_CHARS, MAX_CHARS = 20, 1_000
+CORPUS_SIZES_BYTES = (10**5,) if IS_TINY else (10**6, 10**7, 10**8)
 
 StepTimings = list[tuple[float, int]]
 """CPU seconds and number of text tokens of each step."""
@@ -306,7 +313,7 @@ def benchmark_corpus_loading(path: Path, tokenizer: Tokenizer) -> None:
     """Print the cost of tokenizing and batching corpora of increasing size."""
     print("| MB | million tokens | tokenization (CPU-s) | batching (us per token) |")
     print("| ---: | ---: | ---: | ---: |")
-    for num_bytes in (10**6, 10**7, 10**8):
+    for num_bytes in CORPUS_SIZES_BYTES:
         with tempfile.TemporaryDirectory() as directory:
             part = Path(directory) / "text.txt"
             part.write_bytes(path.read_bytes()[:num_bytes])
@@ -333,13 +340,21 @@ def benchmark_corpus_loading(path: Path, tokenizer: Tokenizer) -> None:
             )
 
 
+def train_tiny_tokenizer(text: Path) -> Path:
+    """Train a small tokenizer, and return its run directory."""
+    out = make_scratch_dir() / "run"
+    command = [sys.executable, "-m", "mlscale", "tokenize", "train", text, "--out", out]
+    run_command([*command, "--model", "bpe", "--spaces", "prime", "--vocab-size", "500"])
+    return out
+
+
 def main() -> None:
     """Run the throughput benchmark, or the one that --init-from or --reading selects."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("text", type=Path)
-    source = parser.add_mutually_exclusive_group(required=True)
+    source = parser.add_mutually_exclusive_group(required=not IS_TINY)
     source.add_argument("--tokenizer", type=Path)
-    source.add_argument("--init-from", metavar="MODEL")
+    source.add_argument("--init-from", metavar="MODEL", help="with --tiny, `random` generates one")
     parser.add_argument("--tokens", type=int, default=16_384, help="per run, with --init-from")
     parser.add_argument("--threads", type=int, default=2, help="with --init-from")
     parser.add_argument("--scales", default="very-low,medium")
@@ -348,14 +363,25 @@ def main() -> None:
     parser.add_argument("--step-tokens", type=int, help="default: 4096, or 2048 with --init-from")
     parser.add_argument("--dtype", "--number-format", dest="number_format", default="auto")
     parser.add_argument("--reading", action="store_true")
-    options = parser.parse_args()
+    options = parse_arguments(
+        parser,
+        text=write_tiny_text,
+        tokens=1_024,
+        threads=1,
+        scales="very-low",
+        rounds=1,
+        steps=1,
+        step_tokens=1_024,
+    )
     options.step_tokens = options.step_tokens or (2_048 if options.init_from else 4_096)
+    if IS_TINY and options.init_from == "random":
+        options.init_from = write_tiny_masked_lm()
     if options.init_from:
         compare_commands(options, resolve_dtype(options.number_format, "cpu"))
         return
     torch.set_num_threads(1)
     keep_freed_memory()
-    tokenizer = load_tokenizer(options.tokenizer)
+    tokenizer = load_tokenizer(options.tokenizer or train_tiny_tokenizer(options.text))
     if options.reading:
         benchmark_corpus_loading(options.text, tokenizer)
         return

@@ -17,6 +17,7 @@ from __future__ import annotations
 import argparse
 import functools
 import json
+import os
 import re
 import statistics
 import sys
@@ -26,6 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from measure import alternate, format_ratios, run_command
+from tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.rl.qd.run_config import RunConfig, make_quadruped_preset, make_sphere_preset
 
@@ -43,6 +45,8 @@ WORKLOADS = {
         for batch in (1024, 4096, 131_072)
     },
 }
+TINY_WORKLOADS = ("sphere, CMA-MAE", "arm, MAP-Elites, batch 1,024")
+"""One workload for each kind of pyribs emitter."""
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS"), "1")
 
 
@@ -129,6 +133,8 @@ def measure_here(library: str, workload: str, seed: int) -> dict[str, float]:
     torch.set_num_threads(1)
     search = search_with_mlscale if library == "mlscale" else search_with_pyribs
     config = replace(WORKLOADS[workload], seed=seed)
+    if IS_TINY:
+        config = replace(config, evaluations=2 * config.batch)
     imported_mb = read_memory_mb("VmRSS")
     search(replace(config, cells="4,4", batch=36, evaluations=10 * 36))
     warm_mb, start_s = read_memory_mb("VmRSS"), time.process_time()
@@ -180,6 +186,8 @@ def profile_quadruped_physics(generations: int) -> None:
         return timed_step
 
     config = make_quadruped_preset()
+    if IS_TINY:
+        config = replace(config, batch=8)
     loop = make_search_loop(config, "cpu")
     loop.advance()
     CpuPhysics.step = time_calls(CpuPhysics.step)
@@ -203,7 +211,9 @@ def main() -> None:
         help="Number of quadruped generations to profile; 0 skips the profile.",
     )
     parser.add_argument("--job", help=argparse.SUPPRESS)
-    args = parser.parse_args()
+    args = parse_arguments(parser, rounds=1, generations=1)
+    if IS_TINY:
+        os.environ["NUMBA_OPT"] = "0"  # shortens the compilation of the pyribs kernels
     if args.job:
         print(json.dumps(measure_here(*json.loads(args.job))))
         return
@@ -212,7 +222,8 @@ def main() -> None:
         "| Workload | Evaluations per CPU second | Speed ratio | Memory beyond imports (MB) "
         "| Memory beyond the warm-up (MB) | QD-score |\n| --- | ---: | --- | ---: | ---: | ---: |"
     )
-    for workload in WORKLOADS:
+    workloads = TINY_WORKLOADS if IS_TINY and not args.only else WORKLOADS
+    for workload in workloads:
         if args.rounds and args.only in workload:
             compare(workload, args.rounds)
     if args.generations:

@@ -17,6 +17,7 @@ import tempfile
 from pathlib import Path
 
 from measure import Measurement, alternate, format_median_and_range, format_ratios, run_command
+from tiny_mode import parse_arguments
 
 OBJECTIVE_SOURCE = """
 import time
@@ -51,7 +52,7 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--ray", action="store_true", help="also measure a local Ray instance")
-    args = parser.parse_args()
+    args = parse_arguments(parser, evaluations=16, batch_size=8, rounds=1)
 
     budget = ["--evaluations", str(args.evaluations), "--batch-size", str(args.batch_size)]
     parallel = [*budget, "--eval-workers", str(args.workers)]

@@ -17,8 +17,10 @@ from functools import partial
 from pathlib import Path
 
 from measure import alternate, format_median_and_range, format_ratios, run_command
+from tiny_mode import IS_TINY, parse_arguments
 
-NUM_RUNS = 5_000
+NUM_RUNS = 3 if IS_TINY else 5_000
+NUM_WARMUP_ROUNDS = 0 if IS_TINY else 1
 COMMANDS = (
     "--help",
     "runs list many",
@@ -46,7 +48,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--baseline", type=Path)
-    arguments = parser.parse_args()
+    arguments = parse_arguments(parser, rounds=1)
     checkouts = {"current": Path(__file__).resolve().parents[1]}
     if arguments.baseline:
         checkouts["baseline"] = arguments.baseline.resolve()
@@ -58,7 +60,7 @@ def main() -> None:
                 key: partial(time_command, command, checkout, Path(name))
                 for key, checkout in checkouts.items()
             }
-            times = alternate(methods, arguments.rounds, num_warmup_rounds=1)
+            times = alternate(methods, arguments.rounds, NUM_WARMUP_ROUNDS)
             ratio = format_ratios(times["current"], times["baseline"]) if arguments.baseline else ""
             print(f"| `{command}` | {format_median_and_range(times['current'])} | {ratio} |")
 

@@ -29,6 +29,9 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from tiny_inputs import write_tiny_text
+from tiny_mode import IS_TINY, parse_arguments, should_run_peer
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
     Encode = Callable[[list[str]], Any]
 
 TOKENIZERS = {
-    "GPT-2": "openai-community/gpt2",
+    "GPT-2": "distilbert/distilgpt2" if IS_TINY else "openai-community/gpt2",
     "SmolLM2": "HuggingFaceTB/SmolLM2-135M-Instruct",
     "BERT": "google-bert/bert-base-uncased",
 }
@@ -153,7 +156,8 @@ def download_tokenizer(name: str) -> str:
     """Return the local directory of one of `TOKENIZERS`."""
     from huggingface_hub import hf_hub_download
 
-    return str(Path(hf_hub_download(TOKENIZERS[name], "tokenizer.json")).parent)
+    file = hf_hub_download(TOKENIZERS[name], "tokenizer.json", local_files_only=IS_TINY)
+    return str(Path(file).parent)
 
 
 def compare_speed(
@@ -225,16 +229,19 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=1)
     parser.add_argument("--memory", action="store_true")
     parser.add_argument("--skip", nargs="+", default=[], help="commands to omit, e.g. tokenizers")
-    arguments = parser.parse_args()
+    arguments = parse_arguments(
+        parser, file=write_tiny_text, tokenizers=["GPT-2", "BERT"], rounds=1
+    )
     if arguments.memory:
         report_memory(arguments.file, arguments.tokenizers, arguments.workers, arguments.skip)
     else:
+        missing = [peer for peer in PEERS if not should_run_peer(peer)]
         compare_speed(
             arguments.file,
             arguments.tokenizers,
             arguments.rounds,
             arguments.workers,
-            arguments.skip,
+            [*arguments.skip, *missing],
         )
 
 

@@ -31,8 +31,10 @@ from functools import partial
 from pathlib import Path
 
 from measure import Measurement, alternate, format_ratios, run_command
+from tiny_inputs import write_tiny_text
+from tiny_mode import IS_TINY, parse_arguments, should_run_peer
 
-VOCAB_SIZE = 32_000
+VOCAB_SIZE = 500 if IS_TINY else 32_000
 SPLIT_PATTERN = r"\w+|[^\w\s]+|\s"
 LETTER_NOISE_RATE = 0.003
 BYTES_PER_MB = 1_000_000
@@ -194,7 +196,7 @@ def main() -> None:
     )
     parser.add_argument("--alone", help=argparse.SUPPRESS)
     parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
-    args = parser.parse_args()
+    args = parse_arguments(parser, file=write_tiny_text, mb="0.1", rounds=1)
     if args.alone:
         PEER_TRAINERS[args.alone](str(args.file), args.alone.replace(",", " ").split()[1], args.out)
         return
@@ -204,6 +206,10 @@ def main() -> None:
         for candidate in (*MLSCALE_TRAINERS, *PEER_TRAINERS)
         if not filters or any(part in candidate for part in filters)
     ]
+    if args.peers == sys.executable:
+        names = [
+            name for name in names if name in MLSCALE_TRAINERS or should_run_peer(name.split()[0])
+        ]
     for size in args.mb.split(","):
         with tempfile.TemporaryDirectory() as directory:
             file = write_resized_corpus(args.file, int(float(size) * BYTES_PER_MB), directory)

@@ -23,6 +23,7 @@ from typing import Any
 
 import torch
 from measure import alternate, format_median_and_range, measure_cpu_seconds
+from tiny_mode import IS_TINY, parse_arguments, should_run_peer
 
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import TrainConfig
@@ -30,7 +31,7 @@ from mlscale.rl.walk.environment import EPISODE_STEPS, LocomotionEnv
 from mlscale.rl.walk.trained import TrainedPolicy, load_trained_policy
 from mlscale.rl.walk.trainer import PpoTrainer
 
-CONFIG = TrainConfig()
+CONFIG = TrainConfig(robots=8, steps=4) if IS_TINY else TrainConfig()
 WARMUP_ROUNDS = 4
 """Rollouts during which the robots walk from the start platform onto the terrain."""
 ACTION_NOISE = 0.4
@@ -155,22 +156,19 @@ def make_rsl_rl_runner() -> Any:
 
 def benchmark_training_throughput(rounds: int) -> None:
     """Print the samples per CPU second of mlscale and rsl-rl-lib, and their ratio."""
-    trainer, peer = (
-        PpoTrainer(CONFIG, load_default_robot(), lambda _: None, threads=1),
-        make_rsl_rl_runner(),
-    )
+    trainer = PpoTrainer(CONFIG, load_default_robot(), lambda _: None, threads=1)
     num = CONFIG.robots * CONFIG.steps
-    methods = {
-        "mlscale": lambda: num / measure_cpu_seconds(trainer.advance),
-        "rsl-rl-lib": lambda: num / measure_cpu_seconds(lambda: peer.learn(1)),
-    }
+    methods = {"mlscale": lambda: num / measure_cpu_seconds(trainer.advance)}
+    if should_run_peer("rsl_rl"):
+        peer = make_rsl_rl_runner()
+        methods["rsl-rl-lib"] = lambda: num / measure_cpu_seconds(lambda: peer.learn(1))
     with contextlib.redirect_stdout(io.StringIO()):
         rates = alternate(methods, rounds, num_warmup_rounds=1)
     for name, values in rates.items():
         _print(f"{name}, samples per CPU second", values)
-    _print(
-        "mlscale / rsl-rl-lib", [own / other for own, other in zip(*rates.values(), strict=True)]
-    )
+    if "rsl-rl-lib" in rates:
+        ratios = [own / other for own, other in zip(*rates.values(), strict=True)]
+        _print("mlscale / rsl-rl-lib", ratios)
 
 
 def _print(name: str, values: list[float]) -> None:
@@ -184,7 +182,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--run", type=Path, help="Run of `mlscale walk train --preset rough`.")
     parser.add_argument("--training-only", action="store_true", help="Compare only the trainers.")
-    arguments = parser.parse_args()
+    arguments = parse_arguments(parser, rounds=1)
     torch.set_num_threads(1)
     if not arguments.training_only:
         benchmark_env_overhead(arguments.rounds)

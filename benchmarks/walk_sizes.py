@@ -12,6 +12,9 @@ import argparse
 import xml.etree.ElementTree as ET
 from pathlib import Path
 
+from tiny_inputs import make_scratch_dir
+from tiny_mode import parse_arguments
+
 from mlscale.rl.robots.robot import load_default_robot
 
 EXPONENTS = {
@@ -42,7 +45,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("size", type=float)
     parser.add_argument("file", type=Path)
-    args = parser.parse_args()
+    args = parse_arguments(parser, size=0.5, file=lambda: make_scratch_dir() / "robot.xml")
     args.file.write_text(scale_robot(args.size), encoding="utf-8")
 
 
