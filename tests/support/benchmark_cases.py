@@ -59,6 +59,7 @@ CASES = [
         "atari_exploration.py",
         ["| random 1 | # | 1.00 | # |", "| low_rank 4 | # | # |"],
     ),
+    Case("atari_table.py", ["| Pong | # | #", "| 1.5 | 1.5 |", "predicted from five games: #"]),
     Case("batching.py", ["measured every 1 steps: ~", "measured every 10 steps: ~"]),
     Case(
         "chat_base_model.py",
