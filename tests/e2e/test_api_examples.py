@@ -1,0 +1,52 @@
+"""Every function and class on the page of the Python API has an example that works."""
+
+import pkgutil
+import re
+from pathlib import Path
+
+import api_examples
+import pytest
+from matrix import nightly
+from runner import run_python
+
+import mlscale
+
+pytestmark = pytest.mark.slow
+pytest.importorskip("accelerate")
+
+ROOT = Path(__file__).parents[2]
+MODELS = [line.split()[0] for line in (ROOT / "tests/models.txt").read_text().splitlines()]
+NIGHTLY_PACKAGES = ("batching", "decentral", "interlock", "pretrain", "quant")
+TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+
+
+def list_public_names():
+    page = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
+    names = {f"mlscale.{name}" for name in mlscale.__all__ if name != "__version__"}
+    for module, imported in re.findall(r"`from (\S+) import ([^`]+)`", page):
+        names.update(f"{module}.{name}" for name in imported.split(", "))
+    names.update(f"mlscale.core.distributed.{name}" for name in re.findall(r"\w+RankError", page))
+    return [*sorted(names), "mlscale.core.runs.open_run"]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        nightly(name) if name.split(".")[1] in NIGHTLY_PACKAGES else name
+        for name in list_public_names()
+    ],
+)
+def test_docstring_example_prints_its_output(name, tmp_path, monkeypatch, pretrained):
+    docstring = pkgutil.resolve_name(name).__doc__
+    for model in MODELS:
+        if model in docstring:
+            pretrained(model)
+    monkeypatch.chdir(tmp_path)
+    if "torchrun --nproc-per-node 2" in docstring:
+        completed = run_python(*TORCHRUN, api_examples.__file__, name, cwd=tmp_path)
+        assert completed.returncode == 0, completed.stderr
+    elif "cpu=True" in docstring:  # Accelerate keeps its device for the rest of a process.
+        completed = run_python(api_examples.__file__, name, cwd=tmp_path)
+        assert completed.returncode == 0, completed.stderr
+    else:
+        api_examples.run_example(name)
