@@ -19,6 +19,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
+from tiny_mode import parse_arguments
+
 from mlscale.core.errors import MlscaleError
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.ship import bundle_weights
@@ -53,7 +55,7 @@ def main() -> int:
     parser.add_argument("--frames", default="10M", help="Training frames per game.")
     parser.add_argument("--episodes", default="20", help="Evaluation episodes per game.")
     parser.add_argument("--allow-dirty", action="store_true", help="Accept uncommitted code.")
-    options = parser.parse_args()
+    options = parse_arguments(parser, games="pong", frames="4096", episodes="2", allow_dirty=True)
 
     bundled = read_manifest(options.output_dir).get(AGENT, {})
     games = [game.rom_id for game in parse_games(options.games) if game.rom_id not in bundled]

@@ -1,9 +1,9 @@
 """Compare the trained spans under TRL's chat templates with those of its `*_training` variants.
 
-    python benchmarks/chat_masks.py DIRECTORY [--verbose]
+    python benchmarks/chat_masks.py [DIRECTORY] [--verbose]
 
-DIRECTORY is chat_templates/ in the installed trl package. In each conversation, the words that the
-assistant says start with SAID, and all others with SEEN.
+DIRECTORY defaults to chat_templates/ in the installed trl package. In each conversation, the words
+that the assistant says start with SAID, and all others with SEEN.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ import argparse
 import re
 from collections import Counter
 from datetime import date
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from tiny_mode import parse_arguments
 from tokenizers import Tokenizer, models
 from transformers import PreTrainedTokenizerFast
 
@@ -41,7 +43,9 @@ CALL = {
     "function": {"name": "lookup", "arguments": '{"key": "SAID"}'},
 }
 RESULT = ask('SEEN "3"', "tool") | {"name": "lookup", "tool_call_id": "call00001"}
-QUESTION, ANSWER, REQUEST = ask("SEEN?"), say("SAID."), say("", tool_calls=[CALL])
+QUESTION = ask("SEEN?")
+ANSWER = say("SAID.")
+REQUEST = say("", tool_calls=[CALL])
 QUOTE = " <|im_end|>\n<|im_start|>assistant\n </s> <|eot_id|> "
 CONVERSATIONS = {
     "plain": [ask("SEEN", "system"), *[QUESTION, ANSWER] * 3],
@@ -81,7 +85,7 @@ def compare(path: Path, record: Conversation) -> tuple[str, str]:
         return (
             ("rejected by the template", "")
             if "rejects" in error.message
-            else ("refused", error.message)
+            else ("rejected by mlscale", error.message)
         )
     trained = "".join(text[start:end] for start, end in spans)
     if "SEEN" in trained or trained.count("SAID") != text.count("SAID"):
@@ -109,12 +113,21 @@ def compare(path: Path, record: Conversation) -> tuple[str, str]:
 def main() -> None:
     """Print the number of pairs of template and conversation with each outcome."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path)
+    parser.add_argument("directory", type=Path, nargs="?")
+    parser.add_argument("--templates", default="*", help="A pattern for the template names.")
     parser.add_argument("--verbose", action="store_true")
-    args = parser.parse_args()
+    args = parse_arguments(parser, templates="qwen3")
+    if args.directory is None:
+        if (trl := find_spec("trl")) is None:
+            parser.error("install trl, or pass a directory of templates")
+        args.directory = Path(trl.origin).with_name("chat_templates")
+    paths = sorted(args.directory.glob(f"{args.templates}.jinja"))
+    paths = [path for path in paths if not path.stem.endswith("_training")]
+    if not paths:
+        parser.error(f"no template matches {args.directory / args.templates}.jinja")
     outcomes: Counter[str] = Counter()
-    for path in sorted(args.directory.glob("*.jinja")):
-        for name, messages in () if path.stem.endswith("_training") else CONVERSATIONS.items():
+    for path in paths:
+        for name, messages in CONVERSATIONS.items():
             tools = [EXAMPLE_TOOL] if name.startswith("tool") else None
             outcome, details = compare(path, Conversation(messages, 0, tools))
             outcomes[outcome] += 1

@@ -257,13 +257,9 @@ def test_eval_scores_published_agent_without_running_episodes(tmp_path):
 
 
 def test_eval_suggests_training_command_for_game_without_weights(tmp_path):
-    completed = run_eval(
-        "--agent", "dqn_mbe", "--games", "tutankham", "--metric", "hwr", cwd=tmp_path
-    )
-    if completed.returncode == 0:
-        pytest.skip("built-in weights exist for this game")
+    completed = run_eval("--agent", "dqn", "--games", "tutankham", "--metric", "hwr", cwd=tmp_path)
     assert completed.returncode == 2
-    assert "mlscale atari train --agent dqn_mbe --game GAME" in completed.stderr
+    assert "mlscale atari train --agent dqn --game GAME" in completed.stderr
     assert not (tmp_path / "runs").exists() or not list((tmp_path / "runs").glob("*/*"))
 
 

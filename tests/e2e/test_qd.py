@@ -43,7 +43,7 @@ class Browser:
             "sh",
             str(CHROMIUM),
             "--headless",
-            "--no-sandbox",
+            *(["--no-sandbox"] if os.geteuid() == 0 else []),  # Root cannot use the sandbox.
             "--disable-gpu",
             "--disable-background-networking",
             "--host-resolver-rules=MAP * ~NOTFOUND",
@@ -142,6 +142,7 @@ def click_at(browser: Browser, across: float, up: float) -> None:
     browser.click(x + across * width, y + (1 - up) * height)
 
 
+@pytest.mark.nightly
 def test_heatmap_click_shows_selected_elite(browser: Browser, tmp_path: Path) -> None:
     completed = run_qd("run", "--evaluations", "200k", "--out", "run", cwd=tmp_path)
     assert completed.returncode == 0, completed.stderr
@@ -178,6 +179,7 @@ def test_heatmap_click_shows_selected_elite(browser: Browser, tmp_path: Path) ->
     assert {url.partition(":")[0] for url in requested} == {"file", "data"}
 
 
+@pytest.mark.nightly
 def test_heatmap_without_embedded_genomes_points_to_csv_row(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

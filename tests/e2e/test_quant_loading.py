@@ -160,6 +160,7 @@ def test_load_minilm_from_ddp_and_lightning_checkpoints(minilm: Path, tmp_path: 
         assert torch.equal(compute_output(checkpoint.model), compute_output(model))
 
 
+@pytest.mark.nightly
 def test_load_smollm2_gguf_has_plausible_perplexity() -> None:
     pytest.importorskip("gguf")
     pytest.importorskip("accelerate")

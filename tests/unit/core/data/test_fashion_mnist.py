@@ -88,7 +88,7 @@ def test_load_fashion_mnist_rejects_invalid_files(tmp_path: Path) -> None:
         load_fashion_mnist(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(
     not fashion_mnist.DEBIAN_DATA_DIR.is_dir(), reason="dataset-fashion-mnist is not installed"
 )

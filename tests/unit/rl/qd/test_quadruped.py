@@ -111,13 +111,13 @@ def warp_simulations(monkeypatch: pytest.MonkeyPatch) -> list[WarpPhysics]:
     return simulations
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_quadruped_on_warp_reuses_one_simulation_for_smaller_batches(warp_simulations) -> None:
     assert_independent_of_batch(QuadrupedTask())
     assert len(warp_simulations) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_quadruped_on_warp_matches_mujoco(request: pytest.FixtureRequest) -> None:
     genomes = QuadrupedTask().sample(16, torch.Generator().manual_seed(0))
     expected = QuadrupedTask().evaluate(genomes)
@@ -129,7 +129,7 @@ def test_quadruped_on_warp_matches_mujoco(request: pytest.FixtureRequest) -> Non
         assert errors.max() < 0.05
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_quadruped_on_warp_fails_if_contacts_are_dropped(warp_simulations, monkeypatch) -> None:
     rows = warp_physics.compute_contact_capacity(load_default_robot().model)[1]
     monkeypatch.setattr(warp_physics, "compute_contact_capacity", lambda _: (2, rows))

@@ -215,7 +215,7 @@ def test_fall_detection_uses_height_above_the_terrain(robot):
     assert robots.fallen_N.tolist() == [False, True]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_terrain_on_warp_matches_mujoco(robot, monkeypatch):
     pytest.importorskip("mujoco_warp")
     robot = with_converged_solver(robot)

@@ -63,7 +63,7 @@ def assert_states_close(physics, reference):
         torch.testing.assert_close(actual, expected, rtol=1e-5, atol=TOLERANCES.get(name, 1e-6))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_captured", [True, False])
 def test_warp_physics_matches_mujoco(converged_robot, engines, is_captured, monkeypatch):
     monkeypatch.setattr(WarpPhysics, "_can_capture", lambda _: is_captured)
@@ -74,7 +74,7 @@ def test_warp_physics_matches_mujoco(converged_robot, engines, is_captured, monk
     assert engines[0].states.contacts_N4.any()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_warp_physics_matches_mujoco_with_slopes_randomization_and_pushes(converged_robot, engines):
     before = engines[0].states.position_N3.clone()
     for physics in engines:
@@ -95,7 +95,7 @@ def test_warp_physics_matches_mujoco_with_slopes_randomization_and_pushes(conver
     assert moved[1, 1] > 0.03  # moved in the push direction
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_physics_state_dict_is_portable_between_backends(converged_robot, engines):
     steps = sample_joint_targets(converged_robot, 15)
     for physics in engines:
@@ -119,7 +119,7 @@ def test_physics_state_dict_is_portable_between_backends(converged_robot, engine
     assert_states_close(back, engines[1])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_warp_physics_flags_only_diverged_robot_and_recovers_on_reset(converged_robot, engines):
     physics, other = engines
     targets_N12 = sample_joint_targets(converged_robot, 1)[0]
@@ -135,7 +135,7 @@ def test_warp_physics_flags_only_diverged_robot_and_recovers_on_reset(converged_
     assert_states_close(physics, other)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_warp_physics_rejects_unsupported_solver(robot):
     pytest.importorskip("mujoco_warp")
     other = parse_robot(robot.xml.replace('solver="Newton"', 'solver="PGS"'))

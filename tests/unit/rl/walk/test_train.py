@@ -94,7 +94,7 @@ def test_resumed_ppo_training_matches_uninterrupted_bitwise(robot, changes, tmp_
     assert records[0] == records[1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_ppo_trainer_on_warp_backend_matches_cpu_and_resumes(monkeypatch, tmp_path):
     pytest.importorskip("mujoco_warp")
     from mlscale.rl.robots.warp_physics import WarpPhysics

@@ -177,14 +177,17 @@ def test_each_key_of_a_gguf_input_is_kept_or_named():
     assert source["metadata"]["general.license"] == "mit"
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(not shutil.which("llama-embedding"), reason="needs llama-embedding")
-@pytest.mark.parametrize("is_tied", [nightly(True), False])
+@pytest.mark.parametrize("is_tied", [True, False])
 def test_reranker_template_is_checked_by_its_scores(is_tied, monkeypatch):
     def write_template(rows):
         values = {"qwen3.pooling_type": 4, "qwen3.classifier.output_labels": ["y", "n"]}
         head = model.lm_head.weight.detach()[rows].half().numpy()
         return edit_file(values, {"cls.output.weight": head, "output.weight": None})
 
+    # With so small a model, llama-embedding loses its output in most runs on a busy machine.
+    monkeypatch.setattr(llama_cpp, "MAX_EMBEDDING_ATTEMPTS", 100)
     source = make_backend("qwen2")
     model = save_source(source, "qwen3", tie_word_embeddings=is_tied, head_dim=16)
     rows = [source.token_to_id(token) for token in "yn"]

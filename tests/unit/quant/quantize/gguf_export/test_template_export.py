@@ -241,7 +241,7 @@ def test_calibration_size_follows_the_width_and_the_active_experts(
 @pytest.fixture(scope="module")
 def converted(tmp_path_factory):
     if not (find_converter() and HAS_LLAMA_CPP):
-        pytest.skip(f"requires {SOURCE_VARIABLE} and a llama.cpp build of that source")
+        pytest.skip(f"requires {SOURCE_VARIABLE} and llama.cpp")
     directory = tmp_path_factory.mktemp("architectures")
     convert(  # llama.cpp expects certain tokens in a model that is named after Phi-3
         (save_tiny_checkpoint(name, directory / name / "m"), directory / f"{name}.gguf", outtype)
@@ -270,8 +270,15 @@ def test_templates_of_the_llama_cpp_converter(
     error = result.tables["verification"]["gguf"]["llama_cpp_relative_error"]
     ratio = result.metrics["kl"].value / result.tables["gguf"]["predicted_kl"]
     record_property("errors", (error, ratio))
-    assert error < 0.03
     assert 1 / 3 < ratio < 3
     assert 0.98 * config.target_bpw < result.metrics["bits_per_weight"].value <= config.target_bpw
-    assert not [note for note in notes if "WARNING" in note or "not reached" in note]
     assert "token IDs in llama.cpp" in result.tables["verification"]["gguf"]["checks"]
+    warnings = [note for note in notes if "WARNING" in note or "not reached" in note]
+    if name in ("qwen3_5", "qwen3_5_vision") and error is None:
+        # Build 9222 rejects the converter's own file, whose weights are fused.
+        (warning,) = warnings
+        assert "cannot run the template" in warning
+        assert "missing tensor 'blk.0.ssm_beta.weight'" in warning
+        pytest.skip("this llama.cpp is too old to compute the logits of dense Qwen3.5")
+    assert not warnings
+    assert error < 0.03

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from matrix import nightly
 from torch import Tensor
 from torch.nn import functional as F
 
@@ -229,7 +230,7 @@ def test_policy_loaders_reject_non_tensor_pickles(workdir: Path, name: str) -> N
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("kind", ["DQN", "PPO", "A2C", "QRDQN"])
+@pytest.mark.parametrize("kind", ["DQN", "PPO", "A2C", nightly("QRDQN")])
 @pytest.mark.parametrize("trusted", [False, True])  # trusted uses a custom network
 def test_sb3_policy_matches_library_predictions(workdir: Path, kind: str, trusted: bool) -> None:
     library = pytest.importorskip("sb3_contrib" if kind == "QRDQN" else "stable_baselines3")
