@@ -116,7 +116,7 @@ def main() -> None:
     parser.add_argument("directory", type=Path, nargs="?")
     parser.add_argument("--templates", default="*", help="A pattern for the template names.")
     parser.add_argument("--verbose", action="store_true")
-    args = parse_arguments(parser, templates="qwen3")
+    args = parse_arguments(parser, templates="qwen*")
     if args.directory is None:
         if (trl := find_spec("trl")) is None:
             parser.error("install trl, or pass a directory of templates")

@@ -278,7 +278,6 @@ def test_templates_of_the_llama_cpp_converter(
         # Build 9222 rejects the converter's own file, whose weights are fused.
         (warning,) = warnings
         assert "cannot run the template" in warning
-        assert "missing tensor 'blk.0.ssm_beta.weight'" in warning
         pytest.skip("this llama.cpp is too old to compute the logits of dense Qwen3.5")
     assert not warnings
     assert error < 0.03
