@@ -56,6 +56,10 @@ class QuantRun:
     peak_gb: float
     result: dict[str, Any]
 
+    def format_usage(self) -> str:
+        """Return the times and the memory with their units."""
+        return f"{self.seconds:.0f} s, {self.cpu_s:.0f} CPU s, {self.peak_gb:.2f} GB"
+
 
 def run_mlscale(arguments: list[str], out: Path) -> QuantRun:
     """Run a command in a new process and a new run directory."""
@@ -154,7 +158,7 @@ def measure_gguf(args: argparse.Namespace) -> None:
         quantize = run_mlscale(["quantize", *common, *options], args.dir / "gguf")
         metrics = quantize.result["metrics"]
         print(
-            f"{count} blocks, GGUF: {quantize.seconds:.0f} s, {quantize.peak_gb:.2f} GB, "
+            f"{count} blocks, GGUF: {quantize.format_usage()}, "
             f"{metrics['bits_per_weight']['value']:.4f} bits per weight, verified: "
             f"{quantize.result['tables']['verification']['gguf']['checks']}",
             flush=True,
@@ -199,7 +203,7 @@ def measure_gptq(args: argparse.Namespace) -> None:
     options += ["--num-sequences", str(args.sequences), "--seq-len", str(args.seq_len)]
     options += ["--scheme", "gptq", *make_memory_options("8GB", args.dir), "--device", "cpu"]
     run = run_mlscale(["quantize", *options], args.dir / "gptq")
-    print(f"{run.seconds:.0f} s, {run.cpu_s:.0f} CPU s, {run.peak_gb:.2f} GB")
+    print(run.format_usage())
     print(*run.result["notes"], *run.result["tables"]["verification"]["loaders"], sep="\n")
 
 
@@ -212,7 +216,7 @@ def measure_large(args: argparse.Namespace) -> None:
         rule = next(row for row in probe.result["tables"]["outliers"] if row["rule"] == "6.0")
         channels = tuple(sorted(row["feature"] for row in rule["pooled"]))
         print(
-            f"{count} blocks, probe: {probe.seconds:.0f} s, {probe.peak_gb:.2f} GB, outlier "
+            f"{count} blocks, probe: {probe.format_usage()}, outlier "
             f"channels {channels} ({'' if channels == PLANTED_CHANNELS else 'NOT '}as planted)",
             flush=True,
         )
@@ -221,7 +225,7 @@ def measure_large(args: argparse.Namespace) -> None:
         )
         rows = quantize.result["tables"]["verification"]["loaders"]
         print(
-            f"{count} blocks, quantize: {quantize.seconds:.0f} s, {quantize.peak_gb:.2f} GB, "
+            f"{count} blocks, quantize: {quantize.format_usage()}, "
             f"verified with {[row['loader'] for row in rows if row['status'] == 'passed']}",
             flush=True,
         )

@@ -224,10 +224,14 @@ CASES = [
     Case("quant_reactions.py", ["120 reactions of up to # tokens"]),
     Case(
         "quant_streaming.py large",
-        ["(as planted)", "quantize: # s, # GB, verified with ['"],
+        ["(as planted)", "quantize: # s, # CPU s, # GB, verified with ['"],
         modules=["compressed_tensors"],
     ),
-    Case("quant_streaming.py gguf", ["GGUF: # s, # GB, 4.# bits per weight"], modules=["gguf"]),
+    Case(
+        "quant_streaming.py gguf",
+        ["GGUF: # s, # CPU s, # GB, 4.# bits per weight"],
+        modules=["gguf"],
+    ),
     Case(
         "quant_streaming.py gptq",
         ["# s, # CPU s, # GB", "'status': 'passed'"],
