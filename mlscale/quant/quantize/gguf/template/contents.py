@@ -119,7 +119,7 @@ def match_template(
                 matrices[name] = matrix
             elif name in TABLE_ROLES:
                 raise _make_values_error([name])
-            else:
+            else:  # e.g. Gemma 4's unused key projections, which must be among `ignored`
                 others[name] = tensor
                 copied[name] = NOT_LINEAR_REASON
         extra, missing = _match_others(model, others, parameters[block], matcher, factors_F)
@@ -154,6 +154,7 @@ def _tie_like_template(model: Any, *, has_head: bool) -> None:
     embedding = model.get_input_embeddings()
     head = model.get_output_embeddings()
     if has_head and head.weight is embedding.weight:
+        # Qwen3-0.6B saves its tied head too, so the template has two tensors to quantize.
         head.weight = copy.deepcopy(embedding.weight)
     elif not has_head and head.weight is not embedding.weight:
         if not torch.equal(head.weight, embedding.weight):

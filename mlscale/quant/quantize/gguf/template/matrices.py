@@ -196,6 +196,7 @@ class MatrixMatcher:
             keys_R = _hash_rows(stored_RI, slices.dtype, hasher)
             pending = np.arange(len(keys_R))
             for weight, weight_keys in self._indices[key].rank_weights(keys_R):
+                # Unlike rows, the experts of e.g. Qwen3-MoE must stay in the router's order.
                 if weight.expert_index not in (None, number) and len(slices) > 1:
                     continue
                 free = np.flatnonzero(self.is_free[weight])

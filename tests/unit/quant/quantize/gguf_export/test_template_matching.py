@@ -124,6 +124,17 @@ def test_parameters_that_the_template_lacks_are_rejected(omitted, message, tmp_p
         match(files.open_template(write_template(tmp_path / "t", model, tensors=tensors)), model)
 
 
+def test_a_tied_head_that_is_stored_twice_gets_its_own_weight(tmp_path) -> None:
+    model = make_moe(tie_word_embeddings=True)
+    embedding = model.get_input_embeddings()
+    assert model.lm_head.weight is embedding.weight
+    tensors = convert_tensors(model) | {"output.weight": embedding.weight.clone()}
+    template = files.open_template(write_template(tmp_path / "t", model, tensors=tensors))
+    names = {matrix.gguf_name for matrix in match(template, model).matrices}
+    assert {"token_embd.weight", "output.weight"} <= names
+    assert model.lm_head.weight.data_ptr() != embedding.weight.data_ptr()
+
+
 def test_tensors_that_the_model_ignores_must_be_in_its_files(tmp_path) -> None:
     template = files.open_template(write_template(tmp_path / "t", model := make_moe()))
     saved, attention = model.state_dict(), model.model.layers[1].self_attn
