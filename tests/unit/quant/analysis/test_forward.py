@@ -159,6 +159,7 @@ def test_prober_measures_image_and_audio_models(name: str, kind: str, measure: s
         (lambda logits: 30 * (logits / 30).tanh(), LogitTransform(cap=30)),
         (lambda logits: 2 * (logits / 8).tanh(), LogitTransform(scale=0.25, cap=2)),
         (lambda logits: (logits / 8).clamp(-5, 5), None),
+        (lambda logits: (logits / 8).clamp(min=-5), None),  # linear on the sample
         (lambda logits: logits[..., :-1], None),
     ],
 )
