@@ -201,6 +201,7 @@ LANGUAGE_CASES = (
         interrupt=None,
         devices=("cuda",),
         dtype="bfloat16",
+        has_native_bfloat16=True,
         nightly_on=ALL_DEVICES,
     ),
     Case(

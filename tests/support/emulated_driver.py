@@ -115,6 +115,8 @@ def run_step(step: Step, scratch: Path) -> Outcome:
 
     log, marker, records = scratch / "usage", scratch / "loaded", Path(step.out, "metrics.jsonl")
     env = {"STRICT_LOG": str(log), LOADED_MARKER_VARIABLE: str(marker)}
+    if step.has_native_bfloat16:
+        env["STRICT_BF16"] = "1"
     if step.interrupt == "checkpoint":
         env[INTERRUPT_PID_VARIABLE] = str(os.getpid())
     with (

@@ -52,6 +52,8 @@ class Case:
             On the MPS machine, the value is "auto".
         dtype: The dtype that matrix multiplications on the device must use, or None if the command
             has none.
+        has_native_bfloat16: Whether the GPUs of a single-process command support bfloat16. If not,
+            attention runs in float32, and rounds differently than on the CPU.
         tolerance: Relative and absolute tolerance of the comparison with the reference.
         matches_cpu: If false, the device samples other random numbers than the CPU, and the
             reference is an uninterrupted run on the same device.
@@ -70,6 +72,7 @@ class Case:
     uses_cpu_on: tuple[str, ...] = ()
     gpu: str = "cuda:1"
     dtype: str | None = "float32"
+    has_native_bfloat16: bool = False
     tolerance: float = 1e-4
     matches_cpu: bool = True
     has_run_dir: bool = True
@@ -112,12 +115,14 @@ class Step(NamedTuple):
         out: The run directory.
         interrupt: The number of records after which to press Ctrl-C, or "checkpoint".
         copy_to: Where to copy the run directory afterward.
+        has_native_bfloat16: Whether the emulated GPUs support bfloat16.
     """
 
     arguments: list[str]
     out: str
     interrupt: int | str | None = None
     copy_to: str | None = None
+    has_native_bfloat16: bool = False
 
 
 class Outcome(NamedTuple):
@@ -161,7 +166,11 @@ def _list_device_steps(case: Case, device: str, reference: Outcome) -> dict[Any,
         interrupt = half if case.interrupt == "records" else case.interrupt
         steps[case.name, device, "interrupted"] = Step(arguments, out, interrupt, f"{out}-moved")
         arguments = ["runs", "resume", out, "--trust"]
-    return steps | {(case.name, device, "finished"): Step(arguments, out)}
+    steps[case.name, device, "finished"] = Step(arguments, out)
+    return {
+        key: step._replace(has_native_bfloat16=case.has_native_bfloat16)
+        for key, step in steps.items()
+    }
 
 
 def _list_moved_steps(cases: Sequence[Case], source: str) -> dict[Any, Step]:
