@@ -97,12 +97,14 @@ def load_with_transformers(directory: Path) -> torch.nn.Module:
 def test_load_checkpoint_matches_transformers_dequantization(layout, tmp_path, monkeypatch):
     monkeypatch.setattr(block_scaled, "STRIP_NUMEL", 700)  # strips end inside blocks
     save_quantized_model(tmp_path, layout)
-    expected = load_with_transformers(tmp_path).state_dict()
+    reference = load_with_transformers(tmp_path)
+    # Transformers 5.23 ignores `dtype` for the unquantized tensors of an FP8 checkpoint.
+    expected = {name: value.float() for name, value in reference.state_dict().items()}
     for max_eager_bytes in (None, 0):
         checkpoint = load_checkpoint(tmp_path, max_eager_bytes=max_eager_bytes)
         assert has_lazy_tensors(checkpoint.model) == (max_eager_bytes == 0)
         actual = {name: materialize(value) for name, value in checkpoint.model.state_dict().items()}
-        torch.testing.assert_close(actual, dict(expected), rtol=0, atol=0)
+        torch.testing.assert_close(actual, expected, rtol=0, atol=0)
         assert not checkpoint.unused_tensors
         assert "against the dequantized model" in checkpoint.weights_note
         assert ("activation scales" in checkpoint.weights_note) == (layout == "per tensor")
