@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import statistics
 from typing import TYPE_CHECKING
 
 from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.errors import UserError
+from mlscale.core.report.numbers import format_compact
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import (
     describe_compute_setup,
@@ -24,7 +26,7 @@ from mlscale.rl.dqn.atari.components import make_pqn_components, make_replay_com
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.atari.memory import estimate_training
 from mlscale.rl.dqn.atari.presets import note_atari100k_deviation
-from mlscale.rl.dqn.training.episodes import compute_episode_metrics
+from mlscale.rl.dqn.training.episodes import FINAL_RETURN_EPISODES, compute_episode_metrics
 from mlscale.rl.dqn.training.loop import TrainingBudget, train_agent
 from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
 from mlscale.rl.dqn.training.trainer import DqnTrainer
@@ -38,6 +40,8 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.training.loop import EpisodeTrainer
 
 REPORTED_METRICS = ("episodes", "mean_return", "final_return", "best_return")
+LONG_EPISODE_RATIO = 3
+"""Ratio of the lengths of unfinished and finished episodes above which the returns get a note."""
 
 
 def run(config: AtariTrainConfig, run: Run) -> Result:
@@ -85,6 +89,7 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     record_build(run)
 
     def make_result(status: RunStatus) -> Result:
+        note_unfinished_episodes(run, trainer.step, config.lanes)
         return build_result(config, run, status, budget.describe(trainer.step, config.frames))
 
     with limit_training_threads(config.threads):
@@ -117,6 +122,26 @@ def make_training_budget(config: AtariTrainConfig) -> TrainingBudget:
         per_step=FRAME_SKIP,
         steps_at_once=config.steps_at_once,
     )
+
+
+def note_unfinished_episodes(run: Run, num_steps: int, num_envs: int) -> None:
+    """Add a note if the unfinished episodes are much longer than those in `final_return`.
+
+    On Atlantis, `dqn_mbe` rarely loses after 6M frames. Its last finished episodes are then those
+    of an earlier policy, and have about a tenth of the score of the unfinished ones.
+    """
+    lengths = [record["length"] for record in run.records]
+    if not lengths:
+        return
+    finished_frames = FRAME_SKIP * statistics.fmean(lengths[-FINAL_RETURN_EPISODES:])
+    unfinished_frames = FRAME_SKIP * (num_steps - sum(lengths)) / num_envs
+    if unfinished_frames > LONG_EPISODE_RATIO * finished_frames:
+        run.note(
+            "the returns omit the unfinished episodes, which average about "
+            f"{format_compact(unfinished_frames)} frames, compared with "
+            f"{format_compact(finished_frames)} for the last finished ones; measure the final "
+            "policy with mlscale atari eval"
+        )
 
 
 def build_result(

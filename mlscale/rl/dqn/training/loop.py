@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 PROGRESS_INTERVAL_STEPS = 1_000
 PROGRESS_WINDOW_EPISODES = 10
+STALE_EPISODE_STEPS = 100_000
+"""Steps after which the progress line stops showing the statistics of the last episodes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,7 +158,12 @@ class _LoggingTrainer:
         unit = self._budget.unit
         elapsed_s = max(time.monotonic() - self._start_s, 1e-3)
         parts = [f"{factor * (self.step - self._start_step) / elapsed_s:,.0f} {unit}/s"]
-        if self._recent:
+        steps_since_episode = self.step - self._recent[-1].step if self._recent else 0
+        if steps_since_episode >= STALE_EPISODE_STEPS:
+            parts.append(
+                f"no episode ended in {format_compact(factor * steps_since_episode)} {unit}"
+            )
+        elif self._recent:
             losses = [episode.loss for episode in self._recent if episode.loss is not None]
             numbers = {
                 "return": sum(episode.episode_return for episode in self._recent)

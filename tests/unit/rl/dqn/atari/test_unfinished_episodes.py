@@ -1,0 +1,61 @@
+"""What `atari train` reports about an agent whose episodes stop ending."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from mlscale.core.runs.run import Run
+from mlscale.rl.dqn.atari import train
+from mlscale.rl.dqn.atari.config import AtariTrainConfig
+from mlscale.rl.dqn.training.episodes import EpisodeRecord
+
+
+class ScriptedTrainer:
+    """Takes 64,000 steps per call, and finishes episodes of the given lengths in each."""
+
+    step = only_steps = first_update = 0
+
+    def __init__(self, lengths_per_call):
+        self.lengths_per_call = iter(lengths_per_call)
+
+    def advance(self):
+        self.step += 64_000
+        return [
+            EpisodeRecord(self.step, 0, 7.0, length, None, 0.01, None, None)
+            for length in next(self.lengths_per_call)
+        ]
+
+    def state_dict(self):
+        return {}, {}
+
+    def close(self):
+        pass
+
+
+def run_training(lengths_per_call, monkeypatch):
+    monkeypatch.setattr(train, "make_pqn_components", Mock())
+    monkeypatch.setattr(train, "PqnTrainer", lambda *_: ScriptedTrainer(lengths_per_call))
+    config = AtariTrainConfig(game="atlantis", frames=4 * 256_000, learner="parallel", lanes=32)
+    run = Run("atari.train", config)
+    run.reporter = Mock()
+    train.run(config, run)
+    return run
+
+
+def test_progress_replaces_stale_statistics_until_an_episode_ends(monkeypatch):
+    run = run_training([[1_000], [], [], [1_000]], monkeypatch)
+    texts = [call.args[2].partition("frames/s, ")[2] for call in run.reporter.progress.mock_calls]
+    statistics = "return 7, epsilon 0.01"
+    assert texts == [statistics, statistics, "no episode ended in 512k frames", statistics]
+
+
+@pytest.mark.parametrize("lengths", [[[1_000] * 32, [], [], []], [[1_000] * 8] * 4])
+def test_note_compares_unfinished_episodes_with_finished_ones(lengths, monkeypatch):
+    (note,) = run_training(lengths, monkeypatch).notes
+    # Each of the 32 environments took 8,000 steps, on average 7,000 in its unfinished episode.
+    assert "about 28k frames, compared with 4k" in note
+
+
+@pytest.mark.parametrize("lengths", [[[], [], [5_000] * 32, []], [[1_000] * 60] * 4, [[]] * 4])
+def test_no_note_if_episodes_keep_their_length_or_none_has_finished(lengths, monkeypatch):
+    assert run_training(lengths, monkeypatch).notes == []
