@@ -128,7 +128,7 @@ def note_unfinished_episodes(run: Run, num_steps: int, num_envs: int) -> None:
     """Add a note if the unfinished episodes are much longer than those in `final_return`.
 
     On Atlantis, `dqn_mbe` rarely loses once an episode is long. The finished episodes are then the
-    early losses, which have about a tenth of the score of the unfinished ones.
+    early losses, which are about a tenth as long as the unfinished ones.
     """
     lengths = [record["length"] for record in run.records]
     if not lengths:
