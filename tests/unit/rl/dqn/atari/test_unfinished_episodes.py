@@ -59,3 +59,8 @@ def test_note_compares_unfinished_episodes_with_finished_ones(lengths, monkeypat
 @pytest.mark.parametrize("lengths", [[[], [], [5_000] * 32, []], [[1_000] * 60] * 4, [[]] * 4])
 def test_no_note_if_episodes_keep_their_length_or_none_has_finished(lengths, monkeypatch):
     assert run_training(lengths, monkeypatch).notes == []
+
+
+def test_note_uses_the_length_of_the_last_100_episodes(monkeypatch):
+    (note,) = run_training([[70] * 100, [250] * 100, [], []], monkeypatch).notes
+    assert "about 28k frames, compared with 1k" in note
