@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -125,7 +124,6 @@ class _LoggingTrainer:
         self._trainer = trainer
         self._budget = budget
         self._run = run
-        self._recent: deque[EpisodeRecord] = deque(maxlen=PROGRESS_WINDOW_EPISODES)
         self._start_step = trainer.step
         self._start_s = time.monotonic()
 
@@ -139,7 +137,6 @@ class _LoggingTrainer:
         before = self.step
         for episode in self._trainer.advance():
             self._run.log(episode.to_record())
-            self._recent.append(episode)
         if self.step // PROGRESS_INTERVAL_STEPS != before // PROGRESS_INTERVAL_STEPS:
             self._report()
 
@@ -158,19 +155,19 @@ class _LoggingTrainer:
         unit = self._budget.unit
         elapsed_s = max(time.monotonic() - self._start_s, 1e-3)
         parts = [f"{factor * (self.step - self._start_step) / elapsed_s:,.0f} {unit}/s"]
-        steps_since_episode = self.step - self._recent[-1].step if self._recent else 0
+        recent = self._run.records[-PROGRESS_WINDOW_EPISODES:]
+        steps_since_episode = self.step - recent[-1]["step"] if recent else 0
         if steps_since_episode >= STALE_EPISODE_STEPS:
             parts.append(
                 f"no episode ended in {format_compact(factor * steps_since_episode)} {unit}"
             )
-        elif self._recent:
-            losses = [episode.loss for episode in self._recent if episode.loss is not None]
+        elif recent:
+            losses = [record["loss"] for record in recent if record["loss"] is not None]
             numbers = {
-                "return": sum(episode.episode_return for episode in self._recent)
-                / len(self._recent),
-                "epsilon": self._recent[-1].epsilon,
+                "return": sum(record["return"] for record in recent) / len(recent),
+                "epsilon": recent[-1]["epsilon"],
                 "loss": losses[-1] if losses else None,
-                "novelty": self._recent[-1].novelty,
+                "novelty": recent[-1]["novelty"],
             }
             parts += [
                 f"{name} {format_compact(value)}"

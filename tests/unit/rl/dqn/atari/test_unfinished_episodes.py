@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.run import Run
 from mlscale.rl.dqn.atari import train
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
@@ -26,27 +27,41 @@ class ScriptedTrainer:
         ]
 
     def state_dict(self):
-        return {}, {}
+        return {}, {"step": self.step}
+
+    def load_state_dict(self, tensors, state):
+        self.step = state["step"]
 
     def close(self):
         pass
 
 
-def run_training(lengths_per_call, monkeypatch):
+def run_training(lengths_per_call, monkeypatch, out=None, frames=4 * 256_000):
     monkeypatch.setattr(train, "make_pqn_components", Mock())
     monkeypatch.setattr(train, "PqnTrainer", lambda *_: ScriptedTrainer(lengths_per_call))
-    config = AtariTrainConfig(game="atlantis", frames=4 * 256_000, learner="parallel", lanes=32)
-    run = Run("atari.train", config)
+    config = AtariTrainConfig(game="atlantis", frames=frames, learner="parallel", lanes=32)
+    run = open_run("atari.train", config, out=out) if out else Run("atari.train", config)
     run.reporter = Mock()
-    train.run(config, run)
+    run.finish(train.run(config, run))
     return run
+
+
+def get_progress_statistics(run):
+    return [call.args[2].partition("frames/s, ")[2] for call in run.reporter.progress.mock_calls]
 
 
 def test_progress_replaces_stale_statistics_until_an_episode_ends(monkeypatch):
     run = run_training([[1_000], [], [], [1_000]], monkeypatch)
-    texts = [call.args[2].partition("frames/s, ")[2] for call in run.reporter.progress.mock_calls]
+    texts = get_progress_statistics(run)
     statistics = "return 7, epsilon 0.01"
     assert texts == [statistics, statistics, "no episode ended in 512k frames", statistics]
+
+
+def test_progress_after_a_resume_uses_the_earlier_episodes(monkeypatch, tmp_path):
+    run_training([[1_000], []], monkeypatch, tmp_path / "run", frames=2 * 256_000)
+    resumed = run_training([[], [1_000]], monkeypatch, tmp_path / "run")
+    uninterrupted = run_training([[1_000], [], [], [1_000]], monkeypatch)
+    assert get_progress_statistics(resumed) == get_progress_statistics(uninterrupted)[2:]
 
 
 @pytest.mark.parametrize("lengths", [[[1_000] * 32, [], [], []], [[1_000] * 8] * 4])
