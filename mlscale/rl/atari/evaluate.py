@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.errors import UserError
+from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes, fit_sweep
 from mlscale.core.runs.results import Result
@@ -53,7 +54,7 @@ from mlscale.rl.atari.published import find_published_agent, is_published_agent
 from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
 from mlscale.rl.atari.scores.names import find_game_in_path
-from mlscale.rl.atari.stored_scores import describe_default_games
+from mlscale.rl.atari.stored_scores import describe_default_games, describe_long_episodes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -121,7 +122,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     num_finished = sum(
         len(index_episodes(records, config)) for records in grid.group_records(run).values()
     )
-    _add_agent_notes(config, run, entry)
+    _add_agent_notes(config, run, entry, games)
     _add_protocol_notes(config, run, num_finished)
 
     # Run the remaining episodes
@@ -228,19 +229,23 @@ def _get_job_key(record: Mapping[str, Any]) -> str:
     return f"{record['game']}/{record['seed']}"
 
 
-def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry) -> None:
+def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry, games: Sequence[str]) -> None:
     if entry.note:
         run.note(entry.note)
     if entry.default_games_note and not config.games:
         run.note(entry.default_games_note)
     if entry.stored_scores and entry.default_games and not config.games:
         run.note(describe_default_games(entry))
+    has_episode_limit = config.stop_at_record is not None or config.max_frames is not None
+    if not has_episode_limit and (note := describe_long_episodes(entry, games, config.protocol)):
+        run.note(note)
 
 
 def _add_protocol_notes(config: EvalConfig, run: Run, num_finished: int) -> None:
     protocol = EVAL_PROTOCOLS[config.protocol]
     if num_finished:
-        run.note(f"skipping {num_finished} episodes that are already complete")
+        episodes = format_count(num_finished, "episode that is", "episodes that are")
+        run.note(f"skipping {episodes} already complete")
     required = protocol.reported_episodes
     if required is not None and config.episodes * config.seeds < required:
         run.note(

@@ -14,7 +14,7 @@ from mlscale.rl.atari.published import find_published_agent, get_published_score
 from mlscale.rl.atari.report.labels import format_name_list
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from numpy.typing import NDArray
 
@@ -74,6 +74,24 @@ def describe_default_games(entry: AgentEntry) -> str:
             f"{np.mean(own):.1%} and a median of {np.median(own):.1%}"
         )
     return note
+
+
+def describe_long_episodes(entry: AgentEntry, games: Sequence[str], protocol: str) -> str:
+    """Return a note on the games whose stored episodes had to be stopped, or "" if there are none.
+
+    On Atlantis, 2 of the 20 stored episodes of `dqn_mbe` were still running after 3.3M frames.
+    """
+    names = [
+        find_game(game).display_name
+        for game, stored in entry.stored_scores.items()
+        if game in games and stored.is_lower_bound and stored.protocol == protocol
+    ]
+    if not names:
+        return ""
+    return (
+        f"episodes of {entry.name} can be very long in {format_name_list(names)}; to end them at "
+        "twice the world record, add --stop-at-record 2"
+    )
 
 
 def _compute_hwrns(scores: Mapping[str, float]) -> NDArray[np.float64]:

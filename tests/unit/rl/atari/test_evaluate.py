@@ -138,6 +138,24 @@ def test_eval_resume_skips_completed_episodes(
     assert "skipping 3 episodes that are already complete" in run.notes
 
 
+@pytest.mark.parametrize(
+    ("changes", "has_note"),
+    [
+        ({}, True),
+        ({"games": "pong"}, False),
+        ({"stop_at_record": 2.0}, False),
+        ({"max_frames": 1_000}, False),
+        ({"protocol": "machado"}, False),
+    ],
+)
+def test_note_names_selected_games_with_long_episodes(monkeypatch, changes, has_note):
+    config = make_config(**{"agent": "dqn_mbe", "games": "pong,atlantis", **changes})
+    run = Run("atari.eval", config)
+    run_evaluation(monkeypatch, ScriptedEngine(), config, run)
+    notes = [note.partition(";")[0] for note in run.notes if "very long" in note]
+    assert notes == (["episodes of dqn_mbe can be very long in Atlantis"] if has_note else [])
+
+
 def test_eval_resume_of_complete_run_starts_no_jobs(
     monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run]
 ) -> None:
