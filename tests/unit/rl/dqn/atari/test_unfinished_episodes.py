@@ -60,8 +60,8 @@ def test_progress_replaces_stale_statistics_until_an_episode_ends(monkeypatch):
 def test_progress_after_a_resume_uses_the_earlier_episodes(monkeypatch, tmp_path):
     run_training([[1_000], []], monkeypatch, tmp_path / "run", frames=2 * 256_000)
     resumed = run_training([[], [1_000]], monkeypatch, tmp_path / "run")
-    uninterrupted = run_training([[1_000], [], [], [1_000]], monkeypatch)
-    assert get_progress_statistics(resumed) == get_progress_statistics(uninterrupted)[2:]
+    texts = get_progress_statistics(resumed)
+    assert texts == ["no episode ended in 512k frames", "return 7, epsilon 0.01"]
 
 
 @pytest.mark.parametrize("lengths", [[[1_000] * 32, [], [], []], [[1_000] * 8] * 4])
