@@ -22,7 +22,7 @@ from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.config import EvalConfig
-from mlscale.rl.atari.evaluate import check_weights_unchanged, save_weights_metadata
+from mlscale.rl.atari.evaluated_weights import check_weights_unchanged, save_weights_metadata
 
 
 def make_weights(**digests: str) -> dict[str, dict[str, Any]]:
