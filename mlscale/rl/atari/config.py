@@ -181,7 +181,7 @@ class EvalConfig(ScoringOptions):
         "",
         help=(
             "Games to evaluate: atari57, atari100k, atari5, records, or comma-separated names. "
-            "Default: all games that the agent supports, except a bundled agent's record games."
+            "Default: eight games for dqn and dqn_mbe, otherwise all that the agent supports."
         ),
         section="Episodes",
     )

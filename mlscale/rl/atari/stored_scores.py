@@ -69,9 +69,12 @@ def describe_default_games(entry: AgentEntry) -> str:
     # Figures for a part of the benchmark would be as misleading as those of the default games.
     if entry.stored_scores.keys() >= set(all_games):
         own = _compute_hwrns({game: entry.stored_scores[game].mean for game in all_games})
+        mean_text = f"{np.mean(own):.1%}"
+        if any(score.is_lower_bound for score in entry.stored_scores.values()):
+            mean_text = f"at least {mean_text}"
         note += (
             f"; on all games, the stored scores of {entry.name} have a mean HWRNS of "
-            f"{np.mean(own):.1%} and a median of {np.median(own):.1%}"
+            f"{mean_text} and a median of {np.median(own):.1%}"
         )
     return note
 

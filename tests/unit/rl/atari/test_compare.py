@@ -242,6 +242,8 @@ def test_default_games_note_gives_own_figures_only_for_the_whole_benchmark():
     }
     complete = dataclasses.replace(DQN_MBE, stored_scores=half_of_record)
     assert "a mean HWRNS of 50.0% and a median of 50.0%" in describe_default_games(complete)
+    half_of_record["zaxxon"] = StoredScore(half_of_record["zaxxon"].mean, "saber", True)
+    assert "a mean HWRNS of at least 50.0%" in describe_default_games(complete)
     del half_of_record["zaxxon"]
     rainbow = run_comparison("rainbow")[0].tables["agents"][0]["aggregates"]["hwrns_median"]
     assert describe_default_games(complete).endswith(f"and {rainbow['value']:.1%} on all")
