@@ -124,6 +124,10 @@ def load_evaluation_runs(path: Path) -> AgentRuns:
             f"finish it with `{format_resume_command(path, stored.config)}`",
         )
     (agent,) = stored.result["tables"]["agents"]
+    weights = stored.result["protocol"].get("weights", {})
+    frames_by_game = {}
+    if agent["frames"] is not None and all("frames" in item for item in weights.values()):
+        frames_by_game = {game: item["frames"] for game, item in weights.items()}
     return AgentRuns(
         agent=agent["agent"],
         scores={
@@ -131,6 +135,7 @@ def load_evaluation_runs(path: Path) -> AgentRuns:
             for row in agent["games"]  # `eval` of a published agent stores a single score
         },
         frames=agent["frames"],
+        frames_by_game=frames_by_game,
         origin=str(agent["origin"]),
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from statistics import mean
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,6 +16,7 @@ from mlscale.rl.atari.metrics.scoring import (
     describe_scoring_options,
 )
 from mlscale.rl.atari.results import build_scoring_result
+from mlscale.rl.atari.stored_scores import describe_budgets
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -65,10 +67,18 @@ def score_evaluation(
         for game, seeds in complete.items()
     }
     run.write("scores.csv", _format_episodes_csv(entry.name, complete))
+    frames = entry.get_train_frames(scores)
+    if frames is None and scores.keys() == entry.stored_scores.keys():
+        # dqn_mbe on all 57 games, where only Assault has another budget: match `atari compare`.
+        frames_by_game = {game: entry.train_frames_by_game[game] for game in scores}
+        frames = round(mean(frames_by_game.values()))
+        run.note(
+            f"using the mean training budget; each game has {describe_budgets(frames_by_game)}"
+        )
     agent = AgentRuns(
         agent=entry.name,
         scores={game: np.array(runs_R) for game, runs_R in scores.items()},
-        frames=entry.get_train_frames(scores),
+        frames=frames,
         origin=f"played, protocol {protocol['name']}, {config.episodes} episodes a seed"
         + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
     )

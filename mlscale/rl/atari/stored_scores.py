@@ -26,19 +26,10 @@ def load_stored_runs(entry: AgentEntry) -> tuple[AgentRuns, list[str]]:
     stored = entry.stored_scores
     frames = {game: entry.train_frames_by_game[game] for game in stored}
     protocols = ", ".join(sorted({score.protocol for score in stored.values()}))
-    usual_frames = mode(frames.values())
-    budget = f"{usual_frames / 1e6:.3g}M frames"
-    exceptions = [
-        f"{find_game(game).display_name}: {count / 1e6:.3g}M"
-        for game, count in frames.items()
-        if count != usual_frames
-    ]
-    if exceptions:
-        budget += f" ({format_name_list(exceptions)})"
     notes = [
         f"using the stored scores of the bundled {entry.name} for {len(stored)} of "
         f"{len(get_benchmark_games())} games, under the {protocols} protocol, from one training "
-        f"run per game of {budget}"
+        f"run per game of {describe_budgets(frames)}"
     ]
     if bounds := [find_game(game).display_name for game in stored if stored[game].is_lower_bound]:
         notes.append(
@@ -53,6 +44,20 @@ def load_stored_runs(entry: AgentEntry) -> tuple[AgentRuns, list[str]]:
         origin=f"played, protocol {protocols}, stored with the weights",
     )
     return runs, notes
+
+
+def describe_budgets(frames: Mapping[str, int]) -> str:
+    """Summarize the training frames by game, e.g. as "10M frames (Assault: 37M)"."""
+    usual_frames = mode(frames.values())
+    budget = f"{usual_frames / 1e6:.3g}M frames"
+    exceptions = [
+        f"{find_game(game).display_name}: {count / 1e6:.3g}M"
+        for game, count in frames.items()
+        if count != usual_frames
+    ]
+    if exceptions:
+        budget += f" ({format_name_list(exceptions)})"
+    return budget
 
 
 def describe_default_games(entry: AgentEntry) -> str:

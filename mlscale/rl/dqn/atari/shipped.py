@@ -95,10 +95,10 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
             f". The world-record games have long episodes, so run them with {command}; they "
             "were chosen because their records are within reach"
         )
-    provenance = (
-        f"{name} has bundled weights for {coverage}, trained on {budget} frames each: "
-        f"{', '.join(games)}{records}"
-    )
+    provenance = f"{name} has bundled weights for {coverage}, trained on {budget} frames each"
+    if len(games) < NUM_ATARI_GAMES:
+        provenance += f": {', '.join(games)}"
+    provenance += records
     return AgentEntry(
         name=name,
         factory=functools.partial(_make_agent, weights_dir, games),

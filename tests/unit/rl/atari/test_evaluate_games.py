@@ -12,11 +12,14 @@ from scripted_evaluation import (
     run_failing_evaluation,
 )
 
+import mlscale
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
+from mlscale.rl.atari.compare import load_evaluation_runs
+from mlscale.rl.atari.metrics.scoring import filter_games
 
 
 @pytest.mark.parametrize(
@@ -108,3 +111,13 @@ def test_eval_infers_game_from_policy_file_name(agent: str, games: Any) -> None:
     actual = evaluate._infer_games_from_filename(agent, run)
     assert actual == games or len(actual) == games
     assert len(run.notes) == (games != 57)
+
+
+def test_whole_benchmark_reports_mean_training_budget(monkeypatch, tmp_path):
+    monkeypatch.setattr(evaluate, "make_engine", lambda *_, **__: ScriptedEngine())
+    out = tmp_path / "eval"
+    mlscale.run("atari.eval", agent="dqn_mbe", games="atari57", episodes=1, out=out, report=False)
+    runs = load_evaluation_runs(out)
+    assert runs.frames == pytest.approx((56 * 10e6 + 37e6) / 57, rel=1e-3)
+    (pong,) = filter_games([runs], "pong")
+    assert pong.frames == pytest.approx(10e6, rel=1e-3)
