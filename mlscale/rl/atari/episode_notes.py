@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.runs.reporter import WARNING_PREFIX
 from mlscale.rl.atari.report.labels import format_name_list
 
 if TYPE_CHECKING:
@@ -47,6 +48,13 @@ def build_episode_notes(rows: Sequence[GameScoreRow]) -> Iterator[str]:
         ]
         if games:
             yield note.format(games=format_name_list(games, max_length=80))
+    for row in rows:
+        # Skiing subtracts the elapsed time: 40 frames score -67, and its record is -3,272.
+        if count_truncated_episodes(row) and row["record_broken"] and row["score"] < 0:
+            yield (
+                f"{WARNING_PREFIX}{row['name']} counts as a broken record, but its episodes were "
+                "truncated while losing points; remove --max-frames for a valid score"
+            )
     if masked := [row for row in rows if "policy_actions" in row]:
         names = format_name_list([row["name"] for row in masked])
         yield describe_masked_actions(names, masked[0]["policy_actions"])

@@ -8,6 +8,7 @@ from scripted_evaluation import (
     ScriptedEngine,
     get_game_rows,
     make_config,
+    make_record,
     run_evaluation,
     run_failing_evaluation,
 )
@@ -121,3 +122,20 @@ def test_whole_benchmark_reports_mean_training_budget(monkeypatch, tmp_path):
     assert runs.frames == pytest.approx((56 * 10e6 + 37e6) / 57, rel=1e-3)
     (pong,) = filter_games([runs], "pong")
     assert pong.frames == pytest.approx(10e6, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("game", "score", "end", "warns"),
+    [
+        ("skiing", -67, "frame cap", True),
+        ("skiing", -3_000, "game over", False),
+        ("skiing", -9_000, "frame cap", False),
+        ("assault", 9_000, "frame cap", False),
+    ],
+)
+def test_eval_warns_about_record_that_truncation_causes(monkeypatch, game, score, end, warns):
+    config = make_config(games=game, episodes=1)
+    engine = ScriptedEngine(**{f"{game}__0": [make_record(game, 0, 0, score, end=end)]})
+    run = Run("atari.eval", config)
+    run_evaluation(monkeypatch, engine, config, run)
+    assert any("counts as a broken record" in note for note in run.notes) == warns
