@@ -205,7 +205,8 @@ def write_tokenizer(
         TOKENIZER_CONFIG: to_json(settings) + "\n",
     }
     if tokenizer.facts:
-        kept_spaces = "default" if tokenizer.facts["spaces"] == "default" else "prime"
+        trained_spaces = tokenizer.facts["spaces"]
+        kept_spaces = "prime" if trained_spaces == "removed" else trained_spaces
         spaces = "removed" if stream == "removed" else kept_spaces
         metadata = tokenizer.facts | {"spaces": spaces, "lossless": False}
         files[METADATA_FILE] = to_json(metadata) + "\n"

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
+
+from mlscale.core.inputs.patterns import expand_pattern, is_pattern, split_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -27,7 +29,8 @@ class Fingerprint:
     Attributes:
         name: The path, relative to the working directory if inside it, or a label for data that
             is not a path.
-        kind: `"digest"` is data that can only be compared when it is loaded again.
+        kind: `"digest"` is data that can only be compared when it is loaded again. The files that
+            match a pattern count as a directory.
         digest: Hash of the content; independent of the host and of the location.
         mtimes: Hash of the modification times of files that were too large to hash completely.
         suffixes: For a directory, the file suffixes that count. Empty for all files.
@@ -60,10 +63,12 @@ def compute_fingerprint(
     recursive: bool = True,
     exclude: Path | None = None,
 ) -> Fingerprint | None:
-    """Fingerprint a file or directory. Return None if it is missing, unreadable or a pipe.
+    """Fingerprint a file, directory or pattern. Return None if it is missing or unreadable.
+
+    A pipe counts as unreadable.
 
     Args:
-        path: The file or directory.
+        path: The file, directory or pattern.
         suffixes: For a directory, count only files with one of these suffixes, compressed or not.
         recursive: For a directory, whether to include subdirectories.
         exclude: A resolved subdirectory to skip: the run's own directory.
@@ -73,7 +78,11 @@ def compute_fingerprint(
             digest, mtime = _hash_file(path)
             return Fingerprint(name=get_input_name(path), kind="file", digest=digest, mtimes=mtime)
         if path.is_dir():
-            return _fingerprint_directory(path, tuple(sorted(suffixes)), recursive, exclude)
+            suffixes = tuple(sorted(suffixes))
+            names = _list_files(path, suffixes, recursive, exclude)
+            return replace(_fingerprint_files(path, names), suffixes=suffixes, recursive=recursive)
+        if is_pattern(path):
+            return _fingerprint_pattern(path, exclude)
     except (OSError, ValueError):  # The code that reads the path reports the error.
         pass
     return None
@@ -87,8 +96,9 @@ def describe_change(before: Fingerprint, after: Fingerprint | None) -> str | Non
         if before.mtimes == after.mtimes:
             return None
         return f"{before.name} has a new modification time and is too large to compare by content"
+    root, _ = split_pattern(Path(before.name))
     for name in sorted(before.files.keys() | after.files.keys()):
-        path = Path(before.name, name).as_posix()
+        path = (root / name).as_posix()
         if name not in after.files:
             return f"{path} was removed"
         if name not in before.files:
@@ -98,10 +108,20 @@ def describe_change(before: Fingerprint, after: Fingerprint | None) -> str | Non
     return f"{before.name} has changed"
 
 
-def _fingerprint_directory(
-    folder: Path, suffixes: tuple[str, ...], recursive: bool, exclude: Path | None
-) -> Fingerprint:
-    names = sorted(_list_files(folder, suffixes, recursive, exclude))
+def _fingerprint_pattern(pattern: Path, exclude: Path | None) -> Fingerprint | None:
+    matches = expand_pattern(pattern)
+    root = matches.root.resolve()
+    names = matches.files
+    if exclude is not None and root in exclude.parents:
+        prefix = f"{exclude.relative_to(root).as_posix()}/"
+        names = {name for name in names if not name.startswith(prefix)}
+    if not names:
+        return None
+    return replace(_fingerprint_files(matches.root, names), name=get_input_name(pattern))
+
+
+def _fingerprint_files(folder: Path, relative_names: Iterable[str]) -> Fingerprint:
+    names = sorted(relative_names)
     is_large = len(names) > MAX_HASHED_FILES
     digests = {}
     digest_lines = _LineHash()
@@ -122,8 +142,6 @@ def _fingerprint_directory(
         kind="directory",
         digest=digest_lines.state.hexdigest(),
         mtimes="" if mtime_lines.is_empty else mtime_lines.state.hexdigest(),
-        suffixes=suffixes,
-        recursive=recursive,
         files=digests,
     )
 

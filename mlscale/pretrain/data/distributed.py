@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.data.corpus.read import open_configured_corpus
+from mlscale.core.inputs.patterns import expand_pattern, is_pattern
 from mlscale.pretrain.data.corpus import has_legacy_corpus, load_tokenized_corpus
 from mlscale.pretrain.data.tokenizer import load_or_train_tokenizer, prepare_encoder_tokenizer
 
@@ -111,12 +112,17 @@ def _load_on_all_ranks(
 
 def _hash_local_corpus(config: RunConfig, run: Run) -> str:
     """Return the digest of this machine's copy of the corpus, or "" if it has none."""
-    if not config.corpus or not all(Path(name).exists() for name in config.corpus):
+    paths = list(map(Path, config.corpus))
+    if not paths or not all(map(_has_files, paths)):
         return ""
     corpus = open_configured_corpus(config, run)
     for _ in corpus.iter_blocks(run.reporter.progress):  # the digest is computed while reading
         pass
     return corpus.source().sha256
+
+
+def _has_files(path: Path) -> bool:
+    return bool(expand_pattern(path).files) if is_pattern(path) else path.exists()
 
 
 def _hash_ids(corpus: TokenizedCorpus) -> str:

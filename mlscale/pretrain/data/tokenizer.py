@@ -71,6 +71,8 @@ def prepare_encoder_tokenizer(
     check_tokenizer_compatibility(boundary, source)
     if missing := find_missing_special_tokens(source):
         run.note(f"appended {', '.join(missing)} to the vocabulary of {source.name}")
+    if source.spaces == "code":
+        run.note("the encoder replaces each run of whitespace, such as indentation, with one space")
     file = directory / TOKENIZER_JSON
     if has_tokenized_corpus(directory) and file.is_file():
         return read_encoder_tokenizer(file.read_text(encoding="utf-8"), source, boundary.stream)

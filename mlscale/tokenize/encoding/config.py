@@ -6,12 +6,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Literal
 
-from mlscale.core.config import opt
+from mlscale.core.config import opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.errors import UserError
 
 DocumentBoundary = Literal["blank-lines", "lines", "files"]
-NewlineMode = Literal["auto", "space", "keep"]
+NewlineMode = Literal["auto", "space", "keep", "exact"]
 OutputFormat = Literal["bin", "parquet"]
 DEFAULT_OUTPUT_STEM: Final = "ids"
 
@@ -34,15 +34,20 @@ class EncodeConfig(CorpusConfig):
         ge=1,
         metavar="K",
     )
-    documents: DocumentBoundary = opt(
-        "blank-lines",
-        help="Document boundary in text files. Each JSON or table record is always one document.",
+    documents: Literal["auto", "blank-lines", "lines", "files"] = opt(
+        "auto",
+        help=(
+            "Document boundary in text files; auto is files with --line-ends exact, and otherwise "
+            "blank-lines. Each JSON or table record is always one document."
+        ),
+        legacy="blank-lines",
     )
     line_ends: NewlineMode = opt(
         "auto",
         help=(
-            "Whether newlines within a document are replaced with a space or kept; auto keeps them "
-            "in records and replaces them in text files."
+            "Whether newlines within a document are replaced with a space or kept; exact encodes "
+            "each text file unchanged, as one document. auto is exact for a tokenizer trained with "
+            "--spaces code, and otherwise replaces newlines only in text files."
         ),
         legacy="space",
     )
@@ -78,6 +83,32 @@ class EncodeConfig(CorpusConfig):
     stretch_mb: float = opt(
         16.0, help="Shard size: megabytes of text encoded between writes.", gt=0, flag=False
     )
+
+    def __post_init__(self) -> None:
+        """Validate the fields.
+
+        Raises:
+            UserError: A field is invalid, or files are to be both split and left unchanged.
+        """
+        validate_fields(self)
+        if self.line_ends == "exact" and self.documents not in ("auto", "files"):
+            raise UserError(
+                f"--line-ends exact conflicts with --documents {self.documents}, which drops the "
+                "newlines between documents",
+                "omit --documents, or use --line-ends keep",
+            )
+
+
+def resolve_text_layout(
+    config: EncodeConfig, *, is_code: bool
+) -> tuple[DocumentBoundary, NewlineMode]:
+    """Return the document boundary and newline mode for a `code` tokenizer, or for any other."""
+    line_ends = config.line_ends
+    if line_ends == "auto" and is_code:
+        line_ends = "exact" if config.documents in ("auto", "files") else "keep"
+    if config.documents != "auto":
+        return config.documents, line_ends
+    return "files" if line_ends == "exact" else "blank-lines", line_ends
 
 
 def resolve_output_path(config: EncodeConfig, out: Path | None) -> tuple[EncodeConfig, Path | None]:

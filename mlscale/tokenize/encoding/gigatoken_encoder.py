@@ -67,7 +67,9 @@ class GigatokenEncoder:
         self._normalizes = tokenizer.backend.normalizer is not None
         self._char_states = np.zeros(0x110000, np.uint8)
         path = tokenizer.path
-        spec = json.loads(tokenizer.backend.to_str() if path is None else path.read_bytes())
+        spec = json.loads(
+            path.read_bytes() if path and path.is_file() else tokenizer.backend.to_str()
+        )
         merges = [
             pair if isinstance(pair, str) else tuple(pair) for pair in spec["model"]["merges"]
         ]

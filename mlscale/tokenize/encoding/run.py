@@ -15,12 +15,13 @@ from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, JobFailed, JobRecorded, WorkerLost
 from mlscale.core.errors import UserError
+from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocations import in_workers
 from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
-from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
+from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM, resolve_text_layout
 from mlscale.tokenize.encoding.events import ProgressTracker, run_in_process
 from mlscale.tokenize.encoding.selection import check_flota_support
 from mlscale.tokenize.encoding.shards import (
@@ -74,7 +75,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
 
     # Split the corpus into shards and encode the missing ones.
     corpus = open_configured_corpus(config, run, "all")
-    shards = split_into_shards(corpus, config.documents, int(config.stretch_mb * 1e6))
+    shards = split_into_shards(corpus, encoding.documents, int(config.stretch_mb * 1e6))
     plan = encoding.compute_fingerprint(corpus, shards)
     missing = encoding.find_missing_shards(shards, plan)
     if missing:
@@ -86,12 +87,18 @@ def run(config: EncodeConfig, run: Run) -> Result:
         run.rewind(0)
         shutil.rmtree(encoding.directory, ignore_errors=True)
         raise UserError("the corpus is empty", "pass files that contain text")
+    num_replaced = sum(record.get("replaced_newlines", 0) for record in run.records)
+    if num_replaced and config.line_ends == "auto":
+        run.note(
+            f"replaced {format_count(num_replaced, 'line break')} in text files with spaces; use "
+            "--line-ends keep to keep them, or --line-ends exact for source code"
+        )
     metadata = {
         **totals,
         "spaces": encoding.stream,
         "flota": config.flota,
-        "documents": config.documents,
-        "line_ends": _resolve_line_ends(config.line_ends, shards),
+        "documents": encoding.documents,
+        "line_ends": _resolve_line_ends(encoding.line_ends, shards),
         "corpus": list(corpus.names),
         "tokenizer": encoding.describe_tokenizer(),
     }
@@ -133,6 +140,8 @@ class CorpusEncodingRun:
     Attributes:
         directory: Directory of the encoded shards that have not been merged yet.
         stream: Whether whitespace tokens are kept or removed.
+        documents: Document boundary in text files.
+        line_ends: Handling of newlines; "auto" depends on the kind of each file.
         eos_id: ID of the token that is appended to each document, or None.
     """
 
@@ -150,6 +159,9 @@ class CorpusEncodingRun:
         )
         self.stream: TokenStream = (
             self._tokenizer.default_stream if config.spaces == "own" else config.spaces
+        )
+        self.documents, self.line_ends = resolve_text_layout(
+            config, is_code=self._tokenizer.spaces == "code"
         )
         check_flota_support(self._tokenizer, config.flota)
         self.eos_id: int | None = self._find_eos_id()
@@ -276,6 +288,8 @@ class CorpusEncodingRun:
                 {
                     "config": to_dict(replace(self._config, tokenizer=tokenizer, column=column)),
                     "stream": self.stream,
+                    "documents": self.documents,
+                    "line_ends": self.line_ends,
                     "eos_id": self.eos_id,
                     "folder": str(self.directory.absolute()),
                     "shards": [(index, shards[index]) for index in group],

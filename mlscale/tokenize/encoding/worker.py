@@ -86,7 +86,8 @@ def encode_shards(
                 whole_documents=config.format == "parquet",
                 words=config.words,
             )
-            yield from encoder.encode(_ShardReader(config, index, shard), writer)
+            reader = _ShardReader(config, index, shard, payload["documents"], payload["line_ends"])
+            yield from encoder.encode(reader, writer)
 
 
 class _ShardReader:
@@ -96,15 +97,26 @@ class _ShardReader:
         index: Index of the shard.
         num_bytes: Bytes of text yielded so far.
         num_read: Bytes read from the shard's files so far.
+        num_replaced: Newlines in text files that were replaced with spaces so far.
         digest: Running SHA-256 hash of the text.
     """
 
-    def __init__(self, config: EncodeConfig, index: int, shard: CorpusShard) -> None:
+    def __init__(
+        self,
+        config: EncodeConfig,
+        index: int,
+        shard: CorpusShard,
+        documents: DocumentBoundary,
+        line_ends: NewlineMode,
+    ) -> None:
         self._config = config
+        self._documents = documents
+        self._line_ends = line_ends
         self._shard = shard
         self.index = index
         self.num_bytes = 0
         self.num_read = 0
+        self.num_replaced = 0
         self.digest = hashlib.sha256()
 
     def __iter__(self) -> Iterator[bytes]:
@@ -113,9 +125,10 @@ class _ShardReader:
             self._shard,
             rules=config.rules,
             column=config.column,
-            documents=config.documents,
-            line_ends=config.line_ends,
+            documents=self._documents,
+            line_ends=self._line_ends,
             on_progress=self._on_progress,
+            on_replace=self._on_replace,
             trim_records=config.trim_records,
         ):
             # NumPy counts several times faster than `bytes.count`.
@@ -126,6 +139,9 @@ class _ShardReader:
 
     def _on_progress(self, num_read: int) -> None:
         self.num_read = num_read
+
+    def _on_replace(self, num_newlines: int) -> None:
+        self.num_replaced += num_newlines
 
 
 class _ShardEncoder:
@@ -170,6 +186,7 @@ class _ShardEncoder:
             "words": words,
             "unknown_tokens": unknown,
             "text_bytes": texts.num_bytes,
+            "replaced_newlines": texts.num_replaced,
             "text_sha256": texts.digest.hexdigest(),
         }
 
@@ -219,12 +236,16 @@ def _align_blocks(
 
 
 def iter_text_documents(
-    blocks: Iterable[str], documents: DocumentBoundary, line_ends: NewlineMode
+    blocks: Iterable[str],
+    documents: DocumentBoundary,
+    line_ends: NewlineMode,
+    on_replace: Callable[[int], None] = lambda _: None,
 ) -> Iterator[bytes]:
     """Yield a text file's documents in blocks; a document may span several blocks.
 
     Blank lines never form a document. Newlines within a document are handled according to
-    `line_ends`, and trailing ones are dropped.
+    `line_ends`, and trailing ones are dropped. `on_replace` receives the number of newlines in
+    each block that became spaces.
     """
     separator = DOCUMENT_SEPARATORS[documents]
     pending = INITIAL_DOCUMENT_SEPARATORS[documents]
@@ -236,18 +257,30 @@ def iter_text_documents(
             pending = data
             continue
         pending = data[len(text) :]
-        yield _mark_documents(text, separator, line_ends)
+        if separator is not None:
+            text = separator.sub(TEXT_START_BYTE, text)
+        if line_ends != "keep":
+            on_replace(int(np.count_nonzero(np.frombuffer(text, np.uint8) == ord("\n"))))
+            text = text.replace(b"\n", b" ")
+        yield text
     last = pending.partition(b"\n")[0]  # trailing whitespace of the last non-blank line
     if last and not last.startswith(TEXT_START_BYTE):
         yield last
 
 
-def _mark_documents(
-    text: bytes, separator: re.Pattern[bytes] | None, line_ends: NewlineMode
-) -> bytes:
-    if separator is not None:
-        text = separator.sub(TEXT_START_BYTE, text)
-    return text if line_ends == "keep" else text.replace(b"\n", b" ")
+def iter_exact_document(blocks: Iterable[str]) -> Iterator[bytes]:
+    """Yield a text file unchanged as one document, in blocks; an empty file yields nothing."""
+    pending = TEXT_START_BYTE
+    for block in blocks:
+        data = pending + block.encode()
+        text = data.rstrip()  # a run of whitespace can continue in the next block
+        if text in (b"", TEXT_START_BYTE):
+            pending = data
+            continue
+        pending = data[len(text) :]
+        yield text
+    if pending not in (b"", TEXT_START_BYTE):
+        yield pending
 
 
 def iter_record_documents(
@@ -284,9 +317,12 @@ def read_shard(
     documents: DocumentBoundary,
     line_ends: NewlineMode,
     on_progress: Callable[[int], None],
+    on_replace: Callable[[int], None] = lambda _: None,
     trim_records: bool = False,
 ) -> Iterator[bytes]:
     """Yield a shard's documents in blocks, reporting the bytes read to `on_progress`.
+
+    See `iter_text_documents` for `on_replace`.
 
     Raises:
         UserError: A source is unreadable or is not text.
@@ -294,13 +330,20 @@ def read_shard(
     offset = 0
     buffer = b""
     from_records = partial(iter_record_documents, line_ends=line_ends, trim=trim_records)
-    from_lines = partial(iter_text_documents, documents=documents, line_ends=line_ends)
+
+    def from_text(file: TextFile, on_read: Callable[[int], None]) -> Iterator[bytes]:
+        chunks = iter_utf8_chunks(file, on_read, convert_cr=line_ends != "exact")
+        blocks = iter_line_blocks(chunks, rules, file.name)
+        if line_ends == "exact":
+            return iter_exact_document(blocks)
+        return iter_text_documents(blocks, documents, line_ends, on_replace)
+
     for span in shard["spans"]:
 
         def on_span_progress(num_read: int, offset: int = offset) -> None:
             on_progress(offset + num_read)
 
-        for part in _read_span(span, rules, column, from_records, from_lines, on_span_progress):
+        for part in _read_span(span, rules, column, from_records, from_text, on_span_progress):
             buffer += part
             if len(buffer) >= READ_CHUNK_BYTES:  # batch small files to amortize overhead
                 yield buffer
@@ -315,7 +358,7 @@ def _read_span(
     rules: TextReadOptions,
     column: str,
     from_records: Callable[[Iterable[str]], Iterator[bytes]],
-    from_lines: Callable[[Iterable[str]], Iterator[bytes]],
+    from_text: Callable[[TextFile, Callable[[int], None]], Iterator[bytes]],
     on_progress: Callable[[int], None],
 ) -> Iterator[bytes]:
     source = span["source"]
@@ -332,7 +375,7 @@ def _read_span(
     def read(file: TextFile) -> Iterator[bytes]:
         if kind == "records":
             return from_records(iter_jsonl_texts(file, column, on_progress))
-        return from_lines(iter_line_blocks(iter_utf8_chunks(file, on_progress), rules, source))
+        return from_text(file, on_progress)
 
     begin, end = span["begin"], span["end"]
     part = TextFile(path, source, span["encoding"], errors=rules.errors, begin=begin, end=end)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.saved_datasets import is_dataset_dict
 from mlscale.core.data.scripts import compute_unspaced_fraction
+from mlscale.core.inputs.patterns import expand_pattern, is_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -84,6 +85,8 @@ def _shares_source(training: Mapping[str, Any], corpus: Corpus) -> bool:
     sources = {
         (path / "train" if is_dataset_dict(path) else path).resolve() for path in map(Path, names)
     }
+    for matches in map(expand_pattern, filter(is_pattern, map(Path, names))):
+        sources |= {(matches.root / name).resolve() for name in matches.files}
     return bool(sources) and any(
         not sources.isdisjoint((file, *file.parents)) for file in map(Path.resolve, corpus.paths)
     )

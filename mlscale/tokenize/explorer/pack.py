@@ -16,7 +16,11 @@ from mlscale.core.report.assets import read_asset
 from mlscale.core.report.blocks import ReportWidget
 from mlscale.core.system.files import to_json
 from mlscale.tokenize.encoding.word_encoder import has_variant_normalizer
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.splitting import (
+    CONTINUATION_PREFIX,
+    GPT2_PATTERN,
+    WORD_START_MARKER,
+)
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 
 if TYPE_CHECKING:
@@ -29,8 +33,6 @@ CHARACTER_MAP_NORMALIZERS = frozenset({"Precompiled", "Nmt"})
 SENTENCEPIECE_NORMALIZERS = frozenset({"NFKC", "Strip", "Prepend", "Replace"})
 """Normalizers that, together with a character map, form SentencePiece's default pipeline."""
 
-GPT2_PATTERN = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
-"""Built-in pre-tokenization regex of the ByteLevel pre-tokenizer."""
 PORTABLE_REGEX_PATTERN = re.compile(r"(?:\\[rnsS]|\\p\{[A-Z][a-z]?\}|\((?!\?)|\(\?[!:]|[^\\(])*")
 """Matches regexes that use only syntax with the same meaning in JavaScript."""
 EXPLORER_SUPPORTED_MODELS = ("bpe", "wordpiece", "unigram")

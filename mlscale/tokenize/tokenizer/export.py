@@ -88,6 +88,11 @@ def check_exportable(variant: TokenizerVariant) -> None:
     Raises:
         UserError: It would not; the message gives the reason.
     """
+    if variant.spaces == "code":
+        raise UserError(
+            "SentencePiece would split text differently: --spaces code operates on bytes",
+            "no export is needed for tokenizers and Transformers, which load the directory",
+        )
     if variant.model == "bpe":
         reason = "its BPE merges any pair that forms a token, not only the trained merges"
     elif variant.model == "wordpiece":

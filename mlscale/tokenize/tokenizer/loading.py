@@ -163,7 +163,7 @@ def _load_edited_tokenizer(directory: Path, metadata: dict[str, Any], edits: set
     tokenizer.facts = metadata
     tokenizer.is_edited = True
     if not edits & {"pre_tokenizer", "model"}:
-        tokenizer.variant = variant
+        tokenizer.variant = None if variant.spaces == "code" else variant
         tokenizer.marker = variant.marker
     if "pre_tokenizer" not in edits:
         tokenizer.spaces = variant.spaces
@@ -214,5 +214,5 @@ def build_tokenizer(
         byte_level=variant.byte_level,
         punctuation_is_word=bool((facts or {}).get("punctuation_is_word", True)),
         facts=facts or {},
-        variant=variant,
+        variant=None if variant.spaces == "code" else variant,
     )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from tokenizers.models import BPE
 
-from mlscale.tokenize.tokenizer.splitting import BYTE_LEVEL_SPACE, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.splitting import BYTE_LEVEL_SPACE, GPT2_PATTERN, WORD_START_MARKER
 
 if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
@@ -45,7 +45,7 @@ WORD_PATTERNS = (
     QWEN2_PATTERN,
     O200K_PATTERN,
     O200K_PATTERN.replace(_CONTRACTION, "").replace("{1,3}", ""),
-    r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+",
+    GPT2_PATTERN,
 )
 """Patterns of `Split` steps in which a space can only start a match or be part of whitespace."""
 DIGIT_PATTERNS = (r"\p{N}{1,3}", r"\p{N}", "[0-9][0-9][0-9]")
@@ -63,12 +63,14 @@ _LOCAL_NORMALIZERS = frozenset(
 
 
 def identify_pipeline(tokenizer: Tokenizer) -> Pipeline | None:
-    """Return the known pipeline that a third-party tokenizer has exactly, or None.
+    """Return the known pipeline that a third-party or `code` tokenizer has exactly, or None.
 
     The normalizer may be absent or NFC, or BERT's for BERT's pre-tokenizer.
     """
     backend = tokenizer.backend
-    if tokenizer.facts or backend.encode_special_tokens or getattr(backend.model, "dropout", None):
+    if tokenizer.facts and tokenizer.spaces != "code":
+        return None
+    if backend.encode_special_tokens or getattr(backend.model, "dropout", None):
         return None
     steps = list_steps(backend.pre_tokenizer)
     name = next((name for name, known in _PRE_TOKENIZERS.items() if steps == known), None)

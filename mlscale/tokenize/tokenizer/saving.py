@@ -32,16 +32,18 @@ def serialize_tokenizer(
 ) -> dict[str, str]:
     """Return the contents of a tokenizer directory's files, keyed by file name."""
     backend = build_backend(variant, vocabulary)
-    backend.post_processor = TemplateProcessing(
-        single="[CLS] $A [SEP]",
-        pair="[CLS] $A [SEP] $B:1 [SEP]:1",
-        special_tokens=[(token, backend.token_to_id(token)) for token in ("[CLS]", "[SEP]")],
-    )
     settings: dict[str, Any] = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "clean_up_tokenization_spaces": False,
-        **dict(zip(SPECIAL_TOKEN_KEYS, SPECIAL_TOKENS, strict=True)),
     }
+    # Transformers matches every token that the config names, which would change source code.
+    if variant.spaces != "code":
+        settings |= dict(zip(SPECIAL_TOKEN_KEYS, SPECIAL_TOKENS, strict=True))
+        backend.post_processor = TemplateProcessing(
+            single="[CLS] $A [SEP]",
+            pair="[CLS] $A [SEP] $B:1 [SEP]:1",
+            special_tokens=[(token, backend.token_to_id(token)) for token in ("[CLS]", "[SEP]")],
+        )
     if variant.special_tokens:
         settings["additional_special_tokens"] = list(variant.special_tokens)
     return {

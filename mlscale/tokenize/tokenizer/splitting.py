@@ -1,4 +1,4 @@
-"""Pre-tokenization patterns shared by all tokenizer variants.
+"""Pre-tokenization patterns of the tokenizer variants.
 
 A chunk is a whitespace-delimited string. It consists of words (runs of letters, combining marks,
 digits and connectors such as the underscore) and punctuation (runs of anything else). Whitespace is
@@ -21,7 +21,7 @@ from tokenizers import Regex, pre_tokenizers
 if TYPE_CHECKING:
     from tokenizers.pre_tokenizers import PreTokenizer
 
-SpaceTreatment = Literal["default", "prime", "removed"]
+SpaceTreatment = Literal["default", "prime", "removed", "code"]
 
 WORD_START_MARKER = "\u2581"
 """Prefix of word-initial tokens in the `default` variants of BPE and Unigram."""
@@ -56,6 +56,9 @@ _FORMAT = "".join(f"\\x{{{first:x}}}-\\x{{{last:x}}}" for first, last in _FORMAT
 # Use [\w]: a bare \w also matches Latin-1 superscripts and fractions, which [^\w] matches too.
 WORD_CHAR_PATTERN = r"[\w]"
 MARK_PATTERN = r"\p{M}"
+
+GPT2_PATTERN = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
+"""Built-in regex of the ByteLevel pre-tokenizer, which the `code` variants use instead."""
 
 _ASCII_WORDS = re.compile(r"\w+|[^\w\s]+", re.ASCII)
 

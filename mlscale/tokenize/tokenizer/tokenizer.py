@@ -78,7 +78,7 @@ class Tokenizer:
     Attributes:
         name: Label of the tokenizer in result tables.
         kind: Subword model: "bpe", "wordpiece", "unigram", "wordlevel" or "flota".
-        spaces: Space treatment: "default", "prime", "removed", or "unknown" if third-party.
+        spaces: Space treatment: "default", "prime", "removed", "code", or "unknown" if third-party.
         path: Source file or directory, or None if the tokenizer exists only in memory.
         backend: The underlying `tokenizers.Tokenizer`; it keeps spaces if the variant can.
         marker: Word-boundary marker in tokens: a space symbol, "##", or "" for none.
@@ -88,6 +88,7 @@ class Tokenizer:
             the adjacent word.
         facts: Contents of `mlscale_tokenizer.json`, or {} for a third-party tokenizer.
         variant: The mlscale variant whose pre-tokenizer and subword model the backend has, or None.
+            It is None for a `code` tokenizer, which has GPT-2's pre-tokenizer.
         is_edited: Whether an mlscale `tokenizer.json` differs from what `facts` describes, e.g.
             because tokens were added.
     """
@@ -187,7 +188,10 @@ class Tokenizer:
 
     def decode(self, ids: Iterable[int], *, skip_special_tokens: bool = True) -> str:
         """Convert token IDs back to text."""
-        text: str = self.backend.decode(list(map(int, ids)), skip_special_tokens)
+        ids = list(map(int, ids))
+        if skip_special_tokens and self.spaces == "code":  # its backend lacks the built-in ones
+            ids = [token_id for token_id in ids if token_id not in self.special_ids]
+        text: str = self.backend.decode(ids, skip_special_tokens)
         return text
 
     def id_to_text(self, token_id: int) -> str:
@@ -246,7 +250,7 @@ class Tokenizer:
         marked = (
             token for token in self.vocabulary if token.startswith(self.marker) and len(token) > 1
         )
-        known = self._to_text(next(marked)).lstrip(f" {WORD_START_MARKER}")
+        known = self._to_text(next(marked, "")).lstrip(f" {WORD_START_MARKER}")
         tokens = self.backend.encode(known, add_special_tokens=False).tokens
         return not (tokens and tokens[0].startswith(self.marker))
 

@@ -1,4 +1,4 @@
-"""The nine tokenizer variants: three models by three space treatments, on characters or bytes."""
+"""The tokenizer variants: three models by four space treatments, on characters or bytes."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ class TokenizerVariant:
 
     Attributes:
         model: Subword algorithm.
-        spaces: "default" uses word-boundary markers, "prime" makes spaces separate tokens, and
-            "removed" drops them.
+        spaces: "default" uses word-boundary markers, "prime" makes spaces separate tokens,
+            "removed" drops them, and "code" is GPT-2's byte-level pipeline, which keeps runs of
+            whitespace together.
         byte_level: Whether text is converted to bytes first, so that no input is unknown.
         normalise: Unicode normalization form applied to the text.
         special_tokens: Custom special tokens, whose IDs follow those of the built-in ones.
@@ -59,7 +60,7 @@ class TokenizerVariant:
 
     @property
     def marks_starts(self) -> bool:
-        """Whether word-initial tokens include the preceding space as a marker."""
+        """Whether the normalizer gives each word, including a text's first, a start marker."""
         return self.spaces == "default" and self.model != "wordpiece"
 
     @property
@@ -72,6 +73,8 @@ class TokenizerVariant:
         """The word-boundary marker, or "" for variants without one."""
         if self.marks_continuations:
             return CONTINUATION_PREFIX
+        if self.spaces == "code":
+            return splitting.BYTE_LEVEL_SPACE
         if not self.marks_starts:
             return ""
         return splitting.BYTE_LEVEL_SPACE if self.byte_level else WORD_START_MARKER
@@ -80,7 +83,9 @@ class TokenizerVariant:
     def is_lossless(self) -> bool:
         """Whether any text without unknown characters round-trips through encode and decode."""
         # With markers, the text after a special token always starts with one space.
-        keeps_spaces = self.spaces == "prime" or (self.marks_starts and not self.special_tokens)
+        keeps_spaces = self.spaces in ("prime", "code") or (
+            self.marks_starts and not self.special_tokens
+        )
         return self.normalise == "none" and keeps_spaces
 
     def with_spaces(self) -> TokenizerVariant:
@@ -91,13 +96,16 @@ class TokenizerVariant:
 def build_backend(variant: TokenizerVariant, vocabulary: Vocabulary) -> Backend:
     """Build a variant's `tokenizers` backend, without a post-processor.
 
-    Special tokens in a text are treated as plain text, unless the variant has custom ones.
+    Special tokens in a text are treated as plain text, unless the variant has custom ones. A `code`
+    variant matches only those, because source code has expressions such as `ids[MASK]`.
     """
     backend = Backend(_build_model(variant, vocabulary))
     backend.normalizer = build_normalizer(variant)
     backend.pre_tokenizer = build_pre_tokenizer(variant)
     backend.decoder = _build_decoder(variant)
-    backend.add_special_tokens([AddedToken(token, special=True) for token in SPECIAL_TOKENS])
+    if variant.spaces != "code":
+        backend.add_special_tokens([AddedToken(token, special=True) for token in SPECIAL_TOKENS])
+        backend.encode_special_tokens = not variant.special_tokens
     # The normalizer puts a marker after each special token, which replaces the stripped space.
     backend.add_special_tokens(
         [
@@ -105,7 +113,6 @@ def build_backend(variant: TokenizerVariant, vocabulary: Vocabulary) -> Backend:
             for token in variant.special_tokens
         ]
     )
-    backend.encode_special_tokens = not variant.special_tokens
     return backend
 
 
@@ -155,6 +162,8 @@ def build_word_splitter(variant: TokenizerVariant) -> PreTokenizer:
 
 def build_pre_tokenizer(variant: TokenizerVariant) -> PreTokenizer:
     """Build a variant's pre-tokenizer, which also converts the words to bytes if byte-level."""
+    if variant.spaces == "code":
+        return pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True)
     splitter = build_word_splitter(variant)
     if not variant.byte_level:
         return splitter

@@ -59,11 +59,12 @@ class TrainConfig(VocabularyConfig):
         help="Comma-separated subword models to train: bpe, wordpiece, unigram, or all.",
         metavar="NAMES",
     )
-    spaces: tuple[Literal["default", "prime", "removed", "all"], ...] = opt(
+    spaces: tuple[Literal["default", "prime", "removed", "code", "all"], ...] = opt(
         ("prime",),
         help=(
             "Comma-separated space treatments: default (word-boundary markers in tokens), prime "
-            "(spaces are separate tokens), removed (spaces are dropped), or all."
+            "(spaces are separate tokens), removed (spaces are dropped), all (these three), or "
+            "code (byte-level, with tokens for indentation and other runs of whitespace)."
         ),
         metavar="NAMES",
     )
@@ -111,7 +112,8 @@ class TrainConfig(VocabularyConfig):
     @property
     def treatments(self) -> tuple[str, ...]:
         """The requested space treatments, without duplicates."""
-        return SPACE_TREATMENTS if ALL_CHOICE in self.spaces else tuple(dict.fromkeys(self.spaces))
+        names = (*SPACE_TREATMENTS, *self.spaces) if ALL_CHOICE in self.spaces else self.spaces
+        return tuple(name for name in dict.fromkeys(names) if name != ALL_CHOICE)
 
 
 def tiny_preset() -> TrainConfig:

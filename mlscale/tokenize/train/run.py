@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from mlscale.tokenize.train.words import WordCounts
 
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", METADATA_FILE)
+MIN_INDENTED_FRACTION = 0.25
+"""`--spaces code` is suggested if at least this fraction of the non-empty lines is indented."""
 
 
 def run(config: TrainConfig, run: Run) -> Result:
@@ -39,8 +41,14 @@ def run(config: TrainConfig, run: Run) -> Result:
     # The trainers need only the word counts of the corpus.
     version = get_pre_tokenization_version(run)
     corpus, words = count_corpus_words(
-        config, run, special_tokens=config.special_tokens, pre_tokenization=version
+        config,
+        run,
+        special_tokens=config.special_tokens,
+        pre_tokenization=version,
+        counts_segments="code" in config.treatments,
     )
+    if "code" not in config.treatments and corpus.origin != "packages":  # docstrings are prose
+        _suggest_code_treatment(words, run)
     warn_about_wordpiece_limit(config.models, words, run)
     source = corpus.source().to_json()
 
@@ -64,7 +72,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         )
 
     # Save each vocabulary as soon as it is trained.
-    alphabet = select_alphabet(config, run, words)
+    alphabet = None if config.treatments == ("code",) else select_alphabet(config, run, words)
     for output in run_training_jobs(missing, words, config.vocab_size, alphabet, on_progress):
         _save_vocabularies(output, directories, source, run)
         trained_as = get_variant_name(output.training.source)
@@ -104,6 +112,15 @@ def warn_about_wordpiece_limit(models: Iterable[str], words: WordCounts, run: Ru
         )
 
 
+def _suggest_code_treatment(words: WordCounts, run: Run) -> None:
+    fraction = words.num_indented_lines / words.num_lines
+    if fraction >= MIN_INDENTED_FRACTION:
+        run.note(
+            f"{fraction:.0%} of the lines are indented, and no token holds more than one space or "
+            "tab; for source code, use --spaces code, which learns runs of whitespace"
+        )
+
+
 def make_variants(
     config: VocabularyConfig,
     models: Iterable[str],
@@ -117,7 +134,7 @@ def make_variants(
         TokenizerVariant(
             model=model,  # type: ignore[arg-type]
             spaces=spaces,  # type: ignore[arg-type]
-            byte_level=config.byte_level,
+            byte_level=config.byte_level or spaces == "code",
             normalise=config.normalise,
             special_tokens=special_tokens,
             pre_tokenization=pre_tokenization,

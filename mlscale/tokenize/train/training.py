@@ -71,7 +71,7 @@ def get_source_variant(variant: TokenizerVariant) -> TokenizerVariant:
     if variant.spaces == "default":
         return variant
     model = "bpe" if variant.model == "wordpiece" else variant.model
-    return dataclasses.replace(variant, model=model, spaces="prime")
+    return dataclasses.replace(variant.with_spaces(), model=model)
 
 
 def run_training_jobs(

@@ -20,6 +20,7 @@ from mlscale.tokenize.tokenizer.vocabulary import (
     get_byte_alphabet,
 )
 from mlscale.tokenize.train.bpe import train_bpe
+from mlscale.tokenize.train.code_segments import count_code_pre_tokens
 from mlscale.tokenize.train.string_counts import MEMORY_POOL
 from mlscale.tokenize.train.unigram import train_unigram
 from mlscale.tokenize.train.wordpiece import train_marked_wordpiece
@@ -101,6 +102,8 @@ def count_pre_tokens(
     variant: TokenizerVariant, words: WordCounts, alphabet: CharacterCoverage | None = None
 ) -> Mapping[str, int]:
     """Count the pre-tokens that a variant's pre-tokenizer would produce from the corpus."""
+    if variant.spaces == "code":
+        return _convert_to_byte_level(count_code_pre_tokens(words.segments))
     counts = words.count_space_prefixed() if variant.marks_starts else words.count_plain()
     if variant.marks_continuations:
         for char in words.whitespace:

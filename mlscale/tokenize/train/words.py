@@ -23,6 +23,7 @@ from mlscale.tokenize.tokenizer.splitting import (
     split_chunk,
 )
 from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
+from mlscale.tokenize.train.code_segments import count_segments
 from mlscale.tokenize.train.string_counts import StringCounts, map_in_threads
 from mlscale.tokenize.train.word_splitting import count_words
 
@@ -48,12 +49,15 @@ class WordCounts:
         normalization: Unicode normalization form that the text is converted to.
         special_tokens: Strings that are not counted; the text after each starts a new line.
         pre_tokenization: Version of the patterns that split chunks into words.
+        counts_segments: Whether to fill `segments`.
 
     Attributes:
         after_space: Count of each chunk at the start of a line or after a space.
         after_other: Count of each chunk after any other whitespace.
         whitespace: Count of each whitespace character.
+        segments: Count of each chunk with the whitespace before it, including line endings.
         num_lines: Number of non-empty lines.
+        num_indented_lines: Number of lines that start with two spaces or a tab.
         num_chars: Number of characters, excluding line endings.
         longest_split_word: Length of the longest word that `split_long_words` split, or 0.
     """
@@ -64,21 +68,31 @@ class WordCounts:
         *,
         special_tokens: Sequence[str] = (),
         pre_tokenization: int = PRE_TOKENIZATION_VERSION,
+        counts_segments: bool = False,
     ) -> None:
         longest_first = "|".join(map(re.escape, sorted(special_tokens, key=len, reverse=True)))
         self._special = re.compile(f"(?:{longest_first}) *") if special_tokens else None
+        self._bare_special = re.compile(longest_first) if special_tokens else None
+        self._counts_segments = counts_segments
         self._version = pre_tokenization
         self._form = make_unicode_normalizer(normalization)
         self.after_space = StringCounts()
         self.after_other = StringCounts()
+        self.segments = StringCounts()
         self.whitespace: Counter[str] = Counter()
         self.num_lines = 0
+        self.num_indented_lines = 0
         self.num_chars = 0
         self.longest_split_word = 0
         self._num_added_chunks = 0
 
     def add(self, block: str) -> None:
         """Count a block of whole lines; the last line may lack its newline."""
+        if self._counts_segments:
+            texts = [block] if self._bare_special is None else self._bare_special.split(block)
+            if self._form is not None:
+                texts = list(map(self._form.normalize_str, texts))
+            count_segments(texts, self.segments)
         if self._special is not None:
             block = self._special.sub("\n", block)
         if self._form is not None:
@@ -100,15 +114,21 @@ class WordCounts:
         self.after_space.add_slices(data, bounds, 2 * np.flatnonzero(~follows_tab))
         self.after_other.add_slices(data, bounds, 2 * np.flatnonzero(follows_tab))
         self.whitespace.update({" ": int(np.count_nonzero(is_space_B)), **rare})
-        self.num_lines += int(np.count_nonzero(is_newline_B[1:] & ~is_newline_B[:-1]))
+        line_starts = np.flatnonzero(is_newline_B[:-1] & ~is_newline_B[1:]) + 1
+        self.num_lines += len(line_starts)
+        is_indented = is_space_B[line_starts] & is_space_B[line_starts + 1]
+        is_indented |= byte_B[line_starts] == ord("\t")
+        self.num_indented_lines += int(np.count_nonzero(is_indented))
         self.num_chars += len(block) + 2 - int(np.count_nonzero(is_newline_B))
 
     def merge(self, other: WordCounts) -> None:
         """Add the counts of another text, whose long words have not been split."""
         self.after_space.merge(other.after_space)
         self.after_other.merge(other.after_other)
+        self.segments.merge(other.segments)
         self.whitespace.update(other.whitespace)
         self.num_lines += other.num_lines
+        self.num_indented_lines += other.num_indented_lines
         self.num_chars += other.num_chars
 
     def num_chunks(self) -> int:
@@ -137,6 +157,8 @@ class WordCounts:
             long = self._find_long_chunks(chunks, max_chars)
             chunks.update({chunk: -count for chunk, count in long.items()})
             num_dropped += sum(long.values())
+        long = self._find_long_chunks(self.segments, max_chars)
+        self.segments.update({segment: -count for segment, count in long.items()})
         return num_dropped
 
     def split_long_words(self, max_chars: int) -> None:
@@ -159,6 +181,12 @@ class WordCounts:
             chunks.update(changes)
         self.after_other.update(later_parts)
         self._num_added_chunks += later_parts.total()
+        segment_changes: Counter[str] = Counter()
+        for segment, count in self._find_long_chunks(self.segments, max_chars).items():
+            segment_changes[segment] -= count
+            for begin in range(0, len(segment), max_chars):
+                segment_changes[segment[begin : begin + max_chars]] += count
+        self.segments.update(segment_changes)
 
     def count_plain(self) -> Counter[str]:
         """Count the words, punctuation runs and whitespace characters separately."""
@@ -234,6 +262,7 @@ def count_corpus_words(
     *,
     special_tokens: Sequence[str] = (),
     pre_tokenization: int = PRE_TOKENIZATION_VERSION,
+    counts_segments: bool = False,
 ) -> tuple[Corpus, WordCounts]:
     """Open a corpus and count its words; `on_block` also receives every block of text.
 
@@ -252,6 +281,7 @@ def count_corpus_words(
         on_block,
         special_tokens=special_tokens,
         pre_tokenization=pre_tokenization,
+        counts_segments=counts_segments,
     )
 
 
@@ -264,6 +294,7 @@ def count_block_words(
     *,
     special_tokens: Sequence[str] = (),
     pre_tokenization: int = PRE_TOKENIZATION_VERSION,
+    counts_segments: bool = False,
 ) -> WordCounts:
     """Count the words in blocks of lines from the corpus `name`; see `count_corpus_words`."""
     make_counts = partial(
@@ -271,6 +302,7 @@ def count_block_words(
         config.normalise,
         special_tokens=special_tokens,
         pre_tokenization=pre_tokenization,
+        counts_segments=counts_segments,
     )
 
     def count_block(block: str) -> tuple[str, WordCounts]:

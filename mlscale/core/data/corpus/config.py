@@ -34,8 +34,9 @@ class CorpusConfig(SeededConfig):
     corpus: tuple[str, ...] = opt(
         (),
         help=(
-            "Text files, directories, or Hub datasets (hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]]). "
-            "Default: the docstrings of installed Python packages."
+            'Text files, directories, quoted patterns such as "src/**/*.py", or Hub datasets '
+            "(hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]]). Default: the docstrings of installed "
+            "Python packages."
         ),
         argument=True,
         metavar="CORPUS",

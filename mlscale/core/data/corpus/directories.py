@@ -1,25 +1,28 @@
-"""Selection of the files to read from a corpus directory, with a note on the skipped ones."""
+"""Selection of the files to read from a corpus directory or pattern, with notes on the others."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.data.compression import COMPRESSED_SUFFIXES
 from mlscale.core.data.corpus.formats import (
     DELIMITED_SUFFIXES,
     SAMPLE_CHARS,
+    SOURCE_SUFFIXES,
     TEXT_SUFFIXES,
+    detect_file_format,
     get_content_suffix,
     is_binary_table,
     is_json_sample,
 )
 from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.json_records import JSON_CHUNK_CHARS
+from mlscale.core.data.json_records import JSON_CHUNK_CHARS, JSON_SUFFIXES
 from mlscale.core.data.saved_datasets import (
     is_saved_dataset,
     list_saved_shards,
@@ -35,12 +38,20 @@ from mlscale.core.data.splits import (
 )
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import open_bytes
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.inputs import track_input, track_inputs
+from mlscale.core.inputs.patterns import expand_pattern, is_pattern
+from mlscale.core.system.shell import quote_argument
+
+if TYPE_CHECKING:
+    from mlscale.core.data.corpus.config import DecodeErrorMode
 
 DIRECTORY_TEXT_SUFFIXES = TEXT_SUFFIXES | {".jsonl", ".ndjson", ".parquet", ".arrow"}
 """Suffixes read from directories; other tables usually hold config or labels, not text."""
 NAMED_ONLY_SUFFIXES = DELIMITED_SUFFIXES | {".xlsx", ".xls"}
+DATA_SUFFIXES = DIRECTORY_TEXT_SUFFIXES | NAMED_ONLY_SUFFIXES | JSON_SUFFIXES
+"""An unreadable match of a pattern is an error if it has one of these suffixes."""
+MAX_LISTED_EXCLUSIONS = 5
 DOCUMENTATION_FILE = re.compile(r"(.*/)?(readme|licen[sc]e|citation)(\.\w+)?", re.IGNORECASE)
 CorpusSplit = Literal["train", "held_out", "all"]
 """The files to read from a directory with several splits."""
@@ -63,18 +74,23 @@ class CorpusListing:
     has_held_out_split: bool = False
 
 
-def list_corpus_files(path: Path, column: str, split: CorpusSplit = "train") -> CorpusListing:
+def list_corpus_files(
+    path: Path, column: str, split: CorpusSplit = "train", errors: DecodeErrorMode = "strict"
+) -> CorpusListing:
     """List the files of a corpus argument, and record them as inputs of the run.
 
     Args:
-        path: A file, a directory of files, or a directory written by `save_to_disk`.
+        path: A file, a directory of files, a pattern, or a directory written by `save_to_disk`.
         column: Name of the text column, by which JSON Lines files with other names are recognized.
         split: The training files, the validation (or else test) files, or all files. A
-            `DatasetDict` provides only one split.
+            `DatasetDict` provides only one split. A pattern has no splits.
+        errors: Handling of invalid UTF-8, which decides whether a match of a pattern is text.
 
     Raises:
         UserError: The path does not exist or contains no text files.
     """
+    if is_pattern(path):
+        return _list_matches(path, errors)
     if path.is_file():
         track_input(path)
         return CorpusListing([path])
@@ -94,6 +110,66 @@ def list_corpus_files(path: Path, column: str, split: CorpusSplit = "train") -> 
     return CorpusListing(shards, list(notes), has_held_out_split=has_held_out_split)
 
 
+def _list_matches(pattern: Path, errors: DecodeErrorMode) -> CorpusListing:
+    """List the text files that match a pattern, in the order of their paths."""
+    matches = expand_pattern(pattern)
+    label = pattern.as_posix()
+    listing = CorpusListing()
+    empty: list[str] = []
+    unreadable: dict[str, str] = {}
+    for name in sorted(matches.files):
+        path = matches.root / name
+        if not path.stat().st_size:
+            empty.append(name)
+        elif reason := _describe_unreadable_source(path, errors):
+            unreadable[name] = reason
+        else:
+            listing.files.append(path)
+    listing.unused = [matches.root / name for name in sorted([*empty, *unreadable])]
+    if matches.excluded:
+        names = format_truncated_list(sorted(matches.excluded), MAX_LISTED_EXCLUSIONS)
+        listing.notes.append(f"{label}: skipped {names}; to include one, name it in the path")
+    if empty:
+        listing.notes.append(f"{label}: skipped as empty: {describe_files(empty)}")
+    if unreadable:
+        listing.notes.append(
+            f"{label}: skipped as not readable as text: {describe_files(list(unreadable))}; "
+            f"{next(iter(unreadable.values()))}"
+        )
+    if not listing.files:
+        example = quote_argument((matches.root / "**" / "*.py").as_posix())
+        raise UserError(
+            "; ".join([f"no text file matches {label}", *listing.notes]),
+            f"** includes subdirectories, e.g. {example}; pass one pattern for each suffix",
+        )
+    track_input(pattern)
+    return listing
+
+
+def _describe_unreadable_source(path: Path, errors: DecodeErrorMode) -> str:
+    """Return why a file is not text, or "". Data files are left for the reader to reject."""
+    if path.suffix.lower() in COMPRESSED_SUFFIXES or path.suffix.lower() in DATA_SUFFIXES:
+        return ""
+    try:
+        detect_file_format(path, errors)
+    except UserError as error:
+        return error.message
+    return ""
+
+
+def _suggest_source_pattern(root: Path, skipped: list[str]) -> str:
+    """Return a hint for reading the most common kind of skipped source file, or ""."""
+    suffixes = Counter(
+        suffix
+        for name in skipped
+        if not is_hidden(name) and (suffix := Path(name).suffix).lower() in SOURCE_SUFFIXES
+    )
+    if not suffixes:
+        return ""
+    pattern = root / "**" / f"*{suffixes.most_common(1)[0][0]}"
+    return f"to read source files, pass a pattern such as {quote_argument(pattern.as_posix())}"
+
+
 def _list_directory(root: Path, column: str, split: CorpusSplit) -> CorpusListing:
     entries = _walk(root)
     roles = {name: _classify(root / name, name, column) for name in entries}
@@ -101,11 +177,13 @@ def _list_directory(root: Path, column: str, split: CorpusSplit) -> CorpusListin
     wanted = "read" if "read" in roles.values() else "fallback"
     readable = [name for name in entries if roles[name] == wanted]
     skipped = [name for name in entries if roles[name] != wanted]
+    source_hint = _suggest_source_pattern(root, skipped)
     if not readable:
         other_files = f", only {describe_files(skipped)}" if skipped else ""
         raise UserError(
             f"{root} has no text files{other_files}",
-            f"expected {', '.join(sorted(DIRECTORY_TEXT_SUFFIXES))}, or JSON Lines with the "
+            source_hint
+            or f"expected {', '.join(sorted(DIRECTORY_TEXT_SUFFIXES))}, or JSON Lines with the "
             f"column {column!r}; pass other tables by name, and extract archives",
         )
     selected, notes = select_split_files(root, readable, split)
@@ -127,6 +205,8 @@ def _list_directory(root: Path, column: str, split: CorpusSplit) -> CorpusListin
         note = f"{root}: skipped {describe_files(skipped)}"
         if any(get_content_suffix(root / name) in NAMED_ONLY_SUFFIXES for name in skipped):
             note += "; CSV, TSV and Excel tables are read only if passed by name"
+        if source_hint:
+            note += f"; {source_hint}"
         listing.notes.append(note)
     return listing
 

@@ -28,6 +28,11 @@ if TYPE_CHECKING:
 TEXT_SUFFIXES = frozenset({".txt", ".md", ".text"})
 DELIMITED_SUFFIXES = frozenset({".csv", ".tsv", ".tab"})
 BINARY_SUFFIXES = frozenset({".parquet", ".xlsx", ".arrow"})
+SOURCE_SUFFIXES = frozenset({
+    ".c", ".cc", ".cpp", ".cs", ".css", ".cu", ".go", ".h", ".hpp", ".hs", ".java", ".jl", ".js",
+    ".jsx", ".kt", ".lua", ".php", ".py", ".pyi", ".pyx", ".r", ".rb", ".rs", ".scala", ".sh",
+    ".sql", ".swift", ".ts", ".tsx",
+})  # fmt: skip
 SAMPLE_CHARS = 1 << 16
 """Length of the beginning of a file from which JSON is detected."""
 JSON_START_PATTERN = re.compile(r"""(\[\s*)?\{\s*["']|\[\s*("|-?\d+\s*,)""")
@@ -91,7 +96,7 @@ def has_records(path: Path) -> bool:
         if is_binary_table(path):
             return True
         with open_bytes(path) as stream:
-            return is_json_sample(stream.read(SAMPLE_CHARS).decode("utf-8-sig", "replace"))
+            return _is_json_file(path, stream.read(SAMPLE_CHARS).decode("utf-8-sig", "replace"))
     return False
 
 
@@ -114,13 +119,27 @@ def detect_file_format(path: Path, errors: DecodeErrorMode = "strict") -> Corpus
     if has_text_name:
         with text_file.open() as stream:
             sample = stream.read(SAMPLE_CHARS)
-        if not is_json_sample(sample):
+        if not _is_json_file(path, sample):
             kind = "text"
         elif _is_one_document(sample) and not is_json_lines(text_file):  # not one long record
             return CorpusFileFormat("table", notes=text_file.notes)
     elif suffix in DELIMITED_SUFFIXES or not is_json_lines(text_file):
         return CorpusFileFormat("table", notes=text_file.notes)
     return CorpusFileFormat(kind, text_file.encoding, is_compressed(path), text_file.notes)
+
+
+def _is_json_file(path: Path, sample: str) -> bool:
+    """Return whether a file that starts with `sample` is JSON or JSON Lines.
+
+    Source code can consist mostly of dict literals, so its first line must be a JSON object too, as
+    in a Czech corpus named `train.cs`.
+    """
+    if not is_json_sample(sample):
+        return False
+    if get_content_suffix(path) not in SOURCE_SUFFIXES:
+        return True
+    first_line = sample.lstrip().partition("\n")[0]
+    return first_line.startswith("{") and _is_one_document(first_line)
 
 
 def is_json_sample(sample: str) -> bool:
@@ -163,4 +182,4 @@ def _is_small_plain_text(path: Path) -> bool:
     if len(head) == SAMPLE_CHARS or b"\0" in head or detect_compression(head):
         return False
     check_not_binary(head[:HEAD_BYTES], str(path))
-    return not is_json_sample(text)
+    return not _is_json_file(path, text)

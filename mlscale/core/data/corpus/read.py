@@ -286,7 +286,8 @@ def open_corpus(
     """Resolve corpus arguments to a `Corpus` without reading its text.
 
     Args:
-        names: Files, directories, `hf:...` datasets or `docstrings[:PACKAGE,...]` (the default).
+        names: Files, directories, patterns, `hf:...` datasets or `docstrings[:PACKAGE,...]` (the
+            default).
         rules: Handling of invalid UTF-8 and overlong lines.
         column: Name of the text column in records and tables. Default: detected.
         preferred_column: The column that is detected if it exists, e.g. that of the training data.
@@ -298,6 +299,7 @@ def open_corpus(
         UserError: A corpus source does not exist.
     """
     specs = tuple(names) or (DOCSTRINGS_SPEC,)
+    rules = rules or TextReadOptions()
     paths: list[Path] = []
     hub: list[str] = []
     versions: list[str] = []
@@ -319,10 +321,10 @@ def open_corpus(
                 )
         else:
             known_column = column.partition(",")[0] or DEFAULT_TEXT_COLUMN
-            listings.append(listing := list_corpus_files(Path(name), known_column, split))
+            listing = list_corpus_files(Path(name), known_column, split, rules.errors)
+            listings.append(listing)
             paths += listing.files
             notes += listing.notes
-    rules = rules or TextReadOptions()
     if not column:
         preferred = tuple(filter(None, preferred_column.split(",")))
         selection = ColumnSelection(preferred=preferred, version=columns_version)

@@ -37,11 +37,13 @@ DEFAULT_TEXT_COLUMN = "text"
 PAIR_SEPARATOR = "\n\n"
 
 
-def iter_utf8_chunks(file: TextFile, on_progress: Callable[[int], None]) -> Iterator[bytes]:
+def iter_utf8_chunks(
+    file: TextFile, on_progress: Callable[[int], None], *, convert_cr: bool = True
+) -> Iterator[bytes]:
     """Yield a file's text as UTF-8 chunks with arbitrary boundaries.
 
-    Bare carriage returns (classic Mac line endings) are converted to newlines. `on_progress`
-    receives the number of file bytes read.
+    With `convert_cr`, bare carriage returns (classic Mac line endings) are converted to newlines.
+    `on_progress` receives the number of file bytes read.
 
     Raises:
         UserError: The file cannot be read, decompressed or decoded.
@@ -50,7 +52,7 @@ def iter_utf8_chunks(file: TextFile, on_progress: Callable[[int], None]) -> Iter
     first = next(chunks, b"")
     has_cr_newlines = not file.begin and b"\r" in first[:-1] and b"\n" not in first
     for chunk in itertools.chain([first], chunks):
-        yield chunk.replace(b"\r", b"\n") if has_cr_newlines else chunk
+        yield chunk.replace(b"\r", b"\n") if has_cr_newlines and convert_cr else chunk
 
 
 def _iter_raw_chunks(file: TextFile, on_progress: Callable[[int], None]) -> Iterator[bytes]:
