@@ -16,6 +16,7 @@ from rich.progress import BarColumn, Progress, TextColumn
 from rich.text import Text
 
 from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
+from mlscale.core.errors import CodeHint
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.runs.reporter import WARNING_PREFIX
 from mlscale.core.system.files import to_json
@@ -84,10 +85,14 @@ def print_document(document: Mapping[str, Any]) -> None:
 def print_error(message: str, hint: str | None) -> None:
     """Print an error and its hint to stderr, ignoring write failures."""
     text = f"error: {to_single_line(message)}"
+    code = ""
+    if isinstance(hint, CodeHint):
+        hint, _, code = hint.partition("\n")
+        code = escape_control_chars(code, keep="\n") + "\n"
     if hint:
         text += f"\nhint: {to_single_line(hint)}"
     with contextlib.suppress(OSError):  # Bypass Rich, which exits on a broken pipe.
-        sys.stderr.write(wrap_text(text, make_console(stderr=True).width) + "\n")
+        sys.stderr.write(wrap_text(text, make_console(stderr=True).width) + "\n" + code)
 
 
 def to_single_line(text: str) -> str:

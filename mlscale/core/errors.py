@@ -16,7 +16,7 @@ class MlscaleError(Exception):
 
     Args:
         message: One line that states what is wrong.
-        hint: One line that states how to fix it.
+        hint: One line that states how to fix it, or a `CodeHint`.
 
     Attributes:
         partial: Result of the work completed before the error, which the CLI displays.
@@ -42,6 +42,12 @@ class MlscaleError(Exception):
     def __reduce__(self) -> tuple[type[MlscaleError], tuple[str, str | None]]:
         """Preserve the hint when pickling, because worker errors are reported by the driver."""
         return type(self), (self.message, self.hint)
+
+
+class CodeHint(str):
+    """A hint whose first line is followed by code, which is printed without wrapping."""
+
+    __slots__ = ()
 
 
 class UserError(MlscaleError):

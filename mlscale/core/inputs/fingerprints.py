@@ -78,9 +78,9 @@ def compute_fingerprint(
             digest, mtime = _hash_file(path)
             return Fingerprint(name=get_input_name(path), kind="file", digest=digest, mtimes=mtime)
         if path.is_dir():
-            suffixes = tuple(sorted(suffixes))
-            names = _list_files(path, suffixes, recursive, exclude)
-            return replace(_fingerprint_files(path, names), suffixes=suffixes, recursive=recursive)
+            wanted = tuple(sorted(suffixes))
+            names = _list_files(path, wanted, recursive, exclude)
+            return replace(_fingerprint_files(path, names), suffixes=wanted, recursive=recursive)
         if is_pattern(path):
             return _fingerprint_pattern(path, exclude)
     except (OSError, ValueError):  # The code that reads the path reports the error.

@@ -29,6 +29,8 @@ from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.atari.stored_scores import load_stored_runs
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
     from mlscale.rl.atari.config import CompareConfig, ScoreConfig, ScoreFileOptions
@@ -159,7 +161,13 @@ def run_score(config: ScoreConfig, run: Run) -> Result:
         UserError: The table or the record list is malformed.
     """
     reference = resolve_reference_scores(config.records)
-    agents = read_score_file_agents(config.file, run, config, merge_as=config.merge_as)
+    agents = read_score_file_agents(
+        config.file,
+        run,
+        config,
+        merge_as=config.merge_as,
+        training_seeds=config.parse_training_seeds(),
+    )
     agents = filter_games(agents, config.games)
     return build_scoring_result(
         run, agents, config, reference, title=f"Scores of {config.file.name}"
@@ -167,7 +175,12 @@ def run_score(config: ScoreConfig, run: Run) -> Result:
 
 
 def read_score_file_agents(
-    file: Path, run: Run, options: ScoreFileOptions, *, merge_as: str = ""
+    file: Path,
+    run: Run,
+    options: ScoreFileOptions,
+    *,
+    merge_as: str = "",
+    training_seeds: Mapping[str, int] | None = None,
 ) -> list[AgentRuns]:
     """Read the agents in a score file or directory, and add the reader's notes to `run`."""
     ignore_columns = [name.strip() for name in options.ignore_columns.split(",") if name.strip()]
@@ -180,6 +193,7 @@ def read_score_file_agents(
         table_number=options.table,
         last_episodes=options.last_episodes,
         merge_as=merge_as,
+        training_seeds=training_seeds,
     )
     for note in table.notes:
         run.note(note)

@@ -153,6 +153,37 @@ class ScoreConfig(ScoreFileOptions):
         help="Score all evaluations in the directory as training runs of one agent with this name.",
         metavar="NAME",
     )
+    training_seeds: tuple[str, ...] = opt(
+        (),
+        help=(
+            "Comma-separated training seeds of the evaluations that --merge-as combines. DIR is a "
+            "run directory or its name, and may contain *. Default: from their paths."
+        ),
+        metavar="DIR=SEED",
+    )
+
+    def __post_init__(self) -> None:
+        """Validate the fields and the training seeds."""
+        validate_fields(self)
+        if self.parse_training_seeds() and not self.merge_as:
+            raise UserError("--training-seeds requires --merge-as", "add --merge-as NAME")
+
+    def parse_training_seeds(self) -> dict[str, int]:
+        """Return the seeds of `--training-seeds` by the name of the evaluation.
+
+        Raises:
+            UserError: An entry is malformed or repeated.
+        """
+        seeds: dict[str, int] = {}
+        for entry in self.training_seeds:
+            name, _, seed = entry.rpartition("=")
+            if not name or not seed.isdecimal() or name in seeds:
+                raise UserError(
+                    f"--training-seeds: invalid or repeated entry {entry!r}",
+                    "name each evaluation once, e.g. --training-seeds pong_a=1,pong_b=2",
+                )
+            seeds[name] = int(seed)
+        return seeds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -188,10 +188,10 @@ class Tokenizer:
 
     def decode(self, ids: Iterable[int], *, skip_special_tokens: bool = True) -> str:
         """Convert token IDs back to text."""
-        ids = list(map(int, ids))
+        id_list = list(map(int, ids))
         if skip_special_tokens and self.spaces == "code":  # its backend lacks the built-in ones
-            ids = [token_id for token_id in ids if token_id not in self.special_ids]
-        text: str = self.backend.decode(ids, skip_special_tokens)
+            id_list = [token_id for token_id in id_list if token_id not in self.special_ids]
+        text: str = self.backend.decode(id_list, skip_special_tokens)
         return text
 
     def id_to_text(self, token_id: int) -> str:

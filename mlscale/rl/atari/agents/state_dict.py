@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.errors import CodeHint, UserError, summarize_error
 from mlscale.rl.atari.agents.architectures import LayerWeights, build_nature_cnn
 from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
 
@@ -66,7 +66,7 @@ def load_state_dict_policy(path: Path, *, trust: bool, observation: str = "") ->
     except _UnknownNetworkError as error:
         raise UserError(
             f"{path} is not a state dict of the Nature CNN: {error}",
-            FACTORY_HINT.format(path=str(path)),
+            CodeHint(FACTORY_HINT.format(path=str(path))),
         ) from None
     return build_saved_policy(
         lambda: build_nature_cnn(convolutions, [linear[hidden], linear[head]]),

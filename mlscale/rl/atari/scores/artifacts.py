@@ -10,8 +10,10 @@ An archive or a text file could also be a score table, so its contents decide.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
+import mmap
 import zipfile
 from typing import TYPE_CHECKING
 
@@ -53,6 +55,19 @@ def is_saved_model(path: Path) -> bool:
 def is_wandb_directory(path: Path) -> bool:
     """Return whether a directory is the cache of Weights & Biases, which repeats a run's logs."""
     return path.name == "wandb" and any(path.glob("*run-*/*.wandb"))
+
+
+def has_sb3_evaluations(files: list[Path]) -> bool:
+    """Return whether a log has the tag that `EvalCallback` records."""
+    for file in files:
+        with (
+            contextlib.suppress(OSError, ValueError),  # an empty file cannot be mapped
+            file.open("rb") as stream,
+            mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as content,
+        ):
+            if content.find(b"eval/mean_reward") >= 0:
+                return True
+    return False
 
 
 def may_hold_scores(path: Path, score_column: str) -> bool:

@@ -121,14 +121,21 @@ def _rank_score_name(name: str) -> tuple[bool, bool]:
     return bool(words & EVALUATION_WORDS), bool(words & UNCLIPPED_WORDS)
 
 
+def find_conventional_score_name(names: Sequence[str]) -> str:
+    """Return the name that comes first in `COLUMN_NAMES_BY_ROLE`, or "" if none is listed."""
+    by_folded = {normalize_column_name(name): name for name in reversed(names)}
+    for listed in map(normalize_column_name, COLUMN_NAMES_BY_ROLE["score"]):
+        if listed in by_folded and listed != "value":
+            return by_folded[listed]
+    return ""
+
+
 def find_best_score_names(names: Sequence[str]) -> list[str]:
     """Return the name that is most likely the game score, or all of them if there is a tie."""
     best_rank = max(map(_rank_score_name, names), default=None)
     best = [name for name in names if _rank_score_name(name) == best_rank]
-    by_folded = {normalize_column_name(name): name for name in reversed(best)}
-    for listed in map(normalize_column_name, COLUMN_NAMES_BY_ROLE["score"]):
-        if listed in by_folded and listed != "value":
-            return [by_folded[listed]]
+    if conventional := find_conventional_score_name(best):
+        return [conventional]
     means = [name for name in best if split_words(name) & MEAN_WORDS]
     return means if len(means) == 1 and best_rank != (False, False) else best
 

@@ -187,7 +187,7 @@ def _average_last_episodes(layout: TableLayout, size: int) -> dict[RunKey, tuple
 def _find_training_evidence(
     table: InputTable, layout: TableLayout, runs: Sequence[Sequence[ScoreEntry]]
 ) -> str | None:
-    """Return what shows that the agent was learning during these episodes, if anything does."""
+    """Describe the evidence that a table is a training log, or return None if there is none."""
     is_rollout = "rollout" in split_words(layout.score_name)  # evaluations have rollouts too
     if get_score_kind(layout.score_name) == TRAINING_KIND and not is_rollout:
         return f"its scores are {layout.score_name}"

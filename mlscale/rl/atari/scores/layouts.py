@@ -29,6 +29,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.header import normalize_column_name
+from mlscale.core.data.numbers import is_missing
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game
 from mlscale.rl.atari.scores.agent_columns import find_statistic_names
 from mlscale.rl.atari.scores.cells import STEP_UNITS, UNKNOWN_FRAMES, CellParser
@@ -37,6 +38,7 @@ from mlscale.rl.atari.scores.columns import (
     choose_score_metric,
     describe_score_choice,
     find_column_roles,
+    find_conventional_score_name,
     find_numeric_columns,
     is_auxiliary_column,
     is_score_name,
@@ -95,6 +97,7 @@ def detect_table_layout(
             choose_score_metric(table.name, [tag], score_column)
         score_column = ""
     roles = find_column_roles(table, score_column)
+    source.outranked_column = find_conventional_score_name(table.names)
     if is_scalar_log(table, roles) and (steps := _find_step_column(roles)):
         return read_scalar_log_layout(table, cells, source, roles["score"], steps)
     return _detect_long_or_wide_layout(table, cells, roles, source)
@@ -114,6 +117,8 @@ def _detect_long_or_wide_layout(
     missing = "score" if "score" not in roles else "game"
     unknown = [name for index in others if not is_score_name(name := table.names[index])]
     table.reject_misspelled_columns(unknown, (missing,))
+    if not roles.keys() & {"score", "game"} and source.game and find_seed_names(table.names):
+        return _read_agent_columns_layout(table, cells, roles, others, source.game)
     is_wide = "agent" not in roles or bool(find_seed_names(table.names))
     if missing == "score" and is_wide and ("game" in roles or not table.names[0]):
         return _read_agent_columns_layout(table, cells, roles, others)
@@ -224,15 +229,21 @@ def _read_game_columns_layout(
 
 
 def _read_agent_columns_layout(
-    table: InputTable, cells: CellParser, roles: dict[str, int], others: list[int]
+    table: InputTable,
+    cells: CellParser,
+    roles: dict[str, int],
+    others: list[int],
+    file_game: str = "",
 ) -> TableLayout:
     """Read a wide table with one column per agent and one row per game or seed.
 
     In `agent,game,seed1,seed2`, the columns complete each row's agent name, as in "dqn seed1".
+    With `file_game`, the rows are steps or episodes, as in a `pong.csv` with `step,seed1,seed2`.
     """
     game_index = roles.get("game", 0)
     seed_index = roles.get("seed")
-    others = [index for index in others if index != game_index]
+    episode_index = roles.get("episode") if file_game else None
+    others = [index for index in others if file_game or index != game_index]
     steps = _find_step_column(roles)
     names = {index: clean_name(table.names[index]) for index in find_numeric_columns(table, others)}
     has_normalized = any(map(NORMALIZED_SCORE_PATTERN.fullmatch, names.values()))
@@ -245,7 +256,7 @@ def _read_agent_columns_layout(
         and normalize_column_name(name) not in _SETTING_COLUMNS
         and not (has_normalized and is_auxiliary_column(name) and not is_score_name(name))
     }
-    if "agent" in roles:
+    if "agent" in roles or file_game:
         agents = {
             index: name for index, name in names.items() if name in find_seed_names(names.values())
         }
@@ -255,24 +266,31 @@ def _read_agent_columns_layout(
 
     def entries() -> Iterator[ScoreEntry]:
         for line, row in table.rows():
-            game = cells.parse_game(row[game_index], line)
+            env_id = file_game or row[game_index]
+            game = cells.parse_game(env_id, line)
             if game is None:
                 continue
             seed = 0 if seed_index is None else cells.parse_int("seed", row[seed_index], line)
             frames = UNKNOWN_FRAMES
             if steps:
-                frames = cells.parse_frames(steps[0], row[steps[1]], line, str(row[game_index]))
+                frames = cells.parse_frames(steps[0], row[steps[1]], line, str(env_id))
+            episode = 0
+            if episode_index is not None:
+                episode = cells.parse_int("episode", row[episode_index], line)
             prefix = f"{clean_name(row[roles['agent']])} " if "agent" in roles else ""
             for index, name in agents.items():
                 agent = prefix + name
                 score = cells.parse_score(row[index], line)
                 if score is not None:
-                    yield ScoreEntry(
-                        line, agent, game, seed, frames, 0, score, row[game_index], row
-                    )
+                    yield ScoreEntry(line, agent, game, seed, frames, episode, score, env_id, row)
 
     unused = tuple(index for index in others if index not in agents)
-    return TableLayout(entries, unused=unused, has_seeds=seed_index is not None)
+    return TableLayout(
+        entries,
+        unused=unused,
+        has_seeds=seed_index is not None,
+        has_episodes=episode_index is not None,
+    )
 
 
 def _reject_duplicate_columns(table: InputTable, names: list[str], kind: str) -> None:
@@ -302,6 +320,14 @@ def _find_run_columns(table: InputTable, score_column: str) -> dict[int, re.Matc
     ):
         return {}
     metric = choose_score_metric(table.name, metrics, score_column)
+    conventional = find_conventional_score_name(metrics)
+    if not score_column and conventional not in ("", metric):  # some runs may lack an evaluation
+        logged: dict[str, set[str]] = {name: set() for name in metrics}
+        for _, row in table.rows():
+            for index, match in matches.items():
+                if not is_missing(row[index]):
+                    logged[match["metric"]].add(match["run"])
+        metric = metric if logged[metric] >= logged[conventional] else conventional
     return {index: match for index, match in matches.items() if match["metric"] == metric}
 
 
@@ -341,8 +367,10 @@ def _read_run_columns_layout(
                         frames = cells.parse_frames(steps[0], row[steps[1]], line, env_id)
                     yield ScoreEntry(line, agent, game, seed, frames, 0, score, env_id)
 
+    metric = next(iter(columns.values()))["metric"]
     return TableLayout(
         entries,
         has_seeds=all(map(match_cleanrl_name, names.values())),
-        score_name=next(iter(columns.values()))["metric"],
+        score_name=metric,
+        notes=(f"scores are from {metric}",),
     )

@@ -20,6 +20,7 @@ from mlscale.rl.atari.scores.columns import (
     NoScoresError,
     choose_score_metric,
     describe_score_choice,
+    find_conventional_score_name,
     is_score_name,
 )
 from mlscale.rl.atari.scores.dreamer import DREAMER_SCORE_TAG
@@ -42,6 +43,7 @@ CLEANRL_EVALUATION_TAG = "eval/episodic_return"
 CLEANRL_EVALUATION_NOTE = (
     f"{CLEANRL_EVALUATION_TAG} has the episodes of one final evaluation, which are averaged"
 )
+MONITOR_SCORE_NAME = "training episodes"
 MAX_MONITOR_GAP_S = 600.0
 """A monitor that starts this long after another one has ended belongs to a different run."""
 GAME_IN_PATH_HINT = "put the game in the file or directory name, e.g. dqn_pong.csv or pong/PPO_1/"
@@ -107,6 +109,7 @@ def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -
     source.settings |= log.settings
     notes += [f"{name}: {note}" for note in log.notes]
     tag = choose_score_metric(name, list(log.scalars), score_column)
+    source.outranked_column = find_conventional_score_name(list(log.scalars))
     if not score_column and sum(map(is_score_name, log.scalars)) > 1:
         notes.append(f"scores in event files are from {tag}; --score-column chooses another tag")
     unit = "iteration" if tag.endswith("/AverageReturns") else "step"  # Dopamine's tags
@@ -264,7 +267,7 @@ def read_monitor_layout(
                 yield ScoreEntry(end, "", game, 0, frames, 0, score, env_id)
 
     notes = () if frame_skip else (UNKNOWN_FRAME_SKIP_NOTE,)
-    return TableLayout(entries, score_name="training episodes", notes=notes)
+    return TableLayout(entries, score_name=MONITOR_SCORE_NAME, notes=notes)
 
 
 def _read_episodes(

@@ -3,7 +3,8 @@
     evals/pong_seed1   evals/pong_seed2   evals/breakout_seed1
 
 With `--merge-as dqn`, these become two runs of Pong and one of Breakout. The seeds within one
-evaluation played the same weights, so they are averaged into one run.
+evaluation played the same weights, so they are averaged into one run. A run's training seed comes
+from `--training-seeds`, e.g. `pong_seed1=7`, or else from its path.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, format_truncated_list
+from mlscale.core.runs.reporter import WARNING_PREFIX
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores.names import SEED_PATTERN, ParsedRunPath, match_cleanrl_name
 from mlscale.rl.atari.scores.pooling import MERGE_HINT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from mlscale.rl.atari.scores.pooling import ScoredRun
 
@@ -36,11 +38,14 @@ def suggest_merging(runs: Sequence[ScoredRun]) -> list[str]:
     return [MERGE_HINT] if len(agents) > 1 else []
 
 
-def merge_evaluations(runs: Sequence[ScoredRun], agent: str, notes: list[str]) -> list[ScoredRun]:
+def merge_evaluations(
+    runs: Sequence[ScoredRun], agent: str, training_seeds: Mapping[str, int], notes: list[str]
+) -> list[ScoredRun]:
     """Give all `atari eval` runs one agent name, and a training seed each.
 
     Raises:
-        UserError: There are no evaluations, their protocols differ, or two are of one training run.
+        UserError: There are no evaluations, their protocols differ, two are of one training run, or
+            `training_seeds` does not fit them.
     """
     evaluations = [run for run in runs if run.source.is_evaluation]
     if not evaluations:
@@ -59,10 +64,15 @@ def merge_evaluations(runs: Sequence[ScoredRun], agent: str, notes: list[str]) -
     by_evaluation: dict[tuple[int, str], list[ScoredRun]] = {}
     for run in evaluations:
         by_evaluation.setdefault((run.game, run.file), []).append(run)
-    trained = [run for group in by_evaluation.values() for run in _get_training_runs(group)]
+    assigned = _match_training_seeds(evaluations, training_seeds)
+    trained = [
+        run
+        for group in by_evaluation.values()
+        for run in _get_training_runs(group, assigned.get(_get_directory(group[0])))
+    ]
     merged: list[ScoredRun] = []
     for game in sorted({run.game for run in trained}):
-        for seed, run in _assign_seeds([run for run in trained if run.game == game]).items():
+        for seed, run in _assign_seeds([run for run in trained if run.game == game], notes).items():
             notes.append(f"{get_benchmark_games()[game].display_name}, seed {seed}: {run.file}")
             settings = {
                 key: value
@@ -81,16 +91,59 @@ def _get_policy(run: ScoredRun) -> str:
     return str(settings.get(f"weights.{rom_id}.sha256") or settings.get("agent") or "")
 
 
-def _get_training_runs(seeds: Sequence[ScoredRun]) -> Sequence[ScoredRun]:
-    """Return the training runs behind the seeds of one evaluation of one game."""
+def _get_directory(run: ScoredRun) -> Path:
+    return run.source.files[0].parent
+
+
+def _match_training_seeds(
+    evaluations: Sequence[ScoredRun], training_seeds: Mapping[str, int]
+) -> dict[Path, int]:
+    """Return the seeds of the run directories that `--training-seeds` names.
+
+    Raises:
+        UserError: A name matches no evaluation, or one that has another training seed already.
+    """
+    assigned: dict[Path, int] = {}
+    by_directory = {_get_directory(run): run for run in evaluations}
+    for name, seed in training_seeds.items():
+        matches = [
+            directory
+            for directory in by_directory
+            if directory.resolve() == Path(name).resolve()
+            or (Path(name).parts and directory.absolute().match(name))
+        ]
+        if not matches:
+            names = [directory.as_posix() for directory in by_directory]
+            raise UserError(
+                f"--training-seeds: {name} matches no evaluation",
+                f"evaluations: {format_truncated_list(names, 10)}",
+            )
+        for directory in matches:
+            if "policy_files" in by_directory[directory].source.settings:
+                raise UserError(
+                    f"--training-seeds: {directory} evaluated a directory of checkpoints, which "
+                    "has its own training seeds",
+                    f"omit {name}",
+                )
+            if assigned.setdefault(directory, seed) != seed:
+                raise UserError(
+                    f"--training-seeds for {directory}: both {assigned[directory]} and {seed}",
+                    "name each evaluation once",
+                )
+    return assigned
+
+
+def _get_training_runs(seeds: Sequence[ScoredRun], seed: int | None) -> Sequence[ScoredRun]:
+    """Return the training runs behind one evaluation of one game; `seed` is the user's choice."""
     first = seeds[0]
     if "policy_files" in first.source.settings:
         return seeds  # a directory of checkpoints, whose seeds are training seeds already
     totals = [total for run in seeds for total in run.totals]
     # A run directory that mlscale named ends with the evaluation seed, as in `-s0`.
-    directory = first.source.files[0].parent
+    directory = _get_directory(first)
     names = [] if _GENERATED_NAME.fullmatch(directory.name) else [directory.name]
-    seed = _find_seed([*names, directory.parent.name, *Path(_get_policy(first)).parts[::-1]])
+    if seed is None:
+        seed = _find_seed([*names, directory.parent.name, *Path(_get_policy(first)).parts[::-1]])
     return [replace(first, seed=seed, totals=totals, columns={})]
 
 
@@ -103,14 +156,20 @@ def _find_seed(names: Iterable[str]) -> int | None:
     return None
 
 
-def _assign_seeds(runs: Sequence[ScoredRun]) -> dict[int, ScoredRun]:
+def _assign_seeds(runs: Sequence[ScoredRun], notes: list[str]) -> dict[int, ScoredRun]:
     """Index the runs of one game by seed. Those without one get the next free number."""
     for first, second in itertools.combinations(runs, 2):
         is_unlabeled = first.seed is None or second.seed is None
-        if _get_policy(first) == _get_policy(second) if is_unlabeled else first.seed == second.seed:
+        is_same_policy = _get_policy(first) == _get_policy(second)
+        if is_same_policy if is_unlabeled else first.seed == second.seed:
             raise UserError(
                 f"{first.file} and {second.file} evaluate the same training run",
-                "keep one of them, or put the training seeds in their directory names, e.g. seed1",
+                "keep one of them, or assign their seeds with --training-seeds DIR=SEED,DIR=SEED",
+            )
+        if is_same_policy and "policy_files" not in first.source.settings:
+            notes.append(
+                f"{WARNING_PREFIX}{first.file} and {second.file} name the same policy, but count "
+                "as separate training runs"
             )
     by_seed = {run.seed: run for run in runs if run.seed is not None}
     for run in runs:

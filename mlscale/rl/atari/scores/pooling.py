@@ -16,6 +16,7 @@ from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
+from mlscale.rl.atari.scores.columns import get_score_kind
 from mlscale.rl.atari.scores.names import (
     GENERIC_PATH_NAMES,
     get_env_variant,
@@ -60,7 +61,7 @@ class ScoredRun:
         totals: Mean score at each training step, in ascending order.
         progress_unit: Unit of those steps: "frames", or "iterations" of unknown length.
         env_ids: Spellings of the game.
-        score_kind: Evaluation or training returns, if known.
+        score_name: Column or tag of the scores, if there is exactly one.
         columns: Values of the unused columns that may be settings, by folded name.
     """
 
@@ -72,7 +73,7 @@ class ScoredRun:
     totals: list[MeanScoreAtStep]
     progress_unit: str = "frames"
     env_ids: Collection[str] = ()
-    score_kind: str | None = None
+    score_name: str = ""
     columns: dict[str, ColumnValues] = field(default_factory=dict)
 
     @property
@@ -94,17 +95,7 @@ def group_runs(
     Raises:
         UserError: Runs of one agent and game differ in more than the seed, or share a seed.
     """
-    by_name: dict[str, list[ScoredRun]] = {}
-    for run in runs:
-        by_name.setdefault(run.agent or run.source.name.agent, []).append(run)
-    groups: dict[str, dict[int, list[ScoredRun]]] = {}
-    for name, agent_runs in by_name.items():
-        names = _split_agent(name, agent_runs)
-        if len(set(names)) > 1:
-            notes.append(f"separate agents by file path: {', '.join(dict.fromkeys(names))}")
-        for agent, run in zip(names, agent_runs, strict=True):
-            groups.setdefault(agent, {}).setdefault(run.game, []).append(run)
-
+    groups = assign_runs(runs, notes)
     examples: dict[str, str] = {}
     for agent, games in groups.items():
         for game, seeds in games.items():
@@ -116,6 +107,23 @@ def group_runs(
             for topic, note in _get_notes(subject, seeds):
                 examples.setdefault(topic, note)
     notes += examples.values()
+    return groups
+
+
+def assign_runs(
+    runs: Sequence[ScoredRun], notes: list[str]
+) -> dict[str, dict[int, list[ScoredRun]]]:
+    """Group runs by agent and game, without checking that they can be pooled."""
+    by_name: dict[str, list[ScoredRun]] = {}
+    for run in runs:
+        by_name.setdefault(run.agent or run.source.name.agent, []).append(run)
+    groups: dict[str, dict[int, list[ScoredRun]]] = {}
+    for name, agent_runs in by_name.items():
+        names = _split_agent(name, agent_runs)
+        if len(set(names)) > 1:
+            notes.append(f"separate agents by file path: {', '.join(dict.fromkeys(names))}")
+        for agent, run in zip(names, agent_runs, strict=True):
+            groups.setdefault(agent, {}).setdefault(run.game, []).append(run)
     return groups
 
 
@@ -233,8 +241,9 @@ def _find_conflict(
             return cause, MERGE_HINT
         flag = f"--ignore-columns {quote_argument(key)}"
         return cause, f"score them separately; if that is irrelevant, pass {flag}"
-    if first.score_kind and second.score_kind and first.score_kind != second.score_kind:
-        cause = f"one has {first.score_kind}, the other {second.score_kind}"
+    kinds = get_score_kind(first.score_name), get_score_kind(second.score_name)
+    if all(kinds) and kinds[0] != kinds[1]:
+        cause = f"one has {kinds[0]}, the other {kinds[1]}"
         return cause, "choose a metric that both have with --score-column"
     names = first.source.name, second.source.name
     if names[0].tag and names[1].tag and names[0].tag != names[1].tag:

@@ -16,7 +16,12 @@ from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.episode_notes import build_episode_notes, find_truncated_games
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
-from mlscale.rl.atari.scores.artifacts import is_saved_model, is_wandb_directory, may_hold_scores
+from mlscale.rl.atari.scores.artifacts import (
+    has_sb3_evaluations,
+    is_saved_model,
+    is_wandb_directory,
+    may_hold_scores,
+)
 from mlscale.rl.atari.scores.columns import (
     is_score_name,
 )
@@ -27,7 +32,6 @@ from mlscale.rl.atari.scores.names import (
     get_env_variant,
     parse_score_path,
 )
-from mlscale.rl.atari.scores.precedence import has_sb3_evaluations, prefer_evaluations
 from mlscale.rl.atari.scores.rllib import TUNE_STATE_FILE, is_rllib_trial, normalize_trial_name
 from mlscale.rl.atari.scores.saved_settings import SETTINGS_FILE, flatten_settings, read_settings
 from mlscale.rl.atari.scores.vocabulary import split_words
@@ -58,6 +62,9 @@ class ScoreSource:
         notes: What the run recorded about how its scores arose.
         is_evaluation: Whether the files are the episodes of an `atari eval` run.
         truncated_games: ROM IDs of its games with an episode that ended before game over.
+        score_column: Column or tag to read instead of the inferred one, if any.
+        outranked_column: Its conventional score column or tag, which another may have outranked.
+        outranked_monitors: Its monitor files, if the evaluations in its log have outranked them.
     """
 
     files: list[Path]
@@ -67,6 +74,9 @@ class ScoreSource:
     notes: tuple[str, ...] = ()
     is_evaluation: bool = False
     truncated_games: frozenset[str] = frozenset()
+    score_column: str = ""
+    outranked_column: str = ""
+    outranked_monitors: list[Path] = field(default_factory=list)
 
     @property
     def game(self) -> str | None:
@@ -128,7 +138,7 @@ def find_score_sources(path: Path, score_column: str, notes: list[str]) -> list[
     skipped: dict[str, list[Path]] = {}
     artifacts = _find_artifacts(path, score_column)
     found = _walk(path, path, score_column, skipped, frozenset(artifacts))
-    sources = prefer_evaluations(sorted(found, key=lambda source: source.files[0]), skipped)
+    sources = sorted(found, key=lambda source: source.files[0])
     if artifacts:
         names = list(dict.fromkeys(artifact.name for artifact in artifacts))
         notes.append(f"{path}: skipped, without scores: {format_truncated_list(names, 10)}")
@@ -207,8 +217,8 @@ def _walk(
     if is_rllib_trial(directory):
         entries = _select_rllib_log(entries, skipped)
     elif nested := _find_nested_evaluations(entries):
-        entries.append(nested)
-        artifacts |= {nested}  # it is not a run of its own
+        entries += nested
+        artifacts |= set(nested)  # they are not a run of their own
     groups = _group_files(entries, score_column, skipped, has_tables_above=has_tables_above)
     settings = read_settings(directory) if groups else {}
     data_groups = [files for files in groups if not is_markdown_file(files[0])]  # no READMEs
@@ -231,11 +241,14 @@ def _walk(
             )
 
 
-def _find_nested_evaluations(entries: list[Path]) -> Path | None:
-    """Return the evaluations of a run that gave `EvalCallback` a `log_path` such as `RUN/eval`."""
+def _find_nested_evaluations(entries: list[Path]) -> list[Path]:
+    """Return the evaluations of a run that gave `EvalCallback` a `log_path` such as `RUN/eval`.
+
+    Without a `log_path`, they are only in the logger's event files, e.g. in `RUN/tb/PPO_1`.
+    """
     formats = set(map(_get_log_format, entries)) - {None}
     if not formats or SB3_EVALUATIONS_FILE in formats:
-        return None
+        return []
     nested = [
         entry / SB3_EVALUATIONS_FILE
         for entry in entries
@@ -243,7 +256,11 @@ def _find_nested_evaluations(entries: list[Path]) -> Path | None:
         and not any(char.isdigit() for char in entry.name)
         and (entry / SB3_EVALUATIONS_FILE).is_file()
     ]
-    return nested[0] if len(nested) == 1 else None
+    if nested or formats != {"monitor"} or importlib.util.find_spec("tensorboard") is None:
+        return nested if len(nested) == 1 else []
+    logs = sorted(file for entry in entries for file in entry.rglob("*") if _get_log_format(file))
+    is_one_run = all(map(is_event_file, logs)) and len({file.parent for file in logs}) == 1
+    return logs if is_one_run and has_sb3_evaluations(logs) else []
 
 
 def _select_rllib_log(entries: list[Path], skipped: dict[str, list[Path]]) -> list[Path]:
@@ -312,9 +329,11 @@ def _make_source(files: list[Path], directory: Path, root: Path | None) -> Score
         root = directory.parent if root in (None, directory) else root
         directory = directory.with_name(normalize_trial_name(directory.name))
     name = parse_score_path(directory, root, is_log=True)
+    is_logger = _get_log_format(first) in ("progress.csv", "progress.json", "events")
     return ScoreSource(
         files=files,
         name=name,
+        outranked_monitors=[file for file in monitors if is_logger and _get_log_format(file)],
         env_id=next(filter(None, map(read_monitor_env_id, monitors[:1])), None),
     )
 

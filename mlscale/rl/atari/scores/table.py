@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import os
 from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -20,7 +19,6 @@ from mlscale.core.data.text_files import TextFile, detect_text_file
 from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.runs.reporter import WARNING_PREFIX
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.metrics.curves import LearningCurve, get_final_scores
 from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.scores.accumulate import (
     AgentNameEncoder,
@@ -29,8 +27,9 @@ from mlscale.rl.atari.scores.accumulate import (
     iter_row_batches,
 )
 from mlscale.rl.atari.scores.agent_columns import find_statistic_names
-from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
-from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES, NoScoresError, get_score_kind
+from mlscale.rl.atari.scores.agent_runs import build_agent_runs
+from mlscale.rl.atari.scores.cells import CellParser
+from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES, NoScoresError
 from mlscale.rl.atari.scores.episode_rows import drop_changing_columns, select_episodes
 from mlscale.rl.atari.scores.frame_skip import describe_frame_skip
 from mlscale.rl.atari.scores.layouts import detect_table_layout
@@ -43,7 +42,9 @@ from mlscale.rl.atari.scores.markdown import has_markdown_table, read_markdown_t
 from mlscale.rl.atari.scores.merging import merge_evaluations, suggest_merging
 from mlscale.rl.atari.scores.names import ParsedRunPath, get_env_variant
 from mlscale.rl.atari.scores.nested_json import flatten_json_scores
-from mlscale.rl.atari.scores.pooling import SAME_BUDGET_TOLERANCE, ScoredRun, group_runs
+from mlscale.rl.atari.scores.pooling import ScoredRun, group_runs
+from mlscale.rl.atari.scores.precedence import find_common_scores, prefer_evaluations
+from mlscale.rl.atari.scores.sb3_runs import drop_repeated_logs
 from mlscale.rl.atari.scores.seed_names import merge_seed_names
 from mlscale.rl.atari.scores.settings import classify_column, collect_setting_columns
 from mlscale.rl.atari.scores.sources import (
@@ -55,10 +56,8 @@ from mlscale.rl.atari.scores.sources import (
 from mlscale.rl.atari.scores.vocabulary import NORMALIZED_SCORE_PATTERN, clean_name
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
     from pathlib import Path
-
-    from numpy.typing import NDArray
 
     from mlscale.core.data.tables import InputTable
     from mlscale.rl.atari.scores.accumulate import ScoreAccumulator
@@ -95,6 +94,7 @@ def read_scores(
     table_number: int | None = None,
     last_episodes: int | None = None,
     merge_as: str = "",
+    training_seeds: Mapping[str, int] | None = None,
 ) -> ScoreTable:
     """Read a score table or training log, or all of them in a directory tree.
 
@@ -107,17 +107,55 @@ def read_scores(
         table_number: One-based position of the score table to read in a Markdown document.
         last_episodes: Number of final episodes that score a run, or 0 for all. Default: inferred.
         merge_as: Name of the one agent that all `atari eval` runs belong to, if any.
+        training_seeds: With `merge_as`, training seeds by the name or pattern of a run directory.
 
     Raises:
         UserError: A file cannot be read, a row is malformed or duplicated, or runs of one agent
             and game differ in more than the seed.
     """
     notes: list[str] = []
+    sources = prefer_evaluations(find_score_sources(path, score_column, notes), notes)
+    if path.is_dir():
+        sources = drop_repeated_logs(sources, path, score_column, notes)
+    read = functools.partial(
+        _read_sources,
+        path,
+        score_column=score_column,
+        ignore_columns=ignore_columns,
+        frame_skip=frame_skip,
+        frames_per_iteration=frames_per_iteration,
+        table_number=table_number,
+        last_episodes=last_episodes,
+    )
+    name, runs, reader_notes = read(sources)
+    if not score_column and (replacements := find_common_scores(runs, notes)):
+        name, runs, reader_notes = read([replacements.get(s.files[0], s) for s in sources])
+    notes += reader_notes
+    if merge_as:
+        runs = merge_evaluations(runs, merge_as, training_seeds or {}, notes)
+    notes += suggest_merging(runs)
+    groups = group_runs(runs, ignore_columns, notes)
+    agents = tuple(build_agent_runs(agent, games, name) for agent, games in groups.items())
+    return ScoreTable(name, agents, tuple(dict.fromkeys(notes)))
+
+
+def _read_sources(
+    path: Path,
+    sources: Sequence[ScoreSource],
+    *,
+    score_column: str,
+    ignore_columns: Collection[str],
+    frame_skip: int | None,
+    frames_per_iteration: int | None,
+    table_number: int | None,
+    last_episodes: int | None,
+) -> tuple[str, list[ScoredRun], list[str]]:
+    """Return the display name of `path`, the runs in its sources, and notes on them."""
+    notes: list[str] = []
     runs: list[ScoredRun] = []
     files_by_note: dict[str, list[str]] = {}
     skipped: Counter[str] = Counter()
     name = str(path)
-    sources = find_score_sources(path, score_column, notes)
     unreadable: list[NoScoresError] = []
     options = {
         "--frame-skip": frame_skip,
@@ -127,8 +165,9 @@ def read_scores(
     }
     used: set[str] = set()
     for source in sources:
+        column = source.score_column or score_column
         try:
-            with _open_source(source, score_column, table_number, notes, used) as tables:
+            with _open_source(source, column, table_number, notes, used) as tables:
                 name = name if path.is_dir() else tables[0].name
                 if str(path) == "-":
                     source.name = ParsedRunPath(agent=name)
@@ -141,7 +180,7 @@ def read_scores(
                     last_episodes=last_episodes,
                     tag=source.name.tag or "",
                 )
-                layout = detect_table_layout(tables, cells, source, score_column)
+                layout = detect_table_layout(tables, cells, source, column)
                 source_runs, source_notes = _read_runs(source, layout, cells, ignore_columns)
         except NoScoresError as error:
             if not (is_event_file(source.files[0]) or is_markdown_file(source.files[0])):
@@ -165,15 +204,11 @@ def read_scores(
         notes.append(
             f"{prefix}{format_truncated_list(noted_files, 1)}: {note.removeprefix(prefix)}"
         )
-    runs = merge_evaluations(runs, merge_as, notes) if merge_as else runs
-    notes += suggest_merging(runs)
-    groups = group_runs(runs, ignore_columns, notes)
-    agents = tuple(_build_agent_runs(agent, games, name) for agent, games in groups.items())
     if skipped:
         notes.append(
             f"{name}: skipped, not among the 57 benchmark games: {_format_first_names([*skipped])}"
         )
-    return ScoreTable(name, agents, tuple(dict.fromkeys(notes)))
+    return name, runs, notes
 
 
 def _make_empty_error(name: str, skipped: Collection[str]) -> UserError:
@@ -264,7 +299,7 @@ def _read_runs(
                 totals=list(run_totals),
                 progress_unit=cells.progress_unit,
                 env_ids=sorted(env_ids_by_run.get(key, env_ids[game])),
-                score_kind=get_score_kind(layout.score_name),
+                score_name=layout.score_name,
                 columns=columns.get((agents[agent], game, None), {}) | columns.get(key, {}),
             )
         )
@@ -354,53 +389,6 @@ def _make_duplicate_error(
     if different:
         subject = f"{subject}, but differ in {', '.join(different)}"
         hint = "give them different agent names, or keep one of them"
+        if not layout.has_episodes:
+            hint += "; if the rows are episodes, add an episode column"
     return table.error(f"{units} {first.line} and {entry.line} both contain {subject}", hint)
-
-
-def _build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> AgentRuns:
-    scores: dict[str, NDArray[np.float64]] = {}
-    curves: list[LearningCurve] = []
-    ends: list[int] = []
-    for game, seeds in sorted(games.items()):
-        rom_id = get_benchmark_games()[game].rom_id
-        steps = sorted({total.frames for run in seeds for total in run.totals})
-        if not all(run.has_frames for run in seeds):
-            steps = [UNKNOWN_FRAMES]
-        if len(steps) > 1:
-            curve = _build_curve(agent, rom_id, steps, seeds)
-            curves.append(curve)
-            scores[rom_id] = get_final_scores(curve)
-        else:
-            scores[rom_id] = np.array([_compute_final_score(run) for run in seeds])
-        ends.append(steps[-1])
-    same = min(ends) >= (1 - SAME_BUDGET_TOLERANCE) * max(ends)
-    return AgentRuns(
-        agent=agent,
-        scores=scores,
-        frames=max(ends) if same and max(ends) > 0 else None,
-        origin=source.replace(os.sep, "/"),
-        curves=tuple(curves),
-        truncated_games=frozenset(
-            rom_id
-            for game, seeds in games.items()
-            for run in seeds
-            if (rom_id := get_benchmark_games()[game].rom_id) in run.source.truncated_games
-        ),
-    )
-
-
-def _compute_final_score(run: ScoredRun) -> float:
-    """Return the mean over the episodes at a run's last training step."""
-    totals = [total for total in run.totals if total.frames == run.totals[-1].frames]
-    return sum(total.mean * total.num_episodes for total in totals) / sum(
-        total.num_episodes for total in totals
-    )
-
-
-def _build_curve(agent: str, game: str, steps: list[int], seeds: list[ScoredRun]) -> LearningCurve:
-    step_index = {frames: index for index, frames in enumerate(steps)}
-    score_SP = np.full((len(seeds), len(steps)), np.nan)
-    for seed, run in enumerate(seeds):
-        for total in run.totals:
-            score_SP[seed, step_index[total.frames]] = total.mean
-    return LearningCurve(agent=agent, game=game, frames=np.array(steps, np.int64), scores=score_SP)

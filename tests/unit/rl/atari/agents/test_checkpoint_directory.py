@@ -17,7 +17,7 @@ from mlscale.rl.atari.agents.checkpoint_paths import (
     choose_checkpoints,
     parse_checkpoint,
 )
-from mlscale.rl.atari.config import EvalConfig
+from mlscale.rl.atari.config import EvalConfig, ScoreConfig
 from mlscale.rl.atari.scores.table import read_scores
 
 
@@ -123,3 +123,19 @@ def test_directory_and_merged_evaluations_give_the_same_training_runs():
     run_eval("rainbow/freeway_seed4.pt", "evals/again", seed=9)
     with pytest.raises(UserError, match="same training run"):
         read_scores(Path("evals"), merge_as="mine")
+
+    seeds = {"a": 1, "evals/b": 2, "ag*": 0}
+    table = read_scores(Path("evals"), merge_as="mine", training_seeds=seeds)
+    assert table.agents[0].scores["freeway"].tolist()[1:] == scores
+    assert any("name the same policy" in note for note in table.notes)
+    for path, seeds in (("evals", {"c": 1}), ("evals", {"a": 1, "a*": 2}), ("whole", {"whole": 1})):
+        with pytest.raises(UserError, match="--training-seeds"):
+            read_scores(Path(path), merge_as="mine", training_seeds=seeds)
+
+
+@pytest.mark.parametrize(
+    ("merge_as", "entries"), [("", ("a=1",)), ("m", ("1",)), ("m", ("a=b",)), ("m", ("a=1", "a=2"))]
+)
+def test_score_config_rejects_invalid_training_seeds(merge_as, entries):
+    with pytest.raises(UserError, match="--training-seeds"):
+        ScoreConfig(file=Path("evals"), merge_as=merge_as, training_seeds=entries)

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from mlscale.cli.render import print_error
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.registry import find_agent
@@ -75,12 +76,13 @@ def test_state_dict_of_an_actor_is_sampled(tmp_path):
         ("fc=h", {}, "one hidden layer"),
     ],
 )
-def test_other_state_dict_gets_a_factory_to_fill_in(tmp_path, names, extra, cause):
+def test_other_state_dict_gets_a_factory_to_fill_in(tmp_path, capsys, names, extra, cause):
     torch.save(make_state_dict(make_layers(), names) | extra, tmp_path / "net.pt")
     with pytest.raises(UserError, match=cause) as caught:
         find_agent(str(tmp_path / "net.pt"))
     namespace = {}
-    exec(caught.value.hint.partition("\n")[2], namespace)
+    print_error(caught.value.message, caught.value.hint)
+    exec(capsys.readouterr().err.partition("\n\n")[2], namespace)
     assert callable(namespace["make_agent"])
 
 

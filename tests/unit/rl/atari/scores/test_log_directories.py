@@ -8,6 +8,7 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.scores.table import read_scores
 
+SLOW = pytest.mark.slow
 MONITOR = '#{"t_start": 1, "env_id": "PongNoFrameskip-v4"}\nr,l,t\n3,100,1\n5,100,2\n'
 
 
@@ -80,3 +81,100 @@ def test_read_scores_averages_the_final_evaluation_of_cleanrl(tmp_path):
     assert get_scores(tmp_path) == {"dqn_atari": [14]}
     assert read_scores(tmp_path).agents[0].frames == 4_000
     assert get_scores(tmp_path, score_column="charts/episodic_return") == {"dqn_atari": [-5]}
+
+
+def write_scalars(directory, scalars):
+    pytest.importorskip("tensorboard")
+    from torch.utils.tensorboard import SummaryWriter
+
+    with SummaryWriter(str(directory)) as writer:
+        for tag, step, value in scalars:
+            writer.add_scalar(tag, value, step)
+
+
+@pytest.mark.slow
+def test_read_scores_uses_training_returns_if_a_cleanrl_seed_lacks_an_evaluation(tmp_path):
+    for game, seed in (("Pong", 1), ("Pong", 2), ("Boxing", 1)):
+        evaluation = [("eval/episodic_return", index, 20) for index in range(3) if seed == 1]
+        directory = tmp_path / f"{game}NoFrameskip-v4__dqn__{seed}__1700000000"
+        write_scalars(directory, [("charts/episodic_return", 950, seed), *evaluation])
+    table = read_scores(tmp_path)
+    assert {game: runs.tolist() for game, runs in table.agents[0].scores.items()} == {
+        "boxing": [1],
+        "pong": [1, 2],
+    }
+    assert any("has no eval/episodic_return" in note for note in table.notes)
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        (
+            {
+                "dqn_pong_seed1.csv": "step,reward,eval_reward\n8,1,20\n",
+                "dqn_pong_seed2.csv": "step,reward\n8,2\n",
+            },
+            [1, 2],
+        ),
+        (
+            {
+                "dqn/seed1/0.monitor.csv": MONITOR,
+                "dqn/seed1/progress.csv": "eval/mean_reward,time/total_timesteps\n9,25\n",
+                "dqn/seed2/0.monitor.csv": MONITOR,
+            },
+            [4, 4],
+        ),
+        (
+            {
+                "export.csv": "Step,Pong-v5__dqn__1 - charts/episodic_return,"
+                "Pong-v5__dqn__1 - eval/episodic_return,Pong-v5__dqn__2 - charts/episodic_return\n"
+                "8,1,20,2\n"
+            },
+            [1, 2],
+        ),
+    ],
+)
+def test_read_scores_uses_the_score_that_all_seeds_have(write, files, expected):
+    assert get_scores(write(files)) == {"dqn": expected}
+
+
+@pytest.mark.parametrize(
+    ("evaluations", "monitor", "events"),
+    [
+        ("ppo/seed{}/results", "ppo/seed{}/monitor/0.monitor.csv", None),
+        ("ppo/{}/eval_logs", "ppo/{}/train.monitor.csv", None),
+        ("eval/ppo_s{}", "monitor/ppo_s{}.monitor.csv", None),
+        pytest.param("ppo_s{}/eval", "ppo_s{}/train/monitor.csv", "tb/ppo_s{}_1", marks=SLOW),
+        pytest.param(
+            "ppo/Pong-v4_{}", "ppo/Pong-v4_{}/monitor.csv", "tb/Pong-v4/PPO_{}", marks=SLOW
+        ),
+        pytest.param(None, "ppo_s{}/0.monitor.csv", "ppo_s{}/tb/mine_1", marks=SLOW),
+        pytest.param(None, "logs/ppo_s{}/0.monitor.csv", "tb/ppo_s{}/PPO_1", marks=SLOW),
+    ],
+)
+def test_read_scores_reads_a_run_with_logs_in_several_directories_once(
+    write, evaluations, monitor, events
+):
+    for seed in (1, 2):
+        root = write({monitor.format(seed): MONITOR})
+        if evaluations:
+            directory = root / evaluations.format(seed)
+            directory.mkdir(parents=True, exist_ok=True)
+            np.savez(directory / "evaluations.npz", timesteps=[50], results=[[10, 10 + 2 * seed]])
+        if events:
+            write_scalars(root / events.format(seed), [("eval/mean_reward", 50, 10 + seed)])
+    assert get_scores(root) == {"ppo": [11, 12]}
+
+
+def test_read_scores_keeps_the_logs_of_different_runs(write):
+    root = write({"dqn_pong/monitor/0.monitor.csv": MONITOR, "ppo_pong/notes.log": ""})
+    np.savez(root / "ppo_pong/evaluations.npz", timesteps=[50], results=[[9]])
+    assert get_scores(root) == {"dqn": [4], "ppo": [9]}
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("step,seed1,seed2\n1,1,2\n2,3,4\n", [3, 4]), (",episode,s1,s2\n0,1,1,2\n1,2,3,4\n", [2, 3])],
+)
+def test_read_scores_reads_seed_columns_of_one_game(write, text, expected):
+    assert get_scores(write({"dqn_pong.csv": text})) == {"dqn": expected}

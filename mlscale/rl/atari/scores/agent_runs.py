@@ -1,0 +1,69 @@
+"""Convert the pooled runs of an agent to its final scores and learning curves."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from mlscale.rl.atari.games import get_benchmark_games
+from mlscale.rl.atari.metrics.curves import LearningCurve, get_final_scores
+from mlscale.rl.atari.metrics.scoring import AgentRuns
+from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
+from mlscale.rl.atari.scores.pooling import SAME_BUDGET_TOLERANCE
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from mlscale.rl.atari.scores.pooling import ScoredRun
+
+
+def build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> AgentRuns:
+    """Collect an agent's runs by game index; `source` names the file or directory."""
+    scores: dict[str, NDArray[np.float64]] = {}
+    curves: list[LearningCurve] = []
+    ends: list[int] = []
+    for game, seeds in sorted(games.items()):
+        rom_id = get_benchmark_games()[game].rom_id
+        steps = sorted({total.frames for run in seeds for total in run.totals})
+        if not all(run.has_frames for run in seeds):
+            steps = [UNKNOWN_FRAMES]
+        if len(steps) > 1:
+            curve = _build_curve(agent, rom_id, steps, seeds)
+            curves.append(curve)
+            scores[rom_id] = get_final_scores(curve)
+        else:
+            scores[rom_id] = np.array([_compute_final_score(run) for run in seeds])
+        ends.append(steps[-1])
+    same = min(ends) >= (1 - SAME_BUDGET_TOLERANCE) * max(ends)
+    return AgentRuns(
+        agent=agent,
+        scores=scores,
+        frames=max(ends) if same and max(ends) > 0 else None,
+        origin=source.replace(os.sep, "/"),
+        curves=tuple(curves),
+        truncated_games=frozenset(
+            rom_id
+            for game, seeds in games.items()
+            for run in seeds
+            if (rom_id := get_benchmark_games()[game].rom_id) in run.source.truncated_games
+        ),
+    )
+
+
+def _compute_final_score(run: ScoredRun) -> float:
+    """Return the mean over the episodes at a run's last training step."""
+    totals = [total for total in run.totals if total.frames == run.totals[-1].frames]
+    return sum(total.mean * total.num_episodes for total in totals) / sum(
+        total.num_episodes for total in totals
+    )
+
+
+def _build_curve(agent: str, game: str, steps: list[int], seeds: list[ScoredRun]) -> LearningCurve:
+    step_index = {frames: index for index, frames in enumerate(steps)}
+    score_SP = np.full((len(seeds), len(steps)), np.nan)
+    for seed, run in enumerate(seeds):
+        for total in run.totals:
+            score_SP[seed, step_index[total.frames]] = total.mean
+    return LearningCurve(agent=agent, game=game, frames=np.array(steps, np.int64), scores=score_SP)
