@@ -152,7 +152,7 @@ def _check(config: CheckConfig, run: Run) -> Result:
         _add_failed_seeds(command.metrics, baseline)
         _note_baseline_limits(document, baseline, run)
         outcomes += _compare(command.metrics, document, baseline, config, run)
-        protocol |= {"baseline": str(config.baseline), "tolerance": config.tolerance or "0"}
+        protocol |= {"baseline": config.baseline.as_posix(), "tolerance": config.tolerance or "0"}
         tables["differences"] = list_differences(document["config"], baseline["config"])
     return Result(study=run.study, protocol=protocol, tables=tables, gates=tuple(outcomes))
 

@@ -29,37 +29,37 @@ ARGUMENTS = {
     "atari.score": "in/scores.csv",
     "atari.compare": "in/scores.csv agent57",
     "atari.train": "--game pong",
-    "atari.study": "--games breakout",
+    "atari.study": "--games breakout --seeds 1",
     "atari.eval": "",
     "atari.watch": "--ckpt out/atari.train --max-frames 400 --format gif",
     "rl.train": "",
     "rl.eval": "out/rl.train --episodes 2",
     "rl.watch": "out/rl.train --episodes 1 --max-steps 5 --format gif",
     "rl.explore": "",
-    "rl.study": "",
+    "rl.study": "--agents dqn,dqn_mbe --seeds 1",
     "qd.run": "",
-    "qd.study": "",
+    "qd.study": "--batch-sizes 256,1024 --seeds 1",
     "walk.train": "",
     "walk.eval": "out/walk.train --robots 2 --no-slopes",
     "walk.watch": "out/walk.train --format gif",
     "walk.export": "out/walk.train",
-    "walk.study": "",
+    "walk.study": "--num-envs 32,64 --seeds 1",
     "decentral.train": "",
-    "decentral.bench": "",
+    "decentral.bench": "--graphs complete,ring --seeds 1",
     "decentral.report": "out/decentral.bench",
     "decentral.graphs": "--n 8",
     "decentral.plan": "--n 8",
     "batch.train": "--task in/task.py:make_task",
     "batch.probe": "",
-    "batch.study": "",
-    "interlock.train": "",
-    "interlock.bench": "",
+    "batch.study": "--fixed-batch-sizes 16 --controllers noise-scale --seeds 1",
+    "interlock.train": "--stages 2",
+    "interlock.bench": "--seeds 1",
     "interlock.plan": "",
     "quant.probe": "--ckpt in/chat-model --text in/texts/all.txt",
     "quant.quantize": "--ckpt in/chat-model --text in/texts/all.txt",
     "quant.diff": "in/chat-model out/quant.quantize",
     "quant.survey": "--ckpts in/language-model,in/chat-model --text in/texts/all.txt",
-    "quant.recipe": "--data-dir in/texts",
+    "quant.recipe": "--data-dir in/texts --max-grad-norms 1 --dropouts 0 --seeds 1",
     "tokenize.train": "in/text.txt --model unigram --spaces prime --vocab-size 300",
     "tokenize.eval": "out/tokenize.train --corpus in/text.txt --gold unimorph:in/parts.tsv",
     "tokenize.compare": "in/text.txt --vocab-size 200 --gold unimorph:in/parts.tsv",
@@ -69,7 +69,8 @@ ARGUMENTS = {
     "pretrain.finetune": "out/pretrain.run --task in/labels.csv",
     "pretrain.fill": "un[MASK]able --ckpt out/pretrain.run",
     "pretrain.predict": "out/pretrain.finetune in/labels.csv",
-    "pretrain.study": "--config in/encoder.json --corpus in/text.txt --tasks in/labels.csv",
+    "pretrain.study": "--config in/encoder.json --corpus in/text.txt --tasks in/labels.csv"
+    " --boundaries none,marker --seeds 1",
     "data.inspect": "in/chats.jsonl",
     "runs.list": "out",
     "runs.show": "out/qd.run",
@@ -78,9 +79,14 @@ ARGUMENTS = {
     "runs.resume": "out/qd.run",
     "doctor": "",
 }
-"""The arguments besides `--preset tiny`. `out/NAME` is the run directory of another command."""
+"""The arguments besides `--preset tiny`. `out/NAME` is the run directory of another command.
+
+Studies get about two jobs, because each job's process takes half a minute to start under Wine.
+"""
 WITHOUT_RUN_DIR = ("pretrain.predict", "runs.show", "runs.check", "runs.resume")
 TEXT_SUFFIXES = (".json", ".jsonl", ".csv", ".md", ".tex", ".txt", ".html", ".xml")
+TRANSFORMERS_FILE_PATTERNS = ("*_config.json", "*/model/config.json", "*/pretrained/config.json")
+"""Transformers writes these with the platform's line endings, and reads them with any."""
 
 
 @pytest.fixture(scope="module")
@@ -137,12 +143,15 @@ def test_command_completes_and_stores_portable_files(name, get_result, work_dir,
 
     # These two describe the machine, or are meant to be read on it.
     portable = {key: value for key, value in result.items() if key not in ("environment", "notes")}
+    if name == "pretrain.predict":  # Its argument may be a text, so it is shown as it was typed.
+        del portable["config"]
     paths = [text for text in list_strings(portable) if "in\\" in text or "out\\" in text]
     assert not [text for text in paths if not text.startswith("mlscale ")]
     assert not [name for name in result["artifacts"] if "\\" in name]
     for file in (work_dir / "out" / name).rglob("*"):
         if file.suffix in TEXT_SUFFIXES and file.is_file():
             content = file.read_bytes().decode("utf-8")
-            assert "\r" not in content, file
+            if not any(map(file.match, TRANSFORMERS_FILE_PATTERNS)):
+                assert "\r" not in content, file
             if file.name in ("config.json", "run_manifest.json"):
                 assert "\\\\" not in content, file

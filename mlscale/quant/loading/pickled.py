@@ -182,7 +182,7 @@ def _raise_if_import_failed(path: Path, error: BaseException) -> None:
     hint = "save model.state_dict() in the environment that defines the model, and pass that file"
     if is_in_module:
         reason += f" ({location})" if (location := locate_user_error(error)) else ""
-    elif "'__main__'" in str(error):
+    elif "__main__" in str(error):
         hint = (
             "a script defined the class: define or import it in FILE.py, and run `mlscale quant "
             f"probe --trust --model-factory FILE.py:FUNCTION`; or {hint}"

@@ -76,7 +76,7 @@ def _measure_model(config: ProbeConfig, run: Run, scratch_dir: Path | None) -> M
                 f"the model cannot be run: {checkpoint.why_no_model}",
                 "remove it from --ckpts, or analyze it with `mlscale quant probe`",
             )
-        track_source(f"the calibration data of {config.ckpt}", examples.source)
+        track_source(f"the calibration data of {config.ckpt.as_posix()}", examples.source)
         num_steps = 0
 
         def report_step(description: str) -> None:
