@@ -26,7 +26,7 @@ class Skip:
 class AllowedSkip:
     """An entry of `allowed_skips.toml`, which describes the fields."""
 
-    message: str
+    message: str | list[str]
     reason: str
     file: str = "*"
     stages: tuple[str, ...] = ()
@@ -35,7 +35,8 @@ class AllowedSkip:
         """Return whether this entry allows a skip."""
         if self.stages and skip.stage not in self.stages:
             return False
-        return fnmatchcase(skip.file, self.file) and self.message in skip.message
+        parts = [self.message] if isinstance(self.message, str) else self.message
+        return fnmatchcase(skip.file, self.file) and any(part in skip.message for part in parts)
 
 
 def read_skips(report: Path) -> Iterator[Skip]:
