@@ -86,8 +86,11 @@ def _list_recipes(values: Mapping[str, Any]) -> dict[str, list[str]]:
 
 
 PROBE_METRICS = MetricSet(
-    higher=("top1", "hidden_sqnr", "mean_sqnr", "worst_sqnr", "worst_weight_sqnr", "coverage"),
-    lower=("kl", "perplexity_change", "score_error", "unreached_experts"),
+    higher=(
+        *("top1", "hidden_sqnr", "hidden_cosine"),
+        *("mean_sqnr", "worst_sqnr", "worst_weight_sqnr", "coverage"),
+    ),
+    lower=("kl", "perplexity_change", "score_error", "variation_error", "unreached_experts"),
     conditions={
         "data": _identify_data("protocol.text"),
         "sampling": _read_spread,
@@ -98,16 +101,16 @@ PROBE_METRICS = MetricSet(
 )
 QUANTIZE_METRICS = MetricSet(
     higher=(
-        "top1",
-        "hidden_sqnr_db",
+        *("top1", "hidden_sqnr_db", "task_top1"),
         *("task_accuracy", "task_accuracy_change", "task_correlation", "task_correlation_change"),
     ),
     lower=(
-        *("bytes", "kl", "perplexity_change", "score_error", "box_error"),
+        *("bytes", "kl", "perplexity_change", "score_error", "box_error", "variation_error"),
+        *("task_kl", "task_score_error", "task_variation_error"),
         *("task_perplexity", "task_perplexity_change", "output_bytes", "size_ratio"),
         *("bits_per_weight", "bytes_per_token", "unreached_experts", "borrowing_experts"),
     ),
-    neither=("bytes_before", "input_bytes"),
+    neither=("bytes_before", "input_bytes", "latency_ms", "latency_ms_before", "latency_ratio"),
     conditions={
         "data": _identify_data("protocol.compared_on.text"),
         "sampling": _read_spread,

@@ -6,18 +6,20 @@
 - the q/k/v projections of `nn.MultiheadAttention`, which are not separate modules
 - each expert of a fused 3-D MoE tensor
 - ungrouped convolutions, viewed as a matrix over unfolded patches
+- the input, hidden and projection matrices of LSTM, GRU and RNN layers
 
 A weight that is shared by several modules, or used by several calls, counts once.
 
 Embeddings and the LM head are excluded: the head is often tied to an embedding, and bitsandbytes
 and llm-compressor also keep it in 16 bits. So are MoE routers, where a small error selects another
-expert. Routers, recurrent weights and other convolutions count against the coverage.
+expert. Routers and other convolutions count against the coverage.
 
 Shape letters: E experts; O output and I input features.
 """
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
@@ -35,7 +37,7 @@ from mlscale.quant.experts import (
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
 
-LinearKind = Literal["linear", "conv1d", "attention", "expert", "conv2d", "temporal"]
+LinearKind = Literal["linear", "conv1d", "attention", "expert", "conv2d", "temporal", "recurrent"]
 """Storage type of a layer. "conv1d" is GPT-2's `Conv1D`; "temporal" is `nn.Conv1d`."""
 ExclusionReason = Literal[
     "embedding",
@@ -43,13 +45,13 @@ ExclusionReason = Literal[
     "router",
     "vision tower and projector",
     "convolution",
-    "recurrent",
     "other",
 ]
 
 TRANSPOSED_WEIGHT_CLASSES = frozenset({"Conv1D", "Llama4TextExperts"})
 """Transformers classes that store weights as (I, O) and have no `is_transposed` attribute."""
 ATTENTION_PARTS = ("q", "k", "v")
+RECURRENT_WEIGHT_PATTERN = re.compile(r"weight_(ih|hh|hr)(_l\d+)?(_reverse)?")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -89,9 +91,14 @@ class LinearRef:
     def weight(self) -> Tensor:
         """A view of the weight with shape (O, I)."""
         tensor = self.tensor.detach()
-        if self.kind in ("conv2d", "temporal"):
+        if self.is_convolution:
             return tensor.flatten(1)
         return tensor.T if self.transposed else tensor
+
+    @property
+    def is_convolution(self) -> bool:
+        """Whether the layer is an `nn.Conv1d` or `nn.Conv2d`."""
+        return self.kind in ("conv2d", "temporal")
 
     @property
     def num_weights(self) -> int:
@@ -204,8 +211,8 @@ def find_linears(model: nn.Module) -> LayerCoverage:
     if not linears:
         raise UserError(
             f"{type(model).__name__} has no linear layer that can be quantized",
-            "supported layers: nn.Linear, Conv1D, nn.MultiheadAttention, nn.Conv1d, nn.Conv2d "
-            "and fused experts",
+            "supported layers: nn.Linear, Conv1D, nn.MultiheadAttention, nn.Conv1d, nn.Conv2d, "
+            "nn.LSTM, nn.GRU, nn.RNN and fused experts",
         )
     covered = {id(getattr(layer.module, layer.parameter)) for layer in linears.values()}
     return LayerCoverage(
@@ -238,6 +245,8 @@ def _iter_module_linears(name: str, module: nn.Module) -> Iterator[LinearRef]:
             yield LinearRef(name, kind, name, module, "weight")
     elif isinstance(module, nn.MultiheadAttention):
         yield from _iter_attention_projections(name, module)
+    elif isinstance(module, nn.RNNBase | nn.RNNCellBase):
+        yield from _iter_recurrent_matrices(name, module)
     elif type(module).__name__ == "Conv1D":
         yield LinearRef(name, "conv1d", name, module, "weight", transposed=True)
     elif has_fused_experts(module):
@@ -256,6 +265,13 @@ def _iter_attention_projections(name: str, module: nn.MultiheadAttention) -> Ite
             "in_proj_weight" if packed else f"{letter}_proj_weight",
             part=part if packed else None,
         )
+
+
+def _iter_recurrent_matrices(name: str, module: nn.Module) -> Iterator[LinearRef]:
+    for parameter, _ in module.named_parameters(recurse=False):
+        if RECURRENT_WEIGHT_PATTERN.fullmatch(parameter):
+            full_name = f"{name}.{parameter}" if name else parameter
+            yield LinearRef(full_name, "recurrent", name, module, parameter)
 
 
 def is_weight_transposed(experts: nn.Module) -> bool:
@@ -332,6 +348,4 @@ def _describe_unsupported(module: nn.Module, name: str) -> str:
 def _get_exclusion_reason(module: nn.Module, name: str) -> ExclusionReason:
     if isinstance(module, nn.Embedding | nn.EmbeddingBag) or "embed" in name or "pos" in name:
         return "embedding"
-    if "Conv" in type(module).__name__:
-        return "convolution"
-    return "recurrent" if isinstance(module, nn.RNNBase) else "other"
+    return "convolution" if "Conv" in type(module).__name__ else "other"

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import partial
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
 
-from mlscale.core.config import SeededConfig, opt
+from mlscale.core.config import SeededConfig, get_display_name, opt
 from mlscale.core.config.options import (
     columns_version_option,
     device_option,
@@ -24,6 +24,8 @@ StreamingMode = Literal["auto", "always", "never"]
 Sampling = Literal["auto", "start", "spread"]
 ModelOutput = Literal["auto", "logits", "scores", "features"]
 
+DATA_OPTIONS = ("text", "text_column", "label_column", "images", "audio")
+TRANSFORMERS_OPTIONS = (*DATA_OPTIONS, "like", "tokenizer", "model_config", "heads")
 HARDWARE_HELP_SECTION = "Hardware"
 MODEL_HELP_SECTION = "Model"
 DATA_HELP_SECTION = "Calibration data"
@@ -90,7 +92,10 @@ class CheckpointConfig(ModelExecutionConfig):
     subfolder: str = subfolder_option("--ckpt", MODEL_HELP_SECTION)
     like: str = opt(
         "",
-        help="Base model whose config and tokenizer to use. Default: inferred from the weights.",
+        help=(
+            "Base model whose config and tokenizer to use, or torchvision/NAME or timm/NAME. "
+            "Default: inferred from the weights."
+        ),
         metavar="HUB_ID_OR_DIR",
         cli_name="base-model",
         section=MODEL_HELP_SECTION,
@@ -185,6 +190,40 @@ class CalibrationOptions(TextCalibrationOptions):
         metavar="DIR",
         section=DATA_HELP_SECTION,
     )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModuleOptions:
+    """Config mixin for any `nn.Module`. Use with `CheckpointConfig` and `CalibrationOptions`."""
+
+    __slots__ = ()
+
+    model_factory: str = opt(
+        "",
+        help="Function that returns (module, batches), to use any nn.Module.",
+        metavar="FILE.py:FUNCTION",
+        section=MODEL_HELP_SECTION,
+    )
+    model_output: ModelOutput = opt(
+        "auto",
+        help="Output type of a custom, torchvision or timm module, which selects the error metric.",
+        section=MODEL_HELP_SECTION,
+    )
+
+    def check_module_options(self: Any) -> None:
+        """Reject the options that a factory replaces."""
+        if self.model_factory:
+            reject_options(self, "model_factory", TRANSFORMERS_OPTIONS)
+            if self.sampling == "spread":
+                raise UserError("--sampling spread cannot be combined with --model-factory")
+
+
+def reject_options(config: Any, option: str, others: tuple[str, ...]) -> None:
+    """Raise a `UserError` if any of the fields that conflict with an option is set."""
+    for other in others:
+        if getattr(config, other):
+            flags = {field.name: get_display_name(field) for field in fields(config)}
+            raise UserError(f"{flags[other]} cannot be combined with {flags[option]}")
 
 
 class CalibrationSettings(Protocol):

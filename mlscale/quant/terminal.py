@@ -27,7 +27,7 @@ def describe_examples(kind: str, num_tokens: int, num_examples: int) -> str:
     """Describe the amount of evaluation data, e.g. "2,048 tokens". Synthetic data is flagged."""
     if kind in TOKEN_KIND_PREFIXES:
         return f"{num_tokens:,} {TOKEN_KIND_PREFIXES[kind]}tokens"
-    noun = kind.removesuffix("s")
+    noun = "example" if kind == "batches" else kind.removesuffix("s")
     return (
         format_count(num_examples, "TONE", "TONES")
         if kind == "tones"

@@ -124,5 +124,5 @@ def test_flags_in_memory_hints_exist_on_their_commands():
 
 def test_find_unknown_flags_needs_the_name_of_another_command():
     for module in ("quant.loading.architecture", "quant.quantize.run"):
-        assert find_unknown_flags(module, "pass --model-factory FILE") == ["--model-factory"]
-        assert not find_unknown_flags(module, "run `mlscale quant probe --model-factory FILE`")
+        assert find_unknown_flags(module, "pass --keep-budget 5") == ["--keep-budget"]
+        assert not find_unknown_flags(module, "run `mlscale quant probe --keep-budget 5`")

@@ -164,7 +164,7 @@ def test_probe_summary_lists_ten_layers(capsys: Capture) -> None:
 
 def test_probe_weights_only_result_is_subset_of_full_result(capsys: Capture) -> None:
     assert run_probe("--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS) == 0
-    assert capsys.readouterr().out.startswith("weights only: 14 linear layers")
+    assert capsys.readouterr().out.splitlines()[1].startswith("weights only: 14 linear layers")
     quick = probe_json(capsys, "--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS)
     full = probe_json(capsys, "--ckpt", "model.pt", *SMALL_ARGS, *NO_REPORT_ARGS)
     assert len(quick["tables"]["weights"]) == 14

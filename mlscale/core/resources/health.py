@@ -51,6 +51,7 @@ OPTIONAL_EXTRAS = {
     "gpu": ("mujoco_warp", "GPU robot simulation: mlscale walk train"),
     "sb3": ("stable_baselines3", "Stable-Baselines3 policies"),
     "box2d": ("Box2D", "Box2D environments such as LunarLander"),
+    "vision": ("timm", "torchvision and timm checkpoints: mlscale quant"),
     "gguf": ("gguf", "GGUF checkpoints"),
     "compressed": ("compressed_tensors", "loading quantized models in Transformers"),
     "lora": ("peft", "LoRA adapters: --lora-rank, mlscale quant"),

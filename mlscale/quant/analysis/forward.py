@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 
     from mlscale.quant.calibration.examples import ModelInputs
 
+    ForwardBinder = Callable[[nn.Module], Callable[[ModelInputs], "ForwardOutput"]]
+    """Returns the function that runs an instance of a model, like `make_forward`."""
+
 OutputKind = Literal["words", "classes", "scores", "hidden states"]
 """Kind of model output.
 

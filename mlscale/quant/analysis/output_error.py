@@ -15,6 +15,7 @@ from torch.nn import functional as F
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.forward import LazyLogitsOutput
 from mlscale.quant.analysis.rows import ERROR_KEY
+from mlscale.quant.analysis.variation import VariationAccumulator
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
     SqnrAccumulator,
@@ -38,12 +39,19 @@ if TYPE_CHECKING:
 
 OUTPUT_METRIC_NAMES = (
     "kl", "kl_ci95", "top1", "perplexity", "exact_perplexity", "perplexity_change",
-    "hidden_sqnr_db", "hidden_cosine", "score_error", "score_spread", "box_error", ERROR_KEY,
+    "hidden_sqnr_db", "hidden_cosine", "score_error", "score_spread", "box_error",
+    "variation_error", ERROR_KEY,
 )  # fmt: skip
 
 
-def _make_empty_metrics() -> OutputMetrics:
-    return cast("OutputMetrics", dict.fromkeys(OUTPUT_METRIC_NAMES))
+def _make_shared_metrics(accumulator: VariationAccumulator) -> OutputMetrics:
+    """Return the metrics that all kinds of output share, and None for the others."""
+    metrics = cast("OutputMetrics", dict.fromkeys(OUTPUT_METRIC_NAMES))
+    if variation := accumulator.summarize():
+        metrics["variation_error"] = variation.error
+        if variation.is_distribution:
+            metrics["top1"] = 1 - variation.num_changed / variation.num_decisions
+    return metrics
 
 
 class ErrorEstimate(NamedTuple):
@@ -68,6 +76,8 @@ class ErrorAccumulator(Protocol):
 
 class OutputComparison(ErrorAccumulator, Protocol):
     """An error accumulator that also reports every output metric."""
+
+    variation: VariationAccumulator
 
     def row(self) -> OutputMetrics:
         """Return all of `OUTPUT_METRIC_NAMES`, with None for metrics that do not apply."""
@@ -132,6 +142,7 @@ class LogitsComparison(KLDivergenceAccumulator):
 
     def __init__(self) -> None:
         super().__init__()
+        self.variation = VariationAccumulator()
         self._numbers: list[int] = []
         self._agrees: list[Tensor] = []
         self._reference_nll: list[Tensor] = []
@@ -146,6 +157,8 @@ class LogitsComparison(KLDivergenceAccumulator):
             self.add_positions(batch, *tiled, 1)
             return
         self._numbers += _list_row_numbers(batch, reference)
+        if reference.kind == "classes":
+            self.variation.add(reference, quantized)
         for index in range(len(reference.values)):
             p_NV = reference.get_example(index)
             q_NV = quantized.get_example(index)
@@ -181,7 +194,7 @@ class LogitsComparison(KLDivergenceAccumulator):
 
     def row(self) -> OutputMetrics:
         """Return the logit metrics as a row of the `model` table."""
-        metrics = _make_empty_metrics()
+        metrics = _make_shared_metrics(self.variation)
         metrics |= {
             "kl": self.quantization_error,
             "kl_ci95": mean_confidence_interval(self._kl, log_scale=True),
@@ -204,6 +217,7 @@ class HiddenStateComparison:
     """Compares the hidden states of headless models by relative squared error."""
 
     def __init__(self) -> None:
+        self.variation = VariationAccumulator()
         self._sqnr = SqnrAccumulator()
         self._cosines: list[Tensor] = []
         self._numbers: list[int] = []
@@ -213,6 +227,7 @@ class HiddenStateComparison:
         self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
     ) -> None:
         """Accumulate the SQNR and cosine similarity of one batch."""
+        self.variation.add(reference, quantized)
         self._sqnr.add(reference.values, quantized.values)
         self._cosines.append(F.cosine_similarity(reference.rows, quantized.rows, dim=1).cpu())
         self._numbers += _list_row_numbers(batch, reference)
@@ -233,7 +248,7 @@ class HiddenStateComparison:
 
     def row(self) -> OutputMetrics:
         """Return the hidden-state metrics as a row of the `model` table."""
-        return _make_empty_metrics() | {
+        return _make_shared_metrics(self.variation) | {
             "hidden_sqnr_db": self._sqnr.db,
             "hidden_cosine": float(torch.cat(self._cosines).double().mean()),
             ERROR_KEY: self.quantization_error,
@@ -244,6 +259,7 @@ class ScoreComparison:
     """Compares regression or ranking scores by mean squared error."""
 
     def __init__(self) -> None:
+        self.variation = VariationAccumulator()
         self._reference: list[Tensor] = []
         self._errors: list[Tensor] = []
         self._numbers: list[int] = []
@@ -252,6 +268,7 @@ class ScoreComparison:
         self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
     ) -> None:
         """Accumulate the score errors of one batch."""
+        self.variation.add(reference, quantized)
         self._reference.append(reference.rows.cpu().double())
         errors_RV = quantized.rows.cpu().double() - self._reference[-1]
         self._errors += errors_RV.reshape(len(reference.values), -1).unbind()
@@ -271,7 +288,7 @@ class ScoreComparison:
         """Return the score RMSE, and the scores' standard deviation as a scale for it."""
         reference_RV = torch.cat(self._reference)
         spread = reference_RV.std(dim=0).mean() if len(reference_RV) > 1 else None
-        return _make_empty_metrics() | {
+        return _make_shared_metrics(self.variation) | {
             "score_error": float(self.quantization_error**0.5),
             "score_spread": None if spread is None else float(spread),
             ERROR_KEY: self.quantization_error,

@@ -291,14 +291,14 @@ class Prober:
     def compare(
         self,
         batches: Sequence[CalibrationBatch],
-        handlers: Mapping[str, MatmulHandler],
+        handlers: Mapping[str, MatmulHandler | None],
         references: Iterable[ForwardOutput] | None = None,
     ) -> dict[str, OutputComparison]:
         """Measure the end-to-end error under each handler, in one progress step per batch of each.
 
         Args:
             batches: The batches.
-            handlers: Quantizing handlers by name.
+            handlers: Quantizing handlers by name. None runs the model as it is.
             references: The unquantized model's outputs on the batches. Default: compute them.
         """
         comparisons = {name: make_output_comparison(self.kind) for name in handlers}

@@ -66,9 +66,9 @@ class PerplexityChange(TypedDict):
 class OutputMetrics(TypedDict):
     """End-to-end error of a quantized model. Metrics that do not apply to the output are None.
 
-    `damage` is the scalar quantization error: KL divergence for logits, mean squared
-    error for
-    scores, and relative squared error for hidden states.
+    `damage` is the scalar quantization error: KL divergence for logits, mean squared error for
+    scores, and relative squared error for hidden states. `variation_error` is the RMSE divided by
+    the outputs' standard deviation between examples.
     """
 
     kl: float | None
@@ -82,6 +82,7 @@ class OutputMetrics(TypedDict):
     score_error: float | None
     score_spread: float | None
     box_error: float | None
+    variation_error: float | None
     damage: float | None
 
 
@@ -170,7 +171,10 @@ class UnmeasuredWeightsRow(TypedDict):
 
 
 class CoverageTable(TypedDict):
-    """The `coverage` table: how many of the model's weights the probe analyzed."""
+    """The `coverage` table: how many of the model's weights the probe analyzed.
+
+    `unused` names the checkpoint's matrices that are not part of the model, such as a custom head.
+    """
 
     linears: int
     covered_weights: int
@@ -180,6 +184,8 @@ class CoverageTable(TypedDict):
     unseen: list[str]
     unseen_weights: int
     not_measured: list[UnmeasuredWeightsRow]
+    unused: list[str]
+    unused_weights: int
 
 
 class ErrorAdditivityTable(TypedDict):
@@ -217,11 +223,20 @@ class MeasuredModelRow(TypedDict):
     ci95: tuple[float, float] | None
 
 
+class VerdictRow(TypedDict):
+    """The verdict on plain int8. `reason` is None where the scalar error alone decides it."""
+
+    status: Literal["good enough", "not good enough", "withheld"]
+    reason: str | None
+
+
 class RecommendationTable(TypedDict):
     """The `recommendation` table: the layers of `advice/keep.json` and their measured effect.
 
     `models` has the entries "w8a8" and "recommended", and possibly other schemes. `unsupported`
-    names the layers that `quant quantize` leaves in 16 bits in both.
+    names the layers that `quant quantize` leaves in 16 bits in both, and `weight_only` the
+    parameters that it stores in int8 but multiplies in floating point. `compares_schemes` is false
+    if an export would differ from the simulation of the other schemes.
     """
 
     keep: list[str]
@@ -230,3 +245,6 @@ class RecommendationTable(TypedDict):
     is_held_out: bool
     models: dict[str, MeasuredModelRow]
     acceptable_error: float
+    verdict: VerdictRow
+    weight_only: list[str]
+    compares_schemes: bool

@@ -31,6 +31,8 @@ ModelInputs = Mapping[str, Tensor]
 """Keyword arguments of a model's forward pass."""
 INPUT_IDS_KEY, DECODER_INPUT_IDS_KEY = "input_ids", "decoder_input_ids"
 """Argument names of the input token IDs and the decoder's token IDs."""
+BATCH_INDEX_KEY = "batch_index"
+"""The only input of a batch that a custom module takes as it is."""
 SCORED_MASK_KEY = "scored_mask"
 """Marks the trailing text positions (N,) of an image-text example, whose outputs are compared."""
 PER_TOKEN_KEYS = frozenset(
@@ -169,6 +171,8 @@ def estimate_num_tokens(inputs: ModelInputs) -> int:
 
 def describe_sequences(inputs: Sequence[ModelInputs]) -> str:
     """Count examples for a note, e.g. "4 sequences (1,024 tokens)"."""
+    if inputs and BATCH_INDEX_KEY in inputs[0]:
+        return format_count(len(inputs), "batch", "batches")
     if not all(INPUT_IDS_KEY in example for example in inputs):
         return format_count(len(inputs), "example")
     num_tokens = sum(example[INPUT_IDS_KEY].numel() for example in inputs)

@@ -21,7 +21,10 @@ from mlscale.quant.calibration.spread import spread_items
 from mlscale.quant.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from numpy.typing import NDArray
+    from torch import Tensor
 
     from mlscale.quant.loading.checkpoint import Checkpoint
 
@@ -46,7 +49,7 @@ def load_calibration_images(
     Raises:
         UserError: The image processor or the images are missing, or an image is unreadable.
     """
-    processor = load_processor(checkpoint)
+    preprocess = _make_preprocessor(checkpoint)
     if directory is None:
         images = crop_sample_photographs(num_examples)
         origin = "scikit-learn and matplotlib"
@@ -59,11 +62,7 @@ def load_calibration_images(
         origin = directory.as_posix()
         name = f"images in {directory.name or directory}"
         notes = describe_too_few_examples(len(paths), num_examples, "image")
-    inputs = []
-    for image in images:
-        with quiet_transformers():
-            processed = processor(images=image, return_tensors="pt")
-        inputs.append({"pixel_values": processed["pixel_values"][0]})
+    inputs = [{"pixel_values": preprocess(image)} for image in images]
     source = DataSource(
         name=name,
         origin=origin,
@@ -73,6 +72,21 @@ def load_calibration_images(
     if is_spread and directory is not None:
         source = mark_sampling(source, "spread")
     return CalibrationData(inputs=tuple(inputs), source=source, kind="images", notes=tuple(notes))
+
+
+def _make_preprocessor(checkpoint: Checkpoint) -> Callable[[ImageArray], Tensor]:
+    from PIL import Image
+
+    if checkpoint.module is not None and (transform := checkpoint.module.transform):
+        return lambda image: transform(Image.fromarray(image))
+    processor = load_processor(checkpoint)
+
+    def preprocess(image: ImageArray) -> Tensor:
+        with quiet_transformers():
+            pixels: Tensor = processor(images=image, return_tensors="pt")["pixel_values"][0]
+        return pixels
+
+    return preprocess
 
 
 def load_processor(checkpoint: Checkpoint, *, audio: bool = False) -> Any:

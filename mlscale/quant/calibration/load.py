@@ -77,6 +77,8 @@ def _load_for_modality(
     columns = select_columns(config)
     assert model is not None  # noqa: S101 - checked by the caller
     modality = MODALITY_BY_INPUT_NAME[str(getattr(model, "main_input_name", INPUT_IDS_KEY))]
+    if checkpoint.module is not None:  # from torchvision or timm
+        modality = "images"
     is_multimodal = is_vision_language_model(model)
     accepted = ("text", "images") if is_multimodal else (modality,)
     for option in ("text", "images", "audio"):

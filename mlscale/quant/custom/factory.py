@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import inspect
-from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -12,13 +13,17 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError
 from mlscale.core.user_code.loading import load_user_function, translate_user_errors, use_as_main
 from mlscale.quant.custom.batches import read_batches
-from mlscale.quant.custom.computed_weights import store_computed_weights
 from mlscale.quant.formatting import format_name_list
-from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification
+from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, ModuleSource
 from mlscale.quant.loading.checks import BUFFER_NAME_PATTERN, check_finite
 from mlscale.quant.loading.contents import drop_tied_weights, locate_checkpoint, read_weights
-from mlscale.quant.loading.tensor_names import describe_shape_mismatch
+from mlscale.quant.loading.tensor_names import (
+    count_unused_matrices,
+    describe_shape_mismatch,
+    find_wrapper_prefix,
+)
 from mlscale.quant.loading.unwrap import strip_wrapper_names
+from mlscale.quant.runtime.computed_weights import store_computed_weights
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -35,9 +40,12 @@ FACTORY_RETURN_HINT = (
 
 
 def load_custom_model(
-    config: CheckpointConfig, reference: str, num_batches: int, run: Run
+    config: CheckpointConfig, reference: str, num_batches: int, run: Run, *, keep_copy: bool = False
 ) -> tuple[Checkpoint, UserBatches]:
     """Build the user's module, load `--ckpt` into it, and read its example batches.
+
+    With `keep_copy`, a copy of the module is kept for verifying an export, so that the factory does
+    not have to load its data twice.
 
     Raises:
         UserError: The factory fails or returns something else, or the weights do not fit.
@@ -53,14 +61,27 @@ def load_custom_model(
         weights = read_weights(source, trust=config.trust)
 
     label = f"{MODEL_FACTORY_FLAG} {reference}"
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(config.seed)  # random or shuffled batches follow --seed
-        with translate_user_errors(label):
-            returned = factory()
-        model, batches = _unpack(returned, label)
-        examples = read_batches(batches, model, num_batches, reference)
 
-    notes = [*weights.notes, *load_weights(model, weights.state, source.file)]
+    def call_factory(max_batches: int) -> tuple[nn.Module, UserBatches]:
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(config.seed)  # random or shuffled batches follow --seed
+            with translate_user_errors(label):
+                returned = factory()
+            module, batches = _unpack(returned, label)
+            return module, read_batches(batches, module, max_batches, reference)
+
+    model, examples = call_factory(num_batches)
+    copies = []
+    if keep_copy:
+        # Copying fails for locks, open files and the weights of `nn.utils.weight_norm`.
+        with contextlib.suppress(Exception):
+            copies.append(copy.deepcopy(model))
+    prefix = load_weights(model, weights.state, source.file)
+    notes = list(weights.notes)
+    unused = [name for name in weights.state if not name.startswith(prefix)]
+    if prefix:
+        ignored = f"; ignored {format_name_list(unused, 3)}" if unused else ""
+        notes.append(f"loaded the tensors under the prefix {format_name_list([prefix])}{ignored}")
     store_computed_weights(model)
     tensors = {
         name: tensor
@@ -82,6 +103,11 @@ def load_custom_model(
         weights_note="",
         notes=tuple(notes),
         identification=ModelIdentification(config_source=label),
+        unused_tensors=tuple(unused),
+        unused_matrices=count_unused_matrices(weights.state, unused),
+        module=ModuleSource(
+            build=lambda: copies.pop() if copies else call_factory(1)[0], prefix=prefix
+        ),
     )
     return checkpoint, examples
 
@@ -112,8 +138,8 @@ def _unpack(returned: Any, label: str) -> tuple[nn.Module, Any]:
     return model, batches
 
 
-def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> list[str]:
-    """Load a state dict strictly, apart from a wrapper's prefix, and return notes.
+def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> str:
+    """Load a state dict strictly, apart from a wrapper's prefix, and return that prefix.
 
     Raises:
         UserError: A tensor is missing, unexpected, or has another shape.
@@ -124,7 +150,7 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
         if isinstance(tensor, Tensor)
     }
     names = dict(zip(strip_wrapper_names(model_state)[0], model_state, strict=True))
-    prefix = _find_prefix(state, names)
+    prefix = find_wrapper_prefix(state, names)
     renamed_state = {
         names.get(name.removeprefix(prefix), name.removeprefix(prefix)): tensor
         for name, tensor in state.items()
@@ -143,8 +169,11 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
             )
         if model_state[name].is_floating_point() and not tensor.is_floating_point():
             raise UserError(f"{path} stores {name} as {tensor.dtype}", "pass unquantized weights")
+    versioned_state = model.state_dict(keep_vars=True)  # MNASNet requires its version metadata
+    versioned_state.clear()
+    versioned_state.update(renamed_state)
     with translate_user_errors(f"loading {path} into {type(model).__name__}"):
-        report = model.load_state_dict(renamed_state, strict=False)
+        report = model.load_state_dict(versioned_state, strict=False)
     loaded = {
         id(model_state[name]) for name in renamed_state if name in model_state
     }  # tied weights may be saved once
@@ -161,21 +190,8 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
         name for name in report.unexpected_keys if not BUFFER_NAME_PATTERN.fullmatch(name)
     ]:
         raise UserError(f"{problem}: unexpected keys: {format_name_list(unexpected, 3)}", hint)
-    if not prefix:
-        return []
-    ignored_names = [name for name in state if not name.startswith(prefix)]
-    ignored = f"; ignored {format_name_list(ignored_names, 3)}" if ignored_names else ""
-    return [f"loaded the tensors under the prefix {format_name_list([prefix])}{ignored}"]
+    return prefix
 
 
 def _is_constant(name: str, tensor: Tensor) -> bool:
     return not isinstance(tensor, nn.Parameter) and bool(BUFFER_NAME_PATTERN.fullmatch(name))
-
-
-def _find_prefix(state: Mapping[str, Tensor], expected: Mapping[str, str]) -> str:
-    """Return the prefix under which most expected names occur, e.g. "model." from Lightning."""
-    counts: Counter[str] = Counter()
-    for name in state:
-        starts = [0, *(index + 1 for index, char in enumerate(name) if char == ".")]
-        counts.update(name[:start] for start in starts if name[start:] in expected)
-    return min(counts, key=lambda prefix: (-counts[prefix], len(prefix)), default="")

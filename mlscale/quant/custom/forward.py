@@ -5,6 +5,9 @@ Shape letters: B examples; C classes or features.
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import itertools
 from collections.abc import Mapping
 from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any
@@ -15,15 +18,17 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.trees import map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
+from mlscale.quant.analysis.block_replay import StopForward
 from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.calibration.examples import to_truncated_batch
+from mlscale.quant.custom.batches import ForwardArguments, UserBatches
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.core.runs.run import Run
-    from mlscale.quant.analysis.forward import OutputKind
-    from mlscale.quant.calibration.examples import ModelInputs
-    from mlscale.quant.custom.batches import UserBatches
+    from mlscale.quant.analysis.forward import ForwardBinder, OutputKind
+    from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
     from mlscale.quant.options import ModelOutput
 
 OUTPUT_KINDS: dict[str, OutputKind] = {
@@ -42,32 +47,28 @@ PREFERRED_OUTPUT_KEYS = ("logits", "out", "output", "last_hidden_state")
 
 
 def make_custom_forward(
-    model: nn.Module, examples: UserBatches, output: ModelOutput, run: Run
+    model: nn.Module, examples: CalibrationData, output: ModelOutput, run: Run
 ) -> Callable[[ModelInputs], ForwardOutput]:
-    """Return a function that runs the module on one of the user's batches.
+    """Return a function that runs the module on one of the user's batches, or on images.
 
     Raises:
         UserError: The forward pass fails, or returns no floating-point tensor.
         WorkFailed: The unquantized output is not finite.
     """
-    name = type(model).__name__
-    copy_input = make_input_copier(model)
+    return make_forward_binder(model, examples, output, run)(model)
 
-    def call(inputs: ModelInputs) -> Any:
-        batch = examples.get_call(inputs)
-        # The module may modify its inputs in place, or sample noise even in evaluation mode.
-        args, kwargs = map_tensors(copy_input, (batch.args, batch.kwargs), as_dicts=True)
-        with (
-            torch.random.fork_rng(devices=[]),
-            translate_user_errors(f"the forward pass of {name}"),
-        ):
-            torch.default_generator.manual_seed(0)
-            return model(*args, **kwargs)
+
+def make_forward_binder(
+    model: nn.Module, examples: CalibrationData, output: ModelOutput, run: Run
+) -> ForwardBinder:
+    """Like `make_custom_forward`, but for any instance of the module, such as a reloaded export."""
+    name = type(model).__name__
+    inputs = to_truncated_batch(examples.inputs[0], 1)
 
     # Not in inference mode: tensors that the module caches must be usable in the backward pass.
     with torch.no_grad():
-        key, first = _select_tensor(call(examples.inputs[0]), name)
-        _, second = _select_tensor(call(examples.inputs[0]), name)
+        key, first = _select_tensor(_call_module(model, examples, inputs), name)
+        _, second = _select_tensor(_call_module(model, examples, inputs), name)
     if not first.isfinite().all():
         raise WorkFailed(f"the output of {name} is NaN or infinite before any quantization")
     if not torch.allclose(first, second, rtol=1e-4, atol=1e-6):
@@ -88,18 +89,37 @@ def make_custom_forward(
         output = "scores"  # a softmax over one class is constant
     are_probabilities = output == "logits" and _is_distribution(_flatten(first))
 
-    def forward(inputs: ModelInputs) -> ForwardOutput:
-        values = _flatten(_select_tensor(call(inputs), name)[1]).float()
+    def forward(instance: nn.Module, inputs: ModelInputs) -> ForwardOutput:
+        result = _call_module(instance, examples, inputs)
+        values = _flatten(_select_tensor(result, name)[1]).float()
         if are_probabilities:
             values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
         return ForwardOutput(OUTPUT_KINDS[output], values)
 
-    return forward
+    return lambda instance: functools.partial(forward, instance)
+
+
+def _call_module(model: nn.Module, examples: CalibrationData, inputs: ModelInputs) -> Any:
+    if isinstance(examples, UserBatches):
+        batch = examples.get_call(inputs)
+    else:
+        batch = ForwardArguments((inputs["pixel_values"],), {})
+    # The module may modify its inputs in place, or sample noise even in evaluation mode.
+    args, kwargs = map_tensors(make_input_copier(model), (batch.args, batch.kwargs), as_dicts=True)
+    with (
+        torch.random.fork_rng(devices=[]),
+        translate_user_errors(f"the forward pass of {type(model).__name__}"),
+    ):
+        torch.default_generator.manual_seed(0)
+        with contextlib.suppress(StopForward):
+            return model(*args, **kwargs)
+    raise StopForward  # Calibration ended the pass early, which is no error in the user's code.
 
 
 def make_input_copier(model: nn.Module) -> Callable[[Tensor], Tensor]:
     """Return a function that copies an input to the device and floating-point dtype of a model."""
-    weight = next((param for param in model.parameters() if param.is_floating_point()), None)
+    tensors = itertools.chain(model.parameters(), model.buffers())  # int8 layers have only buffers
+    weight = next((tensor for tensor in tensors if tensor.is_floating_point()), None)
     if weight is None:
         return Tensor.clone
     device = weight.device

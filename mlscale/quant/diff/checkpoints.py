@@ -189,9 +189,11 @@ def _read_quantized_checkpoint(
         owner, _, part = name.rpartition(".")
         if owner not in layers or part == "bias":
             stored[_get_float_tensor_name(owner, part) if owner in layers else name] = tensor
-    format_name = next(
-        name for name, version in FORMAT_VERSIONS.items() if version == description["format"]
-    )
+    stored |= {
+        name: replace(stored[name], dtype="int8") for name in description.get("weight_only", ())
+    }
+    format_names = {version: name for name, version in FORMAT_VERSIONS.items()}
+    format_name = format_names.get(description["format"], "mlscale")
     note = f"{path}: weights were dequantized from {format_name}, {description['scheme']}"
     return CheckpointTensors(f"quantised, {description['scheme']}", stored, stored, (note,))
 

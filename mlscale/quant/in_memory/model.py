@@ -25,8 +25,8 @@ from mlscale.core.seeding import get_rng_states, seed_global_rngs, set_rng_state
 from mlscale.core.streaming.sources import ComputedSource
 from mlscale.core.streaming.tensor import LazyTensor, materialize, to_lazy
 from mlscale.core.training.sharding import find_sharding, is_dtensor
-from mlscale.quant.custom.computed_weights import restore_classes, store_computed_weights
 from mlscale.quant.planning.float32 import use_full_float32
+from mlscale.quant.runtime.computed_weights import restore_classes, store_computed_weights
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -34,8 +34,7 @@ if TYPE_CHECKING:
 
 UNKNOWN_ARCHITECTURE_REASON = (
     "the tensor names match no known architecture; pass --base-model HUB_ID_OR_DIR for a "
-    "Transformers model; any other module can only be probed, with `mlscale quant probe "
-    "--model-factory FILE.py:FUNCTION`"
+    "Transformers model, or --model-factory FILE.py:FUNCTION for any other module"
 )
 UNKNOWN_ENCODER_DECODER_REASON = (
     "the checkpoint is an encoder-decoder that matches no known base model; pass --base-model "

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
+
+from mlscale.quant.loading.vision.libraries import VisionArchitecture
 
 VOCAB_SIZE_KEYS = ("vocab_size", "n_vocab", "vocabulary_size")
 EMBEDDING_WEIGHT_SUFFIXES = (
@@ -52,6 +54,23 @@ class ModelIdentification:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ModuleSource:
+    """The origin of a model that Transformers did not build.
+
+    Args:
+        build: Returns another instance, without the checkpoint's weights.
+        prefix: The prefix of the module's tensors in the checkpoint, e.g. "model." from Lightning.
+        architecture: The torchvision or timm model; None for a module of `--model-factory`.
+        transform: Converts a Pillow image to the input of that model.
+    """
+
+    build: Callable[[], nn.Module]
+    prefix: str = ""
+    architecture: VisionArchitecture | None = None
+    transform: Callable[[Any], Tensor] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
     """A loaded checkpoint: its weights and, if available, its model and tokenizer.
 
@@ -77,7 +96,10 @@ class Checkpoint:
         base_folder: Directory of the base model, if the checkpoint has no config of its own.
         dtype: The dtype in which Transformers would load the checkpoint, e.g. "bfloat16".
         unused_tensors: Names of the stored tensors that are not part of `model`.
+        unused_matrices: The number of weights in those that belong to a layer, such as a head.
         layout: The codebase whose tensor layout the file has, e.g. "nanoGPT"; "" for Transformers.
+        module: Where `model` came from, unless Transformers built it or a caller passed it.
+        likely_architecture: The torchvision or timm model that fits tensors without a `model`.
     """
 
     path: Path
@@ -96,7 +118,10 @@ class Checkpoint:
     base_folder: Path | None = None
     dtype: str = "float32"
     unused_tensors: tuple[str, ...] = ()
+    unused_matrices: Mapping[str, int] = field(default_factory=dict)
     layout: str = ""
+    module: ModuleSource | None = None
+    likely_architecture: str = ""
 
     @property
     def folder(self) -> Path:

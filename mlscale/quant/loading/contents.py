@@ -33,6 +33,7 @@ from mlscale.quant.loading.shards import (
     read_safetensors,
     read_sharded_checkpoint,
 )
+from mlscale.quant.loading.tensor_names import count_unused_matrices
 from mlscale.quant.loading.unwrap import strip_wrapper_names
 
 if TYPE_CHECKING:
@@ -238,6 +239,7 @@ def build_checkpoint(
         has_foreign_config=built.has_foreign_config,
         dtype=contents.dtype,
         unused_tensors=built.unused_tensors,
+        unused_matrices=count_unused_matrices(architecture.tensors, built.unused_tensors),
         layout=architecture.layout,
     )
 

@@ -29,12 +29,17 @@ from mlscale.quant.loading.gguf import read_gguf
 from mlscale.quant.loading.identify.resolve import ModelOverrides, identify_model
 from mlscale.quant.loading.model_copies import drop_model_copies
 from mlscale.quant.loading.tokenizers import read_tokenizer
+from mlscale.quant.loading.vision.resolve import (
+    build_named_architecture,
+    identify_vision_model,
+    is_vision_architecture,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.runs.run import Run
-    from mlscale.quant.loading.contents import WeightsFile
+    from mlscale.quant.loading.contents import CheckpointContents, WeightsFile
     from mlscale.quant.options import CheckpointConfig
 
 WEIGHTS_ONLY_REASON = "--weights-only was given"
@@ -83,7 +88,7 @@ def read_checkpoint(
                 contents, config_info, config.heads, skip_reason=WEIGHTS_ONLY_REASON
             )
         else:
-            checkpoint = identify_model(validate_weights(source, weights), overrides, run.note)
+            checkpoint = _identify(validate_weights(source, weights), overrides, run)
     for note in checkpoint.notes:
         run.note(note)
     if checkpoint.weights_note:
@@ -95,6 +100,21 @@ def read_checkpoint(
         )
     if weights_only:
         return replace(checkpoint, model=None, why_no_model=WEIGHTS_ONLY_REASON)
+    return checkpoint
+
+
+def _identify(contents: CheckpointContents, overrides: ModelOverrides, run: Run) -> Checkpoint:
+    """Build the model with Transformers, or else with torchvision or timm."""
+    if is_vision_architecture(overrides.like):
+        if overrides != ModelOverrides(like=overrides.like):
+            raise UserError(
+                f"--base-model {overrides.like} defines the whole model",
+                "omit --model-config, --num-heads and --tokenizer",
+            )
+        return build_named_architecture(contents, overrides.like)
+    checkpoint = identify_model(contents, overrides, run.note)
+    if checkpoint.model is None and overrides == ModelOverrides():
+        return identify_vision_model(checkpoint, contents)
     return checkpoint
 
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from typing import TYPE_CHECKING
 
 from mlscale.quant.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Container, Iterable, Mapping
 
     from torch import Tensor
+
+PRETRAINING_HEAD_PATTERN = re.compile(r"(?:.*\.)?(?:pooler|seq_relationship|sop_classifier)\..+")
+"""Layers of next-sentence prediction, which published encoders keep although few tasks use them."""
 
 
 def find_model_prefixes(
@@ -97,3 +101,24 @@ def _strip_base_prefix(name: str, base: str) -> str:
 def _list_prefixes(name: str) -> list[str]:
     """Return "" and every prefix of a tensor name that ends in a dot."""
     return ["", *(name[: index + 1] for index, char in enumerate(name) if char == ".")]
+
+
+def find_wrapper_prefix(names: Iterable[str], expected: Container[str]) -> str:
+    """Return the prefix under which most expected names occur, e.g. "model." from Lightning."""
+    counts: Counter[str] = Counter()
+    for name in names:
+        starts = [0, *(index + 1 for index, char in enumerate(name) if char == ".")]
+        counts.update(name[:start] for start in starts if name[start:] in expected)
+    return min(counts, key=lambda prefix: (-counts[prefix], len(prefix)), default="")
+
+
+def count_unused_matrices(tensors: Mapping[str, Tensor], unused: Iterable[str]) -> dict[str, int]:
+    """Return the size of each unused weight matrix, other than those of BERT's pretraining."""
+    return {
+        name: tensors[name].numel()
+        for name in unused
+        if name in tensors
+        and tensors[name].dim() > 1
+        and "weight" in name.rpartition(".")[2]
+        and not PRETRAINING_HEAD_PATTERN.fullmatch(name)
+    }

@@ -191,8 +191,10 @@ def mean_confidence_interval(
         return None
     means_S = [float(values_N.mean()) for values_N in sequences]
     ci95 = intervals.mean_interval(means_S, [len(values_N) for values_N in sequences])
-    if ci95 is None or not log_scale or min(means_S) < 0 or max(means_S) == 0:
+    if ci95 is None or not log_scale:
         return ci95
+    if min(means_S) < 0 or max(means_S) == 0:  # rounding can make a tiny KL divergence negative
+        return max(0.0, ci95[0]), max(0.0, ci95[1])
     mean = (ci95[0] + ci95[1]) / 2
     factor = float(np.exp(ci95[1] / mean - 1))
     return mean / factor, mean * factor

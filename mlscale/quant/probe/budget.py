@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.quantize.module_plan import ModulePlan
 
 
 class Int8Layout:
@@ -25,15 +26,20 @@ class Int8Layout:
     Args:
         prober: Holds the unquantized model.
         is_exportable: Whether `quant quantize` can load the model.
+        module_plan: How it exports a module that Transformers did not build.
 
     Attributes:
         unsupported: The layers that `quant quantize` leaves in 16 bits in any case.
         plain_bytes: The size with all other layers in int8, as in its `bytes` metric.
     """
 
-    def __init__(self, prober: Prober, *, is_exportable: bool) -> None:
+    def __init__(
+        self, prober: Prober, *, is_exportable: bool, module_plan: ModulePlan | None = None
+    ) -> None:
         self.is_exportable = is_exportable
-        self.unsupported = _find_unsupported_layers(prober) if is_exportable else []
+        self.module_plan = module_plan
+        is_transformers_export = is_exportable and module_plan is None
+        self.unsupported = _find_unsupported_layers(prober) if is_transformers_export else []
         self._groups = prober.wiring.fused
         self._task_heads = prober.coverage.task_heads
         self._extra_bytes = {
@@ -41,11 +47,21 @@ class Int8Layout:
             for name, layer in prober.linears.items()
             if name not in self.unsupported
         }
-        self.plain_bytes = compute_stored_bytes(prober.model) - sum(self._extra_bytes.values())
+        self.plain_bytes = compute_stored_bytes(prober.model)
+        for weight in module_plan.weight_only if module_plan else ():
+            if weight.layers[0] not in prober.linears:  # no error is predicted for an embedding
+                self.plain_bytes -= weight.saved_bytes
+                continue
+            self._extra_bytes |= dict.fromkeys(weight.layers, 0)
+            self._extra_bytes[weight.layers[0]] = weight.saved_bytes
+            if len(weight.layers) > 1:  # e.g. the packed q, k and v of `nn.MultiheadAttention`
+                self._groups += (weight.layers,)
+        self.plain_bytes -= sum(self._extra_bytes.values())
 
     def count_extra_bytes(self, kept: Iterable[str]) -> int:
         """Return the bytes that keeping some layers in 16 bits adds to `plain_bytes`."""
-        return sum(self._extra_bytes.get(name, 0) for name in set(kept))
+        names = expand_to_fused_groups(kept, self._groups) if self.module_plan else set(kept)
+        return sum(self._extra_bytes.get(name, 0) for name in names)
 
     def quantizes_any(self, kept: Iterable[str]) -> bool:
         """Return whether any layer remains to be quantized."""

@@ -2,28 +2,27 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.config import get_display_name, opt, validate_fields
+from mlscale.core.config import opt, validate_fields
 from mlscale.core.config.options import report_option
 from mlscale.core.errors import UserError
 from mlscale.quant.options import (
-    MODEL_HELP_SECTION,
+    DATA_OPTIONS,
     CalibrationOptions,
     CheckpointConfig,
-    ModelOutput,
+    ModuleOptions,
     num_sequences_option,
+    reject_options,
 )
 
-DATA_OPTIONS = ("text", "text_column", "label_column", "images", "audio")
-TRANSFORMERS_OPTIONS = (*DATA_OPTIONS, "like", "tokenizer", "model_config", "heads")
 DEFAULT_KEEP_BUDGET = 10.0
 ANALYSIS_HELP_SECTION = "Analysis"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeConfig(CheckpointConfig, CalibrationOptions):
+class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     """Configuration of `mlscale quant probe`."""
 
     sequences: int = num_sequences_option(
@@ -74,17 +73,6 @@ class ProbeConfig(CheckpointConfig, CalibrationOptions):
         cli_name="min-sqnr-db",
         section=ANALYSIS_HELP_SECTION,
     )
-    model_factory: str = opt(
-        "",
-        help="Function that returns (module, batches), to probe any nn.Module.",
-        metavar="FILE.py:FUNCTION",
-        section=MODEL_HELP_SECTION,
-    )
-    model_output: ModelOutput = opt(
-        "auto",
-        help="Output type of the --model-factory model, which selects the error metric.",
-        section=MODEL_HELP_SECTION,
-    )
     weights_only: bool = opt(
         False,
         help="Analyze only the weights, without running the model.",
@@ -101,16 +89,13 @@ class ProbeConfig(CheckpointConfig, CalibrationOptions):
                 f"--sweep-sequences ({self.sweep_sequences}) must not exceed --num-sequences "
                 f"({self.sequences})"
             )
-        if self.model_output != "auto" and not self.model_factory:
-            raise UserError("--model-output requires --model-factory")
+        self.check_module_options()
         if self.model_factory:
-            self._reject("model_factory", (*TRANSFORMERS_OPTIONS, "weights_only"))
+            reject_options(self, "model_factory", ("weights_only",))
         if self.weights_only:
-            self._reject("weights_only", (*DATA_OPTIONS, "sweep", "target_kl"))
-        if self.sampling == "spread" and (self.model_factory or self.weights_only):
-            raise UserError(
-                "--sampling spread cannot be combined with --model-factory or --weights-only"
-            )
+            reject_options(self, "weights_only", (*DATA_OPTIONS, "sweep", "target_kl"))
+        if self.sampling == "spread" and self.weights_only:
+            raise UserError("--sampling spread cannot be combined with --weights-only")
         if self.keep_budget != DEFAULT_KEEP_BUDGET and (self.weights_only or not self.uses_budget):
             raise UserError(
                 "--keep-budget cannot be combined with --min-sqnr-db, --target-kl or --weights-only"
@@ -120,12 +105,6 @@ class ProbeConfig(CheckpointConfig, CalibrationOptions):
     def uses_budget(self) -> bool:
         """Whether `keep_budget` selects the layers to keep in 16 bits."""
         return self.floor_db is None and self.target_kl is None
-
-    def _reject(self, option: str, others: tuple[str, ...]) -> None:
-        for other in others:
-            if getattr(self, other):
-                flags = {field.name: get_display_name(field) for field in fields(self)}
-                raise UserError(f"{flags[other]} cannot be combined with {flags[option]}")
 
 
 def make_tiny_preset() -> ProbeConfig:

@@ -16,8 +16,9 @@ from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.output_error import OutputComparison
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, CalibrationStats, Prober
 from mlscale.quant.calibration.load import load_calibration_data
-from mlscale.quant.options import CalibrationOptions, CheckpointConfig
+from mlscale.quant.options import CalibrationOptions, CheckpointConfig, ModuleOptions
 from mlscale.quant.probe.budget import Int8Layout
+from mlscale.quant.probe.verdict import judge_plain_int8
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.runtime.convolution import fake_quantize_conv_input
 from mlscale.quant.schemes.quantizers import fake_quantize_rows
@@ -25,8 +26,8 @@ from mlscale.quant.schemes.quantizers import fake_quantize_rows
 if TYPE_CHECKING:
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
     from mlscale.quant.analysis.output_error import ErrorEstimate
-    from mlscale.quant.analysis.rows import RecommendationTable
-    from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
+    from mlscale.quant.analysis.rows import RecommendationTable, VerdictRow
+    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData, ModelInputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.probe.config import ProbeConfig
 
@@ -38,7 +39,6 @@ NEGLIGIBLE_KL = 0.005
 """Nats per position. It raises the perplexity of a calibrated model by about 0.5%."""
 NEGLIGIBLE_RELATIVE_ERROR = 0.001
 """Squared error of hidden states or scores, relative to their energy or variance (30 dB)."""
-CONVOLUTION_KINDS = ("conv2d", "temporal")
 
 
 class EvaluationData(NamedTuple):
@@ -98,12 +98,18 @@ class RecommendationEvaluator:
     references: Sequence[ForwardOutput] | None
 
     def evaluate(
-        self, config: ProbeConfig, kept: Sequence[str], data: EvaluationData
+        self, config: ProbeConfig, checkpoint: Checkpoint, kept: Sequence[str], data: EvaluationData
     ) -> RecommendationTable:
         """Build the `recommendation` table for the layers to keep in 16 bits."""
         layout = self.layout
         errors = self._measure(kept, data)
         sizes = {PRIMARY_SCHEME: 0, RECOMMENDED: layout.count_extra_bytes(kept)}
+        acceptable_error = config.target_kl or self._get_negligible_error()
+        verdict: VerdictRow = {"status": "not good enough", "reason": None}
+        if errors[PRIMARY_SCHEME].value <= acceptable_error:
+            probed = self.comparisons[PRIMARY_SCHEME]
+            verdict = judge_plain_int8(config, checkpoint, self.prober, probed, self._compare_plain)
+        weight_only = layout.module_plan.weight_only if layout.module_plan else ()
         return {
             "keep": list(kept),
             "unsupported": layout.unsupported,
@@ -117,26 +123,31 @@ class RecommendationEvaluator:
                 }
                 for name, error in errors.items()
             },
-            "acceptable_error": config.target_kl or self._get_negligible_error(),
+            "acceptable_error": acceptable_error,
+            "verdict": verdict,
+            "weight_only": [weight.name for weight in weight_only],
+            "compares_schemes": self._is_exported_as_probed,
         }
+
+    @property
+    def _is_exported_as_probed(self) -> bool:
+        """Whether the export computes the same as the probe's simulation of a scheme."""
+        layout = self.layout
+        has_convolutions = any(linear.is_convolution for linear in self.prober.linears.values())
+        has_weight_only = layout.module_plan is not None and layout.module_plan.weight_only
+        return not (
+            layout.unsupported or has_weight_only or (layout.is_exportable and has_convolutions)
+        )
 
     def _measure(self, kept: Sequence[str], data: EvaluationData) -> dict[str, ErrorEstimate]:
         prober = self.prober
-        layout = self.layout
-        handlers = {
-            PRIMARY_SCHEME: self._make_export_handler(layout.unsupported),
-            RECOMMENDED: self._make_export_handler([*layout.unsupported, *kept]),
-        }
-        has_convolutions = any(item.kind in CONVOLUTION_KINDS for item in prober.linears.values())
-        is_as_probed = not (layout.unsupported or (layout.is_exportable and has_convolutions))
-        if is_as_probed:  # otherwise, the export of these schemes differs from their simulation
-            for name in ALTERNATIVE_SCHEMES:
-                handlers[name] = prober.make_quantizing_handler(self.calibration, name)
         selected = data.examples.select(data.indices)
         batches = prober.list_batches(selected)
         numbers = range(selected.num_examples)
         comparisons = {}
         references = None
+        is_module = self.layout.module_plan is not None
+        alternatives = ALTERNATIVE_SCHEMES if is_module or self._is_exported_as_probed else ()
         if data.examples is prober.examples:
             start = data.examples.split(data.indices.start)[0].num_examples
             batches = prober.list_batches()
@@ -144,10 +155,50 @@ class RecommendationEvaluator:
             needed = [i for i, batch in enumerate(batches) if set(batch.numbers) & set(numbers)]
             batches = [batches[index] for index in needed]
             references = [self.references[index] for index in needed] if self.references else None
-            comparisons = dict(self.comparisons) if is_as_probed else {}
-        missing = {name: handler for name, handler in handlers.items() if name not in comparisons}
-        comparisons |= prober.compare(batches, missing, references)
-        return {name: comparisons[name].estimate_error(numbers) for name in handlers}
+            comparisons = {name: self.comparisons[name] for name in alternatives}
+            if self._is_exported_as_probed and not is_module:
+                comparisons[PRIMARY_SCHEME] = self.comparisons[PRIMARY_SCHEME]
+        exports = {PRIMARY_SCHEME: (), RECOMMENDED: kept}
+        comparisons |= self._compare(
+            batches,
+            {name: layers for name, layers in exports.items() if name not in comparisons},
+            [name for name in alternatives if name not in comparisons],
+            references,
+        )
+        return {
+            name: comparisons[name].estimate_error(numbers) for name in (*exports, *alternatives)
+        }
+
+    def _compare_plain(self, examples: CalibrationData) -> OutputComparison:
+        is_probed = examples is self.prober.examples and self._is_exported_as_probed
+        if is_probed and self.layout.module_plan is None:
+            return self.comparisons[PRIMARY_SCHEME]
+        batches = self.prober.list_batches(examples)
+        return self._compare(batches, {PRIMARY_SCHEME: ()}, (), None)[PRIMARY_SCHEME]
+
+    def _compare(
+        self,
+        batches: Sequence[CalibrationBatch],
+        exports: Mapping[str, Sequence[str]],
+        schemes: Sequence[str],
+        references: Sequence[ForwardOutput] | None,
+    ) -> dict[str, OutputComparison]:
+        """Measure some w8a8 exports, given the layers that each keeps, and some other schemes."""
+        prober = self.prober
+        handlers: dict[str, MatmulHandler | None] = {
+            name: prober.make_quantizing_handler(self.calibration, name) for name in schemes
+        }
+        plan = self.layout.module_plan
+        if plan is None:
+            for name, kept in exports.items():
+                handlers[name] = self._make_export_handler([*self.layout.unsupported, *kept])
+            return prober.compare(batches, handlers, references)
+        references = references or list(prober.iter_outputs(batches))
+        comparisons = prober.compare(batches, handlers, references)
+        for name, kept in exports.items():
+            with plan.simulate(kept):
+                comparisons |= prober.compare(batches, {name: None}, references)
+        return comparisons
 
     def _make_export_handler(self, kept: Sequence[str]) -> MatmulHandler:
         """Simulate w8a8 as it is exported, where a convolution has one input scale per example."""
@@ -171,7 +222,8 @@ class RecommendationEvaluator:
 def format_quantize_command(config: ProbeConfig, data: EvaluationData, keep_file: Path) -> str:
     """Return the command that writes the recommended model and evaluates it on the same data."""
     arguments = ["mlscale", "quant", "quantize"]
-    for field in (*dataclasses.fields(CheckpointConfig), *dataclasses.fields(CalibrationOptions)):
+    shared = (CheckpointConfig, ModuleOptions, CalibrationOptions)
+    for field in (field for options in shared for field in dataclasses.fields(options)):
         value = getattr(config, field.name)
         if value != field.default and field.metadata["flag"]:
             arguments += [get_display_name(field), *([] if value is True else [str(value)])]

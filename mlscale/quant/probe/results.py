@@ -176,8 +176,16 @@ class ProbeCoverageTable(CoverageTable):
     experts: ExpertsTable | None
 
 
-def build_coverage_table(coverage: LayerCoverage, rows: Sequence[LayerRow]) -> ProbeCoverageTable:
-    """Build the `coverage` table: the fraction of weights analyzed, and the excluded weights."""
+def build_coverage_table(
+    coverage: LayerCoverage, rows: Sequence[LayerRow], unused: Mapping[str, int]
+) -> ProbeCoverageTable:
+    """Build the `coverage` table: the fraction of weights analyzed, and the excluded weights.
+
+    Args:
+        coverage: The model's layers.
+        rows: The `layers` table.
+        unused: The sizes of the checkpoint's matrices that are not part of the model.
+    """
     excluded: dict[str, int] = {}
     for exclusion in coverage.excluded:
         excluded[exclusion.reason] = excluded.get(exclusion.reason, 0) + exclusion.num_weights
@@ -195,15 +203,27 @@ def build_coverage_table(coverage: LayerCoverage, rows: Sequence[LayerRow]) -> P
     if names := [row["name"] for row in unseen]:
         reason = "layers that the data did not reach, or whose weight is transformed before use"
         not_measured.append({"reason": reason, "weights": unseen_weights, "names": names})
+    unused_weights = sum(unused.values())
+    if unused:
+        reason = "tensors of the checkpoint that the model does not use, such as another head"
+        not_measured.append({"reason": reason, "weights": unused_weights, "names": list(unused)})
+    missed_weights = coverage.unsupported_weights + unused_weights
+    # Which experts a token reaches is a matter of chance, and they have their own report.
+    unreached = (row for row in unseen if experts[row["name"]] is None)
+    measured = coverage.covered_weights - sum(
+        x["features_in"] * x["features_out"] for x in unreached
+    )
     return {
         "linears": len(coverage.linears),
         "covered_weights": coverage.covered_weights,
-        "missed_weights": coverage.unsupported_weights,
-        "share": coverage.covered_fraction,
+        "missed_weights": missed_weights,
+        "share": measured / (coverage.covered_weights + missed_weights),
         "left_out": excluded,
         "unseen": names,
         "unseen_weights": unseen_weights,
         "not_measured": not_measured,
+        "unused": list(unused),
+        "unused_weights": unused_weights,
         "experts": build_experts_table(
             experts.values(), (experts[row["name"]] for row in unseen), coverage.routers
         ),
@@ -214,21 +234,8 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
     """Compute the headline metrics: end-to-end error, mean and minimum layer SQNR, coverage."""
     metrics = {}
     for row in tables["model"]:
-        if row["scheme"] != PRIMARY_SCHEME:
-            continue
-        if row["kl"] is not None:
-            metrics["kl"] = Metric(row["kl"], "nats a position", num_sequences, row["kl_ci95"])
-            metrics["top1"] = Metric(row["top1"], "share of positions", num_sequences)
-        if row["perplexity_change"] is not None:
-            change = row["perplexity_change"]
-            metrics["perplexity_change"] = Metric(
-                change["value"], "relative", num_sequences, change["ci95"]
-            )
-        if row["score_error"] is not None:
-            unit = "root mean square, in units of the score"
-            metrics["score_error"] = Metric(row["score_error"], unit, num_sequences)
-        if row["hidden_sqnr_db"] is not None:
-            metrics["hidden_sqnr"] = Metric(row["hidden_sqnr_db"], "dB", num_sequences)
+        if row["scheme"] == PRIMARY_SCHEME:
+            metrics = _build_output_metrics(row, num_sequences)
     ratios = [
         row["sqnr_db"][PRIMARY_SCHEME]
         for row in tables["layers"]
@@ -243,6 +250,29 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
         metrics["unreached_experts"] = Metric(
             len(experts["unreached"]), "experts", experts["num_experts"]
         )
+    return metrics
+
+
+def _build_output_metrics(row: Mapping[str, Any], num_sequences: int) -> dict[str, Metric]:
+    metrics = {}
+    if row["kl"] is not None:
+        metrics["kl"] = Metric(row["kl"], "nats a position", num_sequences, row["kl_ci95"])
+    if row["top1"] is not None:
+        metrics["top1"] = Metric(row["top1"], "share of positions", num_sequences)
+    if row["perplexity_change"] is not None:
+        change = row["perplexity_change"]
+        metrics["perplexity_change"] = Metric(
+            change["value"], "relative", num_sequences, change["ci95"]
+        )
+    if row["score_error"] is not None:
+        unit = "root mean square, in units of the score"
+        metrics["score_error"] = Metric(row["score_error"], unit, num_sequences)
+    if row["variation_error"] is not None:
+        unit = "fraction of the standard deviation between examples"
+        metrics["variation_error"] = Metric(row["variation_error"], unit, num_sequences)
+    if row["hidden_sqnr_db"] is not None:
+        metrics["hidden_cosine"] = Metric(row["hidden_cosine"], "", num_sequences)
+        metrics["hidden_sqnr"] = Metric(row["hidden_sqnr_db"], "dB", num_sequences)
     return metrics
 
 

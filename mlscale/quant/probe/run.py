@@ -19,9 +19,8 @@ from mlscale.quant.analysis.sweep import run_sensitivity_sweep
 from mlscale.quant.calibration.dataset_reader import track_source
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
-from mlscale.quant.custom.factory import load_custom_model
 from mlscale.quant.custom.forward import make_custom_forward
-from mlscale.quant.loading.load import read_checkpoint
+from mlscale.quant.custom.load import load_model
 from mlscale.quant.planning.placement import Placement
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.probe.advice import KEEP_FILE, write_quantization_advice
@@ -42,6 +41,7 @@ from mlscale.quant.probe.results import (
     select_heatmap_rows,
 )
 from mlscale.quant.probe.weights import build_weight_tables, compute_weight_metrics, probe_weights
+from mlscale.quant.quantize.module_plan import ModulePlan
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 
 if TYPE_CHECKING:
@@ -113,15 +113,14 @@ def load_model_and_data(
     Raises:
         UserError: The checkpoint or the calibration data is invalid.
     """
-    examples: CalibrationData | None = None
-    if config.model_factory:
-        checkpoint, examples = load_custom_model(
-            config, config.model_factory, config.sequences, run
-        )
-    else:
-        checkpoint = read_checkpoint(
-            config, run, weights_only=config.weights_only, max_eager_bytes=placement.max_eager_bytes
-        )
+    examples: CalibrationData | None
+    checkpoint, examples = load_model(
+        config,
+        run,
+        num_batches=config.sequences,
+        max_eager_bytes=placement.max_eager_bytes,
+        weights_only=config.weights_only,
+    )
     if checkpoint.model is None:
         return checkpoint, None
     placement.load_if_fits(checkpoint.model, _describe_workload(config, checkpoint, examples))
@@ -173,7 +172,7 @@ def probe_model(
     assert checkpoint.model is not None  # noqa: S101 - checked by the caller
     steps = ProgressCounter(run)
     forward = None
-    if isinstance(examples, UserBatches):
+    if checkpoint.module is not None or isinstance(examples, UserBatches):
         forward = make_custom_forward(checkpoint.model, examples, config.model_output, run)
     prober = Prober(
         checkpoint.model,
@@ -233,7 +232,11 @@ def probe_model(
         additivity = run_sensitivity_sweep(prober, calibration, rows, run, config.sweep_sequences)
 
     # Select the layers to keep, and measure the result on examples that did not select them.
-    layout = Int8Layout(prober, is_exportable=not config.model_factory)
+    layout = Int8Layout(
+        prober,
+        is_exportable=checkpoint.module is not None or not config.model_factory,
+        module_plan=None if checkpoint.module is None else ModulePlan(prober),
+    )
     advice, kept = write_quantization_advice(
         prober, calibration, rows, run, config, layout, ranking.errors, checkpoint.layout
     )
@@ -241,7 +244,7 @@ def probe_model(
     held_out = select_evaluation_data(config, checkpoint, examples, num_used)
     evaluator = RecommendationEvaluator(prober, calibration, layout, comparisons, references)
     with steps.track_blocks(prober.model, prober.wiring.blocks):
-        recommendation = evaluator.evaluate(config, kept, held_out)
+        recommendation = evaluator.evaluate(config, checkpoint, kept, held_out)
     directory = run.path if layout.is_exportable and layout.quantizes_any(kept) else None
     command = directory and format_quantize_command(config, held_out, directory / KEEP_FILE)
 
@@ -249,7 +252,7 @@ def probe_model(
     worst = select_heatmap_rows(rows, prober.wiring.groups(), PRIMARY_SCHEME, examples.num_examples)
     heatmaps = prober.record_heatmaps([row["name"] for row in worst])
 
-    coverage = build_coverage_table(prober.coverage, rows)
+    coverage = build_coverage_table(prober.coverage, rows, checkpoint.unused_matrices)
     _note_unseen_layers(coverage, run)
     tables = {
         "layers": rows,

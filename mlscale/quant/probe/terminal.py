@@ -27,7 +27,11 @@ from mlscale.quant.probe.report.recommendation import (
     describe_recommendation,
 )
 from mlscale.quant.probe.report.schemes import build_end_to_end_table
-from mlscale.quant.probe.report.weights import build_lowest_sqnr_table
+from mlscale.quant.probe.report.weights import (
+    FACTORY_CAPTION,
+    NOT_MEASURED_STATEMENT,
+    build_lowest_sqnr_table,
+)
 from mlscale.quant.terminal import (
     MAX_LISTED_NAMES,
     TOKEN_KIND_PREFIXES,
@@ -181,11 +185,15 @@ def _summarize_weights(document: Document) -> Iterator[SummaryBlock]:
     rows = document["tables"]["weights"]
     total = sum(row["features_in"] * row["features_out"] for row in rows)
     layers = format_count(len(rows), "linear layer")
+    yield StyledText(NOT_MEASURED_STATEMENT, "bold")
     yield f"weights only: {layers}, {format_compact(total)} weights"
     yield document["protocol"]["weights_only"]
     yield ""
     yield replace(short_table(build_lowest_sqnr_table(rows)), max_width=MAX_LAYER_TABLE_WIDTH)
     yield "weight SQNR in dB (- if lossless); activations were not measured"
+    if template := document["protocol"].get("factory_template"):
+        yield from ("", f"{FACTORY_CAPTION}:", "")
+        yield from (StyledText(line, wrap=False) for line in template.splitlines())
 
 
 def _format_number(value: float | None) -> str:

@@ -14,6 +14,8 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.streaming.files import iter_chunks
 from mlscale.core.streaming.tensor import materialize
+from mlscale.quant.custom.template import format_factory_template
+from mlscale.quant.loading.load import WEIGHTS_ONLY_REASON
 from mlscale.quant.metrics.outputs import none_if_lossless, power_ratio_db, sum_of_squares
 from mlscale.quant.metrics.values import gain_std, spectral_norm
 from mlscale.quant.schemes.plain import choose_group_size
@@ -56,6 +58,9 @@ def probe_weights(checkpoint: Checkpoint, run: Run, device: str = "cpu") -> Resu
             "no layer of this checkpoint can be quantized: 0% of its weights are covered",
             "expected weights with two or more dimensions, other than embeddings",
         )
+    template = None
+    if checkpoint.why_no_model != WEIGHTS_ONLY_REASON:
+        template = format_factory_template(checkpoint.likely_architecture)
     worst = min(row["weight_sqnr_db"]["w8"] for row in rows)
     return Result(
         study=run.study,
@@ -64,6 +69,7 @@ def probe_weights(checkpoint: Checkpoint, run: Run, device: str = "cpu") -> Resu
             "checkpoint": checkpoint.kind,
             "family": checkpoint.family,
             "weights_only": checkpoint.why_no_model,
+            "factory_template": template,
             "sqnr": "10 log10(sum w^2 / sum (w - w')^2) of the weights",
         },
         tables=tables,

@@ -77,6 +77,8 @@ def fingerprint_inputs(
     settings = [FORMAT_REVISION, model_config, [values[name] for name in RESULT_AFFECTING_FIELDS]]
     if config.uses_gptq and not config.selects_gguf_types and config.gptq_scales != "absmax":
         settings.append(config.gptq_scales)
+    if examples.kind == "batches":  # their `inputs` are only indices
+        settings.append(examples.source.sha256)
     digest = xxhash.xxh3_128(json.dumps(settings, default=str).encode())
     for tensors in (checkpoint.state, *examples.inputs):
         for name, tensor in sorted(tensors.items()):

@@ -17,7 +17,12 @@ from mlscale.quant.export_schemes import (
     FormatName,
     SchemeName,
 )
-from mlscale.quant.options import CalibrationOptions, CheckpointConfig, num_sequences_option
+from mlscale.quant.options import (
+    CalibrationOptions,
+    CheckpointConfig,
+    ModuleOptions,
+    num_sequences_option,
+)
 
 FormatChoice = Literal["auto", FormatName]
 GptqScales = Literal["search", "absmax"]
@@ -39,7 +44,7 @@ DEFAULT_SHARD_GB = 4.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class QuantizeConfig(CheckpointConfig, CalibrationOptions):
+class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     """Config for `mlscale quant quantize`."""
 
     scheme: SchemeName = opt(
@@ -164,7 +169,10 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
     )
     check_sequences: int = opt(
         4,
-        help="Number of held-out sequences for comparing the quantized and unquantized models.",
+        help=(
+            "Number of held-out sequences, images or --model-factory batches for comparing the "
+            "quantized and unquantized models."
+        ),
         ge=0,
         cli_name="num-eval-sequences",
         section="Evaluation",
@@ -174,6 +182,12 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
         help="Index of the first held-out sequence. Calibration uses the other sequences.",
         ge=0,
         section="Evaluation",
+    )
+    measure_speed: bool = opt(
+        False,
+        help="Time a forward pass before and after quantization, with mlscale's int8 layers.",
+        section="Evaluation",
+        may_change=True,
     )
     shard_gb: float = opt(
         DEFAULT_SHARD_GB,
@@ -192,6 +206,12 @@ class QuantizeConfig(CheckpointConfig, CalibrationOptions):
             )
         validate_fields(self)
         self.check_execution_options()
+        self.check_module_options()
+        if self.measure_speed and self.format == "gguf":
+            raise UserError(
+                "--measure-speed does not apply to --format gguf",
+                "remove it, and time the file with llama.cpp's llama-bench",
+            )
         selectors = ("target_mb", "target_bpw", "target_kl", "gguf_size", "gguf_type")
         flags = [f"--{name.replace('_', '-')}" for name in selectors if getattr(self, name)]
         if len(flags) > 1:

@@ -71,11 +71,20 @@ def find_severe_degradation(
     if row["score_spread"] and row["score_error"] >= SEVERE_RELATIVE_ERROR * row["score_spread"]:
         fraction = row["score_error"] / row["score_spread"]
         findings.append(f"the score error is {fraction:.0%} of the scores' standard deviation")
-    if task is not None:
-        if task["measured"] == "accuracy" and task["change"] <= -SEVERE_ACCURACY_DROP:
-            findings.append(f"task accuracy drops by {-100 * task['change']:.0f} points")
-        if task["measured"] == "correlation" and task["change"] <= -SEVERE_ACCURACY_DROP:
-            findings.append(f"task correlation drops by {-task['change']:.2f}")
-        if task["measured"] == "perplexity" and task["change"] >= SEVERE_PERPLEXITY_INCREASE:
-            findings.append(f"task perplexity rises by {task['change']:.0%}")
+    if not findings and (row.get("variation_error") or 0) >= SEVERE_RELATIVE_ERROR:
+        findings.append(
+            f"the error is {row['variation_error']:.0%} of the outputs' standard deviation "
+            "between examples"
+        )
+    return findings + (_find_task_degradation(task) if task else [])
+
+
+def _find_task_degradation(task: TaskMetricRow) -> list[str]:
+    findings = []
+    if task["measured"] == "accuracy" and task["change"] <= -SEVERE_ACCURACY_DROP:
+        findings.append(f"task accuracy drops by {-100 * task['change']:.0f} points")
+    if task["measured"] == "correlation" and task["change"] <= -SEVERE_ACCURACY_DROP:
+        findings.append(f"task correlation drops by {-task['change']:.2f}")
+    if task["measured"] == "perplexity" and task["change"] >= SEVERE_PERPLEXITY_INCREASE:
+        findings.append(f"task perplexity rises by {task['change']:.0%}")
     return findings

@@ -21,6 +21,7 @@ from mlscale.quant.streaming.offload import ActivationStore, load_activations
 if TYPE_CHECKING:
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.analysis.rows import OutputMetrics
+    from mlscale.quant.analysis.variation import OutputVariation
     from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
     from mlscale.quant.quantize.rows import TaskMetricRow
     from mlscale.quant.quantize.task_tables import EvalTask
@@ -33,11 +34,13 @@ class Comparison(NamedTuple):
         model_row: Metrics on the held-out examples; None without any.
         task_row: Metrics on `--task`; None without a task.
         degradation: Findings of severe degradation.
+        variation: How the held-out outputs vary; None for a language model.
     """
 
     model_row: OutputMetrics | None
     task_row: TaskMetricRow | None
     degradation: list[str]
+    variation: OutputVariation | None = None
 
 
 class ReferenceOutputs(Sequence[ForwardOutput]):
@@ -124,4 +127,6 @@ class Evaluator:
         row = comparison.row()
         task_row = self._task.compare() if self._task else None
         degradation = find_severe_degradation(row, logit_error, task_row)
-        return Comparison(row if self.batches else None, task_row, degradation)
+        return Comparison(
+            row if self.batches else None, task_row, degradation, comparison.variation.summarize()
+        )

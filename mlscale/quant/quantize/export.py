@@ -23,8 +23,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.run import Run
     from mlscale.quant.calibration.examples import ModelInputs
-    from mlscale.quant.quantize.formats.base import ExportFormat
-    from mlscale.quant.quantize.results import QuantizationSummary
+    from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationSummary
     from mlscale.quant.quantize.rows import VerificationTable
 
 
@@ -43,7 +42,7 @@ def export_model(
     Raises:
         WorkFailed: The disk is full or verification failed. An earlier model is unchanged.
     """
-    export_format: ExportFormat = summary.export_format
+    export_format = summary.export_format
     checkpoint = export_format.checkpoint
     run = export_format.run
     if run.path is None:

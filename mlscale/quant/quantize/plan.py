@@ -2,108 +2,57 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.quant.analysis.output_error import make_output_comparison
-from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
 from mlscale.quant.experts import build_experts_table
 from mlscale.quant.export_schemes import CALIBRATED_SCHEMES, HESSIAN_SCHEMES, MAXIMA_SCHEMES
 from mlscale.quant.formatting import format_name_list
-from mlscale.quant.linears import LinearRef
+from mlscale.quant.quantize.formats.base import (
+    ExportFormat,
+    QuantizationJob,
+    QuantizationPlan,
+    QuantizationSummary,
+)
 from mlscale.quant.quantize.keep import select_layers
 from mlscale.quant.quantize.mixed_precision import allocate_bits, evaluate_fake_quantized
 from mlscale.quant.quantize.replacement import find_irreplaceable_layers
-from mlscale.quant.quantize.results import (
-    QuantizationSummary,
-)
+from mlscale.quant.quantize.resources import make_room
 from mlscale.quant.quantize.transforms import ReferenceOutput, SkippedLayer, report_skipped_layers
 from mlscale.quant.quantize.unfuse import (
-    FusedExperts,
     report_unreached_experts,
     restore_kept_experts,
 )
 from mlscale.quant.runtime.packing import describe_int8_backend
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.analysis.progress import ProgressCounter
+    from mlscale.quant.analysis.rows import OutputMetrics
     from mlscale.quant.calibration.examples import CalibrationBatch
-    from mlscale.quant.quantize.blocks import BlockStore
+    from mlscale.quant.linears import LinearRef
 
 NUM_VERIFICATION_STEPS = 2
 """Progress steps of the export verification, one per loader."""
 
 
-class QuantizationJob(NamedTuple):
-    """The model and data to quantize, and the place for finished work.
+class LayerwiseFormat(ExportFormat):
+    """A format whose layers are selected first, and then quantized one at a time."""
 
-    Attributes:
-        prober: Holds the model and the calibration data.
-        unfused: The model's unfused experts. Those that stay in 16 bits are fused again.
-        batches: Held-out batches.
-        reference_outputs: Outputs of the unquantized model on `batches`.
-        progress: Progress counter.
-        store: Holds the finished blocks; None without a run directory.
-        block_bytes: The disk space that the missing blocks will take.
-        fingerprint: Hash of the model and the calibration data.
-    """
-
-    prober: Prober
-    unfused: dict[str, FusedExperts]
-    batches: Sequence[CalibrationBatch]
-    reference_outputs: Sequence[ForwardOutput]
-    progress: ProgressCounter
-    store: BlockStore | None
-    block_bytes: int
-    fingerprint: str
+    def quantize(self, job: QuantizationJob) -> QuantizationSummary:
+        """Plan the quantization, and apply the plan to the model."""
+        with job.progress.track_blocks(self.model, job.prober.wiring.blocks):
+            plan = plan_quantization(self, job)
+        make_room(self.run, job.block_bytes)
+        return apply_plan(plan, job)
 
 
-class ExportPlan(NamedTuple):
-    """The export format and the quantization scheme to apply.
-
-    Attributes:
-        export_format: The requested format, or its fallback.
-        scheme: Quantization scheme; "w8a8" if SmoothQuant's scales were folded into the norms.
-        skipped: Layers that stay unsmoothed.
-        unreached: Names of the layers without inputs in the calibration for folded scales.
-    """
-
-    export_format: Any  # An `ExportFormat`, whose module imports this one.
-    scheme: str
-    skipped: Sequence[SkippedLayer] = ()
-    unreached: Sequence[str] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QuantizationPlan:
-    """The decisions that precede quantization.
-
-    Args:
-        layers: Layers to quantize.
-        schemes: Quantization scheme by layer name.
-        kept: Names of the layers that stay in 16 bits.
-        skipped: Layers that failed the replacement check.
-        export: The export format, and the outcome of folding SmoothQuant's scales.
-        is_calibrated: Whether any scheme uses calibration data.
-        rtn_baseline: Metrics of round-to-nearest; None without GPTQ.
-    """
-
-    layers: Sequence[LinearRef]
-    schemes: Mapping[str, str]
-    kept: Sequence[str]
-    skipped: Sequence[SkippedLayer]
-    export: ExportPlan
-    is_calibrated: bool
-    rtn_baseline: OutputMetrics | None
-
-
-def plan_quantization(requested: Any, job: QuantizationJob) -> QuantizationPlan:
+def plan_quantization(requested: ExportFormat, job: QuantizationJob) -> QuantizationPlan:
     """Select the layers, bit widths and export format, and fold SmoothQuant's scales if needed.
 
     Raises:
@@ -183,7 +132,7 @@ def apply_plan(plan: QuantizationPlan, job: QuantizationJob) -> QuantizationSumm
 
 
 def _select_supported_layers(
-    requested: Any, prober: Prober, reference: ReferenceOutput
+    requested: ExportFormat, prober: Prober, reference: ReferenceOutput
 ) -> tuple[list[LinearRef], list[str], list[SkippedLayer]]:
     """Return the layers to quantize, the names of all others, and those that failed a check."""
     run = requested.run

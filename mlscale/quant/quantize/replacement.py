@@ -93,7 +93,7 @@ def _get_irreplaceable_reason(linear: LinearRef) -> str:
     if linear.kind == "expert":
         return REASON_UNSUPPORTED_EXPERTS
     is_out_proj = isinstance(linear.module, nn.modules.linear.NonDynamicallyQuantizableLinear)
-    is_part = is_out_proj or linear.kind == "attention"
+    is_part = is_out_proj or linear.kind in ("attention", "recurrent")
     return REASON_PART_OF_FUSED_MODULE if is_part else REASON_CUSTOM_FORWARD
 
 

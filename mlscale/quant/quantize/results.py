@@ -12,23 +12,22 @@ from torch import Tensor
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.runs.results import Metric, Result
 from mlscale.quant.loading.contents import locate_weights
-from mlscale.quant.quantize.task import build_task_metrics
-from mlscale.quant.runtime.convert import QuantizedLayerInfo, get_half_precision_params
+from mlscale.quant.quantize.speed import build_speed_metrics
+from mlscale.quant.quantize.task import build_error_metrics, build_task_metrics
+from mlscale.quant.runtime.convert import get_half_precision_params
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
     from torch import nn
 
     from mlscale.core.runs.run import Run
-    from mlscale.quant.analysis.rows import OutputMetrics
     from mlscale.quant.calibration.examples import CalibrationData
-    from mlscale.quant.experts import ExpertsTable
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.evaluation import Comparison
-    from mlscale.quant.quantize.rows import GgufTable, VerificationTable
-    from mlscale.quant.quantize.transforms import SkippedLayer
+    from mlscale.quant.quantize.formats.base import QuantizationSummary
+    from mlscale.quant.quantize.rows import SpeedTable, VerificationTable
 
 METRIC_DEFINITIONS = {
     "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
@@ -43,56 +42,12 @@ MIXED_PRECISION_SCHEME = "bits by matrix"
 """Scheme name stored in results when a target selects the bit width of each layer."""
 
 
-class QuantizationSummary(NamedTuple):
-    """A record of which layers were quantized, and how.
-
-    Attributes:
-        export_format: The format that stores these layers; never `auto`.
-        schemes: Quantization scheme by layer name.
-        replaced: Records of the quantized layers.
-        kept: Names of the layers kept in 16 bits.
-        heads: Names of the LM heads, which are also kept in 16 bits.
-        calibration: Calibration data, or None if the scheme needs none.
-        rtn_baseline: Metrics of the round-to-nearest baseline; None without GPTQ.
-        skipped: Layers that failed a numerical check of a transform.
-        experts: The experts and routers of a mixture-of-experts model; None for other models.
-        gguf: The types and predicted errors of the matrices, if mlscale's GGUF encoders ran.
-    """
-
-    export_format: Any  # An `ExportFormat`, whose module imports this one.
-    schemes: Mapping[str, str]
-    replaced: Sequence[QuantizedLayerInfo]
-    kept: Sequence[str]
-    heads: Sequence[str]
-    calibration: CalibrationData | None
-    rtn_baseline: OutputMetrics | None
-    skipped: Sequence[SkippedLayer]
-    experts: ExpertsTable | None = None
-    gguf: GgufTable | None = None
-
-    def describe_calibration(self) -> dict[str, Any] | None:
-        """Return the source and token count of the calibration data, or None if none was used."""
-        examples = self.calibration
-        if examples is None:
-            return None
-        return {"text": examples.source.to_json(), "num_tokens": examples.num_positions}
-
-
 class InputSize(NamedTuple):
     """The number of parameters of a model, their size in float32, and the size of its files."""
 
     num_weights: int
     num_float32_bytes: int
     num_file_bytes: int
-
-
-class ExportSize(NamedTuple):
-    """The size metrics of a quantized model, as in `METRIC_DEFINITIONS`."""
-
-    num_bytes: int
-    num_output_bytes: int
-    bits_per_weight: float
-    bytes_per_token: int | None = None
 
 
 def measure_input_size(checkpoint: Checkpoint) -> InputSize:
@@ -113,6 +68,7 @@ def build_result(
     eval_examples: CalibrationData,
     comparison: Comparison,
     verification: VerificationTable | None,
+    speed: SpeedTable | None,
 ) -> Result:
     """Build the `Result` of `quant quantize`.
 
@@ -125,18 +81,23 @@ def build_result(
         eval_examples: Held-out examples on which both models were evaluated.
         comparison: The metrics of both models.
         verification: Result of reloading the export, or None if nothing was written.
+        speed: The latencies, if they were measured.
     """
-    model_row, task_row, degradation = comparison
+    model_row, task_row, degradation, _ = comparison
     num_weights, num_bytes_before, num_input_bytes = input_size
     size = summary.export_format.measure(summary, num_weights)
     worst_first = sorted(summary.replaced, key=lambda layer: layer.weight_sqnr_db)
-    metrics = _build_metrics(num_bytes_before, size.num_bytes, model_row, len(eval_examples.inputs))
+    metrics = _build_metrics(
+        num_bytes_before, size.num_bytes, model_row, eval_examples.num_examples
+    )
     num_output_bytes = size.num_output_bytes
     metrics |= {
         "input_bytes": Metric(num_input_bytes, "bytes", 1),
         "output_bytes": Metric(num_output_bytes, "bytes", 1),
         "size_ratio": Metric(num_output_bytes / num_input_bytes, "fraction of the input size", 1),
     }
+    if speed is not None:
+        metrics |= build_speed_metrics(speed)
     if size.bytes_per_token is not None:
         metrics["bytes_per_token"] = Metric(size.bytes_per_token, "bytes", 1)
     if summary.experts and "borrowed" in summary.experts:
@@ -156,6 +117,7 @@ def build_result(
             "scheme": get_scheme_name(config),
             "format": summary.export_format.name,
             "checkpoint": checkpoint.kind,
+            "module": _describe_module(checkpoint),
             "weights": checkpoint.weights_note or "as they are in the file",
             "identification": dataclasses.asdict(checkpoint.identification),
             "ignores_custom_code": checkpoint.ignores_custom_code,
@@ -164,7 +126,7 @@ def build_result(
                 "text": eval_examples.source.to_json(),
                 "kind": eval_examples.kind,
                 "num_tokens": eval_examples.num_positions,
-                "examples": len(eval_examples.inputs),
+                "examples": eval_examples.num_examples,
             },
             **METRIC_DEFINITIONS,
         },
@@ -183,8 +145,17 @@ def build_result(
             "severe_degradation": list(degradation),
             "verification": verification,
             "gguf": summary.gguf,
+            "float_compute": list(summary.float_compute),
+            "speed": speed,
         },
     )
+
+
+def _describe_module(checkpoint: Checkpoint) -> str | None:
+    """Return "custom" or the torchvision or timm architecture; None for a Transformers model."""
+    if checkpoint.module is None:
+        return None
+    return checkpoint.module.architecture.name if checkpoint.module.architecture else "custom"
 
 
 def get_scheme_name(config: QuantizeConfig) -> str:
@@ -242,16 +213,7 @@ def _build_metrics(
         "bytes_before": Metric(before, "bytes", 1),
         "bytes": Metric(after, "bytes", 1),
     }
-    units = {
-        "kl": "nats a position",
-        "top1": "share of positions",
-        "hidden_sqnr_db": "dB",
-        "score_error": "root mean square, in units of the score",
-        "box_error": "of an image's sides",
-    }
-    for name, unit in units.items():
-        if row is not None and row[name] is not None:
-            metrics[name] = Metric(row[name], unit, num_sequences)
+    metrics |= build_error_metrics(row, num_sequences)
     change = row["perplexity_change"] if row else None
     if change is not None:
         metrics["perplexity_change"] = Metric(

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict
+
+if TYPE_CHECKING:
+    from mlscale.quant.analysis.rows import OutputMetrics
 
 
 class TaskMetricRow(TypedDict):
     """A task metric before and after quantization, evaluated on `texts` examples.
 
     `change` is a relative change for perplexity, and otherwise a difference. `ci95` is its 95%
-    confidence interval.
+    confidence interval. `output_error` compares both models' outputs on these examples. It is None
+    for a language model, whose logits would be too large to keep.
     """
 
     measured: str
@@ -19,6 +23,24 @@ class TaskMetricRow(TypedDict):
     ci95: tuple[float, float] | None
     texts: int
     source: dict[str, Any]
+    output_error: OutputMetrics | None
+
+
+class LatencyRow(TypedDict):
+    """The duration of a forward pass over `repeats` calls."""
+
+    median_ms: float
+    quartiles_ms: tuple[float, float]
+    repeats: int
+
+
+class SpeedTable(TypedDict):
+    """The "speed" table: latencies on one batch of `examples` examples."""
+
+    original: LatencyRow
+    quantized: LatencyRow
+    examples: int
+    setup: str
 
 
 class GgufTensorRow(TypedDict):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
+from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.core.system.files import DISK_FULL_ERRNOS
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.quant.analysis.prober import Prober
@@ -16,16 +17,18 @@ from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.calibration.columns import select_columns
 from mlscale.quant.calibration.examples import ShortfallNote, describe_sequences, to_truncated_batch
 from mlscale.quant.calibration.load import load_calibration_data
+from mlscale.quant.custom.load import load_model
+from mlscale.quant.evidence import MIN_PREDICTIONS, find_weak_evidence, get_data_flag
 from mlscale.quant.export_schemes import CALIBRATED_SCHEMES
-from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.planning.placement import Placement, move_model
 from mlscale.quant.planning.workload import MAX_VERIFICATION_TOKENS
 from mlscale.quant.quantize.blocks import BlockStore, fingerprint_inputs
 from mlscale.quant.quantize.config import DEFAULT_NUM_SEQUENCES
 from mlscale.quant.quantize.evaluation import Comparison, Evaluator
 from mlscale.quant.quantize.export import export_model
+from mlscale.quant.quantize.formats.base import QuantizationJob
+from mlscale.quant.quantize.formats.module import ModuleFormat
 from mlscale.quant.quantize.formats.registry import get_format_class
-from mlscale.quant.quantize.plan import QuantizationJob
 from mlscale.quant.quantize.publish import recover_model
 from mlscale.quant.quantize.resources import (
     check_disk_space,
@@ -34,16 +37,18 @@ from mlscale.quant.quantize.resources import (
     make_room,
 )
 from mlscale.quant.quantize.results import build_result, measure_input_size
+from mlscale.quant.quantize.speed import measure_latency
 from mlscale.quant.quantize.task_tables import EvalTask, read_eval_task
-from mlscale.quant.quantize.unfuse import unfuse_experts
 
 if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
-    from mlscale.quant.calibration.examples import CalibrationData
+    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
+    from mlscale.quant.custom.batches import UserBatches
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.formats.base import ExportFormat
+    from mlscale.quant.quantize.rows import SpeedTable
 
 
 def run(config: QuantizeConfig, run: Run) -> Result:
@@ -74,25 +79,26 @@ def run(config: QuantizeConfig, run: Run) -> Result:
 
 def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement) -> Result:
     # Load the checkpoint and the data
-    export_format = _load_model(config, run, placement)
+    export_format, batches = _load_model(config, run, placement)
     config = export_format.config
     checkpoint = export_format.checkpoint
     model = export_format.model
     task = _load_task(config, checkpoint, run)
     placement.load_if_fits(model, describe_workload(config, task))
-    eval_examples, calibration = _load_examples(config, checkpoint, run)
+    eval_examples, calibration = _load_examples(config, checkpoint, batches, run)
     placement.move_to_device(model, describe_workload(config, task, (eval_examples, calibration)))
     space = check_disk_space(export_format.estimate_disk_space, run.path)
     store, fingerprint = _open_block_store(export_format, calibration, run, placement)
     export_format.check_outputs()
     progress = ProgressCounter(run)
     input_size = measure_input_size(checkpoint)
-    unfused = unfuse_experts(model)
+    unfused = export_format.prepare(calibration)
     prober = Prober(
         model,
         calibration,
         batch_tokens=config.batch_tokens,
         on_progress=progress,
+        forward=export_format.bind_forward(model),
         dtype=config.dtype,
         memory=placement.memory,
     )
@@ -101,6 +107,8 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     # Evaluate, quantize and evaluate again
     with progress.track_blocks(model, prober.wiring.blocks):
         evaluator = Evaluator(prober, eval_examples, task, config.batch_tokens)
+    timed_batch = _select_timed_batch(config, evaluator.sample, placement, run)
+    latency_before = timed_batch and measure_latency(prober, timed_batch)
     job = QuantizationJob(
         prober=prober,
         unfused=unfused,
@@ -115,6 +123,15 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     with progress.track_blocks(model, prober.wiring.blocks):
         comparison = evaluator.compare()
     _note_high_error(config, comparison, run)
+    _note_weak_evidence(config, eval_examples, comparison, run)
+    speed: SpeedTable | None = None
+    if timed_batch and latency_before:
+        speed = {
+            "original": latency_before,
+            "quantized": measure_latency(prober, timed_batch),
+            "examples": len(timed_batch.numbers),
+            "setup": describe_compute_setup(config.dtype, run.device),
+        }
 
     # Save the model, reload it as its consumers will, and compare
     move_model(model, "cpu")
@@ -131,24 +148,53 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
         eval_examples=eval_examples,
         comparison=comparison,
         verification=verification,
+        speed=speed,
     )
     if store is not None:
         run.clean_up(store.clear)
     return result
 
 
-def _load_model(config: QuantizeConfig, run: Run, placement: Placement) -> ExportFormat:
-    """Read the checkpoint, and return the requested format, which has checked and holds it."""
+def _load_model(
+    config: QuantizeConfig, run: Run, placement: Placement
+) -> tuple[ExportFormat, UserBatches | None]:
+    """Return the format, which has checked the checkpoint and holds it, and a factory's batches."""
     format_class = get_format_class(config)
     format_class.check_installed()
-    checkpoint = read_checkpoint(config, run, max_eager_bytes=placement.max_eager_bytes)
+    checkpoint, batches = load_model(
+        config,
+        run,
+        num_batches=_count_examples(config),
+        max_eager_bytes=placement.max_eager_bytes,
+        keep_copy=True,
+    )
     if checkpoint.model is None:
         raise UserError(
             f"cannot quantize {config.ckpt} because its model could not be built: "
             f"{checkpoint.why_no_model}"
         )
     check_inputs_outside_model(config, checkpoint, run)
-    return format_class(config, checkpoint, run)
+    if checkpoint.module is not None:
+        format_class = ModuleFormat
+    return format_class(config, checkpoint, run), batches
+
+
+def _count_examples(config: QuantizeConfig) -> int:
+    """Return the number of examples to load for calibration and evaluation together."""
+    return (
+        max(config.sequences or DEFAULT_NUM_SEQUENCES, config.eval_offset) + config.check_sequences
+    )
+
+
+def _select_timed_batch(
+    config: QuantizeConfig, examples: CalibrationData, placement: Placement, run: Run
+) -> CalibrationBatch | None:
+    if not config.measure_speed:
+        return None
+    if placement.is_streaming:
+        run.note("--measure-speed is not used, because the weights are streamed from disk")
+        return None
+    return next(examples.batches(config.batch_tokens))
 
 
 def _load_task(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> EvalTask | None:
@@ -162,7 +208,7 @@ def _load_task(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> Eval
 
 
 def _load_examples(
-    config: QuantizeConfig, checkpoint: Checkpoint, run: Run
+    config: QuantizeConfig, checkpoint: Checkpoint, batches: UserBatches | None, run: Run
 ) -> tuple[CalibrationData, CalibrationData]:
     """Load the examples and split them into held-out evaluation data and calibration data."""
     num_sequences = config.sequences or DEFAULT_NUM_SEQUENCES
@@ -171,11 +217,11 @@ def _load_examples(
         settings: Any = dataclasses.replace(config, sequences=count)
         return load_calibration_data(settings, checkpoint, run.reporter, mixed=mixed)
 
-    examples = load(max(num_sequences, config.eval_offset) + config.check_sequences)
+    examples = batches or load(_count_examples(config))
     for note in examples.notes:
         if not isinstance(note, ShortfallNote):  # its count is the sum over both stages
             run.note(note)
-    indices = range(examples.num_examples)
+    indices = range(len(examples.inputs))
     if config.eval_offset not in indices:
         raise UserError(
             f"--eval-offset {config.eval_offset} is beyond the data, which has "
@@ -195,14 +241,14 @@ def _load_examples(
             run.note("the text is too short to hold out evaluation data, so calibration reuses it")
     if is_calibrated:
         run.note(_describe_stage("calibration", calibration, num_sequences))
-    if evaluation.num_examples < config.check_sequences:
+    if len(evaluation.inputs) < config.check_sequences:
         run.note(_describe_stage("evaluation", evaluation, config.check_sequences))
     return evaluation, calibration
 
 
 def _describe_stage(stage: str, examples: CalibrationData, num_requested: int) -> str:
     note = f"{stage} uses {describe_sequences(examples.inputs)}"
-    if examples.num_examples < num_requested:
+    if len(examples.inputs) < num_requested:
         note += f" instead of {num_requested:,}, because the data is too short"
     return note
 
@@ -235,3 +281,16 @@ def _note_high_error(config: QuantizeConfig, comparison: Comparison, run: Run) -
         )
     if comparison.degradation:
         run.note(f"severe degradation: {'; '.join(comparison.degradation)}")
+
+
+def _note_weak_evidence(
+    config: QuantizeConfig, examples: CalibrationData, comparison: Comparison, run: Run
+) -> None:
+    if comparison.model_row is None or comparison.variation is None or comparison.degradation:
+        return
+    if reason := find_weak_evidence(config, examples, comparison.variation):
+        source = "--model-factory" if config.model_factory else get_data_flag(examples)
+        run.note(
+            f"the held-out error says little, because {reason}; measure it on at least "
+            f"{MIN_PREDICTIONS} typical inputs with {source} and --num-eval-sequences"
+        )

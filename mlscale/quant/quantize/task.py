@@ -7,19 +7,19 @@ Shape letters: N positions or examples.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
 from mlscale.core.runs.results import Metric
 from mlscale.core.statistics.intervals import paired_accuracy_interval
-from mlscale.quant.analysis.output_error import compute_example_nll
+from mlscale.quant.analysis.output_error import compute_example_nll, make_output_comparison
 from mlscale.quant.calibration.examples import IGNORE_INDEX
 from mlscale.quant.metrics.outputs import mean_confidence_interval, perplexity_change
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from torch import Tensor
 
@@ -32,6 +32,14 @@ if TYPE_CHECKING:
 EVAL_BATCH_TOKENS = 2048
 """Number of tokens per forward pass during task evaluation."""
 NUM_BOOTSTRAP_SAMPLES = 1000
+ERROR_METRIC_UNITS = {
+    "kl": "nats a position",
+    "top1": "share of positions",
+    "hidden_sqnr_db": "dB",
+    "score_error": "root mean square, in units of the score",
+    "box_error": "of an image's sides",
+    "variation_error": "fraction of the standard deviation between examples",
+}
 
 
 class TaskEvaluator:
@@ -45,11 +53,19 @@ class TaskEvaluator:
     def __init__(self, task: EvalTask, forward: Callable[[ModelInputs], ForwardOutput]) -> None:
         self._task = task
         self._forward = forward
-        self._before = self._score_examples()
+        self._references: list[ForwardOutput] = []
+        self._before = self._score_examples(lambda _, output: self._references.append(output))
 
     def compare(self) -> TaskMetricRow:
         """Score the model again; return the metric before and after, and its change with a CI."""
-        after = self._score_examples()
+        references = iter(self._references)
+        comparison = make_output_comparison(self._references[0].kind) if self._references else None
+
+        def compare_output(batch: CalibrationBatch, output: ForwardOutput) -> None:
+            if comparison is not None:
+                comparison.add(batch, next(references), output)
+
+        after = self._score_examples(compare_output)
         before_N, after_N = torch.cat(self._before).double(), torch.cat(after).double()
         if self._task.kind == "language modeling":
             change = perplexity_change(self._before, after)
@@ -79,23 +95,30 @@ class TaskEvaluator:
             "ci95": ci95,
             "texts": len(after),
             "source": self._task.examples.source.to_json(),
+            "output_error": comparison.row() if comparison else None,
         }
 
     def _compute_accuracy_ci(self, after: list[Tensor]) -> ConfidenceInterval | None:
         changes = [new - old for old, new in zip(self._before, after, strict=True)]
         if self._task.kind != "classification":
-            return mean_confidence_interval(changes)
+            ci95 = mean_confidence_interval(changes)
+            return ci95 and (max(ci95[0], -1.0), min(ci95[1], 1.0))
         changes_N = torch.cat(changes)
         num_gained, num_lost = int((changes_N > 0).sum()), int((changes_N < 0).sum())
         return paired_accuracy_interval(num_gained, num_lost, len(after))
 
     @torch.inference_mode()
-    def _score_examples(self) -> list[Tensor]:
+    def _score_examples(
+        self, on_output: Callable[[CalibrationBatch, ForwardOutput], None]
+    ) -> list[Tensor]:
+        """Score each example, and pass on each output other than a language model's logits."""
         scores: dict[int, Tensor] = {}
         for batch in self._task.examples.batches(EVAL_BATCH_TOKENS):
-            values = self._forward(batch.inputs).values
+            output = self._forward(batch.inputs)
+            if output.kind != "words":
+                on_output(batch, output)
             for row, index in enumerate(batch.numbers):
-                scores[index] = self._score_example(values[row], batch, row)
+                scores[index] = self._score_example(output.values[row], batch, row)
         return [scores[index] for index in range(len(scores))]
 
     def _score_example(self, logits: Tensor, batch: CalibrationBatch, row: int) -> Tensor:
@@ -129,12 +152,22 @@ def _bootstrap_correlation_change(
     return float(low), float(high)
 
 
+def build_error_metrics(row: Mapping[str, Any] | None, num_examples: int) -> dict[str, Metric]:
+    """Convert the values of an `OutputMetrics` row that apply to the model to result metrics."""
+    return {
+        name: Metric(row[name], unit, num_examples)
+        for name, unit in ERROR_METRIC_UNITS.items()
+        if row is not None and row[name] is not None
+    }
+
+
 def build_task_metrics(row: TaskMetricRow) -> dict[str, Metric]:
     """Convert a task evaluation row to result metrics."""
     name = row["measured"]
     num_examples = row["texts"]
     unit = {"perplexity": "relative", "accuracy": "share of labels"}.get(name, "")
-    return {
+    errors = build_error_metrics(row["output_error"], num_examples)
+    return {f"task_{key}": metric for key, metric in errors.items()} | {
         f"task_{name}": Metric(row["after"], "" if name == "perplexity" else unit, num_examples),
         f"task_{name}_change": Metric(row["change"], unit, num_examples, row["ci95"]),
     }

@@ -6,7 +6,7 @@ import fnmatch
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import format_count
+from mlscale.core.report.numbers import format_count, format_significant
 from mlscale.core.report.summary import Document, StyledText, SummaryBlock, named_table
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.formatting import format_name_list
@@ -21,7 +21,7 @@ from mlscale.quant.terminal import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from mlscale.quant.quantize.rows import TaskMetricRow, VerificationTable
+    from mlscale.quant.quantize.rows import SpeedTable, TaskMetricRow, VerificationTable
 
 SCHEME_LABELS = {"bits by matrix": "mixed precision"}
 """Display labels for stored scheme names."""
@@ -46,24 +46,11 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     if "bytes_per_token" in metrics:
         yield f"{format_bytes(metrics['bytes_per_token']['value'])} read per generated token"
     yield from summarize_identification(protocol)
-    unquantized = [*tables["kept"], *tables["heads"]]
-    if gguf := tables.get("gguf"):
-        counts = Counter(row["type"] for row in gguf["tensors"]).most_common()
-        yield (
-            f"{metrics['bits_per_weight']['value']:.2f} bits per weight; matrices by type: "
-            + ", ".join(f"{count} {name}" for name, count in counts)
-        )
-    else:
-        yield (
-            f"{format_count(len(tables['layers']), 'linear layer')} quantized; nominal size "
-            f"{format_bytes(metrics['bytes']['value'])}"
-        )
-    if unquantized and tables["layers"]:
-        yield f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}"
+    yield from _summarize_layers(tables, metrics)
     yield from summarize_experts(tables.get("experts"))
     yield from _summarize_output_error(document)
-    if tables.get("task"):
-        yield _describe_task(tables["task"])
+    yield from _summarize_task(tables.get("task"))
+    yield from _summarize_speed(tables.get("speed"))
     titles = ["lowest-SQNR layers", "inputs", "outputs", "weight SQNR, dB"]
     rows = [
         [
@@ -79,7 +66,7 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
         yield named_table(titles, rows)
     if document["artifacts"]:
         yield ""
-        yield from _summarize_export(protocol.get("format", "mlscale"), tables.get("verification"))
+        yield from _summarize_export(_get_load_instruction(protocol), tables.get("verification"))
         links = fnmatch.filter(document["artifacts"], "model/*-*.gguf")
         yield from (f"also linked as {name}" for name in links)
     if protocol.get("ignores_custom_code"):
@@ -93,6 +80,30 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
         yield from _summarize_degradation(findings)
 
 
+def _summarize_layers(
+    tables: Mapping[str, Any], metrics: Mapping[str, Any]
+) -> Iterator[SummaryBlock]:
+    unquantized = [*tables["kept"], *tables["heads"]]
+    if gguf := tables.get("gguf"):
+        counts = Counter(row["type"] for row in gguf["tensors"]).most_common()
+        yield (
+            f"{metrics['bits_per_weight']['value']:.2f} bits per weight; matrices by type: "
+            + ", ".join(f"{count} {name}" for name, count in counts)
+        )
+    else:
+        yield (
+            f"{format_count(len(tables['layers']), 'linear layer')} quantized; nominal size "
+            f"{format_bytes(metrics['bytes']['value'])}"
+        )
+    if unquantized and tables["layers"]:
+        yield f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}"
+    if names := tables.get("float_compute"):
+        yield (
+            f"quantized weights that compute in floating point, which saves disk space but no "
+            f"time: {format_name_list(names, MAX_LISTED_NAMES)}"
+        )
+
+
 def _describe_size(metrics: Mapping[str, Any]) -> str:
     if "input_bytes" not in metrics:  # older results
         before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
@@ -101,11 +112,44 @@ def _describe_size(metrics: Mapping[str, Any]) -> str:
     return f"{format_bytes(after)} ({after / before:.0%} of the {format_bytes(before)} input)"
 
 
+def _summarize_task(task: TaskMetricRow | None) -> Iterator[SummaryBlock]:
+    if task:
+        yield _describe_task(task)
+        if error := task.get("output_error"):
+            yield f"  {_describe_output_error(error)}"
+
+
+def _summarize_speed(table: SpeedTable | None) -> Iterator[SummaryBlock]:
+    if table is None:
+        return
+    before, after = table["original"], table["quantized"]
+    ratio = after["median_ms"] / before["median_ms"]
+    yield f"latency of {format_count(table['examples'], 'example')}, {table['setup']}:"
+    for label, row in (("original", before), ("quantized", after)):
+        median, low, high = (
+            format_significant(x) for x in (row["median_ms"], *row["quartiles_ms"])
+        )
+        yield f"  {label}: {median} ms (quartiles {low} to {high})"
+    lows, highs = zip(before["quartiles_ms"], after["quartiles_ms"], strict=True)
+    caveat = ", which is within the noise" if max(lows) <= min(highs) else ""
+    yield f"  the quantized model takes {ratio:.2f} times as long{caveat}"
+
+
+def _get_load_instruction(protocol: Mapping[str, Any]) -> str:
+    if module := protocol.get("module"):
+        arguments = "DIRECTORY, YourModule()" if module == "custom" else "DIRECTORY"
+        return (
+            "saved to model/ in the run directory; load it with "
+            f"mlscale.quant.load_quantized({arguments})"
+        )
+    return LOAD_INSTRUCTIONS[protocol.get("format", "mlscale")]
+
+
 def _summarize_export(
-    export_format: str, verification: VerificationTable | None
+    load_instruction: str, verification: VerificationTable | None
 ) -> Iterator[SummaryBlock]:
     """Yield the export's location and the loaders that reproduced the in-memory model."""
-    lines = [LOAD_INSTRUCTIONS[export_format]]
+    lines = [load_instruction]
     if verification is not None:  # older results have none
         for row in verification["loaders"]:
             if row["status"] != "passed":
@@ -178,4 +222,8 @@ def _describe_output_error(row: Mapping[str, Any]) -> str:
         parts.append(f"score RMSE {row['score_error']:.2g}{context}")
     if row["hidden_sqnr_db"] is not None:
         parts.append(f"hidden state SQNR {row['hidden_sqnr_db']:.1f} dB")
+    if row["kl"] is None and row["top1"] is not None:
+        parts.append(f"top-1 agreement {row['top1']:.1%}")
+    if row.get("variation_error") is not None:
+        parts.append(f"RMSE {row['variation_error']:.1%} of the variation between examples")
     return ", ".join(parts)

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.analysis.forward import ForwardBinder, ForwardOutput
     from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.quantize.rows import LoaderVerificationRow
 
@@ -94,6 +94,7 @@ def verify_export(
     loaders: Sequence[ExportLoader],
     inputs: ModelInputs,
     on_progress: Callable[[str], None],
+    bind_forward: ForwardBinder = make_forward,
 ) -> list[LoaderVerificationRow]:
     """Load an export with each available loader and compare it with the in-memory model.
 
@@ -103,6 +104,7 @@ def verify_export(
         loaders: The loaders of its format.
         inputs: A batch to run the models on.
         on_progress: Progress callback, called after each loader.
+        bind_forward: Returns the function that runs either model.
 
     Returns:
         One row per loader: `loader`, `status` ("passed" or "skipped"), `output_error`, `reason`.
@@ -110,8 +112,12 @@ def verify_export(
     Raises:
         WorkFailed: A loader fails, its model differs, or the output is not finite.
     """
+
+    def run_model(instance: nn.Module) -> ForwardOutput:
+        return bind_forward(instance)(inputs)
+
     layers = _find_quantized_layers(model)
-    expected = _run_unrounded(model, layers, inputs, unchecked=set())
+    expected = _run_unrounded(model, layers, run_model, unchecked=set())
     if not is_output_finite(expected):
         raise WorkFailed("the output of the quantized model is NaN or infinite")
     num_weights = sum(tensor.numel() for tensor in model.parameters()) + sum(
@@ -133,7 +139,7 @@ def verify_export(
         try:
             with silence_loaders():
                 error = _compare_reloaded_model(
-                    loader.load(directory), model, layers, inputs, expected
+                    loader.load(directory), model, layers, run_model, expected
                 )
         except ExportMismatchError as mismatch:
             raise WorkFailed(
@@ -159,7 +165,7 @@ def _compare_reloaded_model(
     reloaded: nn.Module,
     model: Any,
     layers: Mapping[str, ReferenceLayer],
-    inputs: ModelInputs,
+    run_model: Callable[[nn.Module], ForwardOutput],
     expected: ForwardOutput,
 ) -> float:
     """Return the relative error of the reloaded model's output, or raise `ExportMismatchError`."""
@@ -177,7 +183,7 @@ def _compare_reloaded_model(
     # The forward pass comes first because compressed-tensors dequantizes the weights during it
     modules = {name: counterpart for name, counterpart in layers.items() if name not in fused}
     unchecked = set(modules)
-    actual = _run_unrounded(reloaded, modules, inputs, unchecked)
+    actual = _run_unrounded(reloaded, modules, run_model, unchecked)
     for name in sorted(unchecked):
         _compare_weights(name, reloaded.get_submodule(name), *layers[name].dequantize())
     if (
@@ -220,7 +226,10 @@ def _find_quantized_layers(model: nn.Module) -> dict[str, ReferenceLayer]:
 
 
 def _run_unrounded(
-    model: nn.Module, layers: Mapping[str, ReferenceLayer], inputs: ModelInputs, unchecked: set[str]
+    model: nn.Module,
+    layers: Mapping[str, ReferenceLayer],
+    run_model: Callable[[nn.Module], ForwardOutput],
+    unchecked: set[str],
 ) -> ForwardOutput:
     """Run a model with activation quantization bypassed in every quantized layer.
 
@@ -245,7 +254,7 @@ def _run_unrounded(
         for name, counterpart in layers.items():
             module = model.get_submodule(name)
             hooks.enter_context(module.register_forward_hook(make_hook(name, counterpart)))
-        return make_forward(model)(inputs)
+        return run_model(model)
 
 
 def _compare_layer_output(

@@ -23,6 +23,7 @@ from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.model_classes import NoModelClassError, make_config
 from mlscale.quant.loading.shards import read_safetensors, read_sharded_checkpoint
+from mlscale.quant.loading.vision.libraries import VisionArchitecture, build_model
 from mlscale.quant.runtime.compressed import from_compressed_tensors
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
 from mlscale.quant.runtime.experts import from_stored_experts
@@ -32,6 +33,7 @@ from mlscale.quant.runtime.gpt2 import (
     map_gpt2_to_opt_names,
 )
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.module_files import MODULE_FORMAT_VERSION, restore_module
 from mlscale.quant.runtime.names import from_stored_tensors
 from mlscale.quant.runtime.save import (
     FORMAT_VERSIONS,
@@ -45,6 +47,7 @@ from mlscale.quant.runtime.standalone import (
     load_generation_config,
     replace_modules,
 )
+from mlscale.quant.runtime.standalone_module import expand_stored_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -55,19 +58,23 @@ MAX_SHARD_BYTES = 4 * 10**9
 REQUANTIZE_HINT = "run `mlscale quant quantize` on the checkpoint again"
 
 
-def load_quantized(folder: Path | str) -> PreTrainedModel:
+def load_quantized(folder: Path | str, model: nn.Module | None = None) -> Any:
     """Load a model saved by `mlscale quant quantize`, with integer kernels for the CPU.
 
-    The result is a regular Transformers model and supports `generate`. No code from the directory
-    is executed. As a side effect, the allocator retains up to 1 GiB of freed memory from then on:
-    each layer allocates to quantize its activations, and the page faults would cost about 10% of
-    the run time.
+    The export of a Transformers model is loaded as such, and supports `generate`. No code from the
+    directory is executed.
+
+    As a side effect, the allocator retains up to 1 GiB of freed memory from then on: each layer
+    allocates to quantize its activations, and the page faults would cost about 10% of the run time.
 
     Args:
         folder: The model directory, or the run directory that contains it as `model/`.
+        model: For any other module, a new instance of it, which is modified and returned. A model
+            that mlscale identified is built with torchvision or timm by default.
 
     Raises:
-        UserError: The directory has no quantized model, or its files are corrupt or inconsistent.
+        UserError: The directory has no quantized model, its files are corrupt or inconsistent, or
+            `model` is missing or does not match them.
 
     Example:
         >>> from mlscale.quant import load_quantized
@@ -77,8 +84,44 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
         >>> model(torch.tensor([[101, 7592, 102]])).last_hidden_state.shape
         torch.Size([1, 3, 384])
     """
-    model = restore_quantized_model(Path(folder))
+    directory = find_quantized_model_dir(Path(folder))
+    metadata = read_quant_metadata(directory)
+    if metadata["format"] == MODULE_FORMAT_VERSION:
+        model = _load_module(directory, metadata, model)
+    elif model is None:
+        model = restore_quantized_model(directory)
+    else:
+        raise UserError(
+            f"{directory} has a Transformers model, which is built from its config",
+            "call load_quantized without a model",
+        )
     keep_freed_memory()
+    return model
+
+
+def _load_module(directory: Path, metadata: dict[str, Any], model: nn.Module | None) -> nn.Module:
+    try:
+        state = expand_stored_tensors(dict(read_stored_tensors(directory, lazy=False)), metadata)
+        # Copies do not keep the file mapped, which would prevent replacing it on Windows.
+        state = {name: tensor.clone() for name, tensor in state.items()}
+        layers = {
+            name: make_stored_layer(entry, name, state)
+            for name, entry in metadata["layers"].items()
+        }
+        architecture = metadata["architecture"] and VisionArchitecture(**metadata["architecture"])
+    except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
+        raise _corrupt_model_error(
+            directory, sanitize_for_display(summarize_error(error))
+        ) from None
+    if model is None and architecture:
+        model = build_model(architecture)
+    if not isinstance(model, nn.Module):
+        name = sanitize_for_display(str(metadata.get("class")))
+        raise UserError(
+            f"{directory} has the weights of a custom {name}, but not its code",
+            f"pass a new instance of it: load_quantized(directory, {name}(...))",
+        )
+    restore_module(model, metadata, state, layers)
     return model
 
 
@@ -197,11 +240,12 @@ def read_quant_metadata(directory: Path) -> dict[str, Any]:
         UserError: The file is unreadable or has an unsupported format version.
     """
     metadata = _read_json_object(directory / QUANT_METADATA_FILE)
-    if metadata.get("format") not in FORMAT_VERSIONS.values():
+    versions = (*FORMAT_VERSIONS.values(), MODULE_FORMAT_VERSION)
+    if metadata.get("format") not in versions:
         raise UserError(
             f"{directory / QUANT_METADATA_FILE} has the unsupported format "
             f"{sanitize_for_display(str(metadata.get('format')))!r}; expected "
-            f"{' or '.join(FORMAT_VERSIONS.values())}",
+            f"{' or '.join(versions)}",
             REQUANTIZE_HINT,
         )
     if not all(isinstance(metadata.get(key), dict) for key in ("layers", "tied")):
@@ -220,8 +264,13 @@ def read_quantized_state_dict(
         UserError: A file is missing or corrupt.
     """
     state_dict = read_stored_tensors(directory, lazy=lazy)
-    model_config = _read_json_object(directory / "config.json")
+    is_module = metadata["format"] == MODULE_FORMAT_VERSION
+    model_config = {} if is_module else _read_json_object(directory / "config.json")
     try:
+        if is_module:
+            return expand_stored_tensors(
+                {key: materialize(x) for key, x in state_dict.items()}, {**metadata, "tied": {}}
+            )
         with defer_operations():
             if is_exported_as_opt(metadata, model_config):
                 state_dict = from_opt_state_dict(state_dict, map_gpt2_to_opt_names(model_config))

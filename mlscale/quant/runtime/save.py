@@ -117,8 +117,8 @@ def save_quantized(
         for stem in WEIGHT_FILE_STEMS.values():
             for old in directory.glob(f"{stem}*.safetensors*"):
                 old.unlink()
-    tensors, tied = _deduplicate_state_dict(model)
-    layers = dict(_iter_quantized_layers(model))
+    tensors, tied = deduplicate_state_dict(model)
+    layers = dict(iter_quantized_layers(model))
     model_config = json.loads(model.config.to_json_string(use_diff=False))
     for source_key in ("auto_map", "quantization_config"):
         model_config.pop(source_key, None)
@@ -139,7 +139,7 @@ def save_quantized(
     else:
         loader = f"{REMOTE_CODE_MODULE}.{QuantisedModel.__name__}"
         model_config["auto_map"] = dict.fromkeys(find_auto_classes(type(model).__name__), loader)
-    names = _write_weights(directory, WEIGHT_FILE_STEMS[export_format], tensors, shard_bytes)
+    names = write_weights(directory, WEIGHT_FILE_STEMS[export_format], tensors, shard_bytes)
     if export_format != COMPRESSED_TENSORS:
         names.append(f"{REMOTE_CODE_MODULE}.py")
         write_atomic(directory / names[-1], Path(standalone.__file__).read_text(encoding="utf-8"))
@@ -272,7 +272,7 @@ def _rename_quantized_tensors(
     return renamed
 
 
-def _iter_quantized_layers(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+def iter_quantized_layers(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
     """Yield (name, quantized layer) pairs. A shared layer is yielded under each of its names."""
     for name, module in model.named_modules(remove_duplicate=False):
         if type(module) in LAYER_KIND_NAMES:
@@ -293,7 +293,7 @@ def get_layer_metadata(module: Any) -> dict[str, Any]:
     return metadata
 
 
-def _deduplicate_state_dict(model: nn.Module) -> tuple[dict[str, Tensor], dict[str, str]]:
+def deduplicate_state_dict(model: nn.Module) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Return the unique tensors by name, and a map from each tied name to the stored name."""
     tensors: dict[str, Tensor] = {}
     tied: dict[str, str] = {}
@@ -308,9 +308,10 @@ def _deduplicate_state_dict(model: nn.Module) -> tuple[dict[str, Tensor], dict[s
     return tensors, tied
 
 
-def _write_weights(
+def write_weights(
     directory: Path, stem: str, tensors: Mapping[str, Tensor], shard_bytes: int
 ) -> list[str]:
+    """Write tensors as one safetensors file, or as shards with an index. Return the file names."""
     shards = _split_into_shards(tensors, shard_bytes)
     if len(shards) == 1:
         file = f"{stem}.safetensors"

@@ -150,11 +150,11 @@ def test_find_linears_flattens_only_ungrouped_convolutions() -> None:
     assert coverage.covered_fraction == pytest.approx((72 + 48) / (72 + 36 + 48))
 
 
-def test_coverage_counts_recurrent_weights_as_unsupported() -> None:
+def test_coverage_includes_recurrent_weights() -> None:
     model = nn.ModuleDict({"rnn": nn.LSTM(3, 2), "out": nn.Linear(2, 5)})
     coverage = find_linears(model)
-    assert coverage.unsupported_weights == 8 * 3 + 8 * 2
-    assert coverage.covered_fraction == pytest.approx(10 / 50)
+    assert layer_names(coverage) == ["rnn.weight_ih_l0", "rnn.weight_hh_l0", "out"]
+    assert (coverage.covered_weights, coverage.covered_fraction) == (8 * 3 + 8 * 2 + 10, 1)
 
 
 def test_find_linears_counts_tied_weights_once() -> None:

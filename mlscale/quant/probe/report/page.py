@@ -71,7 +71,10 @@ def write_report(run: Run, result: Result) -> None:
     sections = (
         _build_model_sections(run, tables, protocol)
         if has_model
-        else weights.build_weight_sections(run, tables)
+        else [
+            weights.build_not_measured_section(protocol),
+            *weights.build_weight_sections(run, tables),
+        ]
     )
     metrics = dict(result.metrics)
     if has_model:
@@ -212,7 +215,13 @@ PROTOCOL_LABELS = {
     "weights_only": "reason for weights-only analysis",
 }
 HIDDEN_PROTOCOL_KEYS = frozenset(
-    {"ranking_predicted", "identification", "ignores_custom_code", "quantize_command"}
+    {
+        "ranking_predicted",
+        "identification",
+        "ignores_custom_code",
+        "quantize_command",
+        "factory_template",
+    }
 )
 METRIC_DEFINITIONS = {
     "crest factor": "max |x| / RMS of a token's features, averaged over tokens",

@@ -19,11 +19,13 @@ from mlscale.quant.probe.report.schemes import has_predicted_ranking
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
 
-    from mlscale.quant.analysis.rows import LayerRow, RecommendationTable
+    from mlscale.quant.analysis.rows import LayerRow, RecommendationTable, VerdictRow
 
 ERROR_HEADERS = {"scores": "mean squared error", "hidden states": "relative squared error"}
 MIN_WHOLE_MODEL_FRACTION = 0.99
 """Below this coverage, a verdict names the part of the model to which it applies."""
+MIN_NON_EMBEDDING_FRACTION = 0.1
+"""If fewer of all weights are measured, the unquantized embeddings count as left out too."""
 DOMINANT_ERROR_FRACTION = 0.25
 BETTER_SCHEME_RATIO = 0.75
 """Another scheme needs a clear lead, because its export is calibrated on other examples."""
@@ -45,26 +47,20 @@ def describe_recommendation(
     }
     plain = errors.pop("w8a8")
     recommended = errors.pop("recommended")
-    is_sufficient = plain <= table["acceptable_error"]
-    layers = f"{format_count(len(table['keep']), 'layer')} in 16 bits"
-    if is_sufficient:
-        verdict = f"plain int8 is good enough (error below {table['acceptable_error']:.2g})"
-        verdict += f"; keeping {layers} is optional" if table["keep"] else ""
-    elif not table["keep"]:
-        verdict = "plain int8 has a noticeable error, but the budget or threshold selects no layer"
-    elif recommended < plain:
-        verdict = f"keep {layers}, which removes {1 - recommended / plain:.0%} of the error"
-    else:
-        verdict = f"keeping {layers} does not lower the measured error"
-    coverage = tables["coverage"]
-    measured = coverage["covered_weights"] - coverage["unseen_weights"]
-    fraction = measured / (coverage["covered_weights"] + coverage["missed_weights"])
-    if fraction < MIN_WHOLE_MODEL_FRACTION:
-        verdict = f"for the {fraction:.1%} of the weights that were measured, {verdict}"
-    facts = {"recommendation": verdict}
+    verdict = table.get("verdict") or {  # older results
+        "status": "good enough" if plain <= table["acceptable_error"] else "not good enough",
+        "reason": None,
+    }
+    is_sufficient = verdict["status"] != "not good enough"
+    statement = _describe_verdict(table, verdict, plain, recommended)
+    facts = {"recommendation": _add_scope(statement, tables, protocol)}
     if table["keep"]:
         facts["layers in keep.json"] = format_name_list(table["keep"], 2)
-    best = min(errors, key=errors.__getitem__, default="")
+    best = (
+        min(errors, key=errors.__getitem__, default="")
+        if table.get("compares_schemes", True)
+        else ""
+    )
     if best and not is_sufficient and errors[best] < BETTER_SCHEME_RATIO * min(plain, recommended):
         facts["better remedy"] = f"{best} has a lower error without keeping any layer"
         if protocol["quantize_command"]:
@@ -74,6 +70,53 @@ def describe_recommendation(
     if not is_sufficient and tables["advice"]["target"] is None and has_predicted_ranking(protocol):
         facts |= _describe_dominant_layer(tables["layers"], {*table["keep"], *table["unsupported"]})
     return facts | _describe_omissions(tables, protocol)
+
+
+def _describe_verdict(
+    table: RecommendationTable, verdict: VerdictRow, plain: float, recommended: float
+) -> str:
+    layers = f"{format_count(len(table['keep']), 'layer')} in 16 bits"
+    if verdict["status"] == "withheld":
+        return f"no verdict: the int8 error is small here, but {verdict['reason']}"
+    if verdict["status"] == "good enough":
+        optional = f"; keeping {layers} is optional" if table["keep"] else ""
+        return f"plain int8 is good enough (error below {table['acceptable_error']:.2g}){optional}"
+    harm = (
+        f"plain int8 is not good enough, because {verdict['reason']}" if verdict["reason"] else ""
+    )
+    if not table["keep"]:
+        finding = f"{harm};" if harm else "plain int8 has a noticeable error, but"
+        return f"{finding} the budget or threshold selects no layer"
+    remedy = f"keeping {layers} does not lower the measured error"
+    if recommended < plain:
+        remedy = f"keep {layers}, which removes {1 - recommended / plain:.0%} of the error"
+    return f"{harm}; {remedy}" if harm else remedy
+
+
+def _add_scope(statement: str, tables: Mapping[str, Any], protocol: Mapping[str, Any]) -> str:
+    """Name the part of the checkpoint to which a verdict applies, unless it is the whole."""
+    coverage = tables["coverage"]
+    weight_only = set(tables["recommendation"].get("weight_only", ()))
+    total = coverage["covered_weights"] + coverage["missed_weights"]
+    measured = coverage["covered_weights"] - coverage["unseen_weights"]
+    measured += sum(
+        row["weights"] for row in coverage["not_measured"] if _is_simulated(row, weight_only)
+    )
+    embeddings = coverage["left_out"].get("embedding", 0)
+    is_mostly_embeddings = measured < MIN_NON_EMBEDDING_FRACTION * (total + embeddings)
+    if is_mostly_embeddings and not weight_only and protocol["output"] != "words":
+        total += embeddings
+    if measured < MIN_WHOLE_MODEL_FRACTION * total:
+        statement = f"for the {measured / total:.1%} of the weights that were measured, {statement}"
+    if unused := coverage.get("unused"):
+        names = format_name_list(unused, 1)
+        statement = f"{statement}; this is {protocol['model']} without the checkpoint's {names}"
+    return statement
+
+
+def _is_simulated(row: Mapping[str, Any], weight_only: set[str]) -> bool:
+    """Return whether the export's error includes weights for which no layer has statistics."""
+    return weight_only.issuperset(row["names"])
 
 
 def _describe_dominant_layer(rows: Sequence[LayerRow], kept: Container[str]) -> dict[str, str]:
@@ -92,17 +135,23 @@ def _describe_dominant_layer(rows: Sequence[LayerRow], kept: Container[str]) -> 
 
 def _describe_omissions(tables: Mapping[str, Any], protocol: Mapping[str, Any]) -> dict[str, str]:
     coverage = tables["coverage"]
+    weight_only = tables["recommendation"].get("weight_only", ())
     facts = {}
     omitted = [
         f"{row['reason']} ({format_compact(row['weights'])} weights: "
         f"{format_name_list(row['names'], 1)})"
         for row in coverage["not_measured"]
+        if not _is_simulated(row, set(weight_only))
     ]
     if omitted:
         facts["not measured"] = "; ".join(omitted)
     if unsupported := tables["recommendation"]["unsupported"]:
         facts["in 16 bits because the export does not support them"] = format_name_list(
             unsupported, 2
+        )
+    if weight_only:
+        facts["stored in int8, but with floating-point activations"] = format_name_list(
+            weight_only, 2
         )
     if protocol.get("ignores_custom_code"):
         facts["WARNING"] = (

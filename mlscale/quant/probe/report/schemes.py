@@ -246,6 +246,16 @@ _END_TO_END_COLUMNS: tuple[ColumnSpec, ...] = (
         Column("hidden-state cosine similarity", "number", 4, short="cosine"),
         make_cell_getter("hidden_cosine"),
     ),
+    (
+        Column(
+            "RMSE, % of the standard deviation",
+            "percent",
+            1,
+            "relative to the outputs' variation between examples",
+            "RMSE, % of std",
+        ),
+        lambda row: row.get("variation_error"),
+    ),
 )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from mlscale.core.report.blocks import Column, Section, SortableTable
+from mlscale.core.report.blocks import CodeSnippet, Column, KeyValueList, Section, SortableTable
 from mlscale.core.report.numbers import format_magnitude
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
@@ -38,7 +38,18 @@ if TYPE_CHECKING:
 
 WEIGHT_SQNR_KEY: Final = "weight_sqnr_db"
 WEIGHT_RANKING_SCHEME = "w8"
+NOT_MEASURED_STATEMENT = "not measured: activations and outputs, so there is no verdict on int8"
+FACTORY_CAPTION = "To run the model itself, fill in this file"
 NUM_LOWEST_SQNR_WEIGHTS = 10
+
+
+def build_not_measured_section(protocol: Mapping[str, Any]) -> Section:
+    """Build the section with which a weights-only report opens."""
+    label, _, statement = NOT_MEASURED_STATEMENT.partition(": ")
+    blocks: list[Any] = [KeyValueList({label: statement, "reason": protocol["weights_only"]})]
+    if template := protocol.get("factory_template"):
+        blocks.append(CodeSnippet(caption=FACTORY_CAPTION, text=template))
+    return Section("What was not measured", tuple(blocks))
 
 
 def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:

@@ -3,28 +3,146 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-from mlscale.quant.quantize.plan import ExportPlan, apply_plan, plan_quantization
-from mlscale.quant.quantize.resources import make_room
+from mlscale.quant.analysis.forward import make_forward
+from mlscale.quant.analysis.rows import OutputMetrics
+from mlscale.quant.linears import LinearRef
+from mlscale.quant.quantize.transforms import SkippedLayer
+from mlscale.quant.quantize.unfuse import unfuse_experts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable
     from pathlib import Path
 
     from mlscale.core.runs.run import Run
-    from mlscale.quant.calibration.examples import ModelInputs
+    from mlscale.quant.analysis.forward import ForwardBinder, ForwardOutput
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.analysis.progress import ProgressCounter
+    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData, ModelInputs
+    from mlscale.quant.experts import ExpertsTable
     from mlscale.quant.export_schemes import FormatName
     from mlscale.quant.fused import FusedGroup
-    from mlscale.quant.linears import LinearRef
     from mlscale.quant.loading.checkpoint import Checkpoint
+    from mlscale.quant.quantize.blocks import BlockStore
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.layers import QuantizedLayers
-    from mlscale.quant.quantize.plan import QuantizationJob, QuantizationPlan
     from mlscale.quant.quantize.resources import DiskSpace
-    from mlscale.quant.quantize.results import ExportSize, QuantizationSummary
-    from mlscale.quant.quantize.rows import VerificationTable
+    from mlscale.quant.quantize.rows import GgufTable, VerificationTable
     from mlscale.quant.quantize.transforms import ReferenceOutput
+    from mlscale.quant.quantize.unfuse import FusedExperts
+    from mlscale.quant.runtime.convert import QuantizedLayerInfo
+
+
+class QuantizationJob(NamedTuple):
+    """The model and data to quantize, and the place for finished work.
+
+    Attributes:
+        prober: Holds the model and the calibration data.
+        unfused: The model's unfused experts. Those that stay in 16 bits are fused again.
+        batches: Held-out batches.
+        reference_outputs: Outputs of the unquantized model on `batches`.
+        progress: Progress counter.
+        store: Holds the finished blocks; None without a run directory.
+        block_bytes: The disk space that the missing blocks will take.
+        fingerprint: Hash of the model and the calibration data.
+    """
+
+    prober: Prober
+    unfused: dict[str, FusedExperts]
+    batches: Sequence[CalibrationBatch]
+    reference_outputs: Sequence[ForwardOutput]
+    progress: ProgressCounter
+    store: BlockStore | None
+    block_bytes: int
+    fingerprint: str
+
+
+class ExportPlan(NamedTuple):
+    """The export format and the quantization scheme to apply.
+
+    Attributes:
+        export_format: The requested format, or its fallback.
+        scheme: Quantization scheme; "w8a8" if SmoothQuant's scales were folded into the norms.
+        skipped: Layers that stay unsmoothed.
+        unreached: Names of the layers without inputs in the calibration for folded scales.
+    """
+
+    export_format: ExportFormat
+    scheme: str
+    skipped: Sequence[SkippedLayer] = ()
+    unreached: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QuantizationPlan:
+    """The decisions that precede quantization.
+
+    Args:
+        layers: Layers to quantize.
+        schemes: Quantization scheme by layer name.
+        kept: Names of the layers that stay in 16 bits.
+        skipped: Layers that failed the replacement check.
+        export: The export format, and the outcome of folding SmoothQuant's scales.
+        is_calibrated: Whether any scheme uses calibration data.
+        rtn_baseline: Metrics of round-to-nearest; None without GPTQ.
+    """
+
+    layers: Sequence[LinearRef]
+    schemes: Mapping[str, str]
+    kept: Sequence[str]
+    skipped: Sequence[SkippedLayer]
+    export: ExportPlan
+    is_calibrated: bool
+    rtn_baseline: OutputMetrics | None
+
+
+class QuantizationSummary(NamedTuple):
+    """A record of which layers were quantized, and how.
+
+    Attributes:
+        export_format: The format that stores these layers; never `auto`.
+        schemes: Quantization scheme by layer name.
+        replaced: Records of the quantized layers.
+        kept: Names of the layers kept in 16 bits.
+        heads: Names of the LM heads, which are also kept in 16 bits.
+        calibration: Calibration data, or None if the scheme needs none.
+        rtn_baseline: Metrics of the round-to-nearest baseline; None without GPTQ.
+        skipped: Layers that failed a numerical check of a transform.
+        experts: The experts and routers of a mixture-of-experts model; None for other models.
+        gguf: The types and predicted errors of the matrices, if mlscale's GGUF encoders ran.
+        float_compute: The quantized layers of a module that have no integer kernel.
+    """
+
+    export_format: ExportFormat
+    schemes: Mapping[str, str]
+    replaced: Sequence[QuantizedLayerInfo]
+    kept: Sequence[str]
+    heads: Sequence[str]
+    calibration: CalibrationData | None
+    rtn_baseline: OutputMetrics | None
+    skipped: Sequence[SkippedLayer]
+    experts: ExpertsTable | None = None
+    gguf: GgufTable | None = None
+    float_compute: Sequence[str] = ()
+
+    def describe_calibration(self) -> dict[str, Any] | None:
+        """Return the source and token count of the calibration data, or None if none was used."""
+        examples = self.calibration
+        if examples is None:
+            return None
+        return {"text": examples.source.to_json(), "num_tokens": examples.num_positions}
+
+
+class ExportSize(NamedTuple):
+    """The size metrics of a quantized model, as the result defines them."""
+
+    num_bytes: int
+    num_output_bytes: int
+    bits_per_weight: float
+    bytes_per_token: int | None = None
 
 
 class ExportFormat(ABC):
@@ -39,6 +157,7 @@ class ExportFormat(ABC):
         name: The format in the result.
         verification_hint: What to try if the written files fail verification.
         copies_unused_tensors: Whether the export can have tensors that the model does not use.
+        bind_forward: Returns the function that runs the model, or a reloaded export.
 
     Raises:
         UserError: The format cannot store the model, its tokenizer or the options.
@@ -57,6 +176,11 @@ class ExportFormat(ABC):
         self.checkpoint = checkpoint
         self.model: Any = checkpoint.model
         self.run = run
+        self.bind_forward: ForwardBinder = make_forward
+
+    def prepare(self, examples: CalibrationData) -> dict[str, FusedExperts]:
+        """Make the model ready for analysis on its examples, and return its unfused experts."""
+        return unfuse_experts(self.model)
 
     @abstractmethod
     def estimate_disk_space(self) -> DiskSpace:
@@ -69,17 +193,14 @@ class ExportFormat(ABC):
     def check_outputs(self) -> None:  # noqa: B027 - optional
         """Run the checks that need the outputs of the unquantized model."""
 
+    @abstractmethod
     def quantize(self, job: QuantizationJob) -> QuantizationSummary:
-        """Quantize the model in place, by default one layer at a time with the next four methods.
+        """Quantize the model in place. `LayerwiseFormat` does so with the next four methods.
 
         Raises:
             UserError: A layer name, a target or the format is invalid for this model.
             WorkFailed: The model's values are not finite, or the disk is full.
         """
-        with job.progress.track_blocks(self.model, job.prober.wiring.blocks):
-            plan = plan_quantization(self, job)
-        make_room(self.run, job.block_bytes)
-        return apply_plan(plan, job)
 
     def exclude_layers(self, layers: Sequence[LinearRef]) -> list[str]:
         """Return and report the layers that stay in 16 bits so that the format is usable."""

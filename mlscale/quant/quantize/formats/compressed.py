@@ -13,6 +13,7 @@ from mlscale.quant.quantize.consumers import (
     get_compressed_loaders,
 )
 from mlscale.quant.quantize.fold import apply_norm_folds, plan_norm_folds
+from mlscale.quant.quantize.formats.base import ExportPlan
 from mlscale.quant.quantize.formats.compressed_support import (
     find_incompatibility,
     find_layers_to_exclude,
@@ -24,7 +25,6 @@ from mlscale.quant.quantize.formats.safetensors import (
     SafetensorsFormat,
 )
 from mlscale.quant.quantize.layers import calibrate_layers
-from mlscale.quant.quantize.plan import ExportPlan
 from mlscale.quant.runtime.experts import ExpertLinear, find_unfused_experts
 from mlscale.quant.runtime.gpt2 import can_export_as_opt
 from mlscale.quant.runtime.layers import Int8Linear
@@ -37,8 +37,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.fused import FusedGroup
     from mlscale.quant.linears import LinearRef
-    from mlscale.quant.quantize.plan import QuantizationJob
-    from mlscale.quant.quantize.results import QuantizationSummary
+    from mlscale.quant.quantize.formats.base import QuantizationJob, QuantizationSummary
     from mlscale.quant.quantize.transforms import ReferenceOutput
 
 MIN_FOLDED_FRACTION = 0.5

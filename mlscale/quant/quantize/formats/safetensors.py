@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
 from mlscale.core.data.tokenizer_files import align_auto_tokenizer
@@ -12,13 +12,13 @@ from mlscale.quant.export_schemes import EXPORT_SCHEMES
 from mlscale.quant.linears import find_linears
 from mlscale.quant.quantize.auxiliary_files import copy_files, find_auxiliary_files
 from mlscale.quant.quantize.consumers import ExportLoader, get_mlscale_loaders
-from mlscale.quant.quantize.formats.base import ExportFormat
+from mlscale.quant.quantize.formats.base import ExportSize
 from mlscale.quant.quantize.layers import QuantizedLayers, quantize_layers
 from mlscale.quant.quantize.mixed_precision import INT4_SCHEME, compute_layer_bytes
+from mlscale.quant.quantize.plan import LayerwiseFormat
 from mlscale.quant.quantize.provenance import read_provenance
 from mlscale.quant.quantize.resources import DiskSpace, count_unquantized_bytes
 from mlscale.quant.quantize.results import (
-    ExportSize,
     compute_stored_bytes,
     get_scheme_name,
     measure_output_bytes,
@@ -37,14 +37,17 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.quant.calibration.examples import ModelInputs
-    from mlscale.quant.quantize.plan import QuantizationJob, QuantizationPlan
-    from mlscale.quant.quantize.results import QuantizationSummary
+    from mlscale.quant.quantize.formats.base import (
+        QuantizationJob,
+        QuantizationPlan,
+        QuantizationSummary,
+    )
     from mlscale.quant.quantize.rows import VerificationTable
 
 HUGGING_FACE_KIND = "huggingface folder"
 
 
-class SafetensorsFormat(ExportFormat):
+class SafetensorsFormat(LayerwiseFormat):
     """A Transformers model directory, written from a model with mlscale's quantized layers."""
 
     @abstractmethod
@@ -79,12 +82,12 @@ class SafetensorsFormat(ExportFormat):
         round_unquantized_weights(self.model)
         return quantized
 
-    def write(self, directory: Path, summary: QuantizationSummary) -> None:
-        """Write the weights, the config, the metadata and the tokenizer."""
+    def describe(self, summary: QuantizationSummary) -> dict[str, Any]:
+        """Return the metadata on how the model was quantized."""
         config = self.config
         checkpoint = self.checkpoint
         scheme = EXPORT_SCHEMES[config.scheme]
-        description = {
+        return {
             "scheme": get_scheme_name(config),
             "alpha": config.alpha if scheme.smooths else None,
             "threshold": OUTLIER_THRESHOLD if scheme.keeps_outliers else None,
@@ -101,11 +104,15 @@ class SafetensorsFormat(ExportFormat):
             "heads": list(summary.heads),
             "calibration": summary.describe_calibration(),
         }
+
+    def write(self, directory: Path, summary: QuantizationSummary) -> None:
+        """Write the weights, the config, the metadata and the tokenizer."""
+        checkpoint = self.checkpoint
         save_quantized(
             directory,
             self.model,
-            description,
-            shard_bytes=int(1e9 * config.shard_gb),
+            self.describe(summary),
+            shard_bytes=int(1e9 * self.config.shard_gb),
             export_format=self.name,
             source=self._get_published_tensors(),
         )
@@ -121,7 +128,9 @@ class SafetensorsFormat(ExportFormat):
         self, directory: Path, inputs: ModelInputs, on_progress: Callable[[str], None]
     ) -> VerificationTable:
         """Compare the weights and outputs of each loader's model."""
-        rows = verify_export(directory, self.model, self.get_loaders(), inputs, on_progress)
+        rows = verify_export(
+            directory, self.model, self.get_loaders(), inputs, on_progress, self.bind_forward
+        )
         for row in rows:
             if row["reason"]:
                 self.run.note(f"the export was not verified with {row['loader']}: {row['reason']}")

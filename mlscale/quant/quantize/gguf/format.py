@@ -23,7 +23,7 @@ from mlscale.quant.quantize.auxiliary_files import (
     find_license_files,
 )
 from mlscale.quant.quantize.config import DEFAULT_NUM_SEQUENCES, DEFAULT_SHARD_GB
-from mlscale.quant.quantize.formats.base import ExportFormat
+from mlscale.quant.quantize.formats.base import ExportSize
 from mlscale.quant.quantize.gguf.activity import count_bytes_per_token, count_calibration_tokens
 from mlscale.quant.quantize.gguf.architecture import check_architecture
 from mlscale.quant.quantize.gguf.contents import EncodedFile, convert_model
@@ -53,6 +53,7 @@ from mlscale.quant.quantize.gguf.writer import (
     write_tensors,
 )
 from mlscale.quant.quantize.layers import QuantizedLayers, begin_or_resume
+from mlscale.quant.quantize.plan import LayerwiseFormat
 from mlscale.quant.quantize.provenance import add_provenance, get_source_name
 from mlscale.quant.quantize.resources import (
     HALF_PRECISION_BYTES,
@@ -60,7 +61,7 @@ from mlscale.quant.quantize.resources import (
     count_unquantized_bytes,
     make_room,
 )
-from mlscale.quant.quantize.results import ExportSize, compute_stored_bytes, measure_output_bytes
+from mlscale.quant.quantize.results import compute_stored_bytes, measure_output_bytes
 from mlscale.quant.runtime.convert import round_unquantized_weights
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
 from mlscale.quant.runtime.standalone import load_generation_config
@@ -74,12 +75,15 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.plan import QuantizationJob, QuantizationPlan
-    from mlscale.quant.quantize.results import QuantizationSummary
+    from mlscale.quant.quantize.formats.base import (
+        QuantizationJob,
+        QuantizationPlan,
+        QuantizationSummary,
+    )
     from mlscale.quant.quantize.rows import VerificationTable
 
 
-class GgufFormat(ExportFormat):
+class GgufFormat(LayerwiseFormat):
     """A GGUF file whose linear layers have the scheme's type, encoded by the `gguf` package."""
 
     name = "gguf"

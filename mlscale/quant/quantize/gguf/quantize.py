@@ -11,6 +11,7 @@ from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.quant.analysis.output_error import KLDivergenceAccumulator
 from mlscale.quant.export_schemes import EXPORT_SCHEMES
 from mlscale.quant.quantize.allocation import SizeErrorFrontier
+from mlscale.quant.quantize.formats.base import QuantizationSummary
 from mlscale.quant.quantize.gguf.accounting import (
     describe_accounting,
     find_uncalibrated,
@@ -30,7 +31,6 @@ from mlscale.quant.quantize.gguf.selection import (
     select_uniform_types,
 )
 from mlscale.quant.quantize.gguf.weights import use_weights
-from mlscale.quant.quantize.results import QuantizationSummary
 from mlscale.quant.quantize.transforms import ReferenceOutput
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
 from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES

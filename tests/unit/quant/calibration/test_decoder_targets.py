@@ -71,7 +71,7 @@ def test_generated_targets_are_skipped_without_lm_head() -> None:
 
 def load_examples(path: Path, model: Any, tokenizer: Any, **more: Any) -> Any:
     checkpoint = SimpleNamespace(
-        model=model, tokenizer=tokenizer, folder=path, path=path, config=SIZES
+        module=None, model=model, tokenizer=tokenizer, folder=path, path=path, config=SIZES
     )
     return load_calibration_data(ProbeConfig(ckpt=path, **more), checkpoint)
 

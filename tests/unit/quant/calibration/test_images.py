@@ -35,7 +35,7 @@ def checkpoint(tmp_path: Path) -> Any:
         **PROCESSOR_SETTINGS,
     }
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(settings))
-    return SimpleNamespace(folder=tmp_path, path=tmp_path)
+    return SimpleNamespace(module=None, folder=tmp_path, path=tmp_path)
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def test_calibration_images_reject_missing_invalid_and_oversized_files(
 
 
 def test_calibration_images_require_valid_processor_config(tmp_path: Path) -> None:
-    bare = SimpleNamespace(folder=tmp_path, path=tmp_path / "model.safetensors")
+    bare = SimpleNamespace(module=None, folder=tmp_path, path=tmp_path / "model.safetensors")
     with pytest.raises(UserError, match="no preprocessor config") as caught:
         load_calibration_images(None, bare, 1)
     assert "preprocessor_config.json" in str(caught.value.hint)

@@ -192,7 +192,7 @@ def test_spread_applies_to_hub_datasets_and_sentence_pairs(load, tokenizer, tmp_
     assert_is_spread(load("hf:one/set", sampling="spread")[0])
     pairs = ({"sentence1": row["text"], "sentence2": "w0"} for row in rows)
     (tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, pairs)))
-    checkpoint = SimpleNamespace(tokenizer=tokenizer, model=nn.Identity(), config={})
+    checkpoint = SimpleNamespace(module=None, tokenizer=tokenizer, model=nn.Identity(), config={})
     data = load_sentence_pairs(
         str(tmp_path / "a.jsonl"), checkpoint, 64, 20, DETECTED_COLUMNS, is_spread=True
     )

@@ -168,7 +168,8 @@ def test_recommendation_states_its_scope_and_its_verdict():
     def describe(plain, recommended, smoothquant):
         errors = {"w8a8": plain, "recommended": recommended, "smoothquant": smoothquant}
         models = {name: {"error": error} for name, error in errors.items()}
-        result.tables["recommendation"].update(models=models, keep=["0"], acceptable_error=1)
+        verdict = {"status": "good enough" if plain < 1 else "not good enough", "reason": None}
+        result.tables["recommendation"].update(models=models, keep=["0"], verdict=verdict)
         return describe_recommendation(result.tables, result.protocol)
 
     facts = describe(0.5, 0.4, 0.1)

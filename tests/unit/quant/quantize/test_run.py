@@ -313,7 +313,7 @@ def test_select_export_format_uses_mlscale_if_transformers_splits_weights(tmp_pa
     config = QuantizeConfig(ckpt=tmp_path, sequences=1, check_sequences=1)
     run = Run("quant.quantize", config)
     assert quantize.run(config, run).protocol["format"] == "mlscale"
-    assert "cannot load a quantized Dinov2Model" in run.notes[-1]
+    assert "cannot load a quantized Dinov2Model" in "".join(run.notes)
 
 
 def test_notes_give_the_sequences_of_each_stage(run_quantize):

@@ -1,0 +1,209 @@
+"""Compare a quantized model's error with how much its outputs differ between examples.
+
+An error can be tiny relative to the outputs' magnitude and still destroy a model. A regressor that
+predicts 288 +- 3 kelvin has an SQNR of 40 dB even if it returns the mean for every input.
+
+Shape letters: B examples; N positions; R rows of all examples; V classes or features.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import torch
+
+from mlscale.quant.equivalence import MASKED_LOGIT_MAGNITUDE
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from mlscale.quant.analysis.forward import ForwardOutput
+
+MAX_PREDICTION_WIDTH = 64
+"""Wider outputs that are not a distribution are read as embeddings, and narrower as predictions."""
+MIN_RELATIVE_STD = 1e-3
+"""Outputs hardly vary if their standard deviation is below this fraction of their magnitude."""
+MIN_PROBABILITY_STD = 0.01
+"""The same for outputs within [0, 1], such as those of a saturated sigmoid."""
+DISTRIBUTION_TOLERANCE = 1e-3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutputVariation:
+    """The quantization error in terms of what a model's user relies on.
+
+    Args:
+        num_examples: Size of the outputs' first dimension, summed over the batches.
+        num_rows: Number of positions in all examples.
+        width: Number of values per position.
+        error: RMSE divided by the standard deviation between examples; None if that is zero. For a
+            regressor with several outputs, the largest of their ratios.
+        num_decisions: Number of top classes, or of thresholded scores. An embedding has none.
+        num_changed: Number of decisions that quantization changes.
+        is_distribution: Whether the outputs are logits, log-probabilities or probabilities.
+        is_embedding: Whether they are wide, and neither a distribution nor declared as scores.
+        hardly_varies: Whether all examples get the same class, or nearly the same values.
+    """
+
+    num_examples: int
+    num_rows: int
+    width: int
+    error: float | None
+    num_decisions: int
+    num_changed: int
+    is_distribution: bool
+    is_embedding: bool
+    hardly_varies: bool
+
+
+class _Moments:
+    """Running sums of reference values and of squared errors over the first dimension."""
+
+    def __init__(self, origin: Tensor) -> None:
+        self.count = 0
+        self._origin = origin.clone()  # subtracting it avoids cancellation under a large mean
+        self._sums = torch.zeros_like(origin)
+        self._squares = torch.zeros_like(origin)
+        self._errors = torch.zeros_like(origin)
+
+    def add(self, reference: Tensor, squared_errors: Tensor) -> None:
+        shifted = reference - self._origin
+        self.count += len(reference)
+        self._sums += shifted.sum(dim=0)
+        self._squares += shifted.square_().sum(dim=0)
+        self._errors += squared_errors.sum(dim=0)
+
+    def sum_by_feature(self) -> Tensor:
+        """Return the sums (3, V) of squared deviations, of squared errors and of ones.
+
+        The latter two are scaled to the degrees of freedom of the first.
+        """
+        deviations = (self._squares - self._sums.square() / self.count).clamp_min(0)
+        errors = self._errors * (self.count - 1) / self.count
+        parts = torch.stack([deviations, errors, torch.full_like(errors, self.count - 1)])
+        return parts.reshape(3, -1, parts.shape[-1]).sum(dim=1)
+
+
+class VariationAccumulator:
+    """Accumulates an `OutputVariation` for any output other than vocabulary logits."""
+
+    def __init__(self) -> None:
+        self._by_shape: dict[torch.Size, _Moments] = {}
+        self._by_width: dict[int, _Moments] = {}
+        self._are_scores = False
+        self._are_logits = False
+        self._are_probabilities = False
+        self._low = math.inf
+        self._high = -math.inf
+        self._energy = 0.0
+        self._num_values = 0
+        self._rectified: set[int] = set()
+        self._classes: set[int] = set()
+        self._num_changed_classes = 0
+        self._num_crossings = {0.0: 0, 0.5: 0}
+
+    def add(self, reference: ForwardOutput, quantized: ForwardOutput) -> None:
+        """Accumulate the unquantized and quantized outputs of one batch."""
+        p, q = (output.values.detach().cpu().double() for output in (reference, quantized))
+        if not self._by_shape:
+            self._are_scores = reference.kind == "scores"
+            self._are_logits = reference.kind == "classes" or _is_distribution(p.exp())
+            self._are_probabilities = not self._are_logits and _is_distribution(p)
+        self._add_decisions(p.flatten(0, -2), q.flatten(0, -2))
+        if self._are_logits:
+            p, q = _center_logits(p, q)
+        squared_errors = (q - p).square_()
+        if p.shape[1:] not in self._by_shape:
+            self._by_shape[p.shape[1:]] = _Moments(p[0])
+        self._by_shape[p.shape[1:]].add(p, squared_errors)
+        p_RV = p.flatten(0, -2)
+        if p.shape[-1] not in self._by_width:
+            self._by_width[p.shape[-1]] = _Moments(p_RV[0])
+        self._by_width[p.shape[-1]].add(p_RV, squared_errors.flatten(0, -2))
+        self._low = min(self._low, float(p.min()))
+        self._high = max(self._high, float(p.max()))
+        self._energy += float(p.square().sum())
+        self._num_values += p.numel()
+
+    def _add_decisions(self, p_RV: Tensor, q_RV: Tensor) -> None:
+        classes_R = p_RV.argmax(dim=1)
+        self._classes.update(classes_R.tolist())
+        self._num_changed_classes += int((classes_R != q_RV.argmax(dim=1)).sum())
+        for threshold in self._num_crossings:
+            self._num_crossings[threshold] += int(((p_RV > threshold) != (q_RV > threshold)).sum())
+        self._rectified.update((p_RV == 0).any(dim=0).nonzero().flatten().tolist())
+
+    def summarize(self) -> OutputVariation | None:
+        """Return the statistics of all batches, or None if there was none."""
+        if not self._by_shape:
+            return None
+        num_examples = sum(moments.count for moments in self._by_shape.values())
+        num_rows = sum(moments.count for moments in self._by_width.values())
+        # Sequences of different lengths cannot be compared by position, so positions are pooled.
+        are_shapes_shared = 2 * len(self._by_shape) <= num_examples
+        groups = self._by_shape.values() if are_shapes_shared else self._by_width.values()
+        sums = [moments.sum_by_feature() for moments in groups]
+        deviation, error, count = torch.cat(sums, dim=1).sum(dim=1).tolist()
+
+        is_distribution = self._are_logits or self._are_probabilities
+        is_narrow = max(self._by_width) <= MAX_PREDICTION_WIDTH
+        is_embedding = not (is_distribution or is_narrow or self._are_scores)
+        is_unit_range = not self._are_logits and 0 <= self._low <= self._high <= 1
+        ratio = error / deviation if deviation > 0 else None
+        has_separate_scales = not (is_distribution or is_embedding or is_unit_range)
+        if ratio is not None and has_separate_scales and len(self._by_width) == 1:
+            ratio = max(ratio, self._find_worst_ratio(torch.stack(sums).sum(dim=0)))
+
+        std = math.sqrt(deviation / max(count, 1))
+        hardly_varies = std <= MIN_RELATIVE_STD * math.sqrt(self._energy / self._num_values)
+        if is_distribution:
+            hardly_varies |= len(self._classes) == 1
+        elif is_unit_range and not is_embedding:
+            hardly_varies |= std < MIN_PROBABILITY_STD
+
+        # Without a declared type, a few outputs may be class scores or independent logits.
+        decisions = [(0, 0)]
+        if is_distribution or not (is_embedding or self._are_scores):
+            decisions.append((self._num_changed_classes, num_rows))
+        if not (is_distribution or is_embedding):
+            decisions.append((self._num_crossings[0.5 if is_unit_range else 0.0], self._num_values))
+        num_changed, num_decisions = max(reversed(decisions), key=lambda x: x[0] / max(x[1], 1))
+        return OutputVariation(
+            num_examples=num_examples,
+            num_rows=num_rows,
+            width=max(self._by_width),
+            error=None if ratio is None else math.sqrt(ratio),
+            num_decisions=num_decisions,
+            num_changed=num_changed,
+            is_distribution=is_distribution,
+            is_embedding=is_embedding,
+            hardly_varies=hardly_varies,
+        )
+
+    def _find_worst_ratio(self, sums_3V: Tensor) -> float:
+        """Return the highest relative error of an output, so that a large one cannot hide it.
+
+        An output that reaches exactly 0 follows a ReLU, and may be almost never active.
+        """
+        deviations_V, errors_V, _ = sums_3V
+        is_judged_V = deviations_V > 0
+        is_judged_V[sorted(self._rectified)] = False
+        return max((errors_V / deviations_V)[is_judged_V].tolist(), default=0.0)
+
+
+def _is_distribution(values: Tensor) -> bool:
+    if values.shape[-1] == 1 or not (values >= 0).all():
+        return False
+    return bool(((values.sum(dim=-1) - 1).abs() <= DISTRIBUTION_TOLERANCE).all())
+
+
+def _center_logits(reference: Tensor, quantized: Tensor) -> tuple[Tensor, Tensor]:
+    """Remove the offset that a softmax ignores, and zero the logits of masked classes."""
+    is_masked = reference <= -MASKED_LOGIT_MAGNITUDE
+    centered = []
+    for logits in (reference, quantized):
+        mean = logits.masked_fill(is_masked, math.nan).nanmean(dim=-1, keepdim=True)
+        centered.append((logits - mean).masked_fill_(is_masked, 0))
+    return centered[0], centered[1]

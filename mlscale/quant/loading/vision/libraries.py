@@ -1,0 +1,155 @@
+"""Build an architecture and its preprocessing with torchvision or timm. Nothing is downloaded."""
+
+from __future__ import annotations
+
+import importlib
+import re
+import warnings
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, cast
+
+from torch import Tensor, nn
+
+from mlscale.core.errors import UserError, make_unknown_name_error, summarize_error
+from mlscale.core.system.shell import format_install_command
+from mlscale.quant.formatting import sanitize_for_display
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+ARCHITECTURE_PATTERN = re.compile(r"(torchvision|timm)/([\w.-]+)")
+AMBIGUOUS_TORCHVISION_MODELS = ("googlenet", "inception_v3")
+"""Their auxiliary heads and input normalization depend on how the user's code built them."""
+TIMM_DATA_KEYS = ("input_size", "interpolation", "mean", "std", "crop_pct", "crop_mode")
+
+
+class MissingLibraryError(UserError):
+    """torchvision or timm is not installed, or does not import."""
+
+
+@dataclass(frozen=True, slots=True)
+class VisionArchitecture:
+    """What is needed to build a module. An export stores it.
+
+    Args:
+        name: "torchvision/NAME" or "timm/NAME". A timm name may end in the tag of its weights.
+        num_classes: Number of outputs of the head; 0 without a head.
+        head_layer: Name of the head's linear layer, if the user's code has moved it.
+        has_bias: Whether that layer has a bias.
+    """
+
+    name: str
+    num_classes: int = 1000
+    head_layer: str = ""
+    has_bias: bool = True
+
+
+def import_library(name: str) -> Any:
+    """Import the library of "torchvision/NAME" or "timm/NAME".
+
+    Raises:
+        MissingLibraryError: The import fails.
+    """
+    library = name.partition("/")[0]
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            return importlib.import_module(library)
+    except Exception as error:  # noqa: BLE001 - torchvision for another torch raises RuntimeError
+        if isinstance(error, ModuleNotFoundError) and error.name in ("timm", "torchvision"):
+            raise MissingLibraryError(
+                f"{error.name} is not installed", f"run `{format_install_command('vision')}`"
+            ) from None
+        raise MissingLibraryError(
+            f"{library} does not import ({sanitize_for_display(summarize_error(error), 100)})",
+            "install torch and torchvision together, from the same package index",
+        ) from None
+
+
+def create_model(name: str, num_classes: int = 1000) -> nn.Module:
+    """Build an architecture with random weights.
+
+    Raises:
+        UserError: The library is missing, or has no such classifier.
+    """
+    if not (match := ARCHITECTURE_PATTERN.fullmatch(name)):
+        raise UserError(f"{sanitize_for_display(name)} is not torchvision/NAME or timm/NAME")
+    create = _create_timm_model if match[1] == "timm" else _create_torchvision_model
+    return create(import_library(name), match[2], num_classes)
+
+
+def _create_timm_model(timm: Any, name: str, num_classes: int) -> nn.Module:
+    has_tag = "." in name
+    if not (name in timm.list_pretrained() if has_tag else timm.is_model(name)):
+        names = timm.list_pretrained() if has_tag else timm.list_models()
+        listing = "timm.list_models() returns the names"
+        raise make_unknown_name_error("timm model", name, names, listing=listing)
+    return cast("nn.Module", timm.create_model(name, num_classes=num_classes))
+
+
+def _create_torchvision_model(torchvision: Any, name: str, num_classes: int) -> nn.Module:
+    names = torchvision.models.list_models(torchvision.models)
+    if name not in names:
+        listing = "torchvision.models.list_models() returns the names"
+        raise make_unknown_name_error("torchvision classifier", name, names, listing=listing)
+    if name in AMBIGUOUS_TORCHVISION_MODELS:
+        raise UserError(
+            f"the weights of torchvision/{name} do not reveal its transform_input option",
+            "build the module with --model-factory FILE.py:FUNCTION",
+        )
+    return cast("nn.Module", torchvision.models.get_model(name, num_classes=num_classes))
+
+
+def find_head(model: nn.Module) -> tuple[str, str]:
+    """Return the module that transfer learning replaces, and the name of the last layer in it."""
+    modules = dict(model.named_modules())
+    layer = [name for name, item in modules.items() if isinstance(item, nn.Linear | nn.Conv2d)][-1]
+    head = layer
+    while parent := head.rpartition(".")[0]:
+        has_same_tensors = len(modules[parent].state_dict()) == len(modules[layer].state_dict())
+        # The heads of timm also pool the features, so only their last layer can be replaced.
+        if not has_same_tensors or not isinstance(modules[parent], nn.Sequential):
+            break
+        head = parent
+    return head, layer
+
+
+def build_model(architecture: VisionArchitecture) -> nn.Module:
+    """Build an architecture with random weights and the user's head, in evaluation mode."""
+    model = create_model(architecture.name, max(1, architecture.num_classes))
+    head, layer = find_head(model)
+    if not architecture.num_classes:
+        model.set_submodule(layer, nn.Identity())
+    elif architecture.head_layer:
+        num_features = model.get_parameter(f"{layer}.weight").shape[1]
+        module: nn.Module = nn.Linear(num_features, architecture.num_classes, architecture.has_bias)
+        for part in reversed(architecture.head_layer.removeprefix(head).split(".")[1:]):
+            module = nn.Sequential(OrderedDict({part: module}))
+        model.set_submodule(head, module)
+    return model.eval()
+
+
+def create_transform(
+    name: str, model: Any, overrides: Mapping[str, Any]
+) -> tuple[Callable[[Any], Tensor], str]:
+    """Return the library's evaluation transform for Pillow images, and a description of it.
+
+    Args:
+        name: The architecture.
+        model: An instance of it.
+        overrides: The `pretrained_cfg` of a timm model's own `config.json`.
+    """
+    library = import_library(name)
+    if name.startswith("timm/"):
+        stated = {key: overrides[key] for key in TIMM_DATA_KEYS if key in overrides}
+        config = library.data.resolve_data_config(pretrained_cfg=model.pretrained_cfg | stated)
+        transform = library.data.create_transform(**config)
+        size = config["input_size"][-1]
+        resized, mean, std = int(size / config["crop_pct"]), config["mean"], config["std"]
+    else:
+        transform = library.models.get_model_weights(name.partition("/")[2]).DEFAULT.transforms()
+        size, resized = transform.crop_size[0], transform.resize_size[0]
+        mean, std = transform.mean, transform.std
+    mean_text, std_text = (", ".join(f"{x:.3g}" for x in values) for values in (mean, std))
+    return transform, f"resize to {resized}, crop {size}, mean ({mean_text}), std ({std_text})"

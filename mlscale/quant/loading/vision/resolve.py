@@ -1,0 +1,216 @@
+"""Give a checkpoint the torchvision or timm model that its tensors belong to."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from mlscale.core.errors import UserError
+from mlscale.core.streaming.tensor import materialize
+from mlscale.quant.formatting import format_name_list
+from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, ModuleSource
+from mlscale.quant.loading.configs import read_adjacent_settings
+from mlscale.quant.loading.tensor_names import describe_shape_mismatch, find_wrapper_prefix
+from mlscale.quant.loading.vision.catalog import find_catalog_match
+from mlscale.quant.loading.vision.libraries import (
+    ARCHITECTURE_PATTERN,
+    MissingLibraryError,
+    VisionArchitecture,
+    build_model,
+    create_model,
+    create_transform,
+    find_head,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from torch import Tensor, nn
+
+    from mlscale.quant.loading.contents import CheckpointContents
+
+FACTORY_HINT = "build the module with --model-factory FILE.py:FUNCTION"
+
+
+class ArchitectureMismatchError(UserError):
+    """A checkpoint has other tensors than an architecture, or a head that cannot be inferred."""
+
+
+def is_vision_architecture(name: str) -> bool:
+    """Return whether a value of `--base-model` is "torchvision/NAME" or "timm/NAME"."""
+    return bool(ARCHITECTURE_PATTERN.fullmatch(name)) and not Path(name).exists()
+
+
+def build_named_architecture(contents: CheckpointContents, name: str) -> Checkpoint:
+    """Build the model of `--base-model`, or return only the weights if its library is missing.
+
+    Raises:
+        UserError: The library has no such model, or the weights do not fit it.
+    """
+    checkpoint = Checkpoint(
+        path=contents.path,
+        kind=contents.kind,
+        family=None,
+        model=None,
+        state=contents.tensors.weights,
+        config=None,
+        tokenizer=None,
+        why_no_model="",
+        weights_note=contents.weights_note,
+        notes=contents.notes,
+        dtype=contents.dtype,
+    )
+    try:
+        return _attach_model(checkpoint, contents, name, "given by --base-model")
+    except MissingLibraryError as error:
+        return _without_model(checkpoint, name, f"--base-model {name} cannot be built", error)
+
+
+def identify_vision_model(checkpoint: Checkpoint, contents: CheckpointContents) -> Checkpoint:
+    """Attach a model to a checkpoint without one, or say why its best match is not used."""
+    folder = contents.path if contents.path.is_dir() else contents.path.parent
+    settings = read_adjacent_settings(folder)
+    if "pretrained_cfg" in settings:  # a timm repository
+        name = f"timm/{settings.get('architecture')}"
+        if settings.get("model_args"):
+            reason = f"config.json changes {name} with model_args; {FACTORY_HINT}"
+            return replace(checkpoint, why_no_model=reason, likely_architecture=name)
+        try:
+            return _attach_model(checkpoint, contents, name, "named in config.json", settings)
+        except MissingLibraryError as error:
+            return _without_model(checkpoint, name, f"config.json names {name}", error)
+        except UserError as error:
+            checkpoint = checkpoint.with_notes(f"config.json is not used: {error.message}")
+
+    match = find_catalog_match({name: x.shape for name, x in contents.tensors.weights.items()})
+    if match is None:
+        return checkpoint
+    first = match.equivalent[0]
+    if match.is_ambiguous:
+        reason = (
+            f"the tensors fit {format_name_list(match.equivalent, 3)}, but also "
+            f"{format_name_list(match.variants, 4)}, with a different forward pass; name the "
+            f"right one, e.g. with --base-model {first}"
+        )
+        return replace(checkpoint, why_no_model=reason, likely_architecture=first)
+    errors: list[UserError] = []
+    for name in match.equivalent:  # only one of the two libraries may be installed
+        try:
+            built = _attach_model(checkpoint, contents, name, "matched by tensor names and shapes")
+        except UserError as error:
+            errors.append(error)
+            continue
+        if not match.variants:
+            return built
+        return built.with_notes(
+            f"assuming {name}; the tensors also fit {format_name_list(match.variants, 4)}, with "
+            "a different forward pass, which --base-model selects"
+        )
+    return _without_model(checkpoint, first, f"the tensors match {first}", errors[0])
+
+
+def _without_model(checkpoint: Checkpoint, name: str, finding: str, error: UserError) -> Checkpoint:
+    reason = f"{finding}, but {error.message}; {error.hint or FACTORY_HINT}"
+    return replace(checkpoint, why_no_model=reason, likely_architecture=name)
+
+
+def _attach_model(
+    checkpoint: Checkpoint,
+    contents: CheckpointContents,
+    name: str,
+    method: str,
+    settings: Mapping[str, Any] | None = None,
+) -> Checkpoint:
+    tensors = contents.tensors
+    stored = {**tensors.weights, **tensors.buffers, **tensors.integers}
+    with torch.random.fork_rng(devices=[]):
+        model = create_model(name)
+        prefix = find_wrapper_prefix(stored, model.state_dict())
+        state = {key.removeprefix(prefix): x for key, x in stored.items() if key.startswith(prefix)}
+        architecture = _infer_head(name, model, state)
+        unused = [key for key in stored if not key.startswith(prefix)]
+        if matrices := [key for key in unused if key.endswith("weight") and stored[key].dim() > 1]:
+            raise ArchitectureMismatchError(
+                f"it is part of a larger module, which also has {format_name_list(matrices, 2)}",
+                FACTORY_HINT,
+            )
+        if architecture != VisionArchitecture(name):
+            model = build_model(architecture)
+    _load_state(model.eval(), state, name)
+    transform, preprocessing = create_transform(
+        name, model, (settings or {}).get("pretrained_cfg") or {}
+    )
+
+    notes = [
+        *contents.notes,
+        f"images are preprocessed as for {name}: {preprocessing}; if the model was trained with "
+        f"other preprocessing, {FACTORY_HINT}",
+    ]
+    if architecture.head_layer:
+        notes.append(
+            f"assuming that the head applies only the linear layer {architecture.head_layer}"
+        )
+    if prefix:
+        ignored = f"; ignored {format_name_list(unused, 3)}" if unused else ""
+        notes.append(f"loaded the tensors under the prefix {format_name_list([prefix])}{ignored}")
+    return replace(
+        checkpoint,
+        family=name,
+        model=model,
+        state={key: x for key, x in model.state_dict().items() if x.is_floating_point()},
+        config=None,
+        why_no_model="",
+        notes=tuple(notes),
+        identification=ModelIdentification(base_model=name, base_model_method=method),
+        unused_tensors=tuple(unused),
+        module=ModuleSource(
+            build=functools.partial(build_model, architecture),
+            prefix=prefix,
+            architecture=architecture,
+            transform=transform,
+        ),
+    )
+
+
+def _infer_head(name: str, model: nn.Module, state: Mapping[str, Tensor]) -> VisionArchitecture:
+    """Describe a head of one layer or none. The activations between more layers are not stored."""
+    head, layer = find_head(model)
+    keys = {key for key in state if key.startswith(f"{head}.")}
+    if not keys:
+        return VisionArchitecture(name, num_classes=0)
+    owner = min(keys).rpartition(".")[0]
+    weight = state.get(f"{owner}.weight")
+    if weight is None or weight.dim() < 2 or not keys <= {f"{owner}.weight", f"{owner}.bias"}:
+        raise ArchitectureMismatchError(
+            f"its head {head} has several layers, whose activation functions are not stored",
+            FACTORY_HINT,
+        )
+    if keys == {key for key in model.state_dict() if key.startswith(f"{layer}.")}:
+        return VisionArchitecture(name, len(weight))
+    return VisionArchitecture(name, len(weight), owner, has_bias=f"{owner}.bias" in keys)
+
+
+def _load_state(model: nn.Module, state: Mapping[str, Tensor], name: str) -> None:
+    """Load all tensors. Only integer buffers, which old checkpoints lack, may be missing."""
+    expected = model.state_dict()  # Its version metadata is required by MNASNet.
+    missing = [key for key, x in expected.items() if key not in state and x.is_floating_point()]
+    unexpected = [key for key, x in state.items() if key not in expected and x.is_floating_point()]
+    problems = [
+        describe_shape_mismatch(key, state[key].shape, tensor.shape)
+        for key, tensor in expected.items()
+        if key in state and state[key].shape != tensor.shape
+    ]
+    for label, keys in (("unexpected keys", unexpected), ("missing keys", missing)):
+        if keys:
+            problems.insert(0, f"{label}: {format_name_list(keys, 3)}")
+    if problems:
+        raise ArchitectureMismatchError(
+            f"the checkpoint does not fit {name}: {problems[0]}",
+            f"name the model that it was trained from, or {FACTORY_HINT}",
+        )
+    expected.update({key: materialize(x) for key, x in state.items() if key in expected})
+    model.load_state_dict(expected)

@@ -1,0 +1,153 @@
+"""The mlscale format for a custom, torchvision or timm module, which has no Transformers config."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+import torch
+
+from mlscale.core.config import format_flag
+from mlscale.core.errors import UserError, WorkFailed
+from mlscale.quant.custom.forward import make_forward_binder
+from mlscale.quant.export_schemes import CALIBRATED_SCHEMES, W8A8
+from mlscale.quant.formatting import format_name_list
+from mlscale.quant.metrics.outputs import sqnr_db
+from mlscale.quant.quantize.consumers import ExportLoader
+from mlscale.quant.quantize.formats.base import ExportPlan, ExportSize, QuantizationPlan
+from mlscale.quant.quantize.formats.safetensors import MlscaleFormat
+from mlscale.quant.quantize.keep import resolve_kept_layers
+from mlscale.quant.quantize.module_plan import ModulePlan, WeightOnlyParameter
+from mlscale.quant.quantize.plan import apply_plan
+from mlscale.quant.quantize.resources import make_room
+from mlscale.quant.quantize.results import compute_stored_bytes, measure_output_bytes
+from mlscale.quant.runtime.convert import QuantizedLayerInfo
+from mlscale.quant.runtime.module_files import Int8Tensor, check_storable, save_module
+from mlscale.quant.runtime.restore import load_quantized
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from torch import nn
+
+    from mlscale.core.runs.run import Run
+    from mlscale.quant.calibration.examples import CalibrationData
+    from mlscale.quant.loading.checkpoint import Checkpoint
+    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.formats.base import QuantizationJob, QuantizationSummary
+    from mlscale.quant.quantize.layers import QuantizedLayers
+    from mlscale.quant.quantize.unfuse import FusedExperts
+
+TRANSFORMERS_ONLY_OPTIONS = ("target_mb", "target_bpw", "target_kl", "task")
+
+
+class ModuleFormat(MlscaleFormat):
+    """Stores every weight matrix of a module in int8, and is loaded into an instance of it."""
+
+    verification_hint = "exclude the layer with --keep"
+
+    def __init__(self, config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
+        super().__init__(config, checkpoint, run)
+        flags = [format_flag(name) for name in TRANSFORMERS_ONLY_OPTIONS if getattr(config, name)]
+        if config.format not in ("auto", self.name):
+            flags.append(f"--format {config.format}")
+        if flags:
+            raise UserError(
+                f"{flags[0]} requires a Transformers model, not {type(self.model).__name__}",
+                "remove it; --keep and --scheme select the precision of a module's layers",
+            )
+        check_storable(self.model)
+        assert checkpoint.module is not None  # noqa: S101 - it selects this format
+        self._source = checkpoint.module
+        self._weight_only: list[WeightOnlyParameter] = []
+        self._stored: dict[str, Int8Tensor] = {}
+
+    def prepare(self, examples: CalibrationData) -> dict[str, FusedExperts]:
+        """Determine the module's output. Any experts stay fused, and are stored as weights only."""
+        output = self.config.model_output
+        self.bind_forward = make_forward_binder(self.model, examples, output, self.run)
+        return {}
+
+    def quantize(self, job: QuantizationJob) -> QuantizationSummary:
+        """Quantize all layers except those of `--keep`."""
+        module_plan = ModulePlan(job.prober)
+        coverage = job.prober.coverage
+        kept = resolve_kept_layers(self.config.keep, module_plan.layer_names, coverage.routers)
+        layers, self._weight_only = module_plan.select(kept)
+        if not layers and not self._weight_only:
+            raise UserError("no layer is left to quantize", "exclude fewer layers with --keep")
+        stored = {weight.name for weight in module_plan.weight_only}
+        if others := [weight.name for weight in coverage.excluded if weight.name not in stored]:
+            self.run.note(f"not quantized (not a layer's weight): {format_name_list(others, 2)}")
+
+        scheme = self.config.scheme
+        plan = QuantizationPlan(
+            layers=layers,
+            schemes={layer.name: scheme for layer in layers},
+            kept=kept,
+            skipped=(),
+            export=ExportPlan(self, scheme),
+            is_calibrated=scheme in CALIBRATED_SCHEMES,
+            rtn_baseline=None,
+        )
+        make_room(self.run, job.block_bytes)
+        summary = apply_plan(plan, job)
+        names = [weight.name for weight in self._weight_only]
+        convolutions = [layer.name for layer in layers if layer.is_convolution]
+        return summary._replace(
+            schemes={**summary.schemes, **dict.fromkeys(names, W8A8.name)},
+            heads=(),
+            float_compute=[*convolutions, *names],
+        )
+
+    def quantize_layers(self, job: QuantizationJob, plan: QuantizationPlan) -> QuantizedLayers:
+        """Replace the planned layers, and round the weights of the others in place."""
+        self._stored = {weight.name: weight.quantize() for weight in self._weight_only}
+        records = [self._describe(weight) for weight in self._weight_only]
+        quantized = super().quantize_layers(job, plan)
+        with torch.no_grad():
+            for weight in self._weight_only:
+                weight.parameter.copy_(self._stored[weight.name].dequantize())
+        return dataclasses.replace(quantized, records=[*quantized.records, *records])
+
+    def _describe(self, weight: WeightOnlyParameter) -> QuantizedLayerInfo:
+        stored = self._stored[weight.name]
+        values = weight.parameter.detach().flatten(1)
+        return QuantizedLayerInfo(
+            name=weight.name,
+            features_in=values.shape[1],
+            features_out=values.shape[0],
+            is_transposed=False,
+            weight_sqnr_db=sqnr_db(values, stored.dequantize().flatten(1)),
+            num_bytes=stored.codes.nbytes + stored.scale.nbytes,
+            num_bytes_before=values.nbytes,
+        )
+
+    def write(self, directory: Path, summary: QuantizationSummary) -> None:
+        """Write the weights, the metadata and the script that loads them without mlscale."""
+        architecture = self._source.architecture
+        metadata = self.describe(summary) | {
+            "prefix": self._source.prefix,
+            "architecture": architecture and dataclasses.asdict(architecture),
+        }
+        shard_bytes = int(1e9 * self.config.shard_gb)
+        save_module(directory, self.model, self._stored, metadata, shard_bytes=shard_bytes)
+
+    def get_loaders(self) -> list[ExportLoader]:
+        """Return `load_quantized`, with a new instance of the module."""
+
+        def load(directory: Path) -> nn.Module:
+            instance = self._source.build()
+            if instance is self.model:
+                raise WorkFailed("the module can neither be copied nor built a second time")
+            load_quantized(directory, instance)
+            return instance
+
+        return [ExportLoader("load_quantized", load)]
+
+    def measure(self, summary: QuantizationSummary, num_weights: int) -> ExportSize:
+        """Return the sizes, in which the weights that compute in floating point count as int8."""
+        saved_bytes = sum(weight.saved_bytes for weight in self._weight_only)
+        num_bytes = compute_stored_bytes(self.model) - saved_bytes
+        num_output_bytes = measure_output_bytes(self.run, ".safetensors") or num_bytes
+        return ExportSize(num_bytes, num_output_bytes, 8 * num_bytes / num_weights)

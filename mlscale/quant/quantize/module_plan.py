@@ -1,0 +1,162 @@
+"""Which weights of a custom module become int8 layers, and which are only stored in int8.
+
+The probe measures its recommendation with the same plan, so it reports the export's own error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import torch
+from torch import nn
+
+from mlscale.quant.quantize.replacement import find_irreplaceable_layers
+from mlscale.quant.quantize.transforms import ReferenceOutput
+from mlscale.quant.runtime.convert import (
+    find_modules_sharing_weight,
+    get_half_precision_params,
+    to_half_precision,
+)
+from mlscale.quant.runtime.convolution import QuantizedConv
+from mlscale.quant.runtime.layers import Int8Linear
+from mlscale.quant.runtime.module_files import Int8Tensor
+from mlscale.quant.runtime.standalone import replace_modules
+from mlscale.quant.schemes.quantizers import quantize_rows
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.linears import LinearRef
+
+WEIGHT_ONLY_CLASSES = (
+    nn.Conv1d,
+    nn.Conv2d,
+    nn.Conv3d,
+    nn.ConvTranspose1d,
+    nn.ConvTranspose2d,
+    nn.ConvTranspose3d,
+    nn.Embedding,
+    nn.EmbeddingBag,
+    nn.Linear,
+)
+"""Modules whose `weight` is stored in int8 even if the probe has no statistics for them."""
+
+
+@dataclass(frozen=True, slots=True)
+class WeightOnlyParameter:
+    """A parameter that is stored in int8, and computes in floating point.
+
+    Args:
+        name: Name in the state dict.
+        parameter: The parameter.
+        layers: The names by which `--keep` selects it, e.g. those of q, k and v in one matrix.
+        num_row_dims: Number of leading dimensions that have their own scales.
+    """
+
+    name: str
+    parameter: nn.Parameter
+    layers: tuple[str, ...]
+    num_row_dims: int = 1
+
+    def quantize(self) -> Int8Tensor:
+        """Round the parameter's current values to nearest."""
+        shape = self.parameter.shape
+        rows = shape[: self.num_row_dims]
+        quantized = quantize_rows(self.parameter.detach().reshape(rows.numel(), -1))
+        ones = [1] * (len(shape) - len(rows))
+        return Int8Tensor(quantized.codes.view(shape), quantized.scale.view(*rows, *ones))
+
+    @property
+    def saved_bytes(self) -> int:
+        """The size in 16 bits minus the size in int8."""
+        return self.parameter.numel() - 4 * self.parameter.shape[: self.num_row_dims].numel()
+
+
+class ModulePlan:
+    """The two kinds of int8 weights of an unquantized module.
+
+    Args:
+        prober: Holds the module and its examples.
+
+    Attributes:
+        replaceable: The layers that an integer layer can replace.
+        weight_only: The other layers' weights, such as those of LSTMs and embeddings.
+    """
+
+    def __init__(self, prober: Prober) -> None:
+        self._model = prober.model
+        skipped = find_irreplaceable_layers(prober, ReferenceOutput(prober))
+        # A layer that is the whole model has no parent in which it could be replaced.
+        irreplaceable = {"", *(layer.name for layer in skipped)}
+        linears = prober.coverage.linears
+        self.replaceable = [linear for linear in linears if linear.name not in irreplaceable]
+
+        layers: dict[int, list[str]] = {}
+        stacked: set[int] = set()
+        for linear in linears:
+            key = id(getattr(linear.module, linear.parameter))
+            if linear.name in irreplaceable:
+                layers.setdefault(key, []).append(linear.name)
+            if linear.kind == "expert":
+                stacked.add(key)
+        for weight in prober.coverage.excluded:
+            owner, _, attribute = weight.name.rpartition(".")
+            module = self._model.get_submodule(owner)
+            is_known = isinstance(module, WEIGHT_ONLY_CLASSES) and attribute == "weight"
+            if is_known and weight.reason != "router":
+                layers[id(module.weight)] = [owner]
+        for head in prober.coverage.heads:  # it may be tied to an embedding
+            names = layers.get(id(self._model.get_submodule(head).weight))
+            if names is not None and head not in names:
+                names.append(head)
+        self.weight_only = [
+            WeightOnlyParameter(name, param, tuple(layers[key]), 2 if key in stacked else 1)
+            for name, param in self._model.named_parameters()
+            if (key := id(param)) in layers
+        ]
+
+    @property
+    def layer_names(self) -> list[str]:
+        """The names that `--keep` accepts."""
+        names = (name for weight in self.weight_only for name in weight.layers)
+        return [*(linear.name for linear in self.replaceable), *names]
+
+    def select(self, kept: Collection[str]) -> tuple[list[LinearRef], list[WeightOnlyParameter]]:
+        """Return what is quantized if some layers stay in 16 bits."""
+        return (
+            [linear for linear in self.replaceable if linear.name not in kept],
+            [weight for weight in self.weight_only if set(weight.layers).isdisjoint(kept)],
+        )
+
+    @contextlib.contextmanager
+    def simulate(self, kept: Collection[str]) -> Iterator[None]:
+        """Turn the module into its w8a8 export within this context."""
+        linears, weight_only = self.select(kept)
+        replacements: dict[nn.Module, nn.Module] = {}
+        with torch.no_grad():
+            for linear in linears:
+                for _, module in find_modules_sharing_weight(self._model, linear):
+                    bias = getattr(module, "bias", None)
+                    layer = Int8Linear.from_float(
+                        linear.weight.contiguous(), None if bias is None else bias.detach()
+                    )
+                    is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
+                    replacements[module] = (
+                        QuantizedConv.from_conv(module, layer) if is_convolution else layer
+                    )
+        originals: dict[nn.Parameter, torch.Tensor] = {}
+        replace_modules(self._model, replacements)
+        try:
+            rounded = {weight.parameter: weight.quantize().dequantize() for weight in weight_only}
+            for param in get_half_precision_params(self._model):
+                originals[param] = param.data
+                is_int8 = param in rounded
+                param.data = rounded[param] if is_int8 else to_half_precision(param.data).float()
+            yield
+        finally:
+            for param, values in originals.items():
+                param.data = values
+            replace_modules(self._model, {new: old for old, new in replacements.items()})

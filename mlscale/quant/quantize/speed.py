@@ -1,0 +1,46 @@
+"""Measure the latency of a forward pass for `--measure-speed`."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from typing import TYPE_CHECKING
+
+import torch
+
+from mlscale.core.runs.results import Metric
+
+if TYPE_CHECKING:
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.calibration.examples import CalibrationBatch
+    from mlscale.quant.quantize.rows import LatencyRow, SpeedTable
+
+MIN_REPEATS = 5
+MAX_REPEATS = 200
+MIN_DURATION_S = 1.0
+
+
+@torch.inference_mode()
+def measure_latency(prober: Prober, batch: CalibrationBatch) -> LatencyRow:
+    """Time the model in its current state on one batch. The first call, which packs, is omitted."""
+    prober.forward(batch.inputs)
+    times_ms: list[float] = []
+    deadline = time.perf_counter() + MIN_DURATION_S
+    while len(times_ms) < (MAX_REPEATS if time.perf_counter() < deadline else MIN_REPEATS):
+        start = time.perf_counter()
+        float(prober.forward(batch.inputs).values.flatten()[0])  # this waits for a GPU
+        times_ms.append(1000 * (time.perf_counter() - start))
+    low, median, high = statistics.quantiles(times_ms, n=4, method="inclusive")
+    return {"median_ms": median, "quartiles_ms": (low, high), "repeats": len(times_ms)}
+
+
+def build_speed_metrics(table: SpeedTable) -> dict[str, Metric]:
+    """Convert the `speed` table to result metrics."""
+    before, after = table["original"], table["quantized"]
+    return {
+        "latency_ms_before": Metric(before["median_ms"], "ms", before["repeats"]),
+        "latency_ms": Metric(after["median_ms"], "ms", after["repeats"]),
+        "latency_ratio": Metric(
+            after["median_ms"] / before["median_ms"], "fraction of the original latency", 1
+        ),
+    }

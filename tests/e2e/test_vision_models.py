@@ -1,0 +1,152 @@
+"""Bare state dicts of torchvision and timm models, against those libraries.
+
+`.ci/release vision` runs this file, in an environment in which torchvision imports.
+"""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+import torch
+from PIL import Image
+from torch import nn
+
+from mlscale.cli.main import run_command
+from mlscale.core.errors import UserError
+from mlscale.core.runs.run import Run
+from mlscale.quant import load_quantized
+from mlscale.quant.calibration.images import crop_sample_photographs
+from mlscale.quant.loading.load import read_checkpoint
+from mlscale.quant.probe.config import ProbeConfig
+
+torchvision = pytest.importorskip("torchvision")
+timm = pytest.importorskip("timm")
+pytestmark = pytest.mark.nightly
+
+TORCHVISION_HEADS = {
+    "resnet18": "fc",
+    "resnet50": "fc",
+    "resnext50_32x4d": "fc",
+    "densenet121": "classifier",
+    "mobilenet_v2": "classifier.1",
+    "mobilenet_v3_small": "classifier.3",
+    "efficientnet_b0": "classifier.1",
+    "efficientnet_v2_s": "classifier.1",
+    "convnext_tiny": "classifier.2",
+    "regnet_y_400mf": "fc",
+    "shufflenet_v2_x0_5": "fc",
+    "mnasnet0_5": "classifier.1",
+    "swin_t": "head",
+    "vit_b_32": "heads.head",
+    "alexnet": "classifier.6",
+}
+TIMM_MODELS = [
+    "resnet34", "resnetblur18", "resnet26d", "seresnext26d_32x4d", "resnetv2_50", "densenet121",
+    "efficientnet_b0", "tf_efficientnet_b0", "mobilenetv2_100", "mobilenetv3_small_100",
+    "convnext_atto", "convnextv2_atto", "regnetx_002", "vit_tiny_patch16_224",
+    "deit_tiny_patch16_224", "swin_tiny_patch4_window7_224",
+]  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def work_dir(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def make_model(name):
+    """Build a model with seven classes as the library's tutorial does, with nonzero tensors."""
+    library, _, short_name = name.partition("/")
+    if library == "timm":
+        model = timm.create_model(short_name, num_classes=7)
+    else:
+        model, head = torchvision.models.get_model(short_name), TORCHVISION_HEADS[short_name]
+        model.set_submodule(head, nn.Linear(model.get_submodule(head).in_features, 7))
+    for param in model.parameters():
+        if param.dim() == 1:
+            param.data += 0.3 * torch.rand_like(param)
+    return model.eval()
+
+
+def load(**options):
+    config = ProbeConfig(ckpt=Path("model.pt"), **options)
+    return read_checkpoint(config, Run("quant.probe", config))
+
+
+@torch.no_grad()
+def assert_same_outputs(actual, expected):
+    x = torch.randn(1, 3, 224, 224)
+    torch.testing.assert_close(actual(x), expected(x), rtol=1e-5, atol=0)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [*(f"torchvision/{x}" for x in TORCHVISION_HEADS), *(f"timm/{x}" for x in TIMM_MODELS)],
+)
+def test_state_dict_is_identified_or_its_ambiguity_is_named(name):
+    model = make_model(name)
+    torch.save(model.state_dict(), "model.pt")
+    checkpoint = load()
+    assumptions = [note for note in checkpoint.notes if "the tensors also fit" in note]
+    if checkpoint.model is None or name in "".join(assumptions).partition("also fit")[2]:
+        assert name in "".join([checkpoint.why_no_model, *assumptions])
+        checkpoint = load(like=name)
+    assert_same_outputs(checkpoint.model, model)
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        lambda: nn.Sequential(nn.Dropout(), nn.Linear(1280, 3)),
+        lambda: nn.Linear(1280, 3, bias=False),
+        nn.Identity,
+    ],
+)
+def test_replaced_head_in_a_lightning_checkpoint_is_rebuilt(head):
+    model = make_model("torchvision/mobilenet_v2")
+    model.classifier = head()
+    state = {f"net.{name}": tensor for name, tensor in model.state_dict().items()}
+    torch.save({"epoch": 1, "state_dict": state | {"loss.weight": torch.ones(3)}}, "model.pt")
+    checkpoint = load()
+    assert_same_outputs(checkpoint.model, model.eval())
+    assert checkpoint.model.state_dict().keys() == model.state_dict().keys()
+
+
+def test_head_with_hidden_layers_and_wrong_base_model_are_not_guessed():
+    model = make_model("torchvision/resnet18")
+    model.fc = nn.Sequential(nn.Linear(512, 8), nn.Tanh(), nn.Linear(8, 2))
+    torch.save(model.state_dict(), "model.pt")
+    assert "activation functions are not stored" in load().why_no_model
+    torch.save(make_model("torchvision/resnet18").state_dict(), "model.pt")
+    with pytest.raises(UserError, match="does not fit timm/resnet34: missing keys"):
+        load(like="timm/resnet34")
+
+
+def run(command, out):
+    assert run_command([*shlex.split(command)[1:], "--out", out]) == 0
+    return json.loads(Path(out, "result.json").read_bytes())
+
+
+@pytest.mark.parametrize("name", ["pretrained", "torchvision/swin_t", "torchvision/mnasnet0_5"])
+def test_printed_command_writes_a_model_with_the_probed_error(name):
+    torch.manual_seed(0)
+    model = make_model("timm/resnet18" if name == "pretrained" else name)
+    if name == "pretrained":
+        model = timm.create_model("resnet18.a1_in1k", pretrained=True).eval()
+    torch.save(model.state_dict(), "model.pt")
+    Path("images").mkdir()
+    for index, image in enumerate(crop_sample_photographs(5)):
+        Image.fromarray(image).save(f"images/{index}.png")
+    probe = run("mlscale quant probe --ckpt model.pt --images images --num-sequences 5", "probe")
+    expected = probe["tables"]["recommendation"]["models"]["recommended"]
+    result = run(probe["protocol"]["quantize_command"], "int8")
+    assert result["metrics"]["bytes"]["value"] == expected["bytes"]
+    assert result["metrics"]["size_ratio"]["value"] < 0.33
+
+    transform = load().module.transform
+    x = torch.stack([transform(Image.open(f"images/{index}.png")) for index in (3, 4)])
+    with torch.no_grad():
+        p = model(x).log_softmax(1)
+        for reloaded in (load_quantized("int8"), load_quantized("int8", model)):
+            kl = (p.exp() * (p - reloaded(x).log_softmax(1))).sum(1).mean()
+            assert float(kl) == pytest.approx(expected["error"], rel=0.1, abs=1e-6)

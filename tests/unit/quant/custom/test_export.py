@@ -1,0 +1,216 @@
+"""From `quant probe --model-factory` through its printed command to a reloaded int8 module."""
+
+import json
+import runpy
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from mlscale.cli.main import run_command
+from mlscale.core.errors import UserError
+from mlscale.quant import load_quantized
+
+SOURCE = """
+import torch
+from torch import nn
+
+
+class Recurrent(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding = nn.Embedding(300, 64, padding_idx=0)
+        self.lstm = nn.LSTM(64, 64, batch_first=True, bidirectional=True)
+        self.fc = nn.Linear(128, 3)
+
+    def forward(self, ids):
+        hidden = self.lstm(self.embedding(ids))[1][0]
+        return 30 * self.fc(hidden.transpose(0, 1).flatten(1))
+
+
+class Tied(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embed = nn.Embedding(300, 64)
+        self.position = nn.Parameter(torch.randn(6, 64))
+        self.block = nn.TransformerEncoderLayer(64, 2, 128, batch_first=True)
+        self.lm_head = nn.Linear(64, 300, bias=False)
+        self.lm_head.weight = self.embed.weight
+
+    def forward(self, ids):
+        return self.lm_head(self.block(self.embed(ids) + self.position)) / 20
+
+
+def make_images(): return list(torch.randn(4, 10, 3, 6, 6))
+def make_ids(): return list(torch.randint(300, (4, 10, 6)))
+def make_rows(size=10): return list(torch.randn(4, size, 64))
+
+
+def convolutional():
+    return nn.Sequential(
+        nn.Conv2d(3, 64, 3, padding=1, padding_mode="reflect"), nn.BatchNorm2d(64), nn.ReLU(),
+        nn.Conv2d(64, 64, 3, groups=2), nn.utils.parametrizations.weight_norm(nn.Conv2d(64, 64, 3)),
+        nn.ConvTranspose2d(64, 16, 2), nn.Flatten(), nn.LazyLinear(5), nn.LogSoftmax(1),
+    ), make_images()
+
+
+def regressor(width=128):
+    return nn.Sequential(nn.Linear(64, width), nn.ReLU(), nn.Linear(width, 1)), make_rows()
+
+
+def recurrent(): return Recurrent(), make_ids()
+def tied(): return Tied(), make_ids()
+def single_rows(): return regressor()[0], make_rows(1)
+def linear(): return nn.Linear(64, 64), make_rows()
+
+SHARED = regressor()
+def global_module(): return SHARED
+"""
+MODULES = ["convolutional", "recurrent", "regressor", "tied", "single_rows", "linear"]
+
+
+@pytest.fixture
+def build(tmp_path, monkeypatch):
+    """Return a function that saves a module, and returns it with the batches that mlscale reads."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    Path("nets.py").write_text(SOURCE, encoding="utf-8")
+    Path("quick.json").write_text('{"report": false}', encoding="utf-8")
+    factories = runpy.run_path("nets.py")
+
+    def build(name, seed=1, **options):
+        torch.manual_seed(0)
+        batches = factories[name]()[1]
+        torch.manual_seed(seed)
+        model = factories[name](**options)[0].eval()
+        if seed == 1:
+            model(batches[0])  # initializes lazy layers
+            torch.save(model.state_dict(), "model.pt")
+        return model, batches
+
+    return build
+
+
+def run(command, out="out"):
+    assert run_command([*command.split()[1:], "--out", out, "--config", "quick.json"]) == 0
+    return json.loads(Path(out, "result.json").read_bytes())
+
+
+def quantize(name, flags=""):
+    return run(f"mlscale quant quantize --ckpt model.pt --model-factory nets.py:{name} {flags}")
+
+
+@torch.no_grad()
+def compute_error(original, quantized, batches, is_kl):
+    p, q = (torch.cat([model(x) for x in batches]).double() for model in (original, quantized))
+    if is_kl:
+        return float((p.softmax(-1) * (p.log_softmax(-1) - q.log_softmax(-1))).sum(-1).mean())
+    return float((q - p).square().sum() / p.square().sum())
+
+
+@pytest.mark.parametrize("name", MODULES)
+def test_printed_command_writes_a_module_with_the_probed_size_and_error(name, build):
+    original, batches = build(name)
+    probe = run(f"mlscale quant probe --ckpt model.pt --model-factory nets.py:{name}", "probe")
+    expected = probe["tables"]["recommendation"]["models"]["recommended"]
+    result = run(probe["protocol"]["quantize_command"])
+    assert result["tables"]["verification"]["loaders"][0]["status"] == "passed"
+    assert result["metrics"]["bytes"]["value"] == expected["bytes"]
+    assert result["metrics"]["output_bytes"]["value"] < 0.36 * Path("model.pt").stat().st_size
+
+    reloaded = load_quantized("out", build(name, seed=2)[0])
+    error = compute_error(original, reloaded, batches[2:], "kl" in probe["metrics"])
+    assert error == pytest.approx(expected["error"], rel=0.02, abs=1e-7)
+    assert error == pytest.approx(result["tables"]["model"]["damage"], rel=0.02, abs=1e-7)
+    assert 0 < error < 0.01
+
+
+@pytest.mark.parametrize(
+    ("name", "scheme"),
+    [
+        ("tied", "w8a8"),
+        ("recurrent", "smoothquant"),
+        ("regressor", "llm-int8"),
+        ("global_module", "gptq"),
+    ],
+)
+def test_exported_script_loads_the_same_weights_without_mlscale(name, scheme, build):
+    build(name)
+    quantize(name, f"--scheme {scheme}")
+    assert "import mlscale" not in Path("out/model/dequantize.py").read_text().split('"""', 2)[2]
+    name = name.replace("global_module", "regressor")
+    plain = build(name, seed=2)[0]
+    plain.load_state_dict(
+        runpy.run_path("out/model/dequantize.py")["dequantize_state_dict"]("out/model")
+    )
+    reloaded = load_quantized("out", build(name, seed=3)[0])
+    for key, tensor in plain.state_dict().items():
+        owner, _, attribute = key.rpartition(".")
+        torch.testing.assert_close(getattr(reloaded.get_submodule(owner), attribute), tensor)
+
+
+def test_keep_selects_layers_without_an_integer_kernel(build, capsys):
+    original = build("recurrent")[0]
+    result = quantize("recurrent", "--keep embedding,lstm.*_reverse")
+    assert result["tables"]["float_compute"] == ["lstm.weight_ih_l0", "lstm.weight_hh_l0"]
+    assert "compute in floating point" in capsys.readouterr().out
+    reloaded = load_quantized("out", build("recurrent", seed=2)[0])
+    assert torch.equal(reloaded.embedding.weight, original.embedding.weight.half().float())
+    steps = reloaded.lstm.weight_hh_l0 / (original.lstm.weight_hh_l0.abs().amax(1, True) / 127)
+    torch.testing.assert_close(steps, steps.round(), atol=1e-4, rtol=0)
+    assert run_command(["quant", "diff", "model.pt", "out", "--json"]) == 0
+
+
+def test_load_quantized_rejects_a_missing_or_different_module(build):
+    build("regressor")
+    quantize("regressor")
+    with pytest.raises(UserError, match="but not its code"):
+        load_quantized("out")
+    with pytest.raises(UserError, match=r"has shape \[64, 64\] instead of \[128, 64\]"):
+        load_quantized("out", build("regressor", seed=2, width=64)[0])
+    with pytest.raises(UserError, match=r"it lacks 0\.weight"):
+        load_quantized("out", load_quantized("out", build("regressor", seed=2)[0]))
+
+
+def test_lightning_export_loads_into_the_wrapper_and_names_the_omitted_head(build):
+    model, batches = build("regressor")
+    state = {f"model.{name}": tensor for name, tensor in model.state_dict().items()}
+    torch.save({"state_dict": state | {"decoder.weight": torch.ones(65, 128)}}, "model.pt")
+    probe = run("mlscale quant probe --ckpt model.pt --model-factory nets.py:regressor", "probe")
+    assert probe["metrics"]["coverage"]["value"] == 0.5
+    assert any("the export lacks" in note for note in quantize("regressor")["notes"])
+    wrapper = torch.nn.ModuleDict({"model": build("regressor", seed=2)[0]})
+    assert compute_error(model, load_quantized("out", wrapper).model, batches, False) < 1e-3
+
+
+@pytest.mark.parametrize("flags", ["--format compressed-tensors", "--target-mb 1", "--text a.txt"])
+def test_quantize_rejects_options_that_need_a_transformers_model(flags, build, capsys):
+    build("regressor")
+    command = f"quant quantize --ckpt model.pt --model-factory nets.py:regressor {flags}"
+    assert run_command(command.split()) == 2
+    assert f"error: {flags.split()[0]}" in capsys.readouterr().err
+
+
+def test_measure_speed_reports_a_slower_export(build, monkeypatch, capsys):
+    from mlscale.quant.quantize import speed
+    from mlscale.quant.runtime.layers import Int8Linear
+
+    class Clock:
+        now = 0.0
+
+        def perf_counter(self):
+            self.now += 0.25
+            return self.now
+
+    def forward_slowly(layer, x, forward=Int8Linear.forward):
+        clock.now += 0.25
+        return forward(layer, x)
+
+    clock = Clock()
+    monkeypatch.setattr(speed, "time", clock)
+    monkeypatch.setattr(Int8Linear, "forward", forward_slowly)
+    build("regressor")
+    metrics = quantize("regressor", "--measure-speed")["metrics"]
+    assert (metrics["latency_ms_before"]["value"], metrics["latency_ms"]["value"]) == (250, 750)
+    assert "takes 3.00 times as long" in capsys.readouterr().out
