@@ -28,6 +28,10 @@ MIN_RELATIVE_STD = 1e-3
 MIN_PROBABILITY_STD = 0.01
 """The same for outputs within [0, 1], such as those of a saturated sigmoid."""
 DISTRIBUTION_TOLERANCE = 1e-3
+MAX_EXAMPLE_VALUES = 1 << 18
+"""Of a larger output, such as the logits of a custom language model, some positions are skipped."""
+MAX_SHAPES = 8
+"""With more sequence lengths than this, positions are pooled."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +40,7 @@ class OutputVariation:
 
     Args:
         num_examples: Size of the outputs' first dimension, summed over the batches.
-        num_rows: Number of positions in all examples.
+        num_rows: Number of positions in all examples, including the skipped ones.
         width: Number of values per position.
         error: RMSE divided by the standard deviation between examples; None if that is zero. For a
             regressor with several outputs, the largest of their ratios.
@@ -92,6 +96,8 @@ class VariationAccumulator:
     def __init__(self) -> None:
         self._by_shape: dict[torch.Size, _Moments] = {}
         self._by_width: dict[int, _Moments] = {}
+        self._num_examples = 0
+        self._num_rows = 0
         self._are_scores = False
         self._are_logits = False
         self._are_probabilities = False
@@ -106,7 +112,9 @@ class VariationAccumulator:
 
     def add(self, reference: ForwardOutput, quantized: ForwardOutput) -> None:
         """Accumulate the unquantized and quantized outputs of one batch."""
-        p, q = (output.values.detach().cpu().double() for output in (reference, quantized))
+        self._num_examples += len(reference.values)
+        self._num_rows += reference.values.shape[:-1].numel()
+        p, q = (_sample_positions(output.values) for output in (reference, quantized))
         if not self._by_shape:
             self._are_scores = reference.kind == "scores"
             self._are_logits = reference.kind == "classes" or _is_distribution(p.exp())
@@ -115,13 +123,11 @@ class VariationAccumulator:
         if self._are_logits:
             p, q = _center_logits(p, q)
         squared_errors = (q - p).square_()
-        if p.shape[1:] not in self._by_shape:
-            self._by_shape[p.shape[1:]] = _Moments(p[0])
-        self._by_shape[p.shape[1:]].add(p, squared_errors)
+        if len(self._by_shape) <= MAX_SHAPES:
+            self._by_shape.setdefault(p.shape[1:], _Moments(p[0])).add(p, squared_errors)
         p_RV = p.flatten(0, -2)
-        if p.shape[-1] not in self._by_width:
-            self._by_width[p.shape[-1]] = _Moments(p_RV[0])
-        self._by_width[p.shape[-1]].add(p_RV, squared_errors.flatten(0, -2))
+        pooled = self._by_width.setdefault(p.shape[-1], _Moments(p_RV[0]))
+        pooled.add(p_RV, squared_errors.flatten(0, -2))
         self._low = min(self._low, float(p.min()))
         self._high = max(self._high, float(p.max()))
         self._energy += float(p.square().sum())
@@ -139,10 +145,8 @@ class VariationAccumulator:
         """Return the statistics of all batches, or None if there was none."""
         if not self._by_shape:
             return None
-        num_examples = sum(moments.count for moments in self._by_shape.values())
-        num_rows = sum(moments.count for moments in self._by_width.values())
         # Sequences of different lengths cannot be compared by position, so positions are pooled.
-        are_shapes_shared = 2 * len(self._by_shape) <= num_examples
+        are_shapes_shared = len(self._by_shape) <= min(MAX_SHAPES, self._num_examples // 2)
         groups = self._by_shape.values() if are_shapes_shared else self._by_width.values()
         sums = [moments.sum_by_feature() for moments in groups]
         deviation, error, count = torch.cat(sums, dim=1).sum(dim=1).tolist()
@@ -166,13 +170,14 @@ class VariationAccumulator:
         # Without a declared type, a few outputs may be class scores or independent logits.
         decisions = [(0, 0)]
         if is_distribution or not (is_embedding or self._are_scores):
+            num_rows = sum(moments.count for moments in self._by_width.values())
             decisions.append((self._num_changed_classes, num_rows))
         if not (is_distribution or is_embedding):
             decisions.append((self._num_crossings[0.5 if is_unit_range else 0.0], self._num_values))
         num_changed, num_decisions = max(reversed(decisions), key=lambda x: x[0] / max(x[1], 1))
         return OutputVariation(
-            num_examples=num_examples,
-            num_rows=num_rows,
+            num_examples=self._num_examples,
+            num_rows=self._num_rows,
             width=max(self._by_width),
             error=None if ratio is None else math.sqrt(ratio),
             num_decisions=num_decisions,
@@ -191,6 +196,13 @@ class VariationAccumulator:
         is_judged_V = deviations_V > 0
         is_judged_V[sorted(self._rectified)] = False
         return max((errors_V / deviations_V)[is_judged_V].tolist(), default=0.0)
+
+
+def _sample_positions(values: Tensor) -> Tensor:
+    """Return (B, V) or evenly spaced positions of (B, N, V), in float64 on the CPU."""
+    if values.dim() > 2:
+        values = values[:, :: math.ceil(values[0].numel() / MAX_EXAMPLE_VALUES)]
+    return values.detach().cpu().double()
 
 
 def _is_distribution(values: Tensor) -> bool:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
-from mlscale.quant.quantize.replacement import find_irreplaceable_layers
+from mlscale.quant.quantize.replacement import can_replace_together, find_irreplaceable_layers
 from mlscale.quant.quantize.transforms import ReferenceOutput
 from mlscale.quant.runtime.convert import (
     find_modules_sharing_weight,
@@ -88,11 +88,15 @@ class ModulePlan:
 
     def __init__(self, prober: Prober) -> None:
         self._model = prober.model
-        skipped = find_irreplaceable_layers(prober, ReferenceOutput(prober))
+        reference = ReferenceOutput(prober)
+        skipped = find_irreplaceable_layers(prober, reference)
         # A layer that is the whole model has no parent in which it could be replaced.
         irreplaceable = {"", *(layer.name for layer in skipped)}
         linears = prober.coverage.linears
         self.replaceable = [linear for linear in linears if linear.name not in irreplaceable]
+        # A forward pass that calls `next(self.parameters())` needs one layer with parameters.
+        while self.replaceable and not can_replace_together(prober, reference, self.replaceable):
+            irreplaceable.add(self.replaceable.pop().name)
 
         layers: dict[int, list[str]] = {}
         stacked: set[int] = set()

@@ -7,6 +7,7 @@ modules, which exposes parent modules that do more than call them.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -74,10 +75,7 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
         if prober.wiring.calls[linear.name] and not called[linear.name]:
             reasons[linear.name] = REASON_WEIGHT_READ_DIRECTLY
 
-    def passes(subset: Sequence[LinearRef]) -> bool:
-        with _use_stand_ins(prober.model, subset):
-            return reference.is_preserved()
-
+    passes = functools.partial(can_replace_together, prober, reference)
     candidates = [linear for linear in candidates if linear.name not in reasons]
     reasons |= {
         linear.name: REASON_OUTPUT_CHANGED for linear in bisect_failing_items(candidates, passes)
@@ -87,6 +85,14 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
         for linear in linears
         if linear.name in reasons
     ]
+
+
+def can_replace_together(
+    prober: Prober, reference: ReferenceOutput, linears: Sequence[LinearRef]
+) -> bool:
+    """Return whether the model computes the same output with stand-ins for all of these layers."""
+    with _use_stand_ins(prober.model, linears):
+        return reference.is_preserved()
 
 
 def _get_irreplaceable_reason(linear: LinearRef) -> str:

@@ -64,6 +64,13 @@ def test_variation_counts_changed_classes_of_any_distribution(kind, transform):
     assert summarize(kind, (transform(logits), transform(logits))).hardly_varies
 
 
+def test_variation_samples_the_positions_of_a_large_output(monkeypatch):
+    monkeypatch.setattr("mlscale.quant.analysis.variation.MAX_EXAMPLE_VALUES", 50)
+    logits = make_noise(4, 20, 10)
+    variation = summarize("classes", (logits, logits))
+    assert (variation.num_rows, variation.num_decisions) == (4 * 20, 4 * 5)
+
+
 def test_variation_of_logits_ignores_their_mean_and_masked_classes():
     logits = make_noise(30, 4)
     logits[:, 0] = -torch.inf

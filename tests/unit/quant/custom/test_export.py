@@ -42,6 +42,11 @@ class Tied(nn.Module):
         return self.lm_head(self.block(self.embed(ids) + self.position)) / 20
 
 
+class DeviceAware(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x.to(next(self.parameters()).device))
+
+
 def make_images(): return list(torch.randn(4, 10, 3, 6, 6))
 def make_ids(): return list(torch.randint(300, (4, 10, 6)))
 def make_rows(size=10): return list(torch.randn(4, size, 64))
@@ -62,12 +67,21 @@ def regressor(width=128):
 def recurrent(): return Recurrent(), make_ids()
 def tied(): return Tied(), make_ids()
 def single_rows(): return regressor()[0], make_rows(1)
+def device_aware(): return DeviceAware(*regressor()[0]), make_rows()
 def linear(): return nn.Linear(64, 64), make_rows()
 
 SHARED = regressor()
 def global_module(): return SHARED
 """
-MODULES = ["convolutional", "recurrent", "regressor", "tied", "single_rows", "linear"]
+MODULES = [
+    "convolutional",
+    "recurrent",
+    "regressor",
+    "tied",
+    "single_rows",
+    "linear",
+    "device_aware",
+]
 
 
 @pytest.fixture

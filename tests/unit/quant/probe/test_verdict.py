@@ -6,8 +6,11 @@ import transformers
 from small_models import TASKS, make_data, make_trained_model, run_in_int8
 from torch import nn
 
+from mlscale.core.runs.run import Run
 from mlscale.quant import probe_model
+from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.report.recommendation import describe_recommendation
+from mlscale.quant.probe.run import run
 
 CLEAR_DROP = 0.02
 HEALTHY_DROP = 0.005
@@ -87,6 +90,21 @@ def test_verdict_on_a_language_model_counts_tokens(is_custom, length, expected):
     config = transformers.GPT2Config(n_layer=1, n_embd=16, n_head=2, vocab_size=50)
     model = CharacterModel() if is_custom else transformers.GPT2LMHeadModel(config)
     assert probe(model, torch.randint(50, (2, length)))[0] == expected
+
+
+def test_coverage_and_verdict_name_a_custom_head_that_was_not_run(tmp_path):
+    config = transformers.BertConfig(
+        vocab_size=64, hidden_size=16, num_hidden_layers=1, num_attention_heads=2,
+        intermediate_size=32,
+    )  # fmt: skip
+    config.save_pretrained(tmp_path)
+    model = nn.ModuleDict({"bert": transformers.BertModel(config), "out": nn.Linear(16, 16)})
+    torch.save(model.state_dict(), tmp_path / "model.pt")
+    probe_config = ProbeConfig(ckpt=tmp_path / "model.pt", sequences=2, length=16, report=False)
+    result = run(probe_config, Run("quant.probe", probe_config))
+    assert result.metrics["coverage"].value == 0.9
+    statement = describe_recommendation(result.tables, result.protocol)["recommendation"]
+    assert statement.endswith("this is BertModel without the checkpoint's out.weight")
 
 
 def test_coverage_and_verdict_exclude_layers_that_never_run():

@@ -65,6 +65,9 @@ def test_task_evaluator_measures_classifier_accuracy(make_model: MakeModel, tmp_
     assert (row["before"], row["after"], row["change"]) == (0.25, 0.5, 0.25)
     assert row["ci95"] == paired_accuracy_interval(num_gained=2, num_lost=1, num_examples=4)
     assert build_task_metrics(row)["task_accuracy_change"].value == 0.25
+    # The logits move from (0, 0, 1) to (0, 1, 0), so KL = (e - 1) / (e + 2).
+    assert build_task_metrics(row)["task_kl"].value == pytest.approx((np.e - 1) / (np.e + 2))
+    assert row["output_error"]["top1"] == 0
 
 
 def test_task_evaluator_measures_language_model_perplexity(
