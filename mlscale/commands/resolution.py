@@ -26,6 +26,7 @@ from mlscale.core.config import (
     to_dict,
     unwrap_optional,
 )
+from mlscale.core.config.serialization import merge_over_default
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.system.shell import quote_argument
 from mlscale.core.user_code.trust import check_config_file_trust
@@ -78,9 +79,10 @@ def resolve_config(
             raise UserError(f"{config_file}: {error.message}", error.hint) from None
         check_config_file_trust(config_file, file_values, list(options))
     nested_options = _nest(options)
-    values = _get_base_values(command, preset, {**file_values, **nested_options})
+    overrides = merge_over_default(file_values, nested_options)
+    values = _get_base_values(command, preset, overrides)
     if command.defaults is not None:
-        values |= _get_dependent_defaults(command, preset, {**file_values, **nested_options})
+        values |= _get_dependent_defaults(command, preset, overrides)
     values |= _detect_values(config_type)
     _merge(values, file_values, source=f"{config_file}: ")
     _merge(values, _parse_strings(config_type, nested_options))

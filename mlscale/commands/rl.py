@@ -18,7 +18,7 @@ from mlscale.rl.dqn.config import (
     TrainConfig,
     WatchConfig,
 )
-from mlscale.rl.dqn.presets import EXPLORE_PRESETS, STUDY_PRESETS, TRAIN_PRESETS
+from mlscale.rl.dqn.presets import EXPLORE_PRESETS, STUDY_PRESETS, TRAIN_PRESETS, get_train_defaults
 
 _ENV_CONDITIONS = {
     **read_conditions("protocol", "env", "env_kwargs"),
@@ -61,6 +61,10 @@ STUDY_METRICS = MetricSet(
 RL_TRAIN_COMMAND = Command(
     name="rl.train",
     summary="Train a DQN agent on a Gymnasium environment.",
+    details=(
+        "If the Q-values diverge, training restarts once with the settings of --preset stable, "
+        "unless you chose any of those settings. Use --preset fixed to prevent the restart."
+    ),
     examples=(
         "mlscale rl train --agent dqn_mbe --preset tuned --out runs/car",
         "mlscale rl train --env maze.py:make_env --env-kwargs size=8",
@@ -70,6 +74,7 @@ RL_TRAIN_COMMAND = Command(
     summarize="mlscale.rl.dqn.terminal:summarize_train",
     metrics=TRAIN_METRICS,
     presets=TRAIN_PRESETS,
+    defaults=get_train_defaults,
     label=lambda config: f"{config.agent}-{config.env}",
     report=TrainingReport(
         panels=(

@@ -100,6 +100,21 @@ def iter_save_checkpoint(
         _remove_leftovers(directory)
 
 
+def remove_checkpoints(directory: Path) -> None:
+    """Delete all checkpoints, oldest first, so that a kill leaves the latest one or none.
+
+    Raises:
+        UserError: A checkpoint cannot be removed, e.g. because it contains other files.
+    """
+    for step in list_checkpoint_steps(directory):
+        checkpoint = directory / str(step)
+        with translate_write_errors(checkpoint):
+            _remove_leftovers(directory)
+            _hide_checkpoint(checkpoint)
+    with translate_write_errors(directory):
+        _remove_leftovers(directory)
+
+
 def _prune_checkpoint(checkpoint: Path) -> None:
     """Hide an old checkpoint. One that is open on Windows, e.g. in an evaluation, stays for now."""
     try:

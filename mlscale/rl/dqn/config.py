@@ -99,6 +99,15 @@ class TrainConfig(AgentConfig):
     """Config of `mlscale rl train`."""
 
     agent: AgentName = agent_option()
+    restart_on_divergence: bool = opt(
+        True,
+        help=(
+            "If the Q-values diverge, restart with the settings of the stable preset, provided "
+            "that all of them have their default values. Off if one of them is given explicitly."
+        ),
+        legacy=False,
+        flag=False,
+    )
     checkpoint_every_steps: int = opt(
         10_000, help="Environment steps between checkpoints.", ge=1, may_change=True
     )

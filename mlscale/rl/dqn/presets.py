@@ -15,11 +15,23 @@ from mlscale.rl.dqn.config import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 FAITHFUL_MBE_CONFIG = MbeConfig(
     density="gaussian", dynamics="direct", lr=0.02, fit_every_steps=25, gate_mse=0.0003
 )
+STABLE_SETTINGS: dict[str, Any] = {
+    "loss": "mse",
+    "target": "double",
+    "n_step": 5,
+    "target_every_steps": 500,
+    "train_every_steps": 2,
+}
+"""The `learn` settings of the `stable` preset.
+
+A restarted run keeps its `config.json`, from which `rl eval` builds the Q-network, so these
+settings must not change the architecture.
+"""
 
 
 class PresetOverrides(TypedDict, total=False):
@@ -52,6 +64,16 @@ def make_faithful_preset() -> PresetOverrides:
 def make_fixed_preset() -> PresetOverrides:
     """Return the default settings: the paper's agent with its flaws corrected."""
     return PresetOverrides(learn=LearnConfig(), explore=ExploreConfig(), mbe=MbeConfig())
+
+
+def make_stable_preset() -> PresetOverrides:
+    """Return settings that keep the Q-values bounded under dense positive rewards.
+
+    With such rewards, only the rare terminal transitions pull the Q-values down, and the Huber loss
+    clips their large errors. MSE does not. Double DQN reduces overestimation, and n-step returns
+    and a slower target network compound it less often.
+    """
+    return PresetOverrides(learn=LearnConfig(**STABLE_SETTINGS))
 
 
 def make_tuned_preset() -> PresetOverrides:
@@ -115,6 +137,7 @@ def make_tiny_preset() -> PresetOverrides:
 PRESET_FACTORIES: dict[str, Callable[[], PresetOverrides]] = {
     "faithful": make_faithful_preset,
     "fixed": make_fixed_preset,
+    "stable": make_stable_preset,
     "tuned": make_tuned_preset,
     "tuned_lunar": make_tuned_lunar_preset,
     "tiny": make_tiny_preset,
@@ -122,7 +145,19 @@ PRESET_FACTORIES: dict[str, Callable[[], PresetOverrides]] = {
 
 
 def _make_train_factory(name: str) -> Callable[[], TrainConfig]:
-    return lambda: TrainConfig(**PRESET_FACTORIES[name]())
+    def make_config() -> TrainConfig:
+        settings = PRESET_FACTORIES[name]()
+        return TrainConfig(**settings, restart_on_divergence="learn" not in settings)
+
+    return make_config
+
+
+def get_train_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Disable the restart if it would replace an explicit setting, even one at its default."""
+    learn = options.get("learn")
+    if isinstance(learn, dict) and any(name in learn for name in STABLE_SETTINGS):
+        return {"restart_on_divergence": False}
+    return {}
 
 
 def _make_study_factory(name: str) -> Callable[[], StudyConfig]:

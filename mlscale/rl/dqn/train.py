@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.checkpoints import remove_checkpoints
 from mlscale.core.runs.results import Result
-from mlscale.core.training.loop import CheckpointManager
+from mlscale.core.training.loop import CHECKPOINTS_DIR, CheckpointManager
 from mlscale.core.user_code.loading import isolate_user_output
 from mlscale.rl.dqn.envs.inspection import (
     describe_environment,
@@ -16,10 +17,14 @@ from mlscale.rl.dqn.envs.inspection import (
     note_unknown_success,
 )
 from mlscale.rl.dqn.memory import estimate_training
-from mlscale.rl.dqn.training.components import make_vector_obs_components
+from mlscale.rl.dqn.training.divergence import (
+    RestartableTrainer,
+    RestartRequired,
+    format_divergence_warning,
+    load_restart,
+)
 from mlscale.rl.dqn.training.episodes import compute_episode_metrics
 from mlscale.rl.dqn.training.loop import TrainingBudget, train_agent
-from mlscale.rl.dqn.training.trainer import DqnTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,11 +33,14 @@ if TYPE_CHECKING:
     from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.config import TrainConfig
     from mlscale.rl.dqn.envs.inspection import EnvInfo
+    from mlscale.rl.dqn.training.divergence import Restart
 
 
 @isolate_user_output()
 def run(config: TrainConfig, run: Run) -> Result:
     """Train for `config.steps` environment steps, resuming from the latest checkpoint if any.
+
+    If the Q-values diverge, training may restart once from step 0; see `training.divergence`.
 
     Raises:
         UserError: The environment is unknown or unsupported, or the replay buffer does not fit in
@@ -43,13 +51,29 @@ def run(config: TrainConfig, run: Run) -> Result:
     set_torch_threads()
     config = apply_legacy_values(config, to_dict(run.config))
     info = inspect_environment(config, run)
-    check_sizes(config, lambda sizes: estimate_training(sizes, [config.agent], info.obs_dim))
-    components = make_vector_obs_components(config, config.agent)
-    trainer = DqnTrainer(config, config.agent, components)
     run.reporter.note(describe_compute_setup("float32", run.device))
     if info.is_custom and (steps := CheckpointManager(run).steps()):
         run.reporter.note(f"restoring {config.env} by replaying its {steps[-1]:,} steps")
+    try:
+        return _train(config, run, info, load_restart(run))
+    except RestartRequired as required:
+        restart = required.restart
+    if run.path is not None:
+        remove_checkpoints(run.path / CHECKPOINTS_DIR)
+    return _train(config, run, info, restart)
 
+
+def _train(config: TrainConfig, run: Run, info: EnvInfo, restart: Restart | None) -> Result:
+    """Train from the latest checkpoint or from step 0, with the settings of `restart` if given.
+
+    Raises:
+        RestartRequired: The Q-values diverged, and the run may restart.
+    """
+    if restart is not None:
+        config = restart.apply(config)
+        run.note(restart.format_note())
+    check_sizes(config, lambda sizes: estimate_training(sizes, [config.agent], info.obs_dim))
+    trainer = RestartableTrainer(config, restart)
     budget = TrainingBudget(
         steps=config.steps,
         checkpoint_every_steps=config.checkpoint_every_steps,
@@ -57,11 +81,15 @@ def run(config: TrainConfig, run: Run) -> Result:
     )
 
     def make_result(status: RunStatus) -> Result:
-        trained = budget.describe(trainer.step, config.steps)
-        if warning := trainer.value_range.describe_divergence():
+        trained: dict[str, object] = {**budget.describe(trainer.step, config.steps)}
+        if warning := format_divergence_warning(trainer.value_range, config.learn):
             run.note(warning)
-        density = {"density": trainer.density} if trainer.density else {}
-        return build_result(config, run, status, {**trained, **density}, info)
+        if trainer.density:
+            trained["density"] = trainer.density
+        if restart is not None:
+            trained["discarded_steps"] = restart.step
+            trained["restart_settings"] = restart.settings
+        return build_result(config, run, status, trained, info)
 
     return train_agent(trainer, budget, run, make_result)
 

@@ -45,13 +45,12 @@ class ValueRange:
             self.worst = value
 
     def describe_divergence(self) -> str | None:
-        """Return a warning if a Q-value left the range by more than its width, and more than 1."""
+        """Describe a Q-value that left the range by more than its width and more than 1, if any."""
         if self.worst is None or self._compute_excess(self.worst) <= max(self.high - self.low, 1):
             return None
         return (
-            f"WARNING: the Q-values diverged: they reached {self.worst:.3g}, but the observed "
-            f"rewards allow only {self.low:.3g} to {self.high:.3g}; lower --lr or --gamma, or "
-            "scale the observations"
+            f"the Q-values diverged: they reached {self.worst:.3g}, but the observed rewards allow "
+            f"only {self.low:.3g} to {self.high:.3g}"
         )
 
     def _compute_excess(self, value: float) -> float:

@@ -23,6 +23,7 @@ from mlscale.rl.dqn.study.baseline import compare_with_random_policy
 from mlscale.rl.dqn.study.report import write_report
 from mlscale.rl.dqn.study.results import compare_agents, make_sweep
 from mlscale.rl.dqn.training.components import make_vector_obs_components
+from mlscale.rl.dqn.training.divergence import format_divergence_warning
 from mlscale.rl.dqn.training.trainer import DqnTrainer
 
 if TYPE_CHECKING:
@@ -118,7 +119,8 @@ def train_job(
                 yield Progress({"step": trainer.step})
     finally:
         trainer.close()
-    details = {"density": trainer.density, "warning": trainer.value_range.describe_divergence()}
+    warning = format_divergence_warning(trainer.value_range, config.learn)
+    details = {"density": trainer.density, "warning": warning}
     yield {
         **job_fields,
         "trained_steps": trainer.step,
