@@ -51,6 +51,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     set_torch_threads()
     config = apply_legacy_values(config, to_dict(run.config))
     info = inspect_environment(config, run)
+    _check_memory(config, info)
     run.reporter.note(describe_compute_setup("float32", run.device))
     if info.is_custom and (steps := CheckpointManager(run).steps()):
         run.reporter.note(f"restoring {config.env} by replaying its {steps[-1]:,} steps")
@@ -63,6 +64,10 @@ def run(config: TrainConfig, run: Run) -> Result:
     return _train(config, run, info, restart)
 
 
+def _check_memory(config: TrainConfig, info: EnvInfo) -> None:
+    check_sizes(config, lambda sizes: estimate_training(sizes, [config.agent], info.obs_dim))
+
+
 def _train(config: TrainConfig, run: Run, info: EnvInfo, restart: Restart | None) -> Result:
     """Train from the latest checkpoint or from step 0, with the settings of `restart` if given.
 
@@ -72,7 +77,7 @@ def _train(config: TrainConfig, run: Run, info: EnvInfo, restart: Restart | None
     if restart is not None:
         config = restart.apply(config)
         run.note(restart.format_note())
-    check_sizes(config, lambda sizes: estimate_training(sizes, [config.agent], info.obs_dim))
+        _check_memory(config, info)
     trainer = RestartableTrainer(config, restart)
     budget = TrainingBudget(
         steps=config.steps,
