@@ -31,15 +31,15 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
 def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
     """Show the gradient noise scale during training, the forecast and the branch results."""
     from mlscale.batching.probe.report import (
+        NOISE_METRIC_LABELS,
         build_branches_table,
         build_forecast_table,
         build_noise_table,
     )
 
     tables = document["tables"]
-    final = {key: metric for key, metric in document["metrics"].items() if key != "noise_scale"}
-    if final:
-        yield metrics_table(final, labels=TRAINING_METRIC_LABELS)
+    if metrics := document["metrics"]:
+        yield metrics_table(metrics, labels=TRAINING_METRIC_LABELS | NOISE_METRIC_LABELS)
         yield ""
     if tables["noise"]:
         yield short_table(build_noise_table(tables["noise"]))

@@ -38,11 +38,15 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
 
+NOISE_METRIC_LABELS = {
+    "median_noise_scale": "median noise scale",
+    "noise_scale": "noise scale, ratio of means",
+}
+
 
 def write_report(run: Run, result: Result) -> None:
     """Plot the noise scale and write `report.html` to the run directory."""
     tables = result.tables
-    metric = result.metrics["noise_scale"]
     svg = render_figure(
         run, "noise", lambda figure: plot_noise_scale(figure, tables["noise"]), height_in=3.0
     )
@@ -73,11 +77,14 @@ def write_report(run: Run, result: Result) -> None:
             )
         )
     sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
-    card = MetricCard(
-        name="gradient noise scale",
-        value=format_fixed(metric.value, 0),
-        interval=format_interval(metric.ci95, lambda end: format_fixed(end, 0)),
-        unit="samples",
+    noise_cards = (
+        MetricCard(
+            name=label,
+            value=format_fixed(result.metrics[key].value, 0),
+            interval=format_interval(result.metrics[key].ci95, lambda end: format_fixed(end, 0)),
+            unit="samples",
+        )
+        for key, label in NOISE_METRIC_LABELS.items()
     )
     final_cards = (
         MetricCard(
@@ -86,13 +93,13 @@ def write_report(run: Run, result: Result) -> None:
             unit=format_unit(final.unit),
         )
         for key, final in result.metrics.items()
-        if key != "noise_scale"
+        if key not in NOISE_METRIC_LABELS
     )
     title = f"Gradient noise scale: {run.config.task_label}"  # type: ignore[attr-defined]
     write_html_report(
         run,
         build_report(
-            run, result, title=title, cards=(card, *final_cards), sections=tuple(sections)
+            run, result, title=title, cards=(*noise_cards, *final_cards), sections=tuple(sections)
         ),
     )
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import statistics
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import numpy as np
 
-from mlscale.core.report.numbers import format_significant
+from mlscale.core.report.numbers import format_count, format_significant
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import compute_paired_difference
 from mlscale.core.statistics.intervals import ratio_interval
@@ -88,25 +89,27 @@ def build_probe_result(
     """Summarize the probe's log records as noise scale, forecast and branch tables."""
     measured = [record for record in run.records if record.get("trace") is not None]
     noise = estimate_noise_by_segment(measured)
-    overall = estimate_noise_scale(measured)
+    median = compute_median_noise_scale(noise)
     steps = sum("steps" in record for record in run.records)
-    scale = overall["noise_scale"]
-    rows = [] if scale is None else forecast_batch_sizes(config.batch, steps, scale)
+    rows = forecast_batch_sizes(config.batch, steps, [row["noise_scale"] for row in noise])
     branches = compare_branches(
         [record for record in run.records if "branch" in record], config.batch, metrics.custom
     )
-    low, high = overall["low"], overall["high"]
-    ci95 = None if low is None or high is None else (low, high)
     return Result(
         study=run.study,
         metrics={
-            "noise_scale": Metric(scale, "samples", len(measured), ci95),
+            "median_noise_scale": _make_noise_metric(median, len(measured)),
+            "noise_scale": _make_noise_metric(estimate_noise_scale(measured), len(measured)),
             **metrics.collect_final(run.records),
         },
         protocol={
             "batch": config.batch,
             "data": data_name,
             "learning_rate": config.lr,
+            "median_noise_scale": (
+                f"median of the noise scales of {len(noise)} equal segments of training; its "
+                "interval is the median of their bounds"
+            ),
             "noise_scale": (
                 "mean covariance trace divided by mean squared gradient norm over steps; "
                 "computed from raw gradients, even with AdamW"
@@ -119,9 +122,15 @@ def build_probe_result(
             "noise": noise,
             "forecast": rows,
             "branches": branches,
-            "found": describe_probe_findings(scale, branches),
+            "found": describe_probe_findings(noise, branches),
         },
     )
+
+
+def _make_noise_metric(estimate: NoiseScaleInterval, num_steps: int) -> Metric:
+    low, high = estimate["low"], estimate["high"]
+    ci95 = None if low is None or high is None else (low, high)
+    return Metric(estimate["noise_scale"], "samples", num_steps, ci95)
 
 
 def estimate_noise_by_segment(records: Records) -> list[NoiseScaleRow]:
@@ -156,17 +165,58 @@ def estimate_noise_scale(records: Records) -> NoiseScaleInterval:
     }
 
 
-def forecast_batch_sizes(batch: int, steps: int, noise: float) -> list[BatchSizeForecastRow]:
-    """Predict the steps and samples that other batch sizes need to reach the same loss.
+def compute_median_noise_scale(segments: Sequence[NoiseScaleInterval]) -> NoiseScaleInterval:
+    """Return the median of the segments' noise scales, and the medians of their bounds.
 
-    Relative to their minimums, steps scale as 1 + noise / batch and samples as 1 + batch / noise
-    (McCandlish et al. 2018, arXiv 1812.06162, equation 2.11).
+    A ratio of means over the whole run weights each step by its squared gradient norm, so the
+    first steps dominate it. The median weights all segments equally. A segment that noise
+    dominates counts as infinite, and the result is all None if that makes the median infinite.
     """
-    min_steps = steps / (1 + noise / batch)
+    scale = _compute_median([row["noise_scale"] for row in segments])
+    if scale is None:
+        return {"noise_scale": None, "low": None, "high": None}
+    return {
+        "noise_scale": scale,
+        "low": statistics.median(row["low"] or 0.0 for row in segments),
+        "high": _compute_median([row["high"] for row in segments]),
+    }
+
+
+def _compute_median(values: Sequence[float | None]) -> float | None:
+    """Return the median. None stands for infinity, in the values and in the result."""
+    if not values:
+        return None
+    median = statistics.median(math.inf if value is None else value for value in values)
+    return median if math.isfinite(median) else None
+
+
+def predict_step_ratio(batch: int, other_batch: int, scales: Sequence[float | None]) -> float:
+    """Predict the steps that `other_batch` needs to reach the same loss, per step of `batch`.
+
+    Within a segment, steps are proportional to 1 + noise scale / batch size. The segments add up
+    (McCandlish et al. 2018, arXiv 1812.06162, appendix D).
+
+    Args:
+        batch: The batch size of the measured run.
+        other_batch: The batch size to predict.
+        scales: The noise scales of equally long segments of the run. None stands for infinity.
+    """
+    return statistics.fmean(
+        batch / other_batch if scale is None else (1 + scale / other_batch) / (1 + scale / batch)
+        for scale in scales
+    )
+
+
+def forecast_batch_sizes(
+    batch: int, steps: int, scales: Sequence[float | None]
+) -> list[BatchSizeForecastRow]:
+    """Predict the steps and samples of other batch sizes, unless noise dominates all segments."""
+    if all(scale is None for scale in scales):
+        return []
     rows: list[BatchSizeForecastRow] = []
     for factor in FORECAST_BATCH_FACTORS:
         size = max(1, round(batch * factor))
-        needed = min_steps * (1 + noise / size)
+        needed = steps * predict_step_ratio(batch, size, scales)
         rows.append({"batch": size, "steps": needed, "samples": needed * size})
     return rows
 
@@ -217,28 +267,28 @@ def _classify_branch(relative_ci: Sequence[float] | None) -> BranchVerdict:
 
 
 def describe_probe_findings(
-    noise: float | None, branches: Sequence[BatchSizeBranchRow]
+    segments: Sequence[NoiseScaleRow], branches: Sequence[BatchSizeBranchRow]
 ) -> dict[str, str]:
     """Summarize the noise scale and the branch results in sentences, keyed by topic."""
-    if noise is None:
-        return {
-            "noise": (
-                "Noise dominates the gradient estimate. Increase --batch-size, or use more data, "
-                "to measure the noise scale."
-            )
-        }
-    findings = {
-        "noise": (
-            f"The gradient noise scale is {format_significant(noise, 2)} samples. Much smaller "
-            "batches need more steps, and much larger batches need more samples."
-        ),
-        "caveat": FORECAST_CAVEAT,
-    }
-    safe_sizes = [
-        row["batch"] for row in branches if row["verdict"] == BranchVerdict.NO_DEGRADATION
-    ]
+    median = compute_median_noise_scale(segments)["noise_scale"]
+    if median is None:
+        noise = (
+            "Noise dominates the gradient estimate in at least half of the run. Increase "
+            "--batch-size, or use more data, to measure the noise scale."
+        )
+    else:
+        noise = (
+            f"The median gradient noise scale is {format_significant(median, 2)} samples. Much "
+            "smaller batches need more steps, and much larger batches need more samples."
+        )
+    findings = {"noise": noise}
+    measured = [row for row in segments if row["noise_scale"] is not None]
+    if measured:
+        findings["trend"] = describe_noise_trend(segments)
     if branches:
-        del findings["caveat"]
+        safe_sizes = [
+            row["batch"] for row in branches if row["verdict"] == BranchVerdict.NO_DEGRADATION
+        ]
         sizes = " and ".join(f"{size:,}" for size in safe_sizes)
         summary = (
             f"{sizes} did not degrade the test loss"
@@ -246,4 +296,44 @@ def describe_probe_findings(
             else "none was shown to preserve the test loss"
         )
         findings["branches"] = f"Among the larger batch sizes tested, {summary}."
+    elif measured:
+        findings["caveat"] = FORECAST_CAVEAT
     return findings
+
+
+def describe_noise_trend(segments: Sequence[NoiseScaleRow]) -> str:
+    """Describe how the noise scale changes during training. One segment must have an estimate.
+
+    It grows or falls only if the CIs of the first and the last estimate do not overlap.
+    """
+    scales = {
+        index: scale
+        for index, row in enumerate(segments)
+        if (scale := row["noise_scale"]) is not None
+    }
+    first, last = min(scales), max(scales)
+    start, end = (
+        f"{format_significant(scales[index], 2)} in segment {index + 1}" for index in (first, last)
+    )
+    total = len(segments)
+    if first == last:
+        text = f"The noise scale is {start} of {total}."
+    elif _is_significantly_below(segments[first], segments[last]):
+        text = f"The noise scale grows from {start} to {end} of {total}."
+    elif _is_significantly_below(segments[last], segments[first]):
+        text = f"The noise scale falls from {start} to {end} of {total}."
+    else:
+        text = f"The noise scale is {start} and {end} of {total}, with overlapping intervals."
+    lowest, highest = min(scales.values()), max(scales.values())
+    if {lowest, highest} != {scales[first], scales[last]}:
+        text += (
+            f" It varies between {format_significant(lowest, 2)} and "
+            f"{format_significant(highest, 2)}."
+        )
+    if len(scales) < total:
+        text += f" It is too large to measure in {format_count(total - len(scales), 'segment')}."
+    return text
+
+
+def _is_significantly_below(lower: NoiseScaleInterval, upper: NoiseScaleInterval) -> bool:
+    return lower["high"] is not None and upper["low"] is not None and lower["high"] < upper["low"]

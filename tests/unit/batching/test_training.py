@@ -68,7 +68,7 @@ def test_adaptive_batch_trainer_suggests_lower_lr_on_divergence() -> None:
 
 def test_forecast_batch_sizes_matches_closed_form() -> None:
     """100 steps of 64 at a noise scale of 64 imply minimums of 50 steps and 3,200 samples."""
-    rows = {row["batch"]: row for row in forecast_batch_sizes(64, 100, 64.0)}
+    rows = {row["batch"]: row for row in forecast_batch_sizes(64, 100, [64.0])}
     assert rows[64] == {"batch": 64, "steps": 100, "samples": 6400}
     assert rows[128] == {"batch": 128, "steps": 75, "samples": 9600}
     assert rows[16] == {"batch": 16, "steps": 250, "samples": 4000}
