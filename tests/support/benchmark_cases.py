@@ -60,6 +60,10 @@ CASES = [
         ["| random 1 | # | 1.00 | # |", "| low_rank 4 | # | # |"],
     ),
     Case("atari_table.py", ["| Pong | # | #", "| 1.5 | 1.5 |", "predicted from five games: #"]),
+    Case(
+        "batch_forecast.py",
+        ["| digits | constant | 16 | # |", "| text | cosine | 64 | # |", "median noise scale"],
+    ),
     Case("batching.py", ["measured every 1 steps: ~", "measured every 10 steps: ~"]),
     Case(
         "chat_base_model.py",
