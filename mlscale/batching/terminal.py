@@ -45,7 +45,7 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
         yield short_table(build_noise_table(tables["noise"]))
     if tables["forecast"]:
         yield ""
-        yield short_table(build_forecast_table(tables["forecast"]))
+        yield short_table(build_forecast_table(tables["forecast"], document["protocol"]["batch"]))
     if tables["branches"]:
         yield ""
         yield short_table(build_branches_table(tables["branches"]))

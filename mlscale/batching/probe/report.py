@@ -64,7 +64,7 @@ def write_report(run: Run, result: Result) -> None:
         Section("Findings", (KeyValueList(tables["found"]),)),
         Section(
             "Predicted cost of other batch sizes",
-            (build_forecast_table(tables["forecast"]),),
+            (build_forecast_table(tables["forecast"], result.protocol["batch"]),),
             export_name="other_batches",
         ),
     ]
@@ -139,15 +139,33 @@ def build_noise_table(rows: Sequence[NoiseScaleRow]) -> SortableTable:
     )
 
 
-def build_forecast_table(rows: Sequence[BatchSizeForecastRow]) -> SortableTable:
-    """Build the table of steps and samples that other batch sizes need to reach the same loss."""
+def build_forecast_table(rows: Sequence[BatchSizeForecastRow], batch: int) -> SortableTable:
+    """Build the table of the steps and samples that batch sizes need, relative to `batch`."""
+    measured = next((row for row in rows if row["batch"] == batch), None)
     return SortableTable(
         caption=(
-            "Steps and samples needed to reach the same loss, predicted from the noise scale "
-            "(not measured)."
+            "Steps and samples needed to reach the same loss, predicted from the noise scale (not "
+            f"measured). Percentages are relative to batch size {batch:,}. The counts apply only "
+            "if this run's learning rate is constant and tuned."
         ),
-        columns=tuple(map(_count_column, ("batch size", "predicted steps", "predicted samples"))),
-        rows=tuple((row["batch"], row["steps"], row["samples"]) for row in rows),
+        columns=(
+            _count_column("batch size"),
+            Column("predicted steps", "number", 0),
+            Column("predicted samples", "number", 0),
+            Column("relative steps (%)", "percent", 0, short="predicted steps (%)"),
+            Column("relative samples (%)", "percent", 0, short="predicted samples (%)"),
+        ),
+        rows=tuple(
+            (
+                row["batch"],
+                row["steps"],
+                row["samples"],
+                row["steps"] / measured["steps"],
+                row["samples"] / measured["samples"],
+            )
+            for row in rows
+            if measured is not None
+        ),
     )
 
 

@@ -25,12 +25,13 @@ if TYPE_CHECKING:
 
 NUM_TRAINING_SEGMENTS = 8
 """Number of segments of the training run that each get a noise scale estimate."""
-FORECAST_BATCH_FACTORS = (0.25, 0.5, 1, 2, 4, 8, 16, 32)
+FORECAST_BATCH_FACTORS = (1, 2, 4, 8, 16)
+"""Multiples of the batch size at which `benchmarks/batch_forecast.py` confirmed the forecast."""
 MAX_RELATIVE_LOSS_INCREASE = 0.01
 """Relative test loss increase below which a larger batch size counts as no degradation."""
 FORECAST_CAVEAT = (
-    "The forecast assumes a constant learning rate tuned for each batch size. Other schedules "
-    "trade steps for samples differently. Test it with --branches 2,4,8."
+    "The forecast compares batch sizes that each train at their best constant learning rate. Other "
+    "schedules trade steps for samples differently. Test it with --branches 2,4,8."
 )
 
 
@@ -63,7 +64,11 @@ class NoiseScaleRow(NoiseScaleInterval):
 
 
 class BatchSizeForecastRow(TypedDict):
-    """Predicted steps and samples that a batch size needs to reach the probe's loss."""
+    """Predicted steps and samples that a batch size needs to reach the probe's loss.
+
+    The ratios between rows are the forecast. The counts are scaled to this run's steps, so they
+    are too high unless its learning rate was tuned.
+    """
 
     batch: int
     steps: float
@@ -113,6 +118,10 @@ def build_probe_result(
             "noise_scale": (
                 "mean covariance trace divided by mean squared gradient norm over steps; "
                 "computed from raw gradients, even with AdamW"
+            ),
+            "forecast": (
+                "sum over the segments, scaled to this run's steps; unless this run's learning "
+                "rate is constant and tuned, only the ratios between batch sizes apply"
             ),
             "interval": (
                 "95% Fieller interval over steps; for branches, a t-interval paired by data order"
@@ -215,7 +224,7 @@ def forecast_batch_sizes(
         return []
     rows: list[BatchSizeForecastRow] = []
     for factor in FORECAST_BATCH_FACTORS:
-        size = max(1, round(batch * factor))
+        size = batch * factor
         needed = steps * predict_step_ratio(batch, size, scales)
         rows.append({"batch": size, "steps": needed, "samples": needed * size})
     return rows

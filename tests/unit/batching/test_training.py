@@ -71,7 +71,7 @@ def test_forecast_batch_sizes_matches_closed_form() -> None:
     rows = {row["batch"]: row for row in forecast_batch_sizes(64, 100, [64.0])}
     assert rows[64] == {"batch": 64, "steps": 100, "samples": 6400}
     assert rows[128] == {"batch": 128, "steps": 75, "samples": 9600}
-    assert rows[16] == {"batch": 16, "steps": 250, "samples": 4000}
+    assert list(rows) == [64, 128, 256, 512, 1024]
 
 
 def test_estimate_noise_scale_is_ratio_of_means() -> None:
