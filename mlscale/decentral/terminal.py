@@ -62,6 +62,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
         f"{format_count(protocol['steps_per_epoch'], 'step')}, "
         f"batch size {protocol['batch_per_replica']} per replica"
     )
+    yield from _summarize_label_skew(protocol)
     if protocol["algorithm"] in OUTER_SYNC_ALGORITHMS and protocol["engine"] == "processes":
         yield describe_waiting(document["tables"]["epochs"])
     if changes := document["tables"].get("membership"):
@@ -70,6 +71,11 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
             f"{format_count(len(changes) - 1, 'change')} of membership; outer parameters "
             f"{protocol['outer_parameters_sha256'][:12]}"
         )
+
+
+def _summarize_label_skew(protocol: dict[str, Any]) -> Iterator[SummaryBlock]:
+    if "label_skew" in protocol:
+        yield f"label skew: {protocol['label_skew']}"
 
 
 def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
@@ -106,6 +112,7 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
                     yield f"{prefix}{sentence}"
         yield ""
     if rows:
+        yield from _summarize_label_skew(document["protocol"])
         yield "degree: maximum number of replicas that one receives from in a step"
         yield f"vs. all-reduce: {quality.difference_unit}, paired by seed; CIs are over seeds"
         yield "consensus dist.: mean squared distance of the replicas from their average"

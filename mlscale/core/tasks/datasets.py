@@ -125,9 +125,8 @@ class CollatedDataset:
         first_label = self.take(np.zeros(1, np.int64))[1]
         if not is_integer_tensor(first_label) or first_label.numel() != 1:
             return None
-        listed = getattr(self.dataset, "targets", None)  # torchvision's convention
-        if listed is not None and len(listed) == len(self.dataset):
-            return np.asarray(listed, np.int64)[self.indices]
+        if (listed := _read_listed_labels(self.dataset)) is not None:
+            return listed[self.indices]
         chunks = np.array_split(np.arange(len(self)), -(-len(self) // LABEL_SCAN_BATCH_SIZE))
         return torch.cat([self.take(chunk)[1].flatten().long() for chunk in chunks]).numpy()
 
@@ -161,6 +160,18 @@ class CollatedDataset:
         if not self.keeps_float64:
             inputs, targets = map_tensors(_downcast_float64, (inputs, targets))
         return inputs, targets
+
+
+def _read_listed_labels(dataset: Any) -> NDArray[np.int64] | None:
+    """Return the dataset's `targets` (torchvision's convention), if it has one number per example.
+
+    Other datasets list class names or one-hot rows there, and convert them in `__getitem__`.
+    """
+    try:
+        listed = np.asarray(dataset.targets, np.int64)
+    except (AttributeError, OverflowError, TypeError, ValueError):
+        return None
+    return listed.reshape(-1) if listed.size == len(dataset) else None
 
 
 def is_integer_tensor(value: Any) -> bool:

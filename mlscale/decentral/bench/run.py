@@ -36,7 +36,7 @@ from mlscale.decentral.bench.training_runs import (
 )
 from mlscale.decentral.training.memory import make_replica_estimator
 from mlscale.decentral.training.run import choose_device
-from mlscale.decentral.training.setup import build_training_setup
+from mlscale.decentral.training.setup import build_training_setup, describe_label_skew
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -77,6 +77,12 @@ def run(config: BenchConfig, run: Run) -> Result:
     cells = build_bench_cells(config, task, model, run)
     engine = make_bench_engine(config, task, len(cells), run)
     baseline = compute_trivial_baseline(task)
+    partitioned = [
+        config.training(BASELINE_ALGORITHM, None, n, seed=seed, epochs=1)
+        for n in config.n
+        for seed in range(config.seed, config.seed + config.seeds)
+    ]
+    label_skew = describe_label_skew(task, partitioned)
     del task, model  # each job loads its own
     if config.max_evaluated_replicas < max(config.n):
         run.note(
@@ -106,6 +112,7 @@ def run(config: BenchConfig, run: Run) -> Result:
     result = build_bench_result(
         run.study, training_runs, config, scales=list(scales.values()), status=ended.status
     )
+    result = replace(result, protocol={**result.protocol, **label_skew})
     rows = {_format_cell_name(row): row for row in result.tables["cells"]}
     result = compare_with_baseline(run, result, baseline, rows)
     if config.report and run.path is not None:

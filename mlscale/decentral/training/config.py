@@ -39,6 +39,8 @@ REPLICA_PRELOAD_MODULES = (
     "PIL.Image",
 )
 """Modules that replica processes preload: the worker, what optimizers import, and Pillow."""
+AlphaConvention = Literal["total", "per-class"]
+DEFAULT_ALPHA = 0.5
 CodecName = Literal["top-k", "sign", "quantise"]
 SLOW_LINKS_SECTION = "Slow links (local and diloco)"
 ELASTIC_SECTION = "Elastic training (local and diloco)"
@@ -167,9 +169,21 @@ class TrainingRecipe(SeededConfig, TaskOptions):
         False, help="Whether --split iid partitions the data again in every epoch.", flag=False
     )
     alpha: float = opt(
-        0.5,
-        help="Concentration of --split dirichlet. Lower values give more label skew.",
+        DEFAULT_ALPHA,
+        help=(
+            "Concentration of --split dirichlet, by default summed over the classes. Lower values "
+            "give more label skew."
+        ),
         gt=0,
+        section="Data",
+    )
+    alpha_convention: AlphaConvention = opt(
+        "total",
+        help=(
+            "Meaning of --alpha. total: each class has the concentration alpha times its "
+            "frequency (Hsu et al. 2019). per-class: each class has the concentration alpha, "
+            "which gives less skew."
+        ),
         section="Data",
     )
     checkpoint_every_s: float = opt(

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from mlscale.decentral.training.config import AlphaConvention
+
 
 def partition_iid(
     num_examples: int, num_ranks: int, rng: np.random.Generator
@@ -39,13 +41,14 @@ def partition_dirichlet(
     alpha: float,
     rng: np.random.Generator,
     *,
+    convention: AlphaConvention = "total",
     min_examples: int = 1,
 ) -> list[NDArray[np.int64]]:
     """Partition the examples with Dirichlet label skew into shards of equal size (within one).
 
-    Each rank samples without replacement from a class mixture drawn from Dirichlet(alpha * p),
-    where p is the global class distribution. Exhausted classes are removed from the mixture. Ranks
-    sample in random order, so the last ones get the remaining examples regardless of their mixture.
+    Each rank samples without replacement from a random class mixture. Exhausted classes are removed
+    from the mixture. Ranks sample in random order, so the last ones get the remaining examples
+    regardless of their mixture.
 
     Args:
         labels_N: (N,) class labels.
@@ -53,6 +56,9 @@ def partition_dirichlet(
         alpha: Positive concentration. Large values approach IID, and small values give each rank
             few classes.
         rng: The random generator.
+        convention: With the global class distribution p, "total" samples the mixture from
+            Dirichlet(alpha * p). "per-class" samples from Dirichlet(alpha, ..., alpha) and weights
+            the result by p, so that a large alpha approaches IID for imbalanced classes too.
         min_examples: Minimum number of examples per rank.
 
     Returns:
@@ -72,7 +78,11 @@ def partition_dirichlet(
     sizes = [len(part) for part in np.array_split(np.empty(len(labels_N)), num_ranks)]
     parts: list[NDArray[np.int64]] = [np.empty(0, np.int64)] * num_ranks
     for rank in rng.permutation(num_ranks).tolist():
-        counts_C = _sample_class_counts(sizes[rank], alpha * prior_C, remaining_C, rng)
+        if convention == "total":
+            mixture_C = rng.dirichlet(alpha * prior_C)
+        else:
+            mixture_C = rng.dirichlet(np.full(len(prior_C), alpha)) * prior_C
+        counts_C = _sample_class_counts(sizes[rank], mixture_C, remaining_C, rng)
         # Examples are taken from the end of each class, so `remaining_C` is the next rank's end.
         taken = [
             examples[remaining - count : remaining]
@@ -85,12 +95,11 @@ def partition_dirichlet(
 
 def _sample_class_counts(
     size: int,
-    concentration_C: NDArray[np.float64],
+    mixture_C: NDArray[np.float64],
     remaining_C: NDArray[np.int64],
     rng: np.random.Generator,
 ) -> NDArray[np.int64]:
     """Sample a rank's per-class counts, which sum to `size` and do not exceed what remains."""
-    mixture_C = rng.dirichlet(concentration_C)
     counts_C = np.zeros_like(remaining_C)
     while (missing := size - int(counts_C.sum())) > 0:
         probs_C = np.where(counts_C < remaining_C, mixture_C, 0)
@@ -99,6 +108,12 @@ def _sample_class_counts(
         sampled_C = rng.multinomial(missing, probs_C / probs_C.sum())
         counts_C = np.minimum(counts_C + sampled_C, remaining_C)
     return counts_C
+
+
+def compute_largest_class_fraction(labels_N: NDArray[np.int64]) -> float:
+    """Return the fraction of the examples that belong to the most frequent class."""
+    _, counts_C = np.unique(labels_N, return_counts=True)
+    return float(counts_C.max() / len(labels_N))
 
 
 def _check_enough_examples(num_examples: int, num_ranks: int, min_examples: int) -> None:

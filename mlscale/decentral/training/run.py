@@ -35,7 +35,7 @@ from mlscale.decentral.training.engines.torchrun import (
 from mlscale.decentral.training.memory import estimate_topology, make_replica_estimator
 from mlscale.decentral.training.observer import EpochEvaluator
 from mlscale.decentral.training.records import list_task_metrics
-from mlscale.decentral.training.setup import build_training_setup
+from mlscale.decentral.training.setup import build_training_setup, describe_label_skew
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -257,4 +257,5 @@ def build_protocol(setup: TrainingSetup) -> dict[str, Any]:
         "steps_per_epoch": setup.steps_per_epoch,
         "train_examples": sum(map(len, setup.parts)),
         "test_examples": len(setup.task.test),
+        **describe_label_skew(setup.task, [config]),
     }

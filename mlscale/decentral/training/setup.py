@@ -39,9 +39,10 @@ from mlscale.decentral.graphs.topology import (
     get_default_ada_gamma,
     get_default_ada_k0,
 )
-from mlscale.decentral.training.config import LrScalingRule, TrainConfig
+from mlscale.decentral.training.config import DEFAULT_ALPHA, LrScalingRule, TrainConfig
 from mlscale.decentral.training.partition import (
     compute_batch_size_and_steps,
+    compute_largest_class_fraction,
     make_batch_indices,
     partition_dirichlet,
     partition_iid,
@@ -238,6 +239,11 @@ def _warn_about_unused_options(config: TrainConfig, num_steps: int) -> list[str]
         warnings.append("nesterov has no effect: the optimizer is not SGD with momentum")
     if config.reshuffle and config.split != "iid":
         warnings.append(f"reshuffle has no effect with --split {config.split}")
+    if config.split == "iid" and (config.alpha, config.alpha_convention) != (
+        DEFAULT_ALPHA,
+        "total",
+    ):
+        warnings.append("--alpha and --alpha-convention have no effect without --split dirichlet")
     if config.algorithm == "sgp" and (config.form, config.weights) != ("plain", "default"):
         warnings.append("--form and --weights have no effect: sgp uses uniform push-sum weights")
     return warnings
@@ -295,7 +301,40 @@ def partition_examples(config: TrainConfig, task: TrainingTask) -> list[NDArray[
         raise UserError(
             f"--split dirichlet needs class labels, but {task.name} has none", "use --split iid"
         )
-    return partition_dirichlet(task.train.labels, config.gpus, config.alpha, rng)
+    return partition_dirichlet(
+        task.train.labels, config.gpus, config.alpha, rng, convention=config.alpha_convention
+    )
+
+
+def describe_label_skew(task: TrainingTask, configs: Sequence[TrainConfig]) -> dict[str, Any]:
+    """Return the protocol entries of a Dirichlet split, or none for an IID split.
+
+    Args:
+        task: The task whose training examples are partitioned.
+        configs: Training runs with the same split options. The skew is averaged over the replicas
+            of all runs with the same world size.
+    """
+    first = configs[0]
+    if first.split == "iid" or (labels := task.train.labels) is None:
+        return {}
+    fractions: dict[str, list[float]] = {}
+    for config in configs:
+        fractions.setdefault(str(config.gpus), []).extend(
+            compute_largest_class_fraction(labels[part])
+            for part in partition_examples(config, task)
+        )
+    means = {n: float(np.mean(values)) for n, values in fractions.items()}
+    by_size = ", ".join(f"{mean:.0%} of its data at n = {n}" for n, mean in means.items())
+    meaning = "times the class frequency" if first.alpha_convention == "total" else "per class"
+    return {
+        "alpha": first.alpha,
+        "alpha_convention": first.alpha_convention,
+        "largest_class_fraction": means,
+        "label_skew": (
+            f"Dirichlet with alpha {first.alpha:g} {meaning}; a replica's largest class averages "
+            f"{by_size} (whole training set: {compute_largest_class_fraction(labels):.0%})"
+        ),
+    }
 
 
 def select_evenly_spaced_ranks(num_replicas: int, max_count: int) -> list[int]:

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from mlscale.core.errors import UserError
 from mlscale.decentral.training.partition import (
     compute_batch_size_and_steps,
+    compute_largest_class_fraction,
     make_batch_indices,
     partition_dirichlet,
     partition_iid,
@@ -35,12 +36,15 @@ def test_iid_partition_covers_each_example_once(examples: int, ranks: int, seed:
     st.integers(1, 20),
     st.floats(1e-4, 1e4),
     st.integers(0, 9),
+    st.sampled_from(["total", "per-class"]),
 )
 def test_dirichlet_partition_covers_each_example_once(
-    labels: list[int], ranks: int, alpha: float, seed: int
+    labels: list[int], ranks: int, alpha: float, seed: int, convention: str
 ) -> None:
     ranks = min(ranks, len(labels))
-    parts = partition_dirichlet(np.array(labels) * 3, ranks, alpha, np.random.default_rng(seed))
+    parts = partition_dirichlet(
+        np.array(labels) * 3, ranks, alpha, np.random.default_rng(seed), convention=convention
+    )
     assert len(parts) == ranks
     assert_every_example_once(parts, len(labels))
 
@@ -67,6 +71,27 @@ def test_dirichlet_partition_has_beta_binomial_variance() -> None:
     # Class counts are beta-binomial, because the class probability is itself random.
     expected = 0.3 * 0.7 / size * (1 + (size - 1) / (alpha + 1))
     assert np.var(fractions) == pytest.approx(expected, rel=0.2)
+
+
+@pytest.mark.parametrize(("convention", "concentration"), [("total", 0.1), ("per-class", 1.0)])
+def test_dirichlet_convention_matches_skew_of_numpy_dirichlet(convention, concentration) -> None:
+    labels = np.arange(30_000) % 10
+    rng = np.random.default_rng(0)
+    parts = partition_dirichlet(labels, 300, 1.0, rng, convention=convention)
+    counts = rng.multinomial(100, rng.dirichlet(np.full(10, concentration), 5_000))
+    skew = np.mean([compute_largest_class_fraction(labels[part]) for part in parts])
+    assert skew == pytest.approx(counts.max(axis=1).mean() / 100, abs=0.04)
+
+
+def test_per_class_dirichlet_approaches_iid_for_imbalanced_classes() -> None:
+    labels = np.repeat(np.arange(2), [9_000, 1_000])
+    parts = partition_dirichlet(labels, 10, 1e5, np.random.default_rng(0), convention="per-class")
+    assert [labels[part].mean() for part in parts] == pytest.approx([0.1] * 10, abs=0.05)
+
+
+def test_default_dirichlet_partition_equals_that_of_version_0_4_0() -> None:
+    parts = partition_dirichlet(np.arange(12) % 5, 3, 0.5, np.random.default_rng(0))
+    assert [part.tolist() for part in parts] == [[4, 6, 9, 11], [2, 3, 7, 8], [0, 1, 5, 10]]
 
 
 def test_data_partitions_are_deterministic_per_rng_seed() -> None:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+from collections import Counter
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.setup import (
     TrainingSetup,
     build_training_setup,
+    describe_label_skew,
     scale_lr,
     select_evenly_spaced_ranks,
 )
@@ -48,6 +50,26 @@ def test_training_setup_is_deterministic() -> None:
     assert not np.array_equal(whole[0].indices, whole[3].indices)
     another = build_small_setup(split="dirichlet", alpha=0.1, seed=1)
     assert not np.array_equal(first.parts[0], another.parts[0])
+
+
+def test_describe_label_skew_reports_convention_and_skew_of_the_shards() -> None:
+    skew = {}
+    for convention in ("total", "per-class"):
+        setup = build_small_setup(split="dirichlet", alpha=1.0, alpha_convention=convention)
+        labels = [setup.task.train.take(part)[1].tolist() for part in setup.parts]
+        skew[convention] = sum(max(Counter(shard).values()) for shard in labels) / 100
+        protocol = describe_label_skew(setup.task, [setup.config])
+        assert protocol["alpha_convention"] == convention
+        assert protocol["largest_class_fraction"] == {"4": pytest.approx(skew[convention])}
+        assert f"{skew[convention]:.0%}" in protocol["label_skew"]
+    assert skew["total"] > skew["per-class"]
+
+
+@pytest.mark.parametrize("option", [{"alpha": 0.1}, {"alpha_convention": "per-class"}])
+def test_training_setup_names_dirichlet_options_as_unused_with_iid_split(option) -> None:
+    setup = build_small_setup(**option)
+    assert any("--split dirichlet" in warning for warning in setup.warnings)
+    assert describe_label_skew(setup.task, [setup.config]) == {}
 
 
 def test_transform_seeds_differ_by_step_and_replica() -> None:
