@@ -332,7 +332,7 @@ def describe_noise_trend(segments: Sequence[NoiseScaleRow]) -> str:
     elif _is_significantly_below(segments[last], segments[first]):
         text = f"The noise scale falls from {start} to {end} of {total}."
     else:
-        text = f"The noise scale is {start} and {end} of {total}, with overlapping intervals."
+        text = f"The noise scale changes from {start} to {end} of {total}, but their CIs overlap."
     lowest, highest = min(scales.values()), max(scales.values())
     if {lowest, highest} != {scales[first], scales[last]}:
         text += (

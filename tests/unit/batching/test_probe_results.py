@@ -36,7 +36,7 @@ def test_probe_result_leads_with_a_noise_scale_that_the_first_steps_do_not_domin
     assert result.metrics["median_noise_scale"].value == pytest.approx(320)
     assert result.metrics["noise_scale"].value == pytest.approx(320 * 80 / 20_078)
     assert "320 samples" in result.tables["found"]["noise"]
-    assert "grows from 0.16 in segment 1 to 320" in result.tables["found"]["trend"]
+    assert "from 0.16 in segment 1 to 320" in result.tables["found"]["trend"]
     # At twice the batch size, ten steps stay ten, and 70 shrink by (1 + 2.5) / (1 + 5).
     assert result.tables["forecast"][1]["steps"] == pytest.approx(10 + 70 * 3.5 / 6, rel=1e-3)
 
@@ -66,8 +66,9 @@ def test_median_noise_scale_interval_covers_the_true_median(scales):
 @pytest.mark.parametrize(
     ("scales", "expected"),
     [
+        ((40, 100, 400), "grows from 40 in segment 1 to 400 in segment 3 of 3."),
         ((400, 100, 40), "falls from 400 in segment 1 to 40 in segment 3 of 3."),
-        ((100, 105), "with overlapping intervals."),
+        ((100, 105), "but their CIs overlap."),
         ((100, 900, 105), "It varies between 100 and 900."),
         ((40, 400, None), "to 400 in segment 2 of 3. It is too large to measure in 1 segment."),
         ((None, 40, None), "is 40 in segment 2 of 3. It is too large to measure in 2 segments."),
