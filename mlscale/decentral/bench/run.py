@@ -78,9 +78,7 @@ def run(config: BenchConfig, run: Run) -> Result:
     engine = make_bench_engine(config, task, len(cells), run)
     baseline = compute_trivial_baseline(task)
     partitioned = [
-        config.training(BASELINE_ALGORITHM, None, n, seed=seed, epochs=1)
-        for n in config.n
-        for seed in range(config.seed, config.seed + config.seeds)
+        config.training(BASELINE_ALGORITHM, None, n, seed=config.seed, epochs=1) for n in config.n
     ]
     label_skew = describe_label_skew(task, partitioned)
     del task, model  # each job loads its own

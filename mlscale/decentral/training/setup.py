@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import statistics
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -311,19 +312,19 @@ def describe_label_skew(task: TrainingTask, configs: Sequence[TrainConfig]) -> d
 
     Args:
         task: The task whose training examples are partitioned.
-        configs: Training runs with the same split options. The skew is averaged over the replicas
-            of all runs with the same world size.
+        configs: One training run per world size, with the same split options and the seed that
+            the task was loaded with, because `--max-train` selects its examples by seed.
     """
     first = configs[0]
     if first.split == "iid" or (labels := task.train.labels) is None:
         return {}
-    fractions: dict[str, list[float]] = {}
-    for config in configs:
-        fractions.setdefault(str(config.gpus), []).extend(
+    means = {
+        str(config.gpus): statistics.fmean(
             compute_largest_class_fraction(labels[part])
             for part in partition_examples(config, task)
         )
-    means = {n: float(np.mean(values)) for n, values in fractions.items()}
+        for config in configs
+    }
     by_size = ", ".join(f"{mean:.0%} of its data at n = {n}" for n, mean in means.items())
     meaning = "times the class frequency" if first.alpha_convention == "total" else "per class"
     return {
@@ -332,7 +333,8 @@ def describe_label_skew(task: TrainingTask, configs: Sequence[TrainConfig]) -> d
         "largest_class_fraction": means,
         "label_skew": (
             f"Dirichlet with alpha {first.alpha:g} {meaning}; a replica's largest class averages "
-            f"{by_size} (whole training set: {compute_largest_class_fraction(labels):.0%})"
+            f"{by_size} (seed {first.seed}; whole training set: "
+            f"{compute_largest_class_fraction(labels):.0%})"
         ),
     }
 
