@@ -14,7 +14,7 @@ from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
 from mlscale.core.system.torchrun import get_torchrun_world_size
 from mlscale.core.tasks.options import TaskOptions, task_option
 from mlscale.core.trackers.options import TrackerNames, log_to_option
-from mlscale.core.training.options import warmup_option, weight_decay_option
+from mlscale.core.training.options import max_grad_norm_option, warmup_option, weight_decay_option
 from mlscale.interlock.strategies import (
     BASELINE_STRATEGIES,
     DEFAULT_STRATEGIES,
@@ -164,6 +164,15 @@ class TrainConfig(TrainingRecipe, SeededConfig):
     )
     lr: float = opt(0.05, help="Peak learning rate.", gt=0, section="Optimization")
     weight_decay: float = weight_decay_option(1e-4)
+    max_grad_norm: float | None = max_grad_norm_option(
+        None,
+        help=(
+            "Maximum L2 norm for gradient clipping: of all stages if training is end to end or "
+            "they have tied weights, otherwise of each stage. Default: no clipping."
+        ),
+        flag=True,
+        section="Optimization",
+    )
     schedule: Literal["cosine", "linear", "constant"] = opt(
         "cosine", help="Learning rate decay schedule after the warmup.", section="Optimization"
     )

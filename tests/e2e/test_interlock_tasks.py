@@ -6,6 +6,7 @@ import signal
 import pytest
 import torch
 from custom_tasks import task_reference
+from matrix import nightly
 from pipeline_oracle import train_plain_loop
 from runner import TIMEOUT_S, start_mlscale, wait_until
 from safetensors.torch import load_file
@@ -44,6 +45,23 @@ def test_1f1b_matches_end_to_end_with_dropout_and_frozen_stage(run_cli, tmp_path
         assert completed.returncode == 0, completed.stderr
     torch.testing.assert_close(
         *(load_file(tmp_path / out / "model.safetensors") for out in ("1f1b", "end-to-end"))
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "reference"),
+    [
+        (("--strategy", "local", "--final-strategy", "end-to-end"), ()),
+        nightly(("--strategy", "gpipe"), ("--strategy", "end-to-end")),
+    ],
+)
+def test_processes_clip_gradients_as_one_process_does(run_cli, tmp_path, options, reference):
+    options += ("--max-grad-norm", "0.01")
+    for out, engine in (("processes", ()), ("one", ("--engine", "one", *reference))):
+        completed = run_cli(*make_arguments("regression", *options, *engine, "--out", out))
+        assert completed.returncode == 0, completed.stderr
+    torch.testing.assert_close(
+        *(load_file(tmp_path / out / "model.safetensors") for out in ("processes", "one"))
     )
 
 

@@ -25,5 +25,7 @@ def train_plain_loop(config):
         )
         optimizer.zero_grad()
         task.compute_loss(model, task.get_batch(order.take(start, config.batch))).backward()
+        if config.max_grad_norm is not None:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), config.max_grad_norm)
         optimizer.step()
     return model

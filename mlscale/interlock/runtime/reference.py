@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from mlscale.interlock.runtime.clipping import clip_gradients, clip_gradients_jointly
 from mlscale.interlock.runtime.gradients import are_stages_synchronized, get_tied_gradient
 
 if TYPE_CHECKING:
@@ -19,7 +20,11 @@ if TYPE_CHECKING:
 
 
 def accumulate_pipeline_gradients(
-    stages: Sequence[PipelineStage], micro_batches: Sequence[Batch], *, seed: int | None = None
+    stages: Sequence[PipelineStage],
+    micro_batches: Sequence[Batch],
+    *,
+    seed: int | None = None,
+    max_grad_norm: float | None = None,
 ) -> None:
     """Accumulate a batch's gradients through all stages.
 
@@ -28,6 +33,7 @@ def accumulate_pipeline_gradients(
             copy of a tied weight, as it would in its own process.
         micro_batches: The micro-batches, on that device.
         seed: The batch's dropout seed. See `PipelineStage.begin_batch`.
+        max_grad_norm: The clipping threshold. See `PipelineRunner`.
     """
     for stage in stages:
         stage.begin_batch([batch.num_targets for batch in micro_batches], seed)
@@ -40,10 +46,18 @@ def accumulate_pipeline_gradients(
         _backpropagate(stages, micro_batch)
     overflows = [stage.unscale_gradients() for stage in stages]
     _sum_tied_gradients(stages)
-    if are_stages_synchronized(stages[0].route, len(stages), bool(stages[0].ties)):
+    is_synchronized = are_stages_synchronized(stages[0].route, len(stages), bool(stages[0].ties))
+    if is_synchronized:
         overflows = [any(overflows)] * len(stages)
     for stage, has_overflow in zip(stages, overflows, strict=True):
         stage.finish_batch(has_overflow=has_overflow)
+    if max_grad_norm is None:
+        return
+    if is_synchronized:
+        clip_gradients_jointly(stages, max_grad_norm)
+    else:
+        for stage in stages:
+            clip_gradients(stage, max_grad_norm)
 
 
 def _backpropagate(stages: Sequence[PipelineStage], micro_batch: int) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from mlscale.interlock.runtime.clipping import clip_gradients
 from mlscale.interlock.runtime.gradients import are_stages_synchronized, get_tied_gradient
 from mlscale.interlock.runtime.links import ACTIVATIONS, StageLinks
 from mlscale.interlock.runtime.transport import Message, Transport
@@ -43,6 +44,8 @@ class PipelineRunner:
         stage: This rank's stage.
         routes: Each stage's gradient route.
         transport: The connection to the other stages. Default: a new one.
+        max_grad_norm: The clipping threshold of each batch's gradients: of all stages if they are
+            synchronized, otherwise of this stage and its head. Default: no clipping.
 
     Attributes:
         bytes_sent: Cumulative bytes of the activations and gradients that this stage has sent.
@@ -53,13 +56,16 @@ class PipelineRunner:
         stage: PipelineStage,
         routes: Sequence[GradientRoute],
         transport: Transport | None = None,
+        *,
+        max_grad_norm: float | None = None,
     ) -> None:
         self.stage = stage
         self.transport = transport or Transport(stage.device)
         self.bytes_sent = 0
         self._links = StageLinks(self.transport)
         self._traces: deque[list[TraceSpan]] = deque(maxlen=NUM_TRACED_BATCHES)
-        self._tie_wait_s = 0.0
+        self._max_grad_norm = max_grad_norm
+        self._reduce_wait_s = 0.0
         self.set_routes(routes)
         # The state of the current batch.
         self._queue = StageQueue(stage.route)
@@ -71,7 +77,7 @@ class PipelineRunner:
     @property
     def waited_s(self) -> float:
         """Cumulative seconds spent waiting for other stages."""
-        return self._links.waited_s + self._tie_wait_s
+        return self._links.waited_s + self._reduce_wait_s
 
     @property
     def trace(self) -> list[TraceSpan]:
@@ -127,7 +133,7 @@ class PipelineRunner:
         self._links.finish_batch(has_next=has_next)
 
     def finish_gradients(self) -> None:
-        """Unscale the batch's gradients, and sum those of tied weights between their stages.
+        """Unscale the batch's gradients, sum those of tied weights between stages, and clip them.
 
         Stages that wait for each other anyway also skip a float16 step together, as one model
         would. Otherwise, an overflow affects only the stages that its gradient reaches.
@@ -144,8 +150,16 @@ class PipelineRunner:
                 )
         if stage.is_scaled and self.is_synchronized:
             has_overflow = any(self.transport.all_gather(has_overflow))
-        self._tie_wait_s += time.perf_counter() - start_s
+        self._reduce_wait_s += time.perf_counter() - start_s
         stage.finish_batch(has_overflow=has_overflow)
+        if self._max_grad_norm is None:
+            return
+        if self.is_synchronized:
+            start_s = time.perf_counter()
+            clip_gradients(stage, self._max_grad_norm, self.transport)
+            self._reduce_wait_s += time.perf_counter() - start_s
+        else:
+            clip_gradients(stage, self._max_grad_norm)
 
     def barrier(self) -> None:
         """Wait for all stages, on the CPU."""

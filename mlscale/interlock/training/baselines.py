@@ -45,8 +45,8 @@ class BaselineRunner(PipelineRunner):
     """
 
     def __init__(self, pipeline: PipelineSetup, stage: PipelineStage) -> None:
-        super().__init__(stage, pipeline.get_routes(0))
         config = pipeline.config
+        super().__init__(stage, pipeline.get_routes(0), max_grad_norm=config.max_grad_norm)
         self._pipeline = pipeline
         boundaries = self._exchange_examples()
         self._examples = [get_hidden_state(boundary) for boundary in boundaries]

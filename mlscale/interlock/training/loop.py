@@ -54,8 +54,9 @@ class SingleProcessRunner:
     bytes_sent = 0
     waited_s = 0.0
 
-    def __init__(self, stages: Sequence[PipelineStage]) -> None:
+    def __init__(self, stages: Sequence[PipelineStage], max_grad_norm: float | None = None) -> None:
         self._stages = stages
+        self._max_grad_norm = max_grad_norm
 
     def set_routes(self, routes: Sequence[GradientRoute]) -> None:
         """Switch to the gradient routes of another strategy."""
@@ -66,7 +67,9 @@ class SingleProcessRunner:
         self, micro_batches: Sequence[Batch] | None, *, seed: int, has_next: bool
     ) -> None:
         """Run the forward and backward passes of all stages."""
-        accumulate_pipeline_gradients(self._stages, micro_batches or (), seed=seed)
+        accumulate_pipeline_gradients(
+            self._stages, micro_batches or (), seed=seed, max_grad_norm=self._max_grad_norm
+        )
 
 
 def make_stage_runner(pipeline: PipelineSetup, learner: StageTrainer) -> PipelineRunner:
@@ -75,7 +78,9 @@ def make_stage_runner(pipeline: PipelineSetup, learner: StageTrainer) -> Pipelin
         from mlscale.interlock.training.baselines import BaselineRunner
 
         return BaselineRunner(pipeline, learner.stage)
-    return PipelineRunner(learner.stage, pipeline.get_routes(0))
+    return PipelineRunner(
+        learner.stage, pipeline.get_routes(0), max_grad_norm=pipeline.config.max_grad_norm
+    )
 
 
 class StepEvent(NamedTuple):

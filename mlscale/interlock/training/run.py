@@ -211,7 +211,9 @@ def train_in_single_process(
     torch.manual_seed(derive_seed(pipeline.config.seed, "stages"))
     for learner in learners:
         observer.checkpoints.restore(learner, start_step)
-    runner = SingleProcessRunner([learner.stage for learner in learners])
+    runner = SingleProcessRunner(
+        [learner.stage for learner in learners], pipeline.config.max_grad_norm
+    )
     with defer_interrupts() as interrupts:
         every_s = pipeline.config.checkpoint_every_s
         timer = CheckpointTimer(every_s, should_stop=lambda: interrupts.pending)

@@ -7,6 +7,7 @@ import pytest
 import torch
 from custom_tasks import task_reference
 from inline_engine import InlineEngine
+from pipeline_oracle import train_plain_loop
 from safetensors.torch import load_file
 
 from mlscale.core.config import to_dict
@@ -71,6 +72,31 @@ def test_training_resumes_exactly_within_an_epoch(dtype, tmp_path, monkeypatch):
     torch.testing.assert_close(weights, load_weights(tmp_path / "full"), rtol=0, atol=0)
     assert torch.equal(weights["0.weight"], load_task(config).make_model(0)[0].weight)
     assert not list(tmp_path.glob("crashed/checkpoints/*-steps"))
+
+
+@pytest.mark.parametrize("task", ["regression", pytest.param("gpt2", marks=pytest.mark.slow)])
+def test_end_to_end_training_clips_the_global_gradient_norm(task, tmp_path):
+    """GPT-2's tied embedding counts once."""
+    config = make_config(task, strategy="end-to-end", max_grad_norm=0.05)
+    train(config, tmp_path)
+    weights = load_weights(tmp_path / "model" if task == "gpt2" else tmp_path)
+    expected = train_plain_loop(config).state_dict()
+    torch.testing.assert_close(weights, {name: expected[name] for name in weights})
+
+
+@pytest.mark.parametrize("strategy", ["local", "pairwise"])
+def test_interlocked_training_clips_the_gradient_of_each_stage(strategy, tmp_path, monkeypatch):
+    norms = []
+    step = StageTrainer.step
+
+    def record_norm(self, index):
+        gradients = [param.grad for param in self.stage.parameters() if param.grad is not None]
+        norms.append(torch.nn.utils.get_total_norm(gradients).item())
+        step(self, index)
+
+    monkeypatch.setattr(StageTrainer, "step", record_norm)
+    train(make_config("regression", strategy=strategy, max_grad_norm=0.001), tmp_path)
+    assert norms == pytest.approx([0.001] * 24, rel=1e-3)
 
 
 def test_training_warns_about_exploding_activations(tmp_path):
