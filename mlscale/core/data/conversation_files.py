@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ from mlscale.core.data.conversations import (
     RECORD_COLUMNS,
     Completion,
     Conversation,
+    assign_message_roles,
     find_record_columns,
     has_excluded_parts,
     has_sharegpt_calls,
@@ -19,6 +21,8 @@ from mlscale.core.data.conversations import (
 from mlscale.core.data.hub import load_hub_split, parse_dataset_spec
 from mlscale.core.data.labeled.column_names import match_column
 from mlscale.core.data.labeled.column_rules import find_question_columns
+from mlscale.core.data.labeled.column_tables import open_column_table
+from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import resolve_dataset, track_dataset
 from mlscale.core.data.saved_datasets import list_saved_shards
@@ -28,7 +32,9 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import WARNING_PREFIX, get_active_reporter
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from mlscale.core.data.tables import InputTable
 
 PROGRESS_INTERVAL_ROWS = 2_000
 NO_RECORDS_HINT = (
@@ -42,6 +48,7 @@ class RecordDataset:
     """Fine-tuning records by split, and how they were read.
 
     Attributes:
+        selection: The columns of the prompts and answers, if the user has named them.
         records: The records of each split.
         files: The files of a local dataset.
         columns: The role of each column, or "unused".
@@ -52,6 +59,7 @@ class RecordDataset:
         num_with_excluded_parts: Number of rows that exclude a part of a content from training.
     """
 
+    selection: ColumnSelection | None = None
     records: dict[SplitName, list[Completion | Conversation]] = field(default_factory=dict)
     files: DatasetFiles = field(default_factory=DatasetFiles)
     columns: dict[str, str] = field(default_factory=dict)
@@ -69,7 +77,10 @@ class RecordDataset:
         rows: Iterable[tuple[str, Sequence[Any]]],
     ) -> None:
         """Parse the rows of one table, each with its location for error messages."""
-        by_role = find_record_columns(names) or find_question_columns(names)
+        if self.selection is None:
+            by_role = find_record_columns(names) or find_question_columns(names)
+        else:
+            by_role = self.selection.resolve_answers(names, source)
         if not by_role:
             raise UserError(
                 f"{source} has no conversations: its columns are {', '.join(names)}",
@@ -82,6 +93,8 @@ class RecordDataset:
             if number % PROGRESS_INTERVAL_ROWS == 0:
                 get_active_reporter().progress(number, None, f"rows of {source} are read")
             row = {role: cells[index] for role, index in indices.items()}
+            if self.selection is not None:
+                row = assign_message_roles(row)
             self.has_sharegpt_calls |= has_sharegpt_calls(row)
             self.num_with_excluded_parts += has_excluded_parts(row)
             try:
@@ -94,14 +107,23 @@ class RecordDataset:
                 self.records.setdefault(split, []).append(record)
 
 
-def load_records(data: str, *, held_out: bool = False) -> RecordDataset:
-    """Read the records of a path or of `hf:ID`. See `resolve_dataset` for `held_out`.
+def load_records(
+    data: str, selection: ColumnSelection | None = None, *, held_out: bool = False
+) -> RecordDataset:
+    """Read the records of a path or of `hf:ID`.
+
+    Args:
+        data: The dataset.
+        selection: The columns of the prompts (text) and of their answers (label). Default:
+            those that have the names of a known layout.
+        held_out: See `resolve_dataset`.
 
     Raises:
         UserError: The data is unreadable or has no records, or a record is malformed.
     """
-    dataset = RecordDataset()
+    dataset = RecordDataset(selection)
     if data.startswith(HUB_PREFIX):
+        dataset.selection = selection.for_hub(data) if selection else None
         _read_hub_splits(dataset, data, held_out=held_out)
     else:
         dataset.files = resolve_dataset(Path(data), held_out=held_out)
@@ -109,13 +131,14 @@ def load_records(data: str, *, held_out: bool = False) -> RecordDataset:
         track_dataset(dataset.files)
         for split, shards in dataset.files.shards.items():
             for shard in shards:
-                with open_table(shard, known=RECORD_COLUMNS) as table:
+                with _open_shard(shard, selection) as table:
                     rows = ((f"{table.unit} {line:,}", cells) for line, cells in table.rows())
                     dataset.add_rows(split, table.name, table.names, rows)
                     dataset.notes += table.notes
                     dataset.is_columnar |= table.is_columnar
     if "train" not in dataset.records:
-        raise UserError(f"{data} has no record with a completion", NO_RECORDS_HINT)
+        hint = f"the column {selection.label} is empty" if selection else NO_RECORDS_HINT
+        raise UserError(f"{data} has no record with a completion", hint)
     if dataset.has_sharegpt_calls:  # conversations without a call get the same format of tools
         for records in dataset.records.values():
             records[:] = [
@@ -126,6 +149,17 @@ def load_records(data: str, *, held_out: bool = False) -> RecordDataset:
             ]
     _note_unused_content(dataset, data)
     return dataset
+
+
+@contextlib.contextmanager
+def _open_shard(shard: Path, selection: ColumnSelection | None) -> Iterator[InputTable]:
+    """Open a table. If the user names its columns, it need not have a header."""
+    if selection is None:
+        with open_table(shard, known=RECORD_COLUMNS) as table:
+            yield table
+    else:
+        with open_column_table(shard, selection) as opened:
+            yield opened.table
 
 
 def _note_unused_content(dataset: RecordDataset, data: str) -> None:

@@ -119,6 +119,13 @@ def parse_record(cells: Mapping[str, Any]) -> Completion | Conversation | None:
     return Conversation(turns, len(_list_turns(cells, "prompt")), tools)
 
 
+def assign_message_roles(cells: dict[str, Any]) -> dict[str, Any]:
+    """Treat an instruction and its response as a prompt and a completion if they are messages."""
+    if cells.keys() == {"instruction", "response"} and any(map(_is_message_list, cells.values())):
+        return {"prompt": cells["instruction"], "completion": cells["response"]}
+    return cells
+
+
 def has_sharegpt_calls(cells: Mapping[str, Any]) -> bool:
     """Return whether a row has a message with one of `SHAREGPT_TOOL_ROLES`."""
     return any(_read_speaker(turn) in SHAREGPT_TOOL_ROLES for turn in _iter_turns(cells))

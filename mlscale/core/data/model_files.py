@@ -28,6 +28,11 @@ CHAT_TEMPLATE_PATTERNS = (
     "additional_chat_templates/*.jinja",
 )
 GENERATION_CONFIG_FILE = "generation_config.json"
+CLASSIFIER_CONFIG_FILE = "classifier_config.json"
+"""The model configuration next to a classifier's adapter, with its classes and padding token.
+
+Named `config.json`, it would make Transformers look for the base model's weights in that directory.
+"""
 MODEL_CARD_FILE = "README.md"
 LICENSE_PATTERNS = ("LICENSE*", "NOTICE*", "USE_POLICY*")
 MODULE_LIST_FILE = "modules.json"

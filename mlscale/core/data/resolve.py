@@ -110,6 +110,42 @@ def check_disjoint(train: Sequence[Path], test: Sequence[Path], flag: str) -> No
             )
 
 
+def add_test_files(
+    files: DatasetFiles, root: Path, test_files: DatasetFiles, test_root: Path, notes: list[str]
+) -> list[str]:
+    """Make `--test-data` the only held-out split of `files`.
+
+    Args:
+        files: The files of `--data`, which are updated.
+        root: The path of `--data`.
+        test_files: The files of `--test-data`, as resolved with `held_out`.
+        test_root: The path of `--test-data`.
+        notes: The notes from reading both.
+
+    Returns:
+        The notes, in which neither dataset lists a file of the other as skipped.
+
+    Raises:
+        UserError: A test file is also training data.
+    """
+    train = files.shards.get("train", [])
+    test = test_files.shards.get("train", [])
+    check_disjoint(train, test, "--test-data")
+    stale = {*files.describe_unused(root), *test_files.describe_unused(test_root)}
+    corrected: list[str] = []
+    for listing, path in ((files, root), (test_files, test_root)):
+        skipped = DatasetFiles(unused=_exclude_files(listing.unused, [*train, *test]))
+        corrected += skipped.describe_unused(path)
+    replaced = [file for split in HELD_OUT_SPLITS for file in files.shards.pop(split, [])]
+    files.unused = _exclude_files([*files.unused, *replaced], test)
+    files.shards["test"] = test
+    return [*corrected, *(note for note in notes if note not in stale)]
+
+
+def _exclude_files(paths: Sequence[Path], excluded: Sequence[Path]) -> list[Path]:
+    return [path for path in paths if not any(is_same_file(path, file) for file in excluded)]
+
+
 def find_sibling_splits(path: Path) -> dict[SplitName, Path]:
     """Find the validation and test splits next to a path with "train" in its name."""
     if not TRAIN_SPLIT_PATTERN.search(path.name):

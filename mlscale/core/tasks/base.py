@@ -123,7 +123,8 @@ class TrainingTask:
         notes: Remarks on the task for the user.
         reload: Picklable function that loads the task again in another process.
         causal_models: For a causal language model of `--model`, loads the weights on demand.
-        export: For a language model of `--model`, the `PretrainedExport` that saves it.
+        export: For `--model`, the `PretrainedExport` that saves a language model, or the
+            `ClassifierExport` that saves a classifier's adapter.
     """
 
     name: str

@@ -47,6 +47,7 @@ PRETRAINED_FIELDS = (
     "lora_rank",
     "load_in_4bit",
     "gradient_checkpointing",
+    "chat_template",
     "template_date",
     "relabel",
 )
@@ -101,7 +102,13 @@ class TaskOptions:
         section=PRETRAINED_SECTION,
     )
     text_column: str | None = text_column_option(section=PRETRAINED_SECTION)
-    label_column: str | None = label_column_option(section=PRETRAINED_SECTION)
+    label_column: str | None = label_column_option(
+        help=(
+            "Column with the label, or comma-separated 0/1 columns. With --objective causal-lm, "
+            "the column with the answer to --text-column. Default: detected."
+        ),
+        section=PRETRAINED_SECTION,
+    )
     columns_version: int = columns_version_option()
     seq_len: int | None = opt(
         None,
@@ -127,6 +134,15 @@ class TaskOptions:
         section=PRETRAINED_SECTION,
     )
     gradient_checkpointing: bool = gradient_checkpointing_option(section=PRETRAINED_SECTION)
+    chat_template: str | None = opt(
+        None,
+        help=(
+            "Chat template to train with and to save: a Jinja or JSON file, or a model that has "
+            "one. Default: that of --model."
+        ),
+        metavar="FILE_OR_MODEL",
+        section=PRETRAINED_SECTION,
+    )
     template_date: str | None = opt(
         None,
         help=f"Date that a chat template prints as today's. Default: {DEFAULT_TEMPLATE_DATE}.",

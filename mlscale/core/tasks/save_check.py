@@ -73,6 +73,8 @@ def _reload(
         reloaded = task.make_model(-1, device if task.shares_frozen_weights else None)
         reloaded.load_adapter(str(directory), model.active_adapter, torch_device="cpu")
         scale_loaded_rows(reloaded)
+        if task.export is not None and task.causal_models is None:  # a classifier of `--model`
+            state = task.export.get_trained_state(model)
     elif task.export is not None:
         reloaded = task.export.reload(directory)
         state = task.export.get_trained_state(model)

@@ -15,6 +15,7 @@ from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.streaming.modules import materialize_part
 from mlscale.core.streaming.tensor import has_lazy_tensors, materialize
 from mlscale.core.system.files import replace_atomically, translate_write_errors, write_atomic
+from mlscale.core.tasks.adapter_notes import report_saved_adapter
 from mlscale.core.tasks.base import PRETRAINED_DIR
 from mlscale.core.tasks.save_check import find_reload_problem
 
@@ -45,6 +46,7 @@ def save_model(task: TrainingTask, model: nn.Module, run: Run) -> None:
                 _move_durably(file, run.path / name)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+    report_saved_adapter(run)
 
 
 def _move_durably(file: Path, target: Path) -> None:

@@ -12,6 +12,7 @@ import numpy as np
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
+from mlscale.core.tasks.adapter_notes import report_saved_adapter
 from mlscale.core.tasks.saving import serialize_model
 from mlscale.decentral.algorithms.compatibility import NUM_RANDOM_ROUNDS_CHECKED
 from mlscale.decentral.training.checkpoints import ReplicaCheckpoints
@@ -190,6 +191,7 @@ class EpochEvaluator:
         """Write the final mean model to the run directory."""
         for name, content in self.serialize_final_model().items():
             self._run.write(name, content)
+        report_saved_adapter(self._run)
 
     def compute_tensor_metrics(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
         """Return per-tensor metrics for the epoch's record. The default is empty."""

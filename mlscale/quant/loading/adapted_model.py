@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import transformers
 
+from mlscale.core.data.model_files import CLASSIFIER_CONFIG_FILE
 from mlscale.core.data.model_names import parse_hub_model_id, qualify_model_name
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
@@ -83,7 +84,10 @@ def load_with_adapter(
         raise UserError(f"cannot merge an adapter into the GGUF file {base.file}", BASE_MODEL_HINT)
     with _suggest_other_base_model():
         base_weights = read_weights(base, trust=False, max_eager_bytes=max_eager_bytes)
-    config = find_config(base.path, base_weights.settings, overrides.model_config, overrides.heads)
+    config_file = overrides.model_config
+    if config_file is None and (source.folder / CLASSIFIER_CONFIG_FILE).is_file():
+        config_file = source.folder / CLASSIFIER_CONFIG_FILE
+    config = find_config(base.path, base_weights.settings, config_file, overrides.heads)
     if config.model_type is None:
         raise UserError(
             f"the base model {sanitize_for_display(name)} has no config.json", BASE_MODEL_HINT

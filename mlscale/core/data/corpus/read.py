@@ -280,6 +280,7 @@ def open_corpus(
     column: str = "",
     preferred_column: str = "",
     columns_version: int = COLUMNS_VERSION,
+    suggests_answers: bool = False,
     split: CorpusSplit = "train",
     on_progress: Callable[[int, int], None] | None = None,
 ) -> Corpus:
@@ -292,6 +293,7 @@ def open_corpus(
         column: Name of the text column in records and tables. Default: detected.
         preferred_column: The column that is detected if it exists, e.g. that of the training data.
         columns_version: The version of the rules that detect the column.
+        suggests_answers: See `ColumnSelection`.
         split: The files to read from a directory with several splits.
         on_progress: Called with the number of source files scanned for docstrings and the total.
 
@@ -327,7 +329,9 @@ def open_corpus(
             notes += listing.notes
     if not column:
         preferred = tuple(filter(None, preferred_column.split(",")))
-        selection = ColumnSelection(preferred=preferred, version=columns_version)
+        selection = ColumnSelection(
+            preferred=preferred, version=columns_version, suggests_answers=suggests_answers
+        )
         column, warnings = detect_corpus_column(paths, hub, rules.errors, selection)
         notes += warnings
         if not warnings and column.lower() != DEFAULT_TEXT_COLUMN:

@@ -8,6 +8,7 @@ from typing import Literal
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.config.options import label_column_option, text_column_option
 from mlscale.core.errors import UserError
+from mlscale.core.tasks.options import ObjectiveName
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +27,12 @@ class InspectConfig(SeededConfig):
         help="Hub model ID or directory. Shows the examples as training with --model sees them.",
         metavar="ID_OR_DIR",
     )
+    objective: ObjectiveName = opt(
+        "auto", help="Training objective, as in training with --model.", metavar="NAME"
+    )
+    chat_template: str | None = opt(
+        None, help="Chat template, as in training with --model.", metavar="FILE_OR_MODEL"
+    )
     seq_len: int | None = opt(
         None, help="Maximum sequence length in tokens, as in training with --model.", ge=4
     )
@@ -38,6 +45,8 @@ class InspectConfig(SeededConfig):
         validate_fields(self)
         if self.model is None and (self.seq_len is not None or self.train_on != "completion"):
             raise UserError("--seq-len and --train-on require --model")
+        if self.model is None and (self.objective != "auto" or self.chat_template is not None):
+            raise UserError("--objective and --chat-template require --model")
         if self.model is not None and self.kind != "auto":
             raise UserError(
                 "--kind does not apply with --model, which determines it", "omit --kind"

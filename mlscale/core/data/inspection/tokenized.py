@@ -31,7 +31,15 @@ def inspect_with_model(config: InspectConfig) -> DatasetSummary:
 
     Lengths and labels are measured on up to 2,000 evenly spaced examples.
     """
-    names = ("model", "text_column", "label_column", "seq_len", "train_on")
+    names = (
+        "model",
+        "objective",
+        "chat_template",
+        "text_column",
+        "label_column",
+        "seq_len",
+        "train_on",
+    )
     options = _Options(data=config.path, **{name: getattr(config, name) for name in names})
     task = load_pretrained_task(options, max_train=None, seed=config.seed)
     size = len(task.train)

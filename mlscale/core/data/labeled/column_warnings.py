@@ -19,6 +19,7 @@ from mlscale.core.data.labeled.column_messages import (
     warn_about_unlikely_labels,
 )
 from mlscale.core.data.labeled.column_names import (
+    ANSWER_COLUMNS,
     HEADING_COLUMNS,
     LABEL_COLUMNS,
     PAIR_PART_COLUMNS,
@@ -34,6 +35,7 @@ from mlscale.core.data.labeled.column_rules import (
     is_main_text,
 )
 from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.system.shell import format_shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -45,6 +47,8 @@ if TYPE_CHECKING:
 CERTAIN_LABEL_COLUMNS = (*UNAMBIGUOUS_LABEL_COLUMNS, "gold_label", "is_duplicate")
 CHOICE_COLUMNS = ("choices", "options", "A")
 """Columns of a multiple-choice question, as in MMLU, without which its answer means nothing."""
+SUMMARY_COLUMNS = ("summary", "highlights")
+"""The answers of SAMSum, XSum and CNN/DailyMail."""
 
 
 def warn_about_texts(
@@ -79,6 +83,32 @@ def warn_about_texts(
         rivals.append(match_column(("text",), others) or "")
     rivals = [name for name in others if name in rivals]
     return [format_choice_warning("text", where, cells, texts, rivals)] if rivals else []
+
+
+def warn_about_answers(cells: CellsByColumn, where: str, texts: Sequence[str]) -> list[str]:
+    """Return a warning if a corpus omits a column of text, as `summary` in `dialogue,summary`.
+
+    The suggested answer is the column that is named like one, or else the later of the two.
+    """
+    names = drop_row_indices(cells)
+    rivals = [
+        name
+        for name in names
+        if name not in texts and count_text_chars(cells[name]) and _may_be_text(name, cells[name])
+    ]
+    if len(texts) != 1 or not rivals:
+        return []
+    answer_names = (*SUMMARY_COLUMNS, *ANSWER_COLUMNS)
+    rival = match_column(answer_names, rivals) or rivals[0]
+    prompt, answer = sorted((texts[0], rival), key=list(cells).index)
+    if is_named(prompt, answer_names) and not is_named(answer, answer_names):
+        prompt, answer = answer, prompt
+    flags = ["--objective", "causal-lm", "--text-column", prompt, "--label-column", answer]
+    return [
+        f"{WARNING_PREFIX}{where}: reading texts from {format_columns(cells, texts)}, not from "
+        f"{format_columns(cells, rivals)}; to train on {answer} as the answer to {prompt}, add "
+        f"{format_shell_command(flags)}; for plain text, name its column with --text-column"
+    ]
 
 
 def _may_be_text(name: str, cells: Sequence[Any]) -> bool:

@@ -19,7 +19,11 @@ from mlscale.core.data.labeled.column_names import (
     split_column_names,
 )
 from mlscale.core.data.labeled.column_rules import ColumnHints
-from mlscale.core.data.labeled.column_warnings import warn_about_labels, warn_about_texts
+from mlscale.core.data.labeled.column_warnings import (
+    warn_about_answers,
+    warn_about_labels,
+    warn_about_texts,
+)
 from mlscale.core.data.labeled.legacy_columns import RULES_BY_VERSION
 from mlscale.core.errors import UserError, find_closest_match, format_truncated_list
 from mlscale.core.system.shell import quote_argument
@@ -51,6 +55,7 @@ class ColumnSelection:
         is_text_for_corpus: Whether `text` names the column of the command's corpus, so that it
             does not replace a conventional text column of a labeled table.
         text_order: The preference among the text columns of a labeled table.
+        suggests_answers: Whether the command can also train on two columns as prompt and answer.
     """
 
     text: str | None = None
@@ -61,6 +66,7 @@ class ColumnSelection:
     is_optional: bool = False
     is_text_for_corpus: bool = False
     text_order: tuple[str, ...] = column_names.RANKED_TEXT_COLUMNS
+    suggests_answers: bool = False
 
     @property
     def rules(self) -> ColumnRules:
@@ -141,10 +147,13 @@ class ColumnSelection:
         """Return a warning if the result of `find_texts` is a guess between several columns."""
         if not texts or self._is_known(texts):
             return []
+        cells = self.group_by_column(names, sample)
+        if self.suggests_answers and (warnings := warn_about_answers(cells, where, texts)):
+            return warnings
         labels = self._find_named(names, where).labels
         labels = labels or tuple(filter(None, [match_column(LABEL_COLUMNS, names)]))
         order = self.text_order if is_labeled else None
-        return warn_about_texts(self.group_by_column(names, sample), where, texts, labels, order)
+        return warn_about_texts(cells, where, texts, labels, order)
 
     def find_records(self, names: Sequence[str], sample: Sample) -> dict[str, str]:
         """Return the columns of conversations or completions by role, unless others are named."""
@@ -157,6 +166,23 @@ class ColumnSelection:
         named = {match_column((name,), names) for name in split_column_names(self.text, names)}
         required = {roles[role] for role in roles.keys() - {"system", "tools", "context"}}
         return roles if required <= named <= set(roles.values()) else {}
+
+    def resolve_answers(self, names: Sequence[str], where: str) -> dict[str, str]:
+        """Return the named columns by their roles in a record: the texts prompt for the label.
+
+        Raises:
+            UserError: A column is missing, or the names are not those of a prompt and one answer.
+        """
+        named = self._find_named(names, where)
+        if named.text is None:
+            raise UserError(
+                "with --objective causal-lm, --label-column names the answer to --text-column",
+                f"choose the prompt with --text-column: {_format_names(names)}",
+            )
+        if len(named.labels) != 1:
+            raise UserError(f"expected one column of answers, got --label-column {self.label}")
+        context = {"context": named.pair} if named.pair else {}
+        return {"instruction": named.text, **context, "response": named.labels[0]}
 
     def find_labels(self, names: Sequence[str], sample: Sample) -> tuple[tuple[str, ...], bool]:
         """Return any label columns, and whether they are evidently not the metadata of a corpus."""

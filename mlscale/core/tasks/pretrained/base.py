@@ -56,8 +56,15 @@ def describe_data(
     )
 
 
-def check_test_classes(train: Iterable[str], test: Iterable[str]) -> list[str]:
+def check_test_classes(
+    train: Iterable[str], test: Iterable[str], alternative: str = ""
+) -> list[str]:
     """Return a note if the test data has classes that the training data lacks.
+
+    Args:
+        train: The labels of the training examples.
+        test: The labels of the test examples.
+        alternative: Another remedy for the hint of the error.
 
     Raises:
         UserError: The two have no class in common, so the test metrics would be meaningless.
@@ -71,7 +78,7 @@ def check_test_classes(train: Iterable[str], test: Iterable[str]) -> list[str]:
         raise UserError(
             f"no test label occurs in the training data: the test data has {_quote(unseen)}, and "
             f"the training data has {_quote(known)}",
-            "use the same class names in both",
+            "use the same class names in both" + (f", or {alternative}" if alternative else ""),
         )
     return [f"classes that occur only in the test data cannot be learned: {_quote(unseen)}"]
 

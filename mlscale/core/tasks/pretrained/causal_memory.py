@@ -117,7 +117,7 @@ def list_memory_remedies(
         checkpoint: The model of `--model`.
         options: The run's options.
         device: The training device, or "auto".
-        is_causal: Whether the objective is causal-lm, the only one that supports adapters.
+        is_causal: Whether the objective is causal-lm, the only one that supports 4-bit weights.
         has_micro_batches: Whether the command has `--micro-batch-size`.
     """
     remedies = []

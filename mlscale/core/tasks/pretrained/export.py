@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 MAX_SHARD_SIZE = "50GB"
 """Source: the default of Transformers' `save_pretrained`."""
 METADATA = {"format": "pt"}
-COPIED_FILES = (*PROCESSOR_FILES, "audio_tokenizer_config.json", "chat_template.json")
+COPIED_FILES = (*PROCESSOR_FILES, "audio_tokenizer_config.json")
 
 
 class TensorLayout:
@@ -163,8 +163,11 @@ class PretrainedExport:
             config.save_pretrained(directory)
         self._write_generation_config(model, directory)
         if find_whole_class(self.checkpoint.config):
+            copied: tuple[str, ...] = COPIED_FILES
+            if not self.checkpoint.has_new_template:  # a processor prefers it to the tokenizer's
+                copied += ("chat_template.json",)
             for source in filter(None, (self.checkpoint.directory, self.checkpoint.adapter)):
-                for name, file in find_files(source, COPIED_FILES).items():
+                for name, file in find_files(source, copied).items():
                     shutil.copyfile(file, directory / name)
 
     def get_trained_state(self, model: Any) -> dict[str, Tensor]:
@@ -200,7 +203,7 @@ class PretrainedExport:
         has_frozen_embeddings = not hasattr(model.get_input_embeddings(), "modules_to_save")
         saves_embeddings = saved is not None and saved.stores_embeddings and has_frozen_embeddings
         options = {"save_embedding_layers": saves_embeddings or "auto"}
-        model.save_pretrained(directory, state_dict=_load_adapter_state(model, options), **options)
+        model.save_pretrained(directory, state_dict=load_adapter_state(model, options), **options)
 
         class_names = self.checkpoint.class_names
         lr_factor = get_lr_factor(model)
@@ -234,7 +237,7 @@ class PretrainedExport:
             config.to_json_file(directory / GENERATION_CONFIG_FILE)
 
 
-def _load_adapter_state(model: Any, options: Mapping[str, Any]) -> dict[str, Tensor] | None:
+def load_adapter_state(model: Any, options: Mapping[str, Any]) -> dict[str, Tensor] | None:
     """Return a lazy model's state dict, in which the tensors that PEFT saves are ordinary ones."""
     if not has_lazy_tensors(model):
         return None

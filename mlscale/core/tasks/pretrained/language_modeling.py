@@ -142,7 +142,7 @@ def build_language_modeling_task(
     stride = pack(np.empty(0, np.int32)).num_text_tokens
     end_id = tokenizer.eos_token_id if options.data_version > 1 and not is_masked else None
     read = functools.partial(tokenize_corpus, tokenizer=tokenizer, end_id=end_id)
-    corpus, test_corpus = _open_corpora(data, options)
+    corpus, test_corpus = _open_corpora(data, options, is_causal=not is_masked)
 
     fraction = 0.0 if test_corpus else HELD_OUT_FRACTION
     max_tokens = None if max_train is None else stride * math.ceil(max_train / (1 - fraction))
@@ -187,7 +187,9 @@ def _count_training_sequences(num_sequences: int) -> int:
     return num_sequences - num_test
 
 
-def _open_corpora(data: str, options: TaskOptions) -> tuple[Corpus, Corpus | None]:
+def _open_corpora(
+    data: str, options: TaskOptions, *, is_causal: bool
+) -> tuple[Corpus, Corpus | None]:
     """Open the training text, and `--test-data` or else the held-out split of `data`, if any."""
     uses_splits = options.data_version > 1
     column = options.text_column or ("" if options.columns_version > 1 else DEFAULT_TEXT_COLUMN)
@@ -197,7 +199,7 @@ def _open_corpora(data: str, options: TaskOptions) -> tuple[Corpus, Corpus | Non
         column=column,
         columns_version=options.columns_version,
     )
-    corpus = open_text([data], split="train" if uses_splits else "all")
+    corpus = open_text([data], split="train" if uses_splits else "all", suggests_answers=is_causal)
     test_data = options.test_data or (data if uses_splits and corpus.has_held_out_split else None)
     if test_data is None:
         return corpus, None

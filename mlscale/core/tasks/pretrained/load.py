@@ -15,24 +15,27 @@ from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.pretrained.causal_models import prepare_causal_task
 from mlscale.core.tasks.pretrained.chat.task import build_chat_task
+from mlscale.core.tasks.pretrained.classifier_adapters import (
+    ClassifierExport,
+    add_classifier_adapter,
+)
 from mlscale.core.tasks.pretrained.export import PretrainedExport
 from mlscale.core.tasks.pretrained.image_classification import build_image_classification_task
 from mlscale.core.tasks.pretrained.language_modeling import build_language_modeling_task
 from mlscale.core.tasks.pretrained.models import open_pretrained_model
 from mlscale.core.tasks.pretrained.objectives import choose_objective
-from mlscale.core.tasks.pretrained.quantization import check_quantization
+from mlscale.core.tasks.pretrained.quantization import check_quantization, get_checkpoint_bits
 from mlscale.core.tasks.pretrained.short_checks import prepare_on_short_examples
 from mlscale.core.tasks.pretrained.text_classification import build_text_classification_task
 from mlscale.core.tasks.text import compute_perplexity
 from mlscale.core.training.activation_checkpointing import enable_activation_checkpointing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from torch import nn
 
     from mlscale.core.tasks.base import TrainingTask
     from mlscale.core.tasks.options import TaskOptions
+    from mlscale.core.tasks.pretrained.models import PretrainedModel
 
 TASK_BUILDERS = {
     "causal-lm": build_language_modeling_task,
@@ -75,11 +78,17 @@ def load_pretrained_task(
             qualify_model_name(name, options.revision, options.subfolder), options.lora_rank
         )
         model.is_lazy = lazy
-        check_quantization(
-            name, model.config, in_4bit=options.load_in_4bit, has_adapter=model.has_adapter
-        )
         with replace_flags_in_errors(READER_FLAG_REPLACEMENTS):
             objective, has_records, objective_notes = choose_objective(model, data, options)
+            is_quantized = options.load_in_4bit or get_checkpoint_bits(model.config)
+            if is_quantized and objective != "causal-lm":
+                raise UserError(
+                    f"quantized weights are supported only with causal-lm, not with {objective}",
+                    "remove --load-in-4bit" if options.load_in_4bit else "use the original model",
+                )
+            check_quantization(
+                name, model.config, in_4bit=options.load_in_4bit, has_adapter=model.has_adapter
+            )
             build = (
                 functools.partial(build_chat_task, seed=seed)
                 if has_records
@@ -89,11 +98,13 @@ def load_pretrained_task(
         if objective == "causal-lm":
             task = replace(prepare_causal_task(model, built, options), name=name)
         else:
-            factory = functools.partial(_build_model, built.definition.model, options)
+            factory = functools.partial(_build_model, model, objective, options)
             built = built._replace(definition=replace(built.definition, model=factory))
             task = prepare_on_short_examples(built, name, max_train=max_train, seed=seed)
         if objective == "masked-lm":
             task = replace(task, export=PretrainedExport(model, objective))
+        elif objective != "causal-lm" and model.has_adapter:
+            task = replace(task, export=ClassifierExport())
     inferred = " (inferred; set --objective to change it)" if options.objective == "auto" else ""
     notes = [f"objective: {objective}{inferred}", *objective_notes]
     notes += [replace_flags(note, READER_FLAG_REPLACEMENTS) for note in built.notes]
@@ -107,10 +118,11 @@ def load_pretrained_task(
     )
 
 
-def _build_model(build: Callable[[], nn.Module], options: TaskOptions) -> nn.Module:
-    model = build()
+def _build_model(checkpoint: PretrainedModel, objective: str, options: TaskOptions) -> nn.Module:
+    base = checkpoint.build(objective)
+    model = add_classifier_adapter(base, checkpoint, objective) if checkpoint.has_adapter else base
     if options.gradient_checkpointing:
-        enable_activation_checkpointing(model, getattr(options, "device", "cpu"))
+        enable_activation_checkpointing(base, getattr(options, "device", "cpu"))
     return model
 
 

@@ -1,4 +1,4 @@
-"""LoRA adapters of causal language models, through PEFT."""
+"""LoRA adapters of causal language models and classifiers, through PEFT."""
 
 from __future__ import annotations
 
@@ -57,16 +57,20 @@ def add_adapter(
     adapter: Path | None,
     rank: int | None,
     *,
+    task_type: str | None = "CAUSAL_LM",
+    heads: Sequence[str] = (),
     towers: Sequence[str] = (),
     token_ids: Sequence[int] = (),
 ) -> nn.Module:
     """Freeze a model, and attach a trainable adapter: a saved one, or a new one of a given rank.
 
     Args:
-        model: A causal language model.
+        model: A Transformers model.
         base_name: The Hub ID or absolute path from which a saved adapter loads `model`.
         adapter: The directory of a saved adapter.
         rank: The rank of a new adapter, which covers all linear layers except the output layer.
+        task_type: PEFT's task type of a new adapter.
+        heads: The modules that a new adapter trains and saves whole.
         towers: The modules that a new adapter does not cover.
         token_ids: The rows of the embedding and the output layer that a new adapter also trains.
 
@@ -94,14 +98,15 @@ def add_adapter(
                 )
             else:
                 assert rank is not None  # noqa: S101
-                excluded = [*towers, *_list_routers(model)]
+                excluded = [*heads, *towers, *_list_routers(model)]
                 config = peft.LoraConfig(
                     r=rank,
                     lora_alpha=LORA_ALPHA_PER_RANK * rank,
                     target_modules="all-linear",
                     exclude_modules=make_exclusion_pattern(excluded) if excluded else None,
                     trainable_token_indices=_select_rows(model, token_ids),
-                    task_type="CAUSAL_LM",
+                    modules_to_save=list(heads) or None,
+                    task_type=task_type,
                 )
                 wrapped = peft.get_peft_model(model, config)
     except Exception as error:  # PEFT raises many types

@@ -15,7 +15,11 @@ import transformers
 
 from mlscale.core.data.hub_models import download_hub_model, resolve_model_path
 from mlscale.core.data.kernel_settings import remove_hub_kernels
-from mlscale.core.data.model_files import ADAPTER_CONFIG_FILE, GENERATION_CONFIG_FILE
+from mlscale.core.data.model_files import (
+    ADAPTER_CONFIG_FILE,
+    CLASSIFIER_CONFIG_FILE,
+    GENERATION_CONFIG_FILE,
+)
 from mlscale.core.data.model_names import (
     BARE_ID_PATTERN,
     HubModel,
@@ -29,6 +33,7 @@ from mlscale.core.runs.reporter import get_active_reporter
 from mlscale.core.system.environment import override_environment
 from mlscale.core.system.hub_kernels import disable_hub_kernels, select_bitsandbytes_mps_kernel
 from mlscale.core.tasks.base import PRETRAINED_DIR
+from mlscale.core.tasks.pretrained.base import MAX_LISTED_CLASSES
 from mlscale.core.tasks.pretrained.lazy import load_lazy_model, reads_quantized_weights
 from mlscale.core.tasks.pretrained.lora import read_base_model_name, require_peft
 from mlscale.core.tasks.pretrained.multimodal import find_class_names, find_whole_class
@@ -81,7 +86,8 @@ class PretrainedModel:
 
     Attributes:
         notes: Messages about the weights that were not in the checkpoint.
-        has_random_weights: Whether there are such weights.
+        random_modules: The names of the modules that have such weights.
+        has_new_template: Whether `--chat-template` replaces the checkpoint's chat template.
         prefers_whole_class: Whether a causal language model has towers even if it has a text class.
         is_lazy: Whether the weights of a model on the CPU stay on disk until they are used.
     """
@@ -93,7 +99,8 @@ class PretrainedModel:
     adapter: Path | None = None
     lora_rank: int | None = None
     notes: list[str] = field(default_factory=list)
-    has_random_weights: bool = False
+    random_modules: list[str] = field(default_factory=list)
+    has_new_template: bool = False
     prefers_whole_class: bool = False
     is_lazy: bool = False
 
@@ -101,6 +108,21 @@ class PretrainedModel:
     def has_adapter(self) -> bool:
         """Whether an adapter is trained, so that the checkpoint's weights are frozen."""
         return self.adapter is not None or bool(self.lora_rank)
+
+    @property
+    def has_random_weights(self) -> bool:
+        """Whether the model that was loaded last has weights that are not in the checkpoint."""
+        return bool(self.random_modules)
+
+    @property
+    def adapter_objective(self) -> str | None:
+        """The objective with which `adapter` can be trained further, if there is one."""
+        if self.adapter is None:
+            return None
+        if not (self.adapter / CLASSIFIER_CONFIG_FILE).is_file():
+            return "causal-lm"
+        is_for_text = self.has_head("SequenceClassification")
+        return "text-classification" if is_for_text else "image-classification"
 
     @functools.cached_property
     def class_names(self) -> ClassNames | None:
@@ -120,8 +142,9 @@ class PretrainedModel:
 
     @functools.cached_property
     def saved_adapter(self) -> SavedAdapter | None:
-        """The contents of `adapter`."""
-        if self.adapter is None or "causal-lm" not in self.objectives:
+        """The contents of `adapter`, if it is that of a causal language model."""
+        is_causal = self.adapter_objective == "causal-lm" and "causal-lm" in self.objectives
+        if self.adapter is None or not is_causal:
             return None
         return SavedAdapter(self.adapter, self._build_skeleton("causal-lm"))
 
@@ -204,10 +227,20 @@ class PretrainedModel:
         """Size the classification head, and return the index of each class.
 
         If the checkpoint already predicts classes with these names, its indices are kept.
+
+        Raises:
+            UserError: The head of `adapter` predicts other classes.
         """
         known = {str(name).casefold(): int(index) for index, name in self.config.id2label.items()}
         if self.has_head("Classification") and all(name.casefold() in known for name in classes):
             return {name: known[name.casefold()] for name in classes}
+        if self.adapter is not None:
+            unknown = [repr(name) for name in classes if name.casefold() not in known]
+            raise UserError(
+                f"the adapter {self.name} does not predict the classes "
+                f"{format_truncated_list(unknown, MAX_LISTED_CLASSES)}",
+                "use its base model as --model, with --lora-rank",
+            )
         self.config.id2label = dict(enumerate(classes))
         self.config.label2id = {name: index for index, name in enumerate(classes)}
         return dict(self.config.label2id)
@@ -280,7 +313,7 @@ class PretrainedModel:
         modules = sorted({name.rpartition(".")[0] or name for name in new_names})
         listed = format_truncated_list(modules, MAX_LISTED_MODULES)
         self.notes = [f"randomly initialized: {listed}"] if modules else []
-        self.has_random_weights = bool(modules)
+        self.random_modules = modules
         if in_4bit or is_quantized:
             if modules:
                 raise UserError(
@@ -352,7 +385,10 @@ def open_pretrained_model(name: str, lora_rank: int | None = None) -> Pretrained
             f"--model {name} has no config.json",
             "for a model that is not from Transformers, use --task FILE.py:FUNCTION",
         )
-    config = _load_component(name, directory, "configuration", transformers.AutoConfig)
+    config_path = directory
+    if adapter is not None and (adapter / CLASSIFIER_CONFIG_FILE).is_file():
+        config_path = adapter / CLASSIFIER_CONFIG_FILE
+    config = _load_component(name, config_path, "configuration", transformers.AutoConfig)
     remove_hub_kernels(config)
     hub_model = parse_hub_model(base_name)
     if Path(base_name).is_dir() or (hub_model and hub_model.subfolder):  # PEFT has no subfolders

@@ -15,6 +15,7 @@ from mlscale.core.data.labeled.column_names import (
 )
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.legacy_columns import had_labels_in_version_1
+from mlscale.core.data.model_files import CLASSIFIER_CONFIG_FILE
 from mlscale.core.data.resolve import read_column_names
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import WARNING_PREFIX
@@ -23,6 +24,8 @@ from mlscale.core.system.shell import quote_argument
 if TYPE_CHECKING:
     from mlscale.core.tasks.options import TaskOptions
     from mlscale.core.tasks.pretrained.models import PretrainedModel
+
+ANSWER_FLAGS = "--objective causal-lm --text-column PROMPT --label-column ANSWER"
 
 
 def choose_objective(
@@ -39,6 +42,8 @@ def choose_objective(
     notes: list[str] = []
     if objective == "auto" and "image-classification" in supported:
         objective = "image-classification"
+    elif objective == "causal-lm" and options.label_column is not None:
+        has_records = True
     elif objective in ("auto", "causal-lm"):
         if options.columns_version > 1 and options.data_version > 1:
             inferred, has_records, notes = _infer(model, data, options)
@@ -59,19 +64,29 @@ def _check_options(
     model: PretrainedModel, objective: str, has_records: bool, options: TaskOptions
 ) -> None:
     inapplicable: dict[str, object] = {}
-    if objective.endswith("-lm"):
-        inapplicable = {"--label-column": options.label_column}
+    if objective == "masked-lm":
+        inapplicable = {"--label-column": options.label_column, "--lora-rank": options.lora_rank}
     elif objective == "image-classification":
         inapplicable = {"--text-column": options.text_column, "--seq-len": options.seq_len}
-    if objective != "causal-lm":
-        inapplicable |= {"--lora-rank": options.lora_rank, "an adapter as --model": model.adapter}
+    if model.adapter is not None and objective != model.adapter_objective:
+        reason = f"it supports only {model.adapter_objective}"
+        if model.adapter_objective == "causal-lm" and objective.endswith("classification"):
+            reason = f"it has no {CLASSIFIER_CONFIG_FILE} with its classes"
+        raise UserError(
+            f"cannot train the adapter {model.name} with {objective}: {reason}",
+            "use its base model as --model, with --lora-rank",
+        )
     record_options = {
         "--train-on": options.train_on != "completion",
+        "--chat-template": options.chat_template is not None,
         "--relabel": options.relabel,
         "--template-date": options.template_date and options.finetuning_version > 1,
     }
     if not has_records and (used := [flag for flag in record_options if record_options[flag]]):
-        raise UserError(f"{used[0]} applies only to conversations and completions", "remove it")
+        hint = "remove it"
+        if objective == "causal-lm":
+            hint += f", or name a table's prompts and answers with {ANSWER_FLAGS}"
+        raise UserError(f"{used[0]} applies only to conversations and completions", hint)
     for flag, value in inapplicable.items():
         if value is not None:
             raise UserError(f"{flag} does not apply to {objective}", f"remove {flag}")
@@ -111,6 +126,11 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
             warning = f"{WARNING_PREFIX}the column {labels} is taken for metadata; {note}"
             is_doubtful = was_classifier or (is_attribute(labels) and not is_generative)
             notes.append(warning if is_doubtful else note)
+    if options.label_column and is_generative and "causal-lm" in model.objectives:
+        notes.append(
+            f"training a classifier; to generate the text of {options.label_column} instead, add "
+            "--objective causal-lm"
+        )
     if is_classifier:
         return "text-classification", False, notes
     return language_modeling, kind.name == "conversations", notes

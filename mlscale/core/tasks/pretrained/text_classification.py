@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -13,9 +14,8 @@ from mlscale.core.data.labeled.base import MULTILABEL_SEPARATOR, split_examples
 from mlscale.core.data.labeled.columns import ColumnSelection, get_text_columns
 from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
-from mlscale.core.data.resolve import check_disjoint
+from mlscale.core.data.resolve import add_test_files
 from mlscale.core.data.source import describe_usage
-from mlscale.core.data.splits import HELD_OUT_SPLITS
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.pretrained.base import PretrainedTask, check_test_classes, describe_data
@@ -101,10 +101,15 @@ def build_text_classification_task(
             f"{data} has one label per word, but --model supports only one per text",
             "for token classification, use --task FILE.py:FUNCTION",
         )
-    train, test, notes = _choose_splits(dataset, options.test_data, columns)
+    train, test, notes = _choose_splits(dataset, data, options.test_data, columns)
 
     if dataset.kind != "number":
-        notes += check_test_classes(_list_labels(dataset, train), _list_labels(dataset, test))
+        alternative = ""
+        if options.label_column and "causal-lm" in model.objectives:
+            alternative = "pass --objective causal-lm to train on the labels as answers"
+        notes += check_test_classes(
+            _list_labels(dataset, train), _list_labels(dataset, test), alternative
+        )
 
     model.config.problem_type = PROBLEM_TYPES[dataset.kind]
     class_ids = model.set_classes(_list_classes(dataset, test))
@@ -154,7 +159,7 @@ def _read(
 
 
 def _choose_splits(
-    dataset: LabeledDataset, test_data: str | None, columns: ColumnSelection
+    dataset: LabeledDataset, data: str, test_data: str | None, columns: ColumnSelection
 ) -> tuple[Sequence[Example], Sequence[Example], list[str]]:
     """Return the training examples, the test examples and the reader's notes."""
     splits = dataset.source_splits
@@ -163,12 +168,10 @@ def _choose_splits(
         kind = next(name for name, kind in TASK_TYPES_BY_OPTION.items() if kind == dataset.kind)
         columns = replace(columns, preferred=get_text_columns(dataset.columns))
         test_dataset = _read(test_data, columns, kind, held_out=True)
-        test_files = test_dataset.files.shards.get("train", [])
-        check_disjoint(dataset.files.shards.get("train", []), test_files, "--test-data")
-        for split in HELD_OUT_SPLITS:
-            dataset.files.unused += dataset.files.shards.pop(split, [])
-        dataset.files.shards["test"] = test_files
         notes += [note for note in test_dataset.reader_notes if note not in notes]
+        notes = add_test_files(
+            dataset.files, Path(data), test_dataset.files, Path(test_data), notes
+        )
         return splits["train"], test_dataset.source_splits["train"], notes
     if test := splits.get("test") or splits.get("dev"):
         return splits["train"], test, notes

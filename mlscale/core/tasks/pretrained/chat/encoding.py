@@ -313,7 +313,7 @@ def _to_completion(record: Conversation) -> Completion:
     ):
         raise UserError(
             "the model's tokenizer has no chat template, which conversations need",
-            "use an instruction-tuned model, or set tokenizer.chat_template and save the tokenizer",
+            "use an instruction-tuned model, or pass --chat-template FILE_OR_MODEL",
         )
     request, response = (message["content"] for message in record.messages)
     return Completion(f"{request}\n\n", response)

@@ -8,14 +8,15 @@ Shape letters: T sequence length.
 from __future__ import annotations
 
 from collections import Counter
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from mlscale.core.data.conversation_files import load_records
-from mlscale.core.data.conversations import remove_nulls
+from mlscale.core.data.conversations import Completion, remove_nulls
 from mlscale.core.data.labeled.base import Example, split_examples
-from mlscale.core.data.resolve import check_disjoint
+from mlscale.core.data.resolve import add_test_files
 from mlscale.core.data.source import describe_usage, hash_arrays
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import get_active_reporter
@@ -30,11 +31,15 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.core.data.conversation_files import RecordDataset
-    from mlscale.core.data.conversations import Completion, Conversation
+    from mlscale.core.data.conversations import Conversation
+    from mlscale.core.data.labeled.columns import ColumnSelection
+    from mlscale.core.data.splits import SplitName
 
     Records = Sequence[Completion | Conversation]
 
 RECORDS_PER_CALL = 128
+OWN_TEST_SPLITS: tuple[SplitName, ...] = ("test", "dev")
+"""The splits of `--data` that can be the test set, in order of preference."""
 
 
 class ChatSettings(NamedTuple):
@@ -47,6 +52,7 @@ class ChatSettings(NamedTuple):
     today: date
     max_train: int | None
     seed: int
+    selection: ColumnSelection | None = None
 
 
 def unpack_example(stored_T: NDArray[np.int32]) -> NDArray[np.int32]:
@@ -64,9 +70,9 @@ def tokenize_splits(
     Raises:
         UserError: A record is malformed, or a split has no example with a target.
     """
-    dataset = load_records(settings.data)
+    dataset = load_records(settings.data, settings.selection)
     encoder = encoder_type(settings, tokenizer)
-    train_records, test_records, is_test_columnar = _choose_splits(dataset, settings.test_data)
+    train_records, test_records, is_test_columnar = _choose_splits(dataset, settings)
     train = encoder.encode("training", train_records, settings.max_train, dataset.is_columnar)
     test = encoder.encode("test", test_records, None, is_test_columnar)
     counts = encoder.counts
@@ -93,6 +99,7 @@ def tokenize_splits(
         "usage": describe_usage(dataset.files, dataset.columns, examples),
         "notes": notes,
         "num_corrected": counts["corrected"],
+        "has_completions": any(isinstance(record, Completion) for record in train_records),
     }
 
 
@@ -162,30 +169,34 @@ class SplitEncoder:
         return np.where(encoded.is_target[: len(ids_T)], ids_T, ~ids_T)
 
 
-def _choose_splits(dataset: RecordDataset, test_data: str | None) -> tuple[Records, Records, bool]:
+def _choose_splits(dataset: RecordDataset, settings: ChatSettings) -> tuple[Records, Records, bool]:
     """Return the training and test records, and whether the latter are columnar.
 
     This updates `dataset` to the files that are used.
     """
     records = dataset.records
     files = dataset.files
-    test_split = (
-        None if test_data else next((name for name in ("test", "dev") if name in records), None)
-    )
-    for split in records.keys() - {"train", test_split}:
-        dataset.notes.append(
-            f"the dataset's {'validation' if split == 'dev' else split} split is not used"
+    own_splits = [split for split in OWN_TEST_SPLITS if split in records]
+    if settings.test_data is not None:
+        held_out = load_records(settings.test_data, settings.selection, held_out=True)
+        tested = held_out.records["train"]
+        # `--data train.jsonl` brings along test.jsonl, which `--test-data` may name as well.
+        notes = [_describe_unused(split) for split in own_splits if records[split] != tested]
+        dataset.notes = add_test_files(
+            files,
+            Path(settings.data),
+            held_out.files,
+            Path(settings.test_data),
+            [*dataset.notes, *notes, *held_out.notes],
         )
-        files.unused += files.shards.pop(split, [])
-    if test_data is not None:
-        held_out = load_records(test_data, held_out=True)
-        test_files = held_out.files.shards.get("train", [])
-        check_disjoint(files.shards.get("train", []), test_files, "--test-data")
-        files.shards["test"] = test_files
-        dataset.notes += held_out.notes
-        dataset.num_skipped += held_out.num_skipped
-        return records["train"], held_out.records["train"], held_out.is_columnar
-    if test_split is not None:
+        if len(notes) == len(own_splits):  # otherwise, these rows have been counted
+            dataset.num_skipped += held_out.num_skipped
+        return records["train"], tested, held_out.is_columnar
+    if own_splits:
+        test_split, *unused_splits = own_splits
+        for split in unused_splits:
+            dataset.notes.append(_describe_unused(split))
+            files.unused += files.shards.pop(split, [])
         return records["train"], records[test_split], dataset.is_columnar
     # Equal records stay in one split.
     keys = [Example(repr(record), str(index)) for index, record in enumerate(records["train"])]
@@ -194,3 +205,7 @@ def _choose_splits(dataset: RecordDataset, test_data: str | None) -> tuple[Recor
         [records["train"][int(key.label)] for key in split] for split in (train, test)
     )
     return train_records, test_records, dataset.is_columnar
+
+
+def _describe_unused(split: SplitName) -> str:
+    return f"the dataset's {'validation' if split == 'dev' else split} split is not used"

@@ -15,12 +15,15 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset
 
 from mlscale.core.data.conversation_files import list_record_files
+from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.resources.allocator import return_freed_memory
+from mlscale.core.runs.reporter import WARNING_PREFIX
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data
 from mlscale.core.tasks.pretrained.chat.legacy import check_relabeling, choose_split_encoder
 from mlscale.core.tasks.pretrained.chat.splits import ChatSettings, tokenize_splits, unpack_example
+from mlscale.core.tasks.pretrained.chat.template_files import replace_chat_template
 from mlscale.core.tasks.pretrained.token_cache import find_cache_file, load_tokens
 
 if TYPE_CHECKING:
@@ -81,6 +84,13 @@ def build_chat_task(
             resumed run need a correction that `--relabel` has not allowed.
     """
     tokenizer = model.load_tokenizer()
+    template_notes = []
+    if options.chat_template is not None:
+        template_notes = replace_chat_template(tokenizer, options.chat_template)
+        model.has_new_template = True
+    selection = None
+    if options.label_column is not None:
+        selection = ColumnSelection(options.text_column, label=options.label_column)
     settings = ChatSettings(
         data=data,
         test_data=options.test_data,
@@ -89,6 +99,7 @@ def build_chat_task(
         today=options.get_template_date(),
         max_train=max_train,
         seed=seed if max_train else 0,
+        selection=selection,
     )
     encoder_type = choose_split_encoder(options)
     stored_P, summary = load_tokens(
@@ -97,7 +108,14 @@ def build_chat_task(
     )
     return_freed_memory()  # the parsed records
     train_lengths, test_lengths = summary["lengths"]
-    notes = summary["notes"] + check_relabeling(summary["num_corrected"], relabel=options.relabel)
+    notes = [*template_notes, *summary["notes"]]
+    notes += check_relabeling(summary["num_corrected"], relabel=options.relabel)
+    if options.chat_template is not None and summary["has_completions"]:
+        notes.append(
+            f"{WARNING_PREFIX}--chat-template is saved, but not applied to prompts and completions "
+            "of plain text; to apply it, add --objective causal-lm --text-column prompt "
+            "--label-column completion"
+        )
     if "strftime_now" in str(tokenizer.chat_template):
         notes.append(f"the chat template's date is {settings.today} (--template-date)")
     elif options.template_date and options.finetuning_version > 1:
