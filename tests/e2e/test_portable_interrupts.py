@@ -8,7 +8,7 @@ import json
 import signal
 
 import pytest
-from platforms import IS_WINDOWS, OWN_TERMINAL, press_ctrl_c, send_console_event
+from platforms import OWN_TERMINAL, fails_in_wine, needs_windows, press_ctrl_c, send_console_event
 from runner import TIMEOUT_S, start_mlscale, wait_until
 
 from mlscale.cli.main import run_command
@@ -59,7 +59,12 @@ def get_uninterrupted_metrics(tmp_path_factory):
         ("atari", kill),
         ("decentral", press_ctrl_c),
         ("decentral", kill),
-        ("interlock", press_ctrl_break if IS_WINDOWS else press_ctrl_c),
+        ("interlock", press_ctrl_c),
+        pytest.param(
+            "interlock",
+            press_ctrl_break,
+            marks=[needs_windows, fails_in_wine("it cannot send Ctrl-Break")],
+        ),
     ],
 )
 def test_stopped_run_resumes_to_the_same_result(

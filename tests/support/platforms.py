@@ -47,6 +47,11 @@ def needs_posix(feature):
 needs_windows = pytest.mark.skipif(not IS_WINDOWS, reason="needs Windows")
 
 
+def fails_in_wine(cause):
+    """Return a marker that skips a test under Wine. CONTRIBUTING.md lists the evidence."""
+    return pytest.mark.skipif(IS_WINE, reason=f"fails only in Wine: {cause}")
+
+
 def native(text):
     """Return the expected text of a message, with this system's separator in its paths."""
     return text.replace("/", os.sep)
