@@ -59,7 +59,6 @@ def test_verdict_agrees_with_the_task_metric_of_trained_models():
     damaged = {key: status for key, (status, drop) in outcomes.items() if drop > CLEAR_DROP}
     healthy = [status for key, (status, _) in outcomes.items() if not any(key[3:])]
     assert all(drop < HEALTHY_DROP for key, (_, drop) in outcomes.items() if not any(key[3:]))
-    print(f"{len(damaged)} damaged; {healthy.count('good enough')} of {len(healthy)} healthy pass")  # noqa: T201
     assert len(damaged) >= 30
     assert [key for key, status in damaged.items() if status == "good enough"] == []
     assert healthy.count("good enough") >= 0.8 * len(healthy)
