@@ -34,7 +34,8 @@ from mlscale.batching.config import StudyConfig
 from mlscale.core.config import from_dict
 from mlscale.core.statistics.comparison import index_by_seed, summarize_seeds
 from mlscale.core.sweeps.seed_sweep import get_seeds
-from mlscale.interlock.bench.target_loss import find_epochs_to_loss, predict_time
+from mlscale.core.sweeps.targets import find_cost_to_loss
+from mlscale.interlock.bench.target_loss import predict_time
 from mlscale.interlock.config import BenchConfig
 
 if TYPE_CHECKING:
@@ -178,7 +179,7 @@ def compute_speeds(
             if (record["strategy"], record["lr"], record["seed"])
             == (row["strategy"], row["lr"], seed)
         ]
-        if (epochs := find_epochs_to_loss(curve, config.target_loss)) is not None:
+        if (epochs := find_cost_to_loss(curve, config.target_loss)) is not None:
             speeds[seed] = 1 / predict_time(row["strategy"], config, epochs)
     return speeds
 

@@ -142,7 +142,10 @@ DECENTRAL_TRAIN_COMMAND = Command(
 DECENTRAL_BENCH_COMMAND = Command(
     name="decentral.bench",
     summary="Compare graphs and algorithms with all-reduce over several seeds.",
-    examples=("mlscale decentral bench --graphs ring,exp --n 8 --seeds 3",),
+    examples=(
+        "mlscale decentral bench --graphs ring,exp --n 8 --seeds 3",
+        "mlscale decentral bench --graphs ring,ada --algorithms atc,diloco --lrs 0.03,0.1,0.3",
+    ),
     config_type=BenchConfig,
     run="mlscale.decentral.bench.run:run",
     summarize="mlscale.decentral.terminal:summarize_bench",

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
+from mlscale.core.user_code.trust import shorten_class_reference
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
 
@@ -66,9 +68,11 @@ class BenchCellRow(BenchCellKeys):
 
     Attributes:
         seeds: The seeds that finished training. Without any, all metrics are None.
-        curves: The "epoch" axis, and a `MeanCurve` per plotted metric.
+        lr: The base learning rate, if `--lrs` selected it.
+        curves: The axes "epoch", "step" and "sent_bytes", and a `MeanCurve` per plotted metric.
         difference: The accuracy minus that of all-reduce, paired by seed. For a task without
             accuracy, it is the difference in test loss.
+        loss_difference: The same difference in test loss, for every task.
         local_test_loss: The replicas' mean test loss, for a task without accuracy.
         task_metrics: The mean model's task-specific metrics, such as perplexity or custom ones.
     """
@@ -91,6 +95,40 @@ class BenchCellRow(BenchCellKeys):
     seconds: SeedSummary | None
     curves: dict[str, Any] | None
     difference: MeanDifference | None
+    loss_difference: MeanDifference | None
+    lr: float | None
+
+
+class TuningRow(BenchCellKeys):
+    """The final test loss of one configuration at one learning rate, over the tuning seeds."""
+
+    lr: float
+    seeds: list[int]
+    diverged: list[int]
+    test_loss: SeedSummary | None
+    is_selected: bool
+
+
+class TargetRow(BenchCellKeys):
+    """The cost of reaching a test loss, which is None unless all seeds reach it.
+
+    Attributes:
+        num_ending_above: Number of seeds whose final loss is above the target.
+        is_reached_at_once: Whether every seed is there at its first evaluation.
+        bytes: Bytes sent per replica.
+        steps_ratio: Geometric mean of the ratio to all-reduce, paired by seed.
+        bytes_ratio: The same for the bytes.
+    """
+
+    target_loss: float
+    seeds: list[int]
+    num_reached: int
+    num_ending_above: int
+    is_reached_at_once: bool
+    steps: SeedSummary | None
+    bytes: SeedSummary | None
+    steps_ratio: SeedSummary | None
+    bytes_ratio: SeedSummary | None
 
 
 class CorrelationRow(TypedDict):
@@ -126,3 +164,15 @@ def get_row_value(row: Mapping[str, object], key: str) -> Any:
 def get_metric_summary(row: BenchCellRow, metric: str) -> SeedSummary:
     """Return a metric's summary over seeds, for a row that is known to have it."""
     return cast("SeedSummary", get_row_value(row, metric))
+
+
+def format_method_name(row: BenchCellKeys, rows: Sequence[BenchCellKeys]) -> str:
+    """Return a row's label, with its algorithm if the rows have several that use a graph."""
+    algorithm = shorten_class_reference(row["algorithm"])
+    others = {other["algorithm"] for other in rows} - {row["algorithm"]}
+    if algorithm in map(shorten_class_reference, others):
+        algorithm = row["algorithm"]
+    if row["graph"] is None:
+        return row["label"].replace(row["algorithm"], algorithm)
+    is_ambiguous = any(other["graph"] and other["algorithm"] != row["algorithm"] for other in rows)
+    return f"{algorithm} {row['label']}" if is_ambiguous else row["label"]

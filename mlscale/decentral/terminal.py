@@ -20,6 +20,7 @@ from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.tables import (
+    build_loss_table,
     build_metrics_table,
     build_quality_table,
     build_traffic_table,
@@ -100,6 +101,7 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
         ]
         yield f"n = {num_ranks}" + (f", {variant}" if variant else "")
         yield from summarize_tables(
+            build_loss_table(labeled),
             build_quality_table(labeled, quality),
             build_metrics_table(labeled),
             build_traffic_table(labeled),
@@ -110,6 +112,9 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
                 prefix = f"{names[entry['algorithm']]}: " if has_multiple_algorithms else ""
                 for sentence in entry["sentences"].values():
                     yield f"{prefix}{sentence}"
+        for entry in tables.get("target_verdict", []):
+            if (entry["variant"], entry["n"]) == (variant, num_ranks):
+                yield entry["sentence"]
         yield ""
     if rows:
         yield from _summarize_label_skew(document["protocol"])

@@ -128,7 +128,10 @@ def test_decentral_graphs_writes_plots_with_out_or_plot_flag(
     actual = parse_result(
         run_decentral("graphs", "--n", "3", "--graph", "star", "--out", "run", "--json")
     )
-    assert actual["artifacts"][:3] == ["figures/star-n3.svg", "figures/star-n3.png", "report.html"]
+    assert actual["artifacts"][:4] == [
+        *(f"figures/star-n3.{x}" for x in ("svg", "png", "pdf")),
+        "report.html",
+    ]
     assert Path("run/tables/graphs.csv").read_text().splitlines()[1].startswith("star,3,2,")
     html = Path("run/report.html").read_text()
     assert ("star, n = 3" in html, html.count("<img")) == (True, 1)

@@ -1,10 +1,13 @@
 """The public interface of each released commit still exists: see COMMIT/surface.json."""
 
+import csv
 import functools
 import itertools
 import json
+import re
 import tarfile
 from collections.abc import Callable
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +32,7 @@ from mlscale.core.runs.files import find_run_files
 from mlscale.core.runs.manifest import read_manifest
 
 pytestmark = pytest.mark.renders_figures
+INTERVAL_PATTERN = re.compile(r"(?:\S+ \[)?([-+\d.e]+)%? (?:to )?([-+\d.e]+)%?\]?")
 
 RELEASED = {
     commit: json.loads((Path(__file__).parent / commit / "surface.json").read_bytes())
@@ -195,6 +199,21 @@ def test_run_keeps_released_table_file_names(name, result_of, folder):
     files = [path for commit in list(COMMANDS)[1:] for path in list_released_files(commit)]
     tables = [path for path in files if path.startswith(f"{name}/tables/")]
     assert not [path for path in tables if not (folder / path).is_file()]
+
+
+@each_command
+def test_exported_intervals_have_numeric_bounds(name, result_of, folder):
+    result_of(name)
+    for file in (folder / name).glob("tables/*.csv"):
+        for row in csv.reader(file.read_text(encoding="utf-8").splitlines()):
+            cells = [
+                cell.replace("\N{MINUS SIGN}", "-").replace(",", "").lstrip("'") for cell in row
+            ]
+            numbers = [float(cell) for cell in cells if re.fullmatch(r"-?\d[\d.]*(e-?\d+)?", cell)]
+            for match in filter(None, map(INTERVAL_PATTERN.fullmatch, cells)):
+                for bound in map(Decimal, match.groups()):
+                    tolerance = 0.51 * 10.0 ** bound.as_tuple().exponent
+                    assert any(abs(x - float(bound)) <= tolerance for x in numbers), (file, row)
 
 
 @each_command

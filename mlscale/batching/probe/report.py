@@ -48,7 +48,11 @@ def write_report(run: Run, result: Result) -> None:
     """Plot the noise scale and write `report.html` to the run directory."""
     tables = result.tables
     svg = render_figure(
-        run, "noise", lambda figure: plot_noise_scale(figure, tables["noise"]), height_in=3.0
+        run,
+        "noise_scale_vs_samples",
+        lambda figure: plot_noise_scale(figure, tables["noise"]),
+        height_in=3.0,
+        released_name="noise",
     )
     caption = (
         "Gradient noise scale in each segment of training, with 95% Fieller confidence intervals "

@@ -58,19 +58,21 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
     loss = make_study_loss_column(rows)
     tradeoff = build_figure_block(
         run,
-        "tradeoff",
+        "test_loss_vs_steps",
         lambda figure: plot_tradeoff(figure, rows, loss_label),
         caption="Means with 95% t-intervals over seeds. The line joins the fixed batch sizes. A "
         "controller below it reaches a lower loss than a fixed batch size with as many steps.",
         alt="Final test loss against optimizer steps",
+        released_name="tradeoff",
     )
     curves = build_figure_block(
         run,
-        METHODS_TABLE,
+        "loss_and_batch_size_curves",
         lambda figure: plot_training_curves(figure, rows, loss_label),
         caption="Means over seeds, with each method at its best learning rate. The last batch "
         "contains only the remaining samples.",
         alt="Test loss and batch size during training",
+        released_name=METHODS_TABLE,
     )
     nearest = build_nearest_fixed_table(rows)
     write_comparison_report(

@@ -121,13 +121,14 @@ def compute_curves_height_in(num_panels: int) -> float:
 def build_curves_block(
     run: Run, curves: Mapping[str, Sequence[Curve]], axis: str, *, panels: Sequence[Panel] = ()
 ) -> FigureBlock:
-    """Plot the training curves, save them as `figures/curves.*` and return the report block."""
+    """Plot the training curves, save the figure and return its report block."""
     resolved = resolve_panels(curves, panels)
     svg = render_figure(
         run,
-        "curves",
+        "training_curves",
         lambda figure: plot_training_curves(figure, curves, axis, panels=panels),
         height_in=compute_curves_height_in(len(resolved)),
+        released_name="curves",
     )
     titles = ", ".join(panel.title for panel in resolved)
     caption = "Logged metrics. Long curves are smoothed by averaging consecutive records."

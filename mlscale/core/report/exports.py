@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
-from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT
+from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT, IntervalText
 from mlscale.core.system.safe_text import escape_control_chars, format_csv_row
 
 if TYPE_CHECKING:
@@ -85,7 +85,10 @@ class ExportTable:
 
 
 def export_table(table: SortableTable) -> dict[str, str]:
-    """Export a report table in every format, keyed by file extension. CSV is not rounded."""
+    """Export a report table in every format, keyed by file extension.
+
+    CSV is not rounded, and ends with numeric columns for the bounds of each interval.
+    """
     names = tuple(column.name for column in table.columns)
     exact = tuple(
         tuple(
@@ -101,11 +104,34 @@ def export_table(table: SortableTable) -> dict[str, str]:
     display_table = ExportTable(
         names, formatted, numeric=tuple(column.is_numeric for column in table.columns)
     )
+    bounds = _extract_interval_columns(table)
+    exact = tuple((*row, *(cells[k] for cells in bounds.values())) for k, row in enumerate(exact))
     return {
-        "csv": to_csv(ExportTable(names, exact)),
+        "csv": to_csv(ExportTable((*names, *bounds), exact)),
         "md": to_markdown(display_table),
         "tex": to_latex(display_table),
     }
+
+
+def _extract_interval_columns(table: SortableTable) -> dict[str, list[Cell]]:
+    """Return numeric columns for the intervals that a table shows as text, by name."""
+    names = [column.name for column in table.columns]
+    extracted: dict[str, list[Cell]] = {}
+    for index, column in enumerate(table.columns):
+        cells = (row[index] for row in table.rows)
+        numbers = [cell.numbers if isinstance(cell, IntervalText) else {} for cell in cells]
+        parts = max(numbers, key=len, default={}).keys()
+        if not parts and column.kind == "text" and column.name.endswith("95% CI"):
+            parts = {"low": None, "high": None}.keys()  # the columns also exist for a single seed
+        name = column.name
+        if index and names.count(name) > 1:
+            name = f"{names[index - 1]}, {name}"
+        for part in parts:
+            label = f"{name} {part}"
+            while label in extracted or label in names:
+                label += "'"
+            extracted[label] = [values.get(part) for values in numbers]
+    return extracted
 
 
 def to_csv(table: ExportTable) -> str:

@@ -1,4 +1,4 @@
-"""Headless, reproducible Matplotlib figures in a shared style, saved as SVG and PNG.
+"""Headless, reproducible Matplotlib figures in a shared style, saved as SVG, PNG and PDF.
 
 Studies provide functions that plot on a `matplotlib.figure.Figure`. `render_figure` applies the
 style, computes the layout, saves the figure in the run directory and returns the SVG for the
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 FIGURE_WIDTH_IN = 7.2
 """Matches the report's text width, so that figure text is about as large as body text."""
 PNG_DPI = 160
+PDF_METADATA_KEYS = ("CreationDate", "Creator", "Producer")
+"""Omitted, so that equal figures give equal files."""
 
 TEXT_COLOR = "#222222"
 MUTED_COLOR = "#666666"
@@ -80,6 +82,7 @@ MATPLOTLIB_RC_PARAMS: Any = {
     # Keep text as text: files are smaller, and browsers render glyphs missing from the font.
     "svg.fonttype": "none",
     "svg.hashsalt": "mlscale",
+    "pdf.fonttype": 42,  # TrueType, because publishers reject Type 3 fonts
 }
 
 
@@ -117,15 +120,17 @@ def render_figure(
     *,
     height_in: float,
     width_in: float = FIGURE_WIDTH_IN,
+    released_name: str = "",
 ) -> str:
-    """Render a figure, write `figures/NAME.svg` and `figures/NAME.png`, and return the SVG text.
+    """Render a figure, write it as `figures/NAME.svg`, `.png` and `.pdf`, and return the SVG text.
 
     Args:
         run: The run to write the files to. Nothing is written if it has no directory.
-        name: File stem.
+        name: File stem, which says what the figure shows.
         paint: Callback that plots on the empty figure.
         height_in: Height in inches.
         width_in: Width in inches.
+        released_name: The stem that earlier versions used, under which a copy is written.
     """
     from matplotlib.figure import Figure
 
@@ -140,9 +145,12 @@ def render_figure(
             figure, format="svg", metadata={"Date": None, "Creator": None}
         ).decode()
         png = _encode_figure(figure, format="png", dpi=PNG_DPI, metadata={"Software": None})
+        pdf = _encode_figure(figure, format="pdf", metadata=dict.fromkeys(PDF_METADATA_KEYS))
     svg = escape_control_chars(svg, keep="\n\t")  # Control characters are invalid in XML.
-    run.write(f"figures/{name}.svg", svg)
-    run.write(f"figures/{name}.png", png)
+    for stem in filter(None, (released_name, name)):
+        run.write(f"figures/{stem}.svg", svg)
+        run.write(f"figures/{stem}.png", png)
+        run.write(f"figures/{stem}.pdf", pdf)
     return svg
 
 
@@ -206,7 +214,7 @@ def hide_axes_frame(axes: Axes, *, grid: str | None = None) -> None:
 
 
 def _freeze_layout(figure: Figure) -> None:
-    """Compute the layout once and freeze it, so that the SVG and the PNG are identical."""
+    """Compute the layout once and freeze it, so that all formats are identical."""
     engine = figure.get_layout_engine()
     if engine is not None:
         engine.execute(figure)

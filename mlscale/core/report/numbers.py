@@ -59,11 +59,31 @@ def format_percentage_points(ratio: float, digits: int = 1) -> str:
     return f"+{text}" if ratio > 0 and re.search("[1-9]", text) else text
 
 
+class IntervalText(str):
+    """A formatted interval that keeps its unrounded numbers, for the columns of a CSV file.
+
+    Attributes:
+        numbers: "low" and "high", and "mean" if the text shows it, in the unit of the text.
+    """
+
+    numbers: dict[str, float | None]
+
+
+def _attach_numbers(text: str, bounds: Sequence[float] | None, factor: float) -> IntervalText:
+    interval = IntervalText(text)
+    low, high = (None if bound is None else factor * bound for bound in bounds or (None, None))
+    interval.numbers = {"low": low, "high": high}
+    return interval
+
+
 def format_interval(
-    bounds: Sequence[float] | None, show: Callable[[float], str] = format_fixed
+    bounds: Sequence[float] | None, show: Callable[[float], str] = format_fixed, factor: float = 1.0
 ) -> str:
-    """Format an interval as e.g. "0.12 to 0.34", or return "" if there is none."""
-    return " to ".join(map(show, bounds)) if bounds else ""
+    """Format an interval as e.g. "0.12 to 0.34", or return "" if there is none.
+
+    In a table, pass the `factor` by which `show` multiplies a bound, e.g. 100 for percentages.
+    """
+    return _attach_numbers(" to ".join(map(show, bounds or ())), bounds, factor)
 
 
 def get_scaled_mean(summary: Mapping[str, Any] | None, factor: float = 1.0) -> float | None:
@@ -76,7 +96,7 @@ def format_summary_interval(
 ) -> str:
     """Format the 95% CI of a summary over seeds, with its bounds multiplied by `factor`."""
     bounds = summary["ci95"] if summary else None
-    return format_interval(bounds, lambda bound: format_fixed(factor * bound, digits))
+    return format_interval(bounds, lambda bound: format_fixed(factor * bound, digits), factor)
 
 
 def format_mean_with_ci(
@@ -84,7 +104,9 @@ def format_mean_with_ci(
 ) -> str:
     """Format a summary over seeds as "0.23 [0.12, 0.34]", or as "0.23 (no interval)"."""
     bounds = f"[{', '.join(map(show, summary['ci95']))}]" if summary["ci95"] else "(no interval)"
-    return f"{show(summary['mean'])}{unit} {bounds}"
+    text = _attach_numbers(f"{show(summary['mean'])}{unit} {bounds}", summary["ci95"], 1.0)
+    text.numbers = {"mean": summary["mean"], **text.numbers}
+    return text
 
 
 def format_count(number: int, noun: str, plural: str = "") -> str:

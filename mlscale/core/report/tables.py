@@ -33,7 +33,8 @@ def build_table(caption: str, rows: Iterable[Row], fields: Sequence[Field]) -> S
 
 def make_interval_field(column: Column, key: str, name: str = "95% CI") -> Field:
     """Create the field with the 95% CI of the summary under `key`, in the format of `column`."""
+    factor = 100 if column.kind == "percent" else 1
     return (
         Column(name, short="95% CI"),
-        lambda row: format_interval(row[key] and row[key]["ci95"], column.show),
+        lambda row: format_interval(row[key] and row[key]["ci95"], column.show, factor),
     )

@@ -15,6 +15,7 @@ from mlscale.core.config.options import report_option, seeds_option
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
+from mlscale.core.sweeps.options import lrs_option
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.user_code.trust import is_class_reference
 from mlscale.decentral.algorithms.names import check_algorithm_name
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 ADA_GRAPH_NAME = "ada"
 BASELINE_ALGORITHM = "allreduce"
+TUNING_SEED_OFFSET = 1_000_000
 MAX_BENCH_REPLICAS = 1024
 """Size limit, because a simulation keeps all replicas in memory."""
 
@@ -88,6 +90,31 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         ge=1,
         section="Optimization",
     )
+    lrs: tuple[float, ...] = lrs_option(
+        (),
+        help=(
+            "Comma-separated base learning rates to try instead of --lr. Each method gets its "
+            "best one, chosen on additional seeds that are not reported."
+        ),
+    )
+    tuning_seeds: int = opt(
+        1,
+        help="Number of additional seeds that try every rate of --lrs.",
+        ge=1,
+        le=100,
+        may_change=True,
+        section="Optimization",
+    )
+    target_loss: float | None = opt(
+        None,
+        help=(
+            "Test loss for which the steps and bytes are reported. Default: the lowest one that "
+            "every run reaches."
+        ),
+        may_change=True,
+        metavar="LOSS",
+        section="Comparison",
+    )
     replicas: EngineName = opt(
         "simulate",
         help="Simulate all replicas of a run in one process, or run one process per replica.",
@@ -118,6 +145,8 @@ class BenchConfig(TrainingRecipe, SweepSettings):
                 "--algorithms must list at least one algorithm, without duplicates",
                 "e.g. --algorithms atc,tracking",
             )
+        if len(set(self.lrs)) != len(self.lrs):
+            raise UserError(f"--lrs requires distinct values, got {list(self.lrs)}")
         if self.replicas == "processes" and self.engine == "ray":
             raise UserError(
                 "--replica-engine processes runs on this machine and does not support --engine ray",
@@ -128,6 +157,12 @@ class BenchConfig(TrainingRecipe, SweepSettings):
     def max_evaluated_replicas(self) -> int:
         """The maximum number of replicas to evaluate, stored as `judged`."""
         return self.judged
+
+    def get_tuning_seeds(self) -> range:
+        """Return the seeds that select the learning rates. Raising `seeds` does not change them."""
+        is_high = self.seed >= 2 * TUNING_SEED_OFFSET  # this keeps them within the valid range
+        first = self.seed + (-TUNING_SEED_OFFSET if is_high else TUNING_SEED_OFFSET)
+        return range(first, first + (self.tuning_seeds if len(self.lrs) > 1 else 0))
 
     def training(
         self, algorithm: str, graph: str | None, n: int, *, seed: int, epochs: int

@@ -50,9 +50,16 @@ class QualityMetric:
 
 ACCURACY = QualityMetric("accuracy", "accuracy", "percentage points")
 TEST_LOSS = QualityMetric("test_loss", "test loss", "test loss (lower is better)")
+LANGUAGE_MODEL_METRICS = frozenset({"perplexity", "bits_per_byte"})
 
 
 def choose_quality_metric(rows: Sequence[BenchCellRow]) -> QualityMetric:
     """Return the accuracy, unless a trained configuration has none, as in regression."""
     lacks_accuracy = any(row["seeds"] and row["accuracy"] is None for row in rows)
     return TEST_LOSS if lacks_accuracy else ACCURACY
+
+
+def choose_ranking_metric(rows: Sequence[BenchCellRow]) -> QualityMetric:
+    """Return the metric of the findings. Next-token accuracy says little about a language model."""
+    names = (name for row in rows for name in row.get("task_metrics", ()))
+    return choose_quality_metric(rows) if LANGUAGE_MODEL_METRICS.isdisjoint(names) else TEST_LOSS

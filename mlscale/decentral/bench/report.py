@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section
+from mlscale.core.report.figures import render_figure
 from mlscale.core.report.method_comparison import (
     build_figure_block,
     make_mean_card,
@@ -20,17 +21,25 @@ from mlscale.decentral.bench.figures import (
     plot_metric_curves,
     plot_quality_vs_metric,
 )
-from mlscale.decentral.bench.quality import choose_quality_metric
+from mlscale.decentral.bench.learning_curves import (
+    WIDTH_IN,
+    compute_height_in,
+    plot_learning_curves,
+)
+from mlscale.decentral.bench.quality import choose_quality_metric, choose_ranking_metric
 from mlscale.decentral.bench.summary import group_comparable_rows
 from mlscale.decentral.bench.tables import (
     CORRELATION_COLUMN,
     QUALITY_COLUMNS,
     build_correlations_table,
+    build_loss_table,
     build_metrics_table,
     build_quality_table,
+    build_target_table,
     build_tensor_dispersion_table,
     build_traffic_table,
     build_training_length_table,
+    build_tuning_table,
     get_metric_label,
 )
 from mlscale.decentral.training.setup import build_topology_schedule
@@ -41,8 +50,16 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
     from mlscale.decentral.graphs.mixing import Graph
-    from mlscale.decentral.rows import BenchCellRow, CorrelationRow
+    from mlscale.decentral.rows import BenchCellRow, CorrelationRow, TargetRow
     from mlscale.decentral.training.config import TrainConfig
+
+FIGURE_NAMES = {
+    "accuracy_gini": "{quality}_vs_gini",
+    "accuracy_connections": "{quality}_vs_degree",
+    "disagreement": "consensus_distance_vs_epoch",
+    "gini": "gini_vs_epoch",
+}
+"""The descriptive name of each figure, by the name under which it is also saved."""
 
 
 def write_report(
@@ -52,7 +69,8 @@ def write_report(
     tables = result.tables
     rows: Sequence[BenchCellRow] = tables["cells"]
     quality = choose_quality_metric(rows)
-    graphs = select_graphs_to_plot(plotted_configs)
+    used = {row["graph"] for row in rows}
+    graphs = select_graphs_to_plot([config for config in plotted_configs if config.graph in used])
     comparison = (build_quality_table(rows, quality), build_traffic_table(rows))
     write_comparison_report(
         run,
@@ -64,9 +82,13 @@ def write_report(
             for entry in tables["verdict"]
         ],
         evidence=[
+            Section("Learning curves", _build_learning_curves(run, rows, tables["targets"])),
+            Section("Test loss", (build_loss_table(rows),)),
+            _build_target_section(tables),
             *_build_figure_sections(run, rows),
             Section(f"{quality.label.capitalize()} and cost by topology", comparison, "cells"),
             Section("Task metrics", (build_metrics_table(rows),)),
+            Section("Learning rate tuning", (build_tuning_table(tables["lr_tuning"]),)),
             Section("Correlations", (build_correlations_table(tables["correlations"], quality),)),
             Section("Dispersion by tensor", (build_tensor_dispersion_table(tables["tensors"]),)),
             *([_build_topology_section(run, graphs)] if graphs else []),
@@ -78,6 +100,41 @@ def write_report(
 def _describe_group(entry: Mapping[str, Any]) -> str:
     variant = f", {entry['variant']}" if entry["variant"] else ""
     return f"at n = {entry['n']} with {entry['algorithm']}{variant}"
+
+
+def _build_learning_curves(
+    run: Run, rows: Sequence[BenchCellRow], targets: Sequence[TargetRow]
+) -> tuple[FigureBlock, ...]:
+    """Plot all methods with the same number of replicas in one figure."""
+    trained = [row for row in rows if "test_loss" in (row["curves"] or ())]
+    sizes = dict.fromkeys(row["n"] for row in trained)
+    blocks = []
+    for n in sizes:
+        size_rows = [row for row in trained if row["n"] == n]
+        losses = {row["target_loss"] for row in targets if row["n"] == n}
+        target_loss = losses.pop() if len(losses) == 1 else None
+        svg = render_figure(
+            run,
+            "learning_curves" if len(sizes) == 1 else f"learning_curves_n{n}",
+            functools.partial(plot_learning_curves, rows=size_rows, target_loss=target_loss),
+            height_in=compute_height_in(size_rows),
+            width_in=WIDTH_IN,
+        )
+        title = f"Test metrics of the mean model against steps and bytes sent, with {n} replicas"
+        caption = f"{title}. Lines are means over seeds, and bands are 95% CIs."
+        if target_loss is not None:
+            caption += " The horizontal line is the target loss."
+        blocks.append(FigureBlock(svg=svg, caption=caption, alt=title))
+    return tuple(blocks)
+
+
+def _build_target_section(tables: Mapping[str, Any]) -> Section:
+    sentences = {
+        ", ".join(filter(None, (f"n = {entry['n']}", entry["variant"]))): entry["sentence"]
+        for entry in tables["target_verdict"]
+    }
+    blocks = (KeyValueList(sentences), build_target_table(tables["targets"]))
+    return Section("Steps and bytes to a target", blocks, "cost_to_target")
 
 
 def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Section]:
@@ -124,11 +181,12 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
     blocks = tuple(
         build_figure_block(
             run,
-            name,
+            FIGURE_NAMES[name].format(quality=choose_quality_metric(rows).key),
             functools.partial(plot, rows=rows, metric=metric, title=title),
             caption=caption,
             alt=caption.split(".")[0],
             height_in=compute_figure_height(rows),
+            released_name=name,
         )
         for name, plot, metric, title, caption in figures
         if metric != "neighbours" or any(row["neighbours"] for row in rows)
@@ -140,16 +198,17 @@ def _build_cards(
     rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
 ) -> tuple[MetricCard, ...]:
     quality = choose_quality_metric(rows)
+    ranking = choose_ranking_metric(rows)
     baselines = (
         make_mean_card(
-            f"{row['label']}, n = {row['n']}: {quality.label}",
+            f"{row['label']}, n = {row['n']}: {ranking.label}",
             summary,
-            QUALITY_COLUMNS[quality.key][0],
+            QUALITY_COLUMNS[ranking.key][0],
             n=format_count(len(row["seeds"]), "seed"),
-            lower_is_better=quality.key == "test_loss",
+            lower_is_better=ranking.key == "test_loss",
         )
         for row in rows
-        if row["algorithm"] == BASELINE_ALGORITHM and (summary := row[quality.key]) is not None
+        if row["algorithm"] == BASELINE_ALGORITHM and (summary := row[ranking.key]) is not None
     )
     correlation_cards = (
         make_mean_card(
@@ -188,6 +247,8 @@ def _build_topology_section(run: Run, graphs: Mapping[str, Graph]) -> Section:
         "Lines connect replicas that exchange parameters. Arrows point from sender to receiver."
     )
     block = FigureBlock(
-        svg=plot_first_gossip_rounds(graphs, run, "graphs"), caption=caption, alt=", ".join(graphs)
+        svg=plot_first_gossip_rounds(graphs, run, "topologies", "graphs"),
+        caption=caption,
+        alt=", ".join(graphs),
     )
     return Section(f"Topologies at n = {num_ranks}", (block,))

@@ -1,41 +1,34 @@
-"""Build the result of `decentral bench` or `decentral report`, with its findings in words.
-
-A finding claims "higher", "lower", "better" or "worse" only if its 95% CI excludes zero.
-"""
+"""Build the result of `decentral bench` or `decentral report`."""
 
 from __future__ import annotations
 
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import format_count, format_mean_with_ci
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
-    VERDICT_BY_SIGN,
-    format_verdict,
-    get_interval_sign,
 )
-from mlscale.decentral.bench.config import ADA_GRAPH_NAME
-from mlscale.decentral.bench.quality import choose_quality_metric
+from mlscale.decentral.bench.findings import build_findings
+from mlscale.decentral.bench.quality import choose_quality_metric, choose_ranking_metric
 from mlscale.decentral.bench.summary import (
-    MIN_GRAPHS_FOR_CORRELATION,
     build_bench_cell_rows,
     build_tensor_dispersion_rows,
     compute_correlations,
-    compute_quality_difference,
-    find_baseline_row,
-    group_comparable_rows,
 )
+from mlscale.decentral.bench.targets import build_target_rows, describe_targets
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
-from mlscale.decentral.rows import BenchCellRow, CorrelationRow, get_metric_summary, get_row_value
+from mlscale.decentral.bench.tuning import describe_tuning
+from mlscale.decentral.rows import (
+    TuningRow,
+    get_row_value,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.runs.results import RunStatus
     from mlscale.decentral.bench.config import BenchConfig
-    from mlscale.decentral.bench.quality import QualityMetric
     from mlscale.decentral.bench.training_runs import TrainingLength, TrainingRun
 
 HEADLINE_METRICS = ("disagreement", "gini", "sent_bytes_per_step")
@@ -64,23 +57,28 @@ def build_bench_result(
     *,
     scales: Sequence[TrainingLength],
     status: RunStatus,
+    tuning: Sequence[TuningRow] = (),
 ) -> Result:
     """Build the benchmark's result from its training runs."""
     protocol = {
         "task": config.task_label,
         "seeds": config.seeds,
         "replicas": config.replicas,
-        "lr": config.lr,
+        "lr": None if config.lrs else config.lr,
         "lr_scaling": config.lr_scaling,
         "split": config.split,
         "examples": ", ".join(f"{scale.examples:,} at n = {scale.n}" for scale in scales),
     }
+    if tuning:
+        protocol["lr_selection"] = describe_tuning(config)
     return compare_training_runs(
         study,
         training_runs,
         protocol=protocol,
         status=status,
         scales=[dataclasses.asdict(scale) | {"examples": scale.examples} for scale in scales],
+        tuning=tuning,
+        target_loss=config.target_loss,
     )
 
 
@@ -91,14 +89,18 @@ def compare_training_runs(
     protocol: Mapping[str, Any],
     status: RunStatus = "complete",
     scales: Sequence[Mapping[str, Any]] = (),
+    tuning: Sequence[TuningRow] = (),
+    target_loss: float | None = None,
 ) -> Result:
     """Compare training runs: one row per configuration, rank correlations and findings."""
     rows = build_bench_cell_rows(training_runs)
     correlated = compute_correlations(rows)
     key = choose_quality_metric(rows).key
+    ranking = choose_ranking_metric(rows)
+    targets = build_target_rows(training_runs, target_loss)
     metrics = {}
     for row in rows:
-        names = (key, f"local_{key}", *HEADLINE_METRICS)
+        names = (key, f"local_{key}", *HEADLINE_METRICS, ranking.key)
         summaries = {name: get_row_value(row, name) for name in names} | row["task_metrics"]
         for name, summary in summaries.items():
             if summary is not None:
@@ -113,189 +115,21 @@ def compare_training_runs(
     return Result(
         study=study,
         metrics=metrics,
-        protocol={**protocol, key: QUALITY_DEFINITIONS[key], **METRIC_DEFINITIONS},
+        protocol={
+            **protocol,
+            key: QUALITY_DEFINITIONS[key],
+            **METRIC_DEFINITIONS,
+            "compared_by": ranking.label,
+        },
         tables={
             "cells": rows,
             "correlations": correlated,
             "tensors": build_tensor_dispersion_rows(training_runs),
-            "verdict": build_findings(rows, correlated),
+            "verdict": build_findings(rows, compute_correlations(rows, ranking)),
             "scales": list(scales),
+            "lr_tuning": list(tuning),
+            "targets": targets,
+            "target_verdict": describe_targets(targets),
         },
         status=status,
-    )
-
-
-def build_findings(
-    rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
-) -> list[dict[str, Any]]:
-    """Summarize each group of compared topologies in a sentence or two per topic."""
-    findings = []
-    quality = choose_quality_metric(rows)
-    for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
-        names = {"variant": variant, "n": n, "algorithm": algorithm}
-        rhos = {
-            row["measure"]: row
-            for row in correlated
-            if all(get_row_value(row, name) == value for name, value in names.items())
-        }
-        baseline = find_baseline_row(variant, n, rows)
-        sentences = {
-            "connections": _describe_degree_effect(group_rows, rhos.get("neighbours"), quality),
-            "dispersion": _describe_dispersion_effect(group_rows, rhos.get("gini"), quality),
-            "all-reduce": _describe_baseline_differences(group_rows, quality),
-            ADA_GRAPH_NAME: _describe_ada(group_rows, baseline, quality),
-            "diverged": _describe_divergence(rows, variant, n, algorithm, quality),
-        }
-        nonempty = {topic: sentence for topic, sentence in sentences.items() if sentence}
-        findings.append({**names, "sentences": nonempty})
-    return findings
-
-
-def _format_correlation(row: CorrelationRow) -> str:
-    seeds = format_count(len(row["seeds"]), "seed")
-    if row["tied_seeds"]:
-        seeds += f" ({format_count(len(row['tied_seeds']), 'seed')} excluded for ties)"
-    return f"rank correlation {format_mean_with_ci(row)} over {row['graphs']} graphs, {seeds}"
-
-
-def _get_improvement_sign(difference: Mapping[str, Any], quality: QualityMetric) -> int | None:
-    """Return 1 if a difference is significantly better, -1 if worse, 0, or None without a CI."""
-    sign = get_interval_sign(difference["ci95"])
-    return sign if sign is None or quality.is_accuracy else -sign
-
-
-def _describe_degree_effect(
-    group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None, quality: QualityMetric
-) -> str:
-    if rho is None:
-        return _explain_missing_correlation(group_rows, "degree", quality)
-    finding_by_sign = {
-        1: f"A higher degree was associated with higher {quality.label}",
-        -1: f"A higher degree was associated with lower {quality.label}",
-        0: f"Degree and {quality.label} show no significant correlation",
-        None: f"Too few seeds to test whether degree and {quality.label} are correlated",
-    }
-    sentence = f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: {_format_correlation(rho)}."
-    ordered = sorted(
-        group_rows, key=lambda row: float(get_metric_summary(row, "neighbours")["mean"])
-    )
-    sparsest = ordered[0]
-    densest = ordered[-1]
-    gap = compute_quality_difference(densest, sparsest, quality)
-    if gap is None:
-        return sentence
-    return (
-        f"{sentence} {_format_label_with_degree(densest)} minus "
-        f"{_format_label_with_degree(sparsest)}: {quality.format_difference(gap)}."
-    )
-
-
-def _format_label_with_degree(row: BenchCellRow) -> str:
-    return f"{row['label']} (degree {get_metric_summary(row, 'neighbours')['mean']:.3g})"
-
-
-def _explain_missing_correlation(
-    group_rows: Sequence[BenchCellRow], metric: str, quality: QualityMetric
-) -> str:
-    if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
-        return ""
-    return f"No rank correlation: {quality.label} or {metric} was identical on all topologies."
-
-
-def _describe_dispersion_effect(
-    group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None, quality: QualityMetric
-) -> str:
-    if rho is None:
-        return _explain_missing_correlation(group_rows, "dispersion", quality)
-    finding_by_sign = {
-        1: f"More dispersion of tensor norms was associated with higher {quality.label}",
-        -1: f"More dispersion of tensor norms was associated with lower {quality.label}",
-        0: f"Dispersion of tensor norms and {quality.label} show no significant correlation",
-        None: (
-            f"Too few seeds to test whether dispersion of tensor norms and {quality.label} are "
-            "correlated"
-        ),
-    }
-    return f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: Gini {_format_correlation(rho)}."
-
-
-def _describe_baseline_differences(
-    group_rows: Sequence[BenchCellRow], quality: QualityMetric
-) -> str:
-    compared = [
-        (row["label"], row["difference"]) for row in group_rows if row["difference"] is not None
-    ]
-    if not compared:
-        return ""
-    parts = []
-    for sign, heading in (
-        (-1, "Worse than all-reduce"),
-        (1, "Better than all-reduce"),
-        (0, "No significant difference from all-reduce"),
-        (None, "Compared with all-reduce (too few seeds for a CI)"),
-    ):
-        entries = [
-            f"{label} {quality.format_difference(difference)}"
-            for label, difference in compared
-            if _get_improvement_sign(difference, quality) == sign
-        ]
-        if entries:
-            parts.append(f"{heading}: {'; '.join(entries)}.")
-    return " ".join(parts)
-
-
-def _describe_ada(
-    group_rows: Sequence[BenchCellRow], baseline: BenchCellRow | None, quality: QualityMetric
-) -> str:
-    """Compare Ada with all-reduce, and with the topology whose traffic is closest to Ada's.
-
-    That topology is chosen by cost, not quality, because picking the best would bias the result.
-    """
-    for ada in group_rows:
-        if ada["graph"] == ADA_GRAPH_NAME:
-            break
-    else:
-        return ""
-    num_bytes = get_metric_summary(ada, "sent_bytes_per_step")["mean"]
-    parts = []
-    if baseline is not None and ada["difference"] is not None:
-        traffic_ratio = num_bytes / get_metric_summary(baseline, "sent_bytes_per_step")["mean"]
-        parts.append(
-            f"Ada vs. all-reduce: {quality.format_difference(ada['difference'])} with "
-            f"{traffic_ratio:.2f} times the traffic."
-        )
-    others = [row for row in group_rows if row is not ada]
-    if others:
-        nearest = min(
-            others,
-            key=lambda row: abs(get_metric_summary(row, "sent_bytes_per_step")["mean"] - num_bytes),
-        )
-        gap = compute_quality_difference(ada, nearest, quality)
-        if gap is not None:
-            nearest_ratio = num_bytes / get_metric_summary(nearest, "sent_bytes_per_step")["mean"]
-            parts.append(
-                f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
-                f"{nearest_ratio:.2f} times as much): "
-                f"{format_verdict(VERDICT_BY_SIGN[_get_improvement_sign(gap, quality)])}, "
-                f"{quality.format_difference(gap)}."
-            )
-    return " ".join(parts)
-
-
-def _describe_divergence(
-    rows: Sequence[BenchCellRow], variant: str, n: int, algorithm: str, quality: QualityMetric
-) -> str:
-    entries = [
-        f"{row['label']} in {len(row['diverged'])} of "
-        f"{len(row['diverged']) + len(row['seeds']) + len(row['unfinished'])} seeds"
-        for row in rows
-        if row["diverged"]
-        and (row["variant"], row["n"]) == (variant, n)
-        and row["algorithm"] in (algorithm, "allreduce")
-    ]
-    bias = "upward" if quality.is_accuracy else "downward"
-    return (
-        f"{'; '.join(entries)}. Diverged seeds are excluded, which biases these means {bias}."
-        if entries
-        else ""
     )

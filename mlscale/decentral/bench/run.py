@@ -18,21 +18,28 @@ from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.resources.size_checks import fit_sweep, override
+from mlscale.core.runs.results import Result
 from mlscale.core.seeding import derive_seed
 from mlscale.core.sweeps.baselines import compare_with_baseline
 from mlscale.core.sweeps.grid import JobGrid
+from mlscale.core.sweeps.lr_tuning import warn_if_lr_at_edge
 from mlscale.core.sweeps.models import ModelSelection
-from mlscale.core.sweeps.seed_sweep import run_sweep
+from mlscale.core.sweeps.seed_sweep import get_seeds, run_sweep
 from mlscale.core.tasks.baselines import compute_trivial_baseline
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
-from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM, BenchConfig
 from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import build_bench_result
 from mlscale.decentral.bench.training_runs import (
     build_bench_cells,
-    collect_training_runs,
     compute_training_length,
+)
+from mlscale.decentral.bench.tuning import (
+    GRID_LR_KEY,
+    build_tuning_rows,
+    collect_reported_runs,
+    select_lrs,
 )
 from mlscale.decentral.training.memory import make_replica_estimator
 from mlscale.decentral.training.run import choose_device
@@ -44,10 +51,9 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import JobEngine
     from mlscale.core.resources.allocations import Allocation
-    from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
+    from mlscale.core.sweeps.grid import GridOutcome
     from mlscale.core.tasks.base import TrainingTask
-    from mlscale.decentral.bench.config import BenchConfig
     from mlscale.decentral.bench.training_runs import BenchCell, TrainingLength
 
 WORKER_ENTRY_POINT = "mlscale.decentral.bench.job:train_job"
@@ -92,23 +98,23 @@ def run(config: BenchConfig, run: Run) -> Result:
     directory = (
         None if run.path is None or config.engine == "ray" else run.path / UNFINISHED_RUNS_DIR
     )
-    jobs = make_jobs(config, cells, scales, directory)
-    ended = run_sweep(
-        run,
-        JobGrid(work=WORKER_ENTRY_POINT, jobs=jobs, get_job_key=_format_job_key),
-        engine,
-        unit="epoch",
-        job_size={job.key: int(job.payload["training"]["epochs"]) for job in jobs},
-        models=ModelSelection(config.save_models, method_fields=("algorithm", "graph", "n")),
-    )
+    lrs = _tune_learning_rates(config, run, engine, cells, scales, directory)
+    jobs = make_jobs(config, cells, scales, directory, lrs=lrs)
+    models = ModelSelection(config.save_models, method_fields=("algorithm", "graph", "n"))
+    ended = _run_jobs(run, engine, jobs, models)
     if directory is not None:
         with suppress(OSError):  # failed runs keep their checkpoints
             directory.rmdir()
 
     # Compare each topology with all-reduce, paired by seed.
-    training_runs = collect_training_runs(run.records, config)
+    training_runs = collect_reported_runs(run.records, config)
     result = build_bench_result(
-        run.study, training_runs, config, scales=list(scales.values()), status=ended.status
+        run.study,
+        training_runs,
+        config,
+        scales=list(scales.values()),
+        status=ended.status,
+        tuning=build_tuning_rows(run.records, config),
     )
     result = replace(result, protocol={**result.protocol, **label_skew})
     rows = {_format_cell_name(row): row for row in result.tables["cells"]}
@@ -117,6 +123,54 @@ def run(config: BenchConfig, run: Run) -> Result:
         plotted_configs = config.drawn(scales[min(config.n)].epochs)
         write_report(run, result, plotted_configs, title=f"DBench on {config.task_label}")
     return ended.raise_on_failure(result)
+
+
+def _run_jobs(
+    run: Run, engine: JobEngine, jobs: Sequence[Job], models: ModelSelection | None
+) -> GridOutcome:
+    """Run the reported training runs, or without `models`, those that select the rates."""
+    grid = JobGrid(
+        work=WORKER_ENTRY_POINT,
+        jobs=jobs,
+        get_job_key=_format_job_key,
+        job_label="training runs" if models else "tuning runs",
+    )
+    epochs = {job.key: int(job.payload["training"]["epochs"]) for job in jobs}
+    return run_sweep(run, grid, engine, unit="epoch", job_size=epochs, models=models)
+
+
+def _tune_learning_rates(
+    config: BenchConfig,
+    run: Run,
+    engine: JobEngine,
+    cells: Sequence[BenchCell],
+    scales: Mapping[int, TrainingLength],
+    directory: Path | None,
+) -> dict[BenchCell, float]:
+    """Return each method's rate from `--lrs`, or nothing without that option.
+
+    Raises:
+        WorkFailed: A tuning run failed, other than by diverging.
+    """
+    if config.lrs and config.lr != BenchConfig().lr:
+        run.note(f"--lrs replaces the learning rate of {config.lr:g}")
+    if not (seeds := config.get_tuning_seeds()):
+        return {cell: lr for cell in cells for lr in config.lrs}
+    jobs = [
+        job
+        for lr in config.lrs
+        for job in make_jobs(
+            config, cells, scales, directory, lrs=dict.fromkeys(cells, lr), seeds=seeds
+        )
+    ]
+    ended = _run_jobs(run, engine, jobs, None)
+    ended.raise_on_failure(Result(study=run.study, status=ended.status))
+    lrs = select_lrs(run.records, config)
+    named = {
+        _format_cell_name({**cell._asdict(), "label": cell.label}): lrs[cell] for cell in cells
+    }
+    warn_if_lr_at_edge(run, named, config.lrs)
+    return lrs
 
 
 def make_bench_engine(
@@ -152,6 +206,9 @@ def make_jobs(
     cells: Sequence[BenchCell],
     scales: Mapping[int, TrainingLength],
     directory: Path | None,
+    *,
+    lrs: Mapping[BenchCell, float] | None = None,
+    seeds: range | None = None,
 ) -> list[Job]:
     """Build one job per configuration and seed, ordered by seed.
 
@@ -160,9 +217,11 @@ def make_jobs(
         cells: The configurations to compare.
         scales: The training length for each world size.
         directory: The directory for checkpoints of unfinished runs, or None to disable them.
+        lrs: The learning rate of each configuration. Default: `config.lr`.
+        seeds: Default: the reported seeds.
     """
     jobs = []
-    for seed in range(config.seed, config.seed + config.seeds):
+    for seed in seeds or get_seeds(config):
         for cell in cells:
             names: Record = dict(
                 zip(JOB_KEY_FIELDS, (cell.algorithm, cell.graph, cell.n, seed), strict=True)
@@ -170,6 +229,9 @@ def make_jobs(
             training = config.training(
                 cell.algorithm, cell.graph, cell.n, seed=seed, epochs=scales[cell.n].epochs
             )
+            if lrs:
+                names[GRID_LR_KEY] = lrs[cell]
+                training = replace(training, lr=lrs[cell])
             key = _format_job_key(names)
             job_dir = (
                 None
@@ -183,7 +245,8 @@ def make_jobs(
 
 def _format_job_key(names: Mapping[str, Any]) -> str:
     graph = f" on {names['graph']}" if names["graph"] else ""
-    return f"{names['algorithm']}{graph}, n = {names['n']}, seed {names['seed']}"
+    lr = f", lr {names[GRID_LR_KEY]!r}" if GRID_LR_KEY in names else ""
+    return f"{names['algorithm']}{graph}, n = {names['n']}{lr}, seed {names['seed']}"
 
 
 def _format_cell_name(row: Mapping[str, Any]) -> str:

@@ -15,7 +15,8 @@ from mlscale.decentral.algorithms.names import uses_graph
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import compare_training_runs
-from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun, collect_training_runs
+from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
+from mlscale.decentral.bench.tuning import collect_reported_runs
 from mlscale.decentral.training.config import TrainConfig, TrainingRecipe
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
         settings["lr"] = lr  # the task's optimizer replaced the default
     if stored.study == BENCH_STUDY:
         bench = from_dict(BenchConfig, settings, where=where)
-        training_runs = collect_training_runs(records, bench)
+        training_runs = collect_reported_runs(records, bench)
         return LoadedRun(
             path, _get_compared_options(bench), training_runs, bench.drawn(bench.epochs)
         )
@@ -121,6 +122,8 @@ def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
     names = {field.name for field in dataclasses.fields(TrainingRecipe)} | {"weights", "form"}
     values = to_dict(config)
     options = {name: value for name, value in values.items() if name in names - IGNORED_OPTIONS}
+    if values.get("lrs"):
+        options["lr"] = "tuned"
     if config.task != "imagenet":
         options["imagenet_version"] = None
     # A benchmark has no sync options, and trains with their defaults.

@@ -18,7 +18,7 @@ from mlscale.core.statistics.comparison import (
     summarize_seeds,
 )
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
-from mlscale.decentral.bench.quality import choose_quality_metric
+from mlscale.decentral.bench.quality import TEST_LOSS, choose_quality_metric
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
 from mlscale.decentral.rows import BenchCellRow, CorrelationRow, TensorDispersionRow, get_row_value
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from mlscale.decentral.bench.training_runs import TrainingRun
 
 CURVE_METRICS = ("disagreement", "gini")
-"""The metrics whose curves are stored in addition to that of the quality metric."""
+"""The metrics whose curves are stored in addition to those of the test metrics."""
 CORRELATED_METRICS = (*DISPERSION_METRICS, "disagreement", "neighbours", "sent_bytes_per_step")
 """The metrics that are correlated with the quality metric."""
 MIN_GRAPHS_FOR_CORRELATION = 3
@@ -65,14 +65,17 @@ def build_bench_cell_rows(training_runs: Sequence[TrainingRun]) -> list[BenchCel
         }
         if cell.graph is None:
             row["neighbours"] = None  # global averaging has no degree
+        first_records = (training.epochs[0] for training in cell_runs if training.epochs)
+        row["lr"] = next((record.get("grid_lr") for record in first_records), None)
         row["curves"] = _average_curves(trained)
         rows.append(cast("BenchCellRow", row))
     quality = choose_quality_metric(rows)
     for cell_row in rows:
         baseline = find_baseline_row(cell_row["variant"], cell_row["n"], rows)
-        cell_row["difference"] = None
+        cell_row["difference"] = cell_row["loss_difference"] = None
         if baseline is not None and cell_row is not baseline:
             cell_row["difference"] = compute_quality_difference(cell_row, baseline, quality)
+            cell_row["loss_difference"] = compute_quality_difference(cell_row, baseline, TEST_LOSS)
     return rows
 
 
@@ -107,14 +110,16 @@ def find_baseline_row(variant: str, n: int, rows: Sequence[BenchCellRow]) -> Ben
     return None
 
 
-def compute_correlations(rows: Sequence[BenchCellRow]) -> list[CorrelationRow]:
+def compute_correlations(
+    rows: Sequence[BenchCellRow], quality: QualityMetric | None = None
+) -> list[CorrelationRow]:
     """Correlate each metric with the quality metric across topologies, averaged over seeds.
 
     Only seeds that finished on every topology are used. A seed is excluded if the metric is
     identical on all topologies.
     """
     results = []
-    quality = choose_quality_metric(rows)
+    quality = quality or choose_quality_metric(rows)
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
         if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
             continue
@@ -165,9 +170,12 @@ def _average_curves(training_runs: Sequence[TrainingRun]) -> dict[str, Any] | No
         return None
     epochs = list(zip(*(training.epochs for training in training_runs), strict=False))
     curves: dict[str, Any] = {"epoch": [records[0]["epoch"] for records in epochs]}
-    quality_key = "accuracy" if "accuracy" in epochs[0][0] else "test_loss"
-    for name in (quality_key, *CURVE_METRICS):
-        curves[name] = summarize_seed_curves(
-            np.transpose([[record[name] for record in records] for records in epochs])
-        )
+    costs = [training.compute_costs() for training in training_runs]
+    for name in costs[0]:
+        curves[name] = np.mean([item[name][: len(epochs)] for item in costs], axis=0).tolist()
+    for name in ("accuracy", "test_loss", *list_task_metrics(epochs[-1][0]), *CURVE_METRICS):
+        if name not in curves and all(name in record for records in epochs for record in records):
+            curves[name] = summarize_seed_curves(
+                np.transpose([[record[name] for record in records] for records in epochs])
+            )
     return curves

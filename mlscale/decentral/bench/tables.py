@@ -8,11 +8,23 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, SortableTable
-from mlscale.core.report.method_comparison import SEEDS_FIELD, build_task_metrics_table
+from mlscale.core.report.method_comparison import (
+    LEARNING_RATE_FIELD,
+    SEEDS_FIELD,
+    build_task_metrics_table,
+)
 from mlscale.core.report.numbers import format_summary_interval, get_scaled_mean
 from mlscale.core.report.tables import Field, build_table, make_interval_field
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
-from mlscale.decentral.rows import BenchCellRow, CorrelationRow, TensorDispersionRow, get_row_value
+from mlscale.decentral.bench.quality import choose_quality_metric, choose_ranking_metric
+from mlscale.decentral.rows import (
+    BenchCellRow,
+    CorrelationRow,
+    TargetRow,
+    TensorDispersionRow,
+    TuningRow,
+    get_row_value,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -78,6 +90,65 @@ def build_quality_table(rows: Sequence[BenchCellRow], quality: QualityMetric) ->
             (replicas, f"local_{quality.key}"),
             SEEDS_FIELD,
             *map(make_count_field, missing),
+            *([LEARNING_RATE_FIELD] if any(row.get("lr") for row in rows) else []),
+        ],
+    )
+
+
+def build_loss_table(rows: Sequence[BenchCellRow]) -> SortableTable:
+    """Build the table of the test loss by which language models are compared; else it is empty."""
+    value, difference, _ = QUALITY_COLUMNS["test_loss"]
+    is_added = choose_ranking_metric(rows) is not choose_quality_metric(rows)
+    return build_table(
+        "Test loss, by which language models are compared. Differences are paired by seed.",
+        [row for row in rows if is_added and "loss_difference" in row],
+        [
+            *ROW_ID_FIELDS,
+            (value, "test_loss"),
+            make_interval_field(value, "test_loss"),
+            (difference, "loss_difference"),
+            make_interval_field(difference, "loss_difference", "95% CI of the difference"),
+        ],
+    )
+
+
+def build_target_table(rows: Sequence[TargetRow]) -> SortableTable:
+    """Build the table of the steps and bytes needed to reach the target loss."""
+    ratio = Column("ratio", "number", 2)
+    return build_table(
+        "Cost of first reaching the target, interpolated between epochs. It is given only if all "
+        "seeds reach the target. Ratios to all-reduce are paired by seed.",
+        rows,
+        [
+            *ROW_ID_FIELDS,
+            (Column("target loss", "magnitude", 4), "target_loss"),
+            (Column("seeds that reach it", "number", 0), "num_reached"),
+            (Column("steps", "number", 0), "steps"),
+            (Column("steps, 95% CI"), lambda row: format_summary_interval(row["steps"], 0)),
+            (
+                Column("MB per replica", "number", 3),
+                lambda row: get_scaled_mean(row["bytes"], 1e-6),
+            ),
+            (Column("MB, 95% CI"), lambda row: format_summary_interval(row["bytes"], 3, 1e-6)),
+            (Column("steps / all-reduce", "number", 2), "steps_ratio"),
+            make_interval_field(ratio, "steps_ratio", "step ratio, 95% CI"),
+            (Column("bytes / all-reduce", "number", 2), "bytes_ratio"),
+            make_interval_field(ratio, "bytes_ratio", "byte ratio, 95% CI"),
+        ],
+    )
+
+
+def build_tuning_table(rows: Sequence[TuningRow]) -> SortableTable:
+    """Build the table of every method's test loss at every learning rate."""
+    return build_table(
+        "Final test loss on the seeds that select the learning rates. No other table uses them.",
+        rows,
+        [
+            *ROW_ID_FIELDS,
+            LEARNING_RATE_FIELD,
+            (QUALITY_COLUMNS["test_loss"][0], "test_loss"),
+            (Column("diverged", "number", 0), lambda row: len(row["diverged"])),
+            (Column("selected", "yes_no"), "is_selected"),
         ],
     )
 

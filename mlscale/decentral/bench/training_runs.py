@@ -180,6 +180,13 @@ class TrainingRun:
             "seconds": sum(float(record.get("seconds") or 0) for record in self.epochs),
         }
 
+    def compute_costs(self) -> dict[str, list[float]]:
+        """Return the "step" and the "sent_bytes" per replica at the end of each epoch."""
+        steps = [float(record["step"]) for record in self.epochs]
+        bytes_per_step = [record["sent_bytes_per_step"] for record in self.epochs]
+        sent = np.cumsum(np.diff(steps, prepend=0.0) * bytes_per_step)
+        return {"step": steps, "sent_bytes": sent.tolist()}
+
     def compute_tensor_dispersions(self) -> dict[str, dict[str, float]]:
         """Return each parameter tensor's dispersion averaged over epochs, if it was logged."""
         names = [key.partition("/")[2] for key in self.epochs[-1] if key.startswith("gini/")]

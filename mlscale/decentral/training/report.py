@@ -46,7 +46,13 @@ def build_report_sections(config: TrainConfig, run: Run, result: Result) -> Sequ
 
 
 def _build_time_section(run: Run) -> Section:
-    svg = render_figure(run, "time", lambda figure: plot_time(figure, run.records), height_in=2.8)
+    svg = render_figure(
+        run,
+        "loss_and_waiting_vs_time",
+        lambda figure: plot_time(figure, run.records),
+        height_in=2.8,
+        released_name="time",
+    )
     caption = f"{describe_waiting(run.records)}. The time excludes evaluation and checkpoints."
     alt = "Loss against wall time, and the fraction of each epoch spent waiting"
     return Section("Wall time", (FigureBlock(svg=svg, caption=caption, alt=alt),))

@@ -49,11 +49,12 @@ def write_report(run: Run, result: Result) -> None:
     metric = "Accuracy" if "accuracy" in rows[0] else "Test loss"
     block = build_figure_block(
         run,
-        "strategies",
+        "quality_vs_speedup",
         lambda figure: plot_strategies(figure, rows),
         caption=f"Left: final {metric.lower()} with 95% t-intervals over seeds, against the "
         "predicted speedup. Right: test loss, averaged over seeds.",
         alt=f"{metric} vs. speedup, and test loss per epoch",
+        released_name="strategies",
     )
     findings = KeyValueList({"summary": tables["answer"], **tables["found"]})
     costs = build_costs_table(tables["costs"])

@@ -31,7 +31,8 @@ from mlscale.core.sweeps.seed_sweep import (
     make_metric,
     select_best_lr,
 )
-from mlscale.interlock.bench.target_loss import find_epochs_to_loss, predict_time
+from mlscale.core.sweeps.targets import find_cost_to_loss
+from mlscale.interlock.bench.target_loss import predict_time
 from mlscale.interlock.strategies import parse_method
 
 if TYPE_CHECKING:
@@ -241,7 +242,7 @@ def _summarize_time_to_target(
         if target is None:
             target = max((losses[seed] for losses in references if seed in losses), default=None)
         curve = [(record["epoch"], record["test_loss"]) for record in records]
-        epochs = None if target is None else find_epochs_to_loss(curve, target)
+        epochs = None if target is None else find_cost_to_loss(curve, target)
         times.append(None if epochs is None else predict_time(strategy, config, epochs))
     return summarize_seeds(times) if len(runs) == config.seeds else None
 

@@ -197,9 +197,10 @@ def _build_pretraining_section(run: Run, scale: str, rows: Sequence[PretrainingR
     if trained:
         svg = render_figure(
             run,
-            f"curves-{scale}",
+            f"learning_curves_{scale}",
             functools.partial(plot_learning_curves, rows=trained),
             height_in=3.8,
+            released_name=f"curves-{scale}",
         )
         curves.append(
             FigureBlock(
@@ -226,11 +227,13 @@ def _build_forest_figure(
     if not compared:
         return ()
     xlabel = f"{rows[0]['score'].replace('_', ' ')} difference from none"
+    slug = "".join(c if c.isalnum() else "-" for c in name.lower())
     svg = render_figure(
         run,
-        "to-none-" + "".join(c if c.isalnum() else "-" for c in name.lower()),
+        f"difference_from_no_boundaries_{slug}",
         functools.partial(plot_difference_forest, rows=compared, xlabel=xlabel),
         height_in=compute_forest_height_in(len(compared)),
+        released_name=f"to-none-{slug}",
     )
     return (
         FigureBlock(

@@ -45,7 +45,13 @@ def write_report(run: Run, result: Result) -> None:
     rows = result.tables["models"]
     findings = result.tables["findings"]
     figure = FigureBlock(
-        svg=render_figure(run, "size", lambda fig: plot_against_size(fig, rows), height_in=3.0),
+        svg=render_figure(
+            run,
+            "outliers_vs_model_size",
+            lambda fig: plot_against_size(fig, rows),
+            height_in=3.0,
+            released_name="size",
+        ),
         caption="Each marker is one model. Lines connect the models of one architecture.",
         alt="Outlier features, largest activation and W8A8 KL divergence against parameter count",
     )

@@ -127,9 +127,10 @@ def build_ranking_section(
         return [Section("Ranking accuracy", (facts,), export_name="how_good_the_ranking_is")]
     svg = render_figure(
         run,
-        "predictions",
+        "measured_vs_predicted_error",
         functools.partial(plot_predicted_vs_measured, rows=points, title=metric_name),
         height_in=3.8,
+        released_name="predictions",
     )
     figure = FigureBlock(
         svg=svg,

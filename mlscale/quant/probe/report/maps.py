@@ -91,7 +91,13 @@ class HeatmapValues:
 
 
 def render_heatmap(
-    run: Run, file_name: str, names: Sequence[str], values: HeatmapValues, *, caption: str
+    run: Run,
+    file_name: str,
+    names: Sequence[str],
+    values: HeatmapValues,
+    *,
+    caption: str,
+    released_name: str = "",
 ) -> HeatMap:
     """Save a heatmap as a figure and return it as a report block."""
     layout = build_heatmap_layout(names)
@@ -111,6 +117,7 @@ def render_heatmap(
         functools.partial(
             plot_heatmap, layout=layout, levels=levels, texts=texts, scale=values.scale
         ),
+        released_name=released_name,
         height_in=height_in,
         width_in=width_in,
     )

@@ -158,17 +158,18 @@ def _build_heatmap_section(
             (
                 render_heatmap(
                     run,
-                    "sqnr_map",
+                    "output_sqnr_by_layer",
                     names,
                     sqnr,
                     caption=(
                         f"Output SQNR of each linear layer under {scheme}, in dB. Darker cells "
                         "have a noisier output, which need not affect the model's output."
                     ),
+                    released_name="sqnr_map",
                 ),
                 render_heatmap(
                     run,
-                    "crest_map",
+                    "crest_factor_by_layer",
                     names,
                     crest,
                     caption=(
@@ -176,6 +177,7 @@ def _build_heatmap_section(
                         "over tokens. Where both heatmaps are dark, activation outliers cause "
                         "the error."
                     ),
+                    released_name="crest_map",
                 ),
             ),
         ),
@@ -196,7 +198,12 @@ def _build_sensitivity_section(
         "over all layers. Darker layers are more sensitive. Hover over or tap a cell for details."
     )
     heatmap = render_heatmap(
-        run, "error_map", [row["name"] for row in rows], values, caption=caption
+        run,
+        "predicted_error_by_layer",
+        [row["name"] for row in rows],
+        values,
+        caption=caption,
+        released_name="error_map",
     )
     return [Section("Layer sensitivity", (heatmap,))]
 

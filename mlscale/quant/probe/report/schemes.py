@@ -165,9 +165,10 @@ def build_end_to_end_section(
     if select_metric_panels(rows):
         svg = render_figure(
             run,
-            "whole_model",
+            "end_to_end_error_by_scheme",
             functools.partial(plot_end_to_end_error, rows=rows),
             height_in=get_scheme_figure_height(len(rows)),
+            released_name="whole_model",
         )
         caption = (
             "Error of the fully quantized model under each scheme, relative to the unquantized "
@@ -211,7 +212,7 @@ def _get_perplexity_change(row: SchemeErrorRow) -> Cell:
 
 def _format_perplexity_change_ci(row: SchemeErrorRow) -> Cell:
     change = row["perplexity_change"]
-    return None if change is None else format_interval(change["ci95"], format_percent)
+    return None if change is None else format_interval(change["ci95"], format_percent, 100)
 
 
 _END_TO_END_COLUMNS: tuple[ColumnSpec, ...] = (
@@ -268,11 +269,12 @@ def build_sqnr_distribution_section(
         return []
     svg = render_figure(
         run,
-        "schemes",
+        "layer_sqnr_by_scheme",
         functools.partial(
             plot_sqnr_by_scheme, rows=rows, schemes=schemes, key=key, floor_db=floor_db
         ),
         height_in=get_scheme_figure_height(len(schemes)),
+        released_name="schemes",
     )
     caption = (
         "SQNR of each layer under each scheme. Each point is a layer, and ticks mark the medians."

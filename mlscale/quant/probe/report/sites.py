@@ -41,9 +41,10 @@ def build_activations_section(run: Run, sites: Sequence[ActivationHeatmapRow]) -
         return []
     svg = render_figure(
         run,
-        "activations",
+        "activation_heatmaps",
         functools.partial(plot_activation_heatmaps, sites=shown),
         height_in=get_activation_figure_height(len(shown)),
+        released_name="activations",
     )
     caption = (
         "Input magnitudes of the layers with the lowest SQNR on the first sequence. Layers that "
@@ -154,7 +155,11 @@ def build_massive_activations_section(
     measured = [row for row in residual if row["max_abs"] is not None]
     if len(measured) > 1:
         svg = render_figure(
-            run, "residual", functools.partial(plot_residual_maxima, rows=measured), height_in=2.8
+            run,
+            "max_activation_by_block",
+            functools.partial(plot_residual_maxima, rows=measured),
+            height_in=2.8,
+            released_name="residual",
         )
         blocks.append(
             FigureBlock(

@@ -117,7 +117,12 @@ def _build_heatmap_section(run: Run, rows: Sequence[WeightStatsRow]) -> Section:
         file_name = f"{scheme.replace('-', '_')}_map"
         blocks.append(
             render_heatmap(
-                run, file_name, sorted(details, key=natural_sort_key), values, caption=caption
+                run,
+                f"weight_sqnr_by_layer_{scheme}",
+                sorted(details, key=natural_sort_key),
+                values,
+                caption=caption,
+                released_name=file_name,
             )
         )
     return Section("Weight SQNR by layer", tuple(blocks))

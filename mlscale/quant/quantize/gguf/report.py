@@ -28,7 +28,13 @@ def write_report(run: Run, result: Result) -> None:
     sections = [Section("File", (KeyValueList(_describe_file(result)),))]
     if table["predicted_kl"]:
         figure = FigureBlock(
-            svg=render_figure(run, "size", lambda fig: plot_curve(fig, result), height_in=3.2),
+            svg=render_figure(
+                run,
+                "predicted_kl_vs_size",
+                lambda fig: plot_curve(fig, result),
+                height_in=3.2,
+                released_name="size",
+            ),
             caption=(
                 "The line is the prediction for the best mix of types at each size, on the "
                 "calibration text. The measurement is on held-out text, with its 95% confidence "

@@ -219,9 +219,10 @@ def _build_aggregate_figures(
             continue
         svg = render_figure(
             run,
-            _get_figure_name("aggregates", scale, scales),
+            f"aggregate_scores_{scale.name}",
             partial(figures_overall.plot_aggregate_intervals, agents=agents, scale=scale),
             height_in=figures_overall.get_aggregates_figure_height(len(agents)),
+            released_name=_get_figure_name("aggregates", scale, scales),
         )
         caption = (
             f"{scale.title} aggregated over games, with a separate axis per panel. 100% is the "
@@ -298,9 +299,10 @@ def _build_profile_figure(
     scale = SCORE_SCALES[profiles["metric"]]
     svg = render_figure(
         run,
-        _get_figure_name("profiles", scale, scales),
+        f"performance_profiles_{scale.name}",
         lambda figure: figures_overall.plot_performance_profiles(figure, profiles, agents),
         height_in=3.6 + get_extra_legend_height(agents),
+        released_name=_get_figure_name("profiles", scale, scales),
     )
     caption = (
         f"Performance profiles: the fraction of runs (games x seeds) above each {scale.title} "
@@ -321,9 +323,10 @@ def _build_efficiency_figure(
         return None
     svg = render_figure(
         run,
-        _get_figure_name("efficiency", scale, scales),
+        f"learning_efficiency_{scale.name}",
         lambda figure: figures_overall.plot_learning_efficiency(figure, agents, scale),
         height_in=3.4,
+        released_name=_get_figure_name("efficiency", scale, scales),
     )
     caption = (
         f"Learning efficiency: {scale.title} against training frames per game. 100% is the "
@@ -344,9 +347,10 @@ def _build_improvement_figure(
     against = tables.get("improvement_against")
     svg = render_figure(
         run,
-        "improvement",
+        "probability_of_improvement",
         lambda figure: figures_overall.plot_improvement_heatmap(figure, pairs, agents, against),
         height_in=figures_overall.get_improvement_figure_height(len(agents)),
+        released_name="improvement",
     )
     caption = (
         "Probability of improvement, P(X > Y): the probability that a run of X outscores a run "

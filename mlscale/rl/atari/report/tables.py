@@ -153,7 +153,7 @@ def _build_table(
 
 
 def _format_interval(ends: Sequence[float] | None, digits: int, factor: int = 1) -> str | None:
-    return format_interval(ends, lambda end: format_fixed(factor * end, digits)) or None
+    return format_interval(ends, lambda end: format_fixed(factor * end, digits), factor) or None
 
 
 def format_truncated(row: GameScoreRow) -> str | None:

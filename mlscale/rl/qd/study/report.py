@@ -33,7 +33,11 @@ def write_report(run: Run, result: Result) -> None:
     rows = result.tables["batches"]
     curves = average_curves(run.records, [row["batch"] for row in rows])
     svg = render_figure(
-        run, "curves", lambda figure: plot_qd_score_curves(figure, curves), height_in=3.4
+        run,
+        "qd_score_curves",
+        lambda figure: plot_qd_score_curves(figure, curves),
+        height_in=3.4,
+        released_name="curves",
     )
     caption = (
         "QD-score, averaged over seeds, against evaluations, generations and "

@@ -37,7 +37,11 @@ def write_report(run: Run, result: Result) -> None:
     """Plot the learning curves and write `report.html` to the run directory."""
     rows = result.tables["splits"]
     svg = render_figure(
-        run, "splits", lambda figure: plot_tracking_rewards(figure, rows), height_in=3.4
+        run,
+        "tracking_reward_by_num_envs",
+        lambda figure: plot_tracking_rewards(figure, rows),
+        height_in=3.4,
+        released_name="splits",
     )
     caption = (
         "Velocity tracking reward during training, with exploration noise. Left: mean over seeds "

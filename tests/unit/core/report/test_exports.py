@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.exports import ExportTable, export_table, to_csv, to_latex, to_markdown
+from mlscale.core.report.numbers import format_mean_with_ci
+from mlscale.core.report.tables import build_table, make_interval_field
 from mlscale.core.system.safe_text import escape_csv_cell
 
 TABLE = ExportTable(
@@ -129,3 +131,30 @@ def test_export_table_rounds_markdown_and_latex_but_not_csv() -> None:
     ]
     assert r"ring\_2 & 87.7 & $-$0.1 to 2.0 \\" in files["tex"]
     assert "ada & -- &" in files["tex"]
+
+
+def test_csv_ends_with_unrounded_interval_bounds_in_the_displayed_unit():
+    percent, loss = Column("accuracy (%)", "percent", 0), Column("loss", "number", 1)
+    rows = [
+        {"a": {"mean": 0.5, "ci95": (0.125, 0.875)}, "b": {"mean": -1.25, "ci95": (-2.25, -0.25)}},
+        {"a": {"mean": 0.25, "ci95": None}, "b": {"mean": 1.0, "ci95": None}},
+    ]
+    fields = [(percent, "a"), make_interval_field(percent, "a"), (loss, "b")]
+    fields += [
+        make_interval_field(loss, "b"),
+        (Column("gap"), lambda x: format_mean_with_ci(x["b"])),
+    ]
+    exported = export_table(build_table("", rows, fields))
+    header, first, second = csv.reader(io.StringIO(exported["csv"]))
+    assert header[:5] == ["accuracy (%)", "95% CI", "loss", "95% CI", "gap"]
+    assert dict(zip(header[5:], map(float, first[5:]), strict=True)) == {
+        "accuracy (%), 95% CI low": 12.5,
+        "accuracy (%), 95% CI high": 87.5,
+        "loss, 95% CI low": -2.25,
+        "loss, 95% CI high": -0.25,
+        "gap mean": -1.25,
+        "gap low": -2.25,
+        "gap high": -0.25,
+    }
+    assert second[5:] == ["", "", "", "", "1.0", "", ""]
+    assert "low" not in exported["md"]

@@ -42,10 +42,13 @@ def paint(figure: Figure) -> None:
     axes.set_title("a $5 <b> & $x_1$ $ \N{HANGUL SYLLABLE HAN}\x1b")
 
 
-def test_render_figure_writes_svg_and_png_and_returns_svg(tmp_path: Path) -> None:
+def test_render_figure_writes_every_format_and_returns_svg(tmp_path: Path) -> None:
     run = Run("test", Config(), tmp_path)
-    svg = render_figure(run, "curve", paint, height_in=2)
-    assert run.artifacts == ["figures/curve.svg", "figures/curve.png"]
+    svg = render_figure(run, "curve", paint, height_in=2, released_name="old")
+    suffixes = ("svg", "png", "pdf")
+    assert run.artifacts == [f"figures/{stem}.{x}" for stem in ("old", "curve") for x in suffixes]
+    pdf = (tmp_path / "figures/curve.pdf").read_bytes()
+    assert (pdf[:5], b"/Type3" in pdf) == (b"%PDF-", False)
     assert (tmp_path / "figures/curve.svg").read_text("utf-8") == svg
     assert (tmp_path / "figures/curve.png").read_bytes().startswith(b"\x89PNG")
 
@@ -53,7 +56,7 @@ def test_render_figure_writes_svg_and_png_and_returns_svg(tmp_path: Path) -> Non
 def test_render_figure_is_byte_reproducible(tmp_path: Path) -> None:
     for name in ("a", "b"):
         render_figure(Run("test", Config(), tmp_path / name), "curve", paint, height_in=2)
-    for file in ("figures/curve.svg", "figures/curve.png"):
+    for file in ("figures/curve.svg", "figures/curve.png", "figures/curve.pdf"):
         assert (tmp_path / "a" / file).read_bytes() == (tmp_path / "b" / file).read_bytes()
     assert "<dc:date>" not in (tmp_path / "a/figures/curve.svg").read_text("utf-8")
 

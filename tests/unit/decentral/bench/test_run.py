@@ -178,6 +178,7 @@ def make_epoch_record(epoch: int, accuracy: float, k: int) -> dict[str, Any]:
     tensors = {f"{name}/weight": 0.1 for name in ("gini", "cv", "iod", "qcd")}
     return {
         "epoch": epoch,
+        "step": 10 * epoch,
         "accuracy": accuracy,
         "local_accuracy": accuracy,
         "test_loss": 1.0,

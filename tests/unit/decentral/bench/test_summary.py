@@ -12,8 +12,9 @@ from mlscale.cli.summary import print_summary
 from mlscale.core.runs.results import to_jsonable
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.figures import plot_metric_curves
+from mlscale.decentral.bench.findings import build_findings
 from mlscale.decentral.bench.quality import ACCURACY
-from mlscale.decentral.bench.results import build_findings, compare_training_runs
+from mlscale.decentral.bench.results import compare_training_runs
 from mlscale.decentral.bench.summary import (
     build_bench_cell_rows,
     build_tensor_dispersion_rows,
@@ -35,6 +36,7 @@ def make_records(
         {
             **names,
             "epoch": epoch,
+            "step": 10 * epoch,
             "accuracy": accuracy - 0.1 * (2 - epoch),
             "local_accuracy": None if epoch == 1 else accuracy - 0.01,
             "test_loss": 1.0,

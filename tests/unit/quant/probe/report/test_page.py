@@ -88,6 +88,14 @@ def test_probe_report_contains_all_sections_and_figures(ckpt: Path, tmp_path: Pa
         "activations",
         "residual",
         "predictions",
+        "end_to_end_error_by_scheme",
+        "predicted_error_by_layer",
+        "output_sqnr_by_layer",
+        "crest_factor_by_layer",
+        "layer_sqnr_by_scheme",
+        "activation_heatmaps",
+        "max_activation_by_block",
+        "measured_vs_predicted_error",
     }
     assert "tokens sampled from its own predictions" in text
 

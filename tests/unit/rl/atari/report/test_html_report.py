@@ -123,8 +123,12 @@ def test_report_writes_all_figures_and_exports(run: Run) -> None:
         "improvement",
         "learning_hwrns",
         "learning_by_game",
+        "aggregate_scores_hwrns",
+        "performance_profiles_hwrns",
+        "learning_efficiency_hwrns",
+        "probability_of_improvement",
     )
-    figures = [f"figures/{stem}.{kind}" for stem in stems for kind in ("svg", "png")]
+    figures = [f"figures/{stem}.{kind}" for stem in stems for kind in ("svg", "png", "pdf")]
     tables = ["report.html", "games.csv", "games.md", "games.tex", "aggregates.csv"]
     report_tables = [name for name in run.artifacts if name.startswith("tables/")]
     assert report_tables

@@ -1,0 +1,256 @@
+"""The findings of `decentral bench` and `decentral report` in words.
+
+A finding claims "higher", "lower", "better" or "worse" only if its 95% CI excludes zero.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.report.numbers import (
+    format_count,
+    format_magnitude,
+    format_mean_with_ci,
+    format_percent,
+    format_significant,
+)
+from mlscale.core.statistics.comparison import (
+    VERDICT_BY_SIGN,
+    MeanDifference,
+    format_verdict,
+    get_interval_sign,
+)
+from mlscale.decentral.bench.config import ADA_GRAPH_NAME, BASELINE_ALGORITHM
+from mlscale.decentral.bench.quality import choose_ranking_metric
+from mlscale.decentral.bench.summary import (
+    MIN_GRAPHS_FOR_CORRELATION,
+    compute_quality_difference,
+    find_baseline_row,
+    group_comparable_rows,
+)
+from mlscale.decentral.rows import (
+    BenchCellRow,
+    CorrelationRow,
+    get_metric_summary,
+    get_row_value,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from mlscale.decentral.bench.quality import QualityMetric
+
+
+def build_findings(
+    rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
+) -> list[dict[str, Any]]:
+    """Summarize each group of compared topologies in a sentence or two per topic."""
+    findings = []
+    quality = choose_ranking_metric(rows)
+    for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
+        names = {"variant": variant, "n": n, "algorithm": algorithm}
+        rhos = {
+            row["measure"]: row
+            for row in correlated
+            if all(get_row_value(row, name) == value for name, value in names.items())
+        }
+        baseline = find_baseline_row(variant, n, rows)
+        sentences = {
+            "connections": _describe_degree_effect(group_rows, rhos.get("neighbours"), quality),
+            "dispersion": _describe_dispersion_effect(group_rows, rhos.get("gini"), quality),
+            "all-reduce": _describe_baseline_differences(group_rows, quality),
+            ADA_GRAPH_NAME: _describe_ada(group_rows, baseline, quality),
+            "diverged": _describe_divergence(rows, variant, n, algorithm, quality),
+        }
+        nonempty = {topic: sentence for topic, sentence in sentences.items() if sentence}
+        findings.append({**names, "sentences": nonempty})
+    described = {(entry["variant"], entry["n"], entry["algorithm"]) for entry in findings}
+    for row in rows:
+        variant, n, algorithm = key = row["variant"], row["n"], row["algorithm"]
+        has_others = any(
+            (other["variant"], other["n"]) == key[:2] and other is not row for other in rows
+        )
+        if key in described or (algorithm == BASELINE_ALGORITHM and has_others):
+            continue
+        described.add(key)
+        if nonempty := _describe_method(row, rows, quality):
+            findings.append(
+                {"variant": variant, "n": n, "algorithm": algorithm, "sentences": nonempty}
+            )
+    return findings
+
+
+def _describe_method(
+    row: BenchCellRow, rows: Sequence[BenchCellRow], quality: QualityMetric
+) -> dict[str, str]:
+    """Describe an algorithm that uses no topology, or that has not finished on any."""
+    sentences = {"all-reduce": _describe_baseline_differences([row], quality)}
+    baseline = find_baseline_row(row["variant"], row["n"], rows)
+    if sentences["all-reduce"] and baseline is not None:
+        sent, reference = (get_metric_summary(x, "sent_bytes_per_step") for x in (row, baseline))
+        ratio = format_significant(sent["mean"] / reference["mean"], 2)
+        sentences["traffic"] = f"{row['label']} sends {ratio} times the bytes of all-reduce."
+    elif summary := row[quality.key]:
+        show = format_percent if quality.is_accuracy else format_magnitude
+        value = format_mean_with_ci(summary, show)
+        sentences["result"] = f"The {quality.label} of {row['label']} is {value}."
+    sentences["diverged"] = _describe_divergence(
+        rows, row["variant"], row["n"], row["algorithm"], quality
+    )
+    return {topic: sentence for topic, sentence in sentences.items() if sentence}
+
+
+def _get_difference(row: BenchCellRow, quality: QualityMetric) -> MeanDifference | None:
+    return row["difference"] if quality.is_accuracy else row["loss_difference"]
+
+
+def _format_correlation(row: CorrelationRow) -> str:
+    seeds = format_count(len(row["seeds"]), "seed")
+    if row["tied_seeds"]:
+        seeds += f" ({format_count(len(row['tied_seeds']), 'seed')} excluded for ties)"
+    return f"rank correlation {format_mean_with_ci(row)} over {row['graphs']} graphs, {seeds}"
+
+
+def _get_improvement_sign(difference: Mapping[str, Any], quality: QualityMetric) -> int | None:
+    """Return 1 if a difference is significantly better, -1 if worse, 0, or None without a CI."""
+    sign = get_interval_sign(difference["ci95"])
+    return sign if sign is None or quality.is_accuracy else -sign
+
+
+def _describe_degree_effect(
+    group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None, quality: QualityMetric
+) -> str:
+    if rho is None:
+        return _explain_missing_correlation(group_rows, "degree", quality)
+    finding_by_sign = {
+        1: f"A higher degree was associated with higher {quality.label}",
+        -1: f"A higher degree was associated with lower {quality.label}",
+        0: f"Degree and {quality.label} show no significant correlation",
+        None: f"Too few seeds to test whether degree and {quality.label} are correlated",
+    }
+    sentence = f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: {_format_correlation(rho)}."
+    ordered = sorted(
+        group_rows, key=lambda row: float(get_metric_summary(row, "neighbours")["mean"])
+    )
+    sparsest = ordered[0]
+    densest = ordered[-1]
+    gap = compute_quality_difference(densest, sparsest, quality)
+    if gap is None:
+        return sentence
+    return (
+        f"{sentence} {_format_label_with_degree(densest)} minus "
+        f"{_format_label_with_degree(sparsest)}: {quality.format_difference(gap)}."
+    )
+
+
+def _format_label_with_degree(row: BenchCellRow) -> str:
+    return f"{row['label']} (degree {get_metric_summary(row, 'neighbours')['mean']:.3g})"
+
+
+def _explain_missing_correlation(
+    group_rows: Sequence[BenchCellRow], metric: str, quality: QualityMetric
+) -> str:
+    if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
+        return ""
+    return f"No rank correlation: {quality.label} or {metric} was identical on all topologies."
+
+
+def _describe_dispersion_effect(
+    group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None, quality: QualityMetric
+) -> str:
+    if rho is None:
+        return _explain_missing_correlation(group_rows, "dispersion", quality)
+    finding_by_sign = {
+        1: f"More dispersion of tensor norms was associated with higher {quality.label}",
+        -1: f"More dispersion of tensor norms was associated with lower {quality.label}",
+        0: f"Dispersion of tensor norms and {quality.label} show no significant correlation",
+        None: (
+            f"Too few seeds to test whether dispersion of tensor norms and {quality.label} are "
+            "correlated"
+        ),
+    }
+    return f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: Gini {_format_correlation(rho)}."
+
+
+def _describe_baseline_differences(
+    group_rows: Sequence[BenchCellRow], quality: QualityMetric
+) -> str:
+    compared = [
+        (row["label"], difference)
+        for row in group_rows
+        if (difference := _get_difference(row, quality))
+    ]
+    if not compared:
+        return ""
+    parts = []
+    for sign, heading in (
+        (-1, "Worse than all-reduce"),
+        (1, "Better than all-reduce"),
+        (0, "No significant difference from all-reduce"),
+        (None, "Compared with all-reduce (too few seeds for a CI)"),
+    ):
+        entries = [
+            f"{label} {quality.format_difference(difference)}"
+            for label, difference in compared
+            if _get_improvement_sign(difference, quality) == sign
+        ]
+        if entries:
+            parts.append(f"{heading}: {'; '.join(entries)}.")
+    return " ".join(parts)
+
+
+def _describe_ada(
+    group_rows: Sequence[BenchCellRow], baseline: BenchCellRow | None, quality: QualityMetric
+) -> str:
+    """Compare Ada with all-reduce, and with the topology whose traffic is closest to Ada's.
+
+    That topology is chosen by cost, not quality, because picking the best would bias the result.
+    """
+    for ada in group_rows:
+        if ada["graph"] == ADA_GRAPH_NAME:
+            break
+    else:
+        return ""
+    num_bytes = get_metric_summary(ada, "sent_bytes_per_step")["mean"]
+    parts = []
+    if baseline is not None and (difference := _get_difference(ada, quality)):
+        traffic_ratio = num_bytes / get_metric_summary(baseline, "sent_bytes_per_step")["mean"]
+        parts.append(
+            f"Ada vs. all-reduce: {quality.format_difference(difference)} with "
+            f"{traffic_ratio:.2f} times the traffic."
+        )
+    others = [row for row in group_rows if row is not ada]
+    if others:
+        nearest = min(
+            others,
+            key=lambda row: abs(get_metric_summary(row, "sent_bytes_per_step")["mean"] - num_bytes),
+        )
+        gap = compute_quality_difference(ada, nearest, quality)
+        if gap is not None:
+            nearest_ratio = num_bytes / get_metric_summary(nearest, "sent_bytes_per_step")["mean"]
+            parts.append(
+                f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
+                f"{nearest_ratio:.2f} times as much): "
+                f"{format_verdict(VERDICT_BY_SIGN[_get_improvement_sign(gap, quality)])}, "
+                f"{quality.format_difference(gap)}."
+            )
+    return " ".join(parts)
+
+
+def _describe_divergence(
+    rows: Sequence[BenchCellRow], variant: str, n: int, algorithm: str, quality: QualityMetric
+) -> str:
+    entries = [
+        f"{row['label']} in {len(row['diverged'])} of "
+        f"{len(row['diverged']) + len(row['seeds']) + len(row['unfinished'])} seeds"
+        for row in rows
+        if row["diverged"]
+        and (row["variant"], row["n"]) == (variant, n)
+        and row["algorithm"] in (algorithm, "allreduce")
+    ]
+    bias = "upward" if quality.is_accuracy else "downward"
+    return (
+        f"{'; '.join(entries)}. Diverged seeds are excluded, which biases these means {bias}."
+        if entries
+        else ""
+    )

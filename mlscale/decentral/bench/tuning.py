@@ -1,0 +1,81 @@
+"""Choose each method's learning rate for `decentral bench --lrs`, on seeds that are not reported.
+
+The choice follows from the logged records alone, so a resumed run and `decentral report` repeat it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from mlscale.core.statistics.comparison import summarize_seeds
+from mlscale.core.sweeps.seed_sweep import select_best_lr
+from mlscale.decentral.bench.training_runs import BenchCell, collect_training_runs
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from mlscale.core.sweeps.seed_sweep import LearningRateRow
+    from mlscale.decentral.bench.config import BenchConfig
+    from mlscale.decentral.bench.training_runs import TrainingRun
+    from mlscale.decentral.rows import TuningRow
+
+    Records = Sequence[Mapping[str, Any]]
+
+GRID_LR_KEY = "grid_lr"
+"""The key of a record's base learning rate. Its "lr" is the scheduled rate of the last step."""
+
+
+def build_tuning_rows(records: Records, config: BenchConfig) -> list[TuningRow]:
+    """Return the final test loss of each method at each rate, over the tuning seeds."""
+    seeds = config.get_tuning_seeds()
+    rows: dict[BenchCell, list[TuningRow]] = {}
+    for lr in sorted(config.lrs):
+        selected = (x for x in records if x["seed"] in seeds and x.get(GRID_LR_KEY) == lr)
+        training_runs = collect_training_runs(selected, config)
+        for cell in dict.fromkeys(training.cell for training in training_runs):
+            cell_runs = [training for training in training_runs if training.cell == cell]
+            trained = [training for training in cell_runs if training.outcome == "trained"]
+            row = {
+                **cell._asdict(),
+                "label": cell.label,
+                "lr": lr,
+                "seeds": [training.seed for training in trained],
+                "diverged": [item.seed for item in cell_runs if item.outcome == "diverged"],
+                "test_loss": summarize_seeds([item.epochs[-1]["test_loss"] for item in trained]),
+                "is_selected": False,
+            }
+            rows.setdefault(cell, []).append(cast("TuningRow", row))
+    for cell_rows in rows.values():
+        best = select_best_lr(cast("LearningRateRow", row) for row in cell_rows if row["seeds"])
+        for cell_row in cell_rows:
+            cell_row["is_selected"] = cell_row["lr"] == (best or cell_rows[0])["lr"]
+    return [row for cell_rows in rows.values() for row in cell_rows]
+
+
+def select_lrs(records: Records, config: BenchConfig) -> dict[BenchCell, float]:
+    """Return each tuned method's best rate, or its smallest one if it diverged at all of them."""
+    return {
+        BenchCell(row["algorithm"], row["graph"], row["n"]): row["lr"]
+        for row in build_tuning_rows(records, config)
+        if row["is_selected"]
+    }
+
+
+def collect_reported_runs(records: Records, config: BenchConfig) -> list[TrainingRun]:
+    """Return the training runs on the reported seeds, at the selected learning rates."""
+    selected = select_lrs(records, config)
+    default_lr = min(config.lrs, default=None)
+    seeds = range(config.seed, config.seed + config.seeds)
+
+    def is_reported(record: Mapping[str, Any]) -> bool:
+        cell = BenchCell(record["algorithm"], record["graph"], record["n"])
+        is_selected = record.get(GRID_LR_KEY) == selected.get(cell, default_lr)
+        return is_selected and (record["seed"] in seeds or not config.lrs)
+
+    return collect_training_runs(filter(is_reported, records), config)
+
+
+def describe_tuning(config: BenchConfig) -> str:
+    """Describe how the learning rates were selected, for the result's protocol."""
+    seeds = ", ".join(map(str, config.get_tuning_seeds()))
+    return f"lowest mean final test loss on seeds that are not reported ({seeds})"

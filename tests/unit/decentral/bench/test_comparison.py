@@ -1,0 +1,128 @@
+"""Tuned learning rates, the cost of reaching a target, and findings for every kind of method."""
+
+import dataclasses
+import itertools
+
+import pytest
+from custom_tasks import task_reference
+from inline_engine import InlineEngine
+from matplotlib.figure import Figure
+
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
+from mlscale.decentral.bench import run as bench
+from mlscale.decentral.bench import stored
+from mlscale.decentral.bench.config import BenchConfig, ReportConfig
+from mlscale.decentral.bench.learning_curves import plot_learning_curves
+from mlscale.decentral.bench.results import compare_training_runs
+from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
+from mlscale.decentral.bench.tuning import collect_reported_runs, select_lrs
+
+ALL_REDUCE, RING = BenchCell("allreduce", None, 4), BenchCell("atc", "ring", 4)
+DILOCO = BenchCell("diloco", None, 4)
+
+
+def make_run(cell, seed, losses, bytes_per_step=(100, 100, 100), **metrics):
+    epochs = [
+        {"epoch": epoch, "step": 10 * epoch, "test_loss": loss, "sent_bytes_per_step": sent}
+        | {"disagreement": 0.1, "gini": 0.1, "neighbours": 2}
+        | metrics
+        for epoch, (loss, sent) in enumerate(zip(losses, bytes_per_step, strict=True), start=1)
+    ]
+    return TrainingRun(cell=cell, seed=seed, epochs=epochs, outcome="trained")
+
+
+def compare(runs, **options):
+    return compare_training_runs("decentral.bench", runs, protocol={}, **options)
+
+
+def test_cost_to_the_common_target_matches_hand_computed_values():
+    runs = [make_run(ALL_REDUCE, seed, (4, 2, 0)) for seed in (0, 1)]
+    runs += [make_run(RING, seed, (5, 3, last), (80, 40, 20)) for seed, last in ((0, 1), (1, -1))]
+    baseline, ring = compare(runs).tables["targets"]
+    assert (baseline["target_loss"], baseline["steps"]["values"]) == (1, [25, 25])
+    assert (ring["steps"]["values"], ring["bytes"]["values"]) == ([30, 25], [1400, 1300])
+    assert ring["bytes_ratio"]["mean"] == pytest.approx((1400 * 1300) ** 0.5 / 2500)
+    assert ring["steps"]["ci95"][0] == 0
+
+    tables = compare(runs, target_loss=0.5).tables
+    assert (tables["targets"][1]["num_reached"], tables["targets"][1]["steps"]) == (1, None)
+    assert "ring reaches it in 1 of 2 seeds" in tables["target_verdict"][0]["sentence"]
+    assert "upper bounds" in compare(runs, target_loss=4).tables["target_verdict"][0]["sentence"]
+    (entry,) = compare([*runs, make_run(DILOCO, 0, (5, 1, 3))]).tables["target_verdict"]
+    assert entry["sentence"].endswith("the loss rises above the target again for diloco.")
+
+
+def test_learning_curves_plot_every_method_against_steps_and_cumulative_bytes():
+    runs = [make_run(ALL_REDUCE, 0, (4, 2, 1), accuracy=0.5)]
+    runs += [make_run(DILOCO, 0, (5, 3, 2), (10, 0, 10), accuracy=0.25)]
+    figure = Figure()
+    plot_learning_curves(figure, compare(runs).tables["cells"], None)
+    curves = [axes.lines[0].get_xydata().T.tolist() for axes in figure.axes]
+    costs, values = ([10, 20, 30], [100, 100, 200]), ([5, 3, 2], [0.25] * 3)
+    assert curves == [[x, y] for y, x in itertools.product(values, costs)]
+    assert [text.get_text() for text in figure.legends[0].texts] == ["diloco", "all-reduce"]
+
+
+def test_findings_on_a_language_model_follow_its_loss_and_keep_the_accuracy_metrics():
+    runs = [
+        make_run(cell, seed, (4, 3, loss + gain * seed), accuracy=accuracy, perplexity=9.0)
+        for cell, loss, gain, accuracy in ((ALL_REDUCE, 1, 0, 0.3), (DILOCO, 2, 0.01, 0.4))
+        for seed in range(3)
+    ]
+    result = compare(runs)
+    (entry,) = result.tables["verdict"]
+    assert entry["sentences"]["all-reduce"].startswith("Worse than all-reduce: diloco 1.01 in test")
+    assert result.metrics["diloco/diloco/n4/test_loss"].ci95 is not None
+    assert result.metrics["diloco/diloco/n4/accuracy"].value == pytest.approx(0.4)
+    assert result.tables["cells"][1]["difference"]["mean"] == pytest.approx(0.1)
+
+
+def test_all_reduce_alone_and_a_method_that_always_diverges_get_findings():
+    runs = [make_run(ALL_REDUCE, 0, (4, 2, 1))]
+    assert "result" in compare(runs).tables["verdict"][0]["sentences"]
+    runs.append(dataclasses.replace(make_run(RING, 0, (4, 5, 6)), outcome="diverged"))
+    assert "ring in 1 of 1 seeds" in compare(runs).tables["verdict"][0]["sentences"]["diverged"]
+
+
+def test_rates_are_selected_on_tuning_seeds_and_prefer_stability():
+    config = BenchConfig(graphs=("ring",), n=(4,), seeds=1, lrs=(0.1, 0.2, 0.4), tuning_seeds=2)
+    first, second = config.get_tuning_seeds()
+    losses = {(first, 0.1): 3, (second, 0.1): 3, (first, 0.2): 1, (second, 0.2): 4}
+    losses |= {(first, 0.4): 0.1, (second, 0.4): None, (0, 0.1): 0.5, (0, 0.2): 9}
+    records = [
+        {"algorithm": "atc", "graph": "ring", "n": 4, "seed": seed, "grid_lr": lr, "epoch": 1}
+        | {"test_loss": loss, "outcome": "trained" if loss else "diverged"}
+        for (seed, lr), loss in losses.items()
+    ]
+    assert select_lrs(records, config) == {RING: 0.2}
+    (reported,) = collect_reported_runs(records, config)
+    assert (reported.seed, reported.epochs[0]["test_loss"]) == (0, 9)
+
+
+def test_tuned_bench_equals_plain_benches_at_the_selected_rates(tmp_path, monkeypatch):
+    monkeypatch.setattr(bench, "make_job_engine", lambda *args, **kwargs: InlineEngine())
+    plain = BenchConfig(
+        task=task_reference("regression"), algorithms=("local",), n=(2,), seeds=1, epochs=1,
+        batch=16, inner_steps=2,
+    )  # fmt: skip
+
+    def run_tuned(*lrs):
+        config = dataclasses.replace(plain, lrs=lrs)
+        run = open_run("decentral.bench", config, out=tmp_path / "run")
+        return run.finish(bench.run(config, run))
+
+    narrow = run_tuned(1e-5, 1e-4)
+    assert any("the largest of the grid (0.0001)" in note for note in narrow["notes"])
+    document = run_tuned(1e-5, 1e-4, 0.01, 1e6)  # resumes with a wider grid
+    assert [(row["lr"], row["seeds"]) for row in document["tables"]["cells"]] == [(0.01, [0])] * 2
+    assert not any("of the grid" in note for note in document["notes"])
+    config = dataclasses.replace(plain, lr=0.01)
+    expected = bench.run(config, Run("decentral.bench", config)).metrics
+    report_config = ReportConfig(runs=(tmp_path / "run",))
+    assert stored.run(report_config, Run("decentral.report", report_config)).metrics == expected
+    assert {name: metric["value"] for name, metric in document["metrics"].items()} == {
+        name: metric.value for name, metric in expected.items()
+    }
+    figures = {path.stem for path in (tmp_path / "run/figures").iterdir()}
+    assert figures == {"learning_curves"}
