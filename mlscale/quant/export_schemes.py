@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"]
+SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq", "fp8"]
 FormatName = Literal["compressed-tensors", "gguf", "mlscale"]
 DEFAULT_GROUP_SIZE = 64
 
@@ -30,6 +30,7 @@ class ExportScheme:
         gguf_type: The type of its matrices in a GGUF file, if `formats` has "gguf".
         smooths: Whether it divides the inputs by SmoothQuant's scales.
         keeps_outliers: Whether outlier features are multiplied in 16 bits.
+        is_float: Whether its values are floating-point numbers instead of integers.
         base: The scheme with the same storage and no calibration, if that is another one.
     """
 
@@ -43,6 +44,7 @@ class ExportScheme:
     gguf_type: str = ""
     smooths: bool = False
     keeps_outliers: bool = False
+    is_float: bool = False
     base: ExportScheme | None = None
 
     @property
@@ -94,7 +96,14 @@ GPTQ = ExportScheme(
     gguf_type="Q4_0",
     base=W4_GROUP,
 )
-_ALL = (W8A8, LLM_INT8, SMOOTHQUANT, W4_GROUP, GPTQ)
+FP8 = ExportScheme(
+    name="fp8",
+    description="FP8 (e4m3) weights and activations, with the same scale granularity as w8a8",
+    bits=8,
+    formats=("compressed-tensors", "mlscale"),
+    is_float=True,
+)
+_ALL = (W8A8, LLM_INT8, SMOOTHQUANT, W4_GROUP, GPTQ, FP8)
 
 EXPORT_SCHEMES: dict[str, ExportScheme] = {scheme.name: scheme for scheme in _ALL}
 FOUR_BIT_SCHEMES = tuple(scheme.name for scheme in _ALL if scheme.bits == 4)
@@ -103,6 +112,8 @@ MAXIMA_SCHEMES = tuple(scheme.name for scheme in _ALL if scheme.calibration == "
 HESSIAN_SCHEMES = tuple(scheme.name for scheme in _ALL if scheme.calibration == "hessians")
 RUNTIME_SCHEMES = tuple(scheme.name for scheme in _ALL if scheme.name not in HESSIAN_SCHEMES)
 """Schemes that round to nearest, which `make_quantized_linear` implements."""
+EIGHT_BIT_TARGET_SCHEMES = (W8A8.name, FP8.name)
+"""Schemes that a size or KL target can use for its 8-bit layers."""
 PROXY_SCHEMES: dict[str, str] = {
     scheme.name: scheme.uncalibrated_name if scheme.name in HESSIAN_SCHEMES else scheme.name
     for scheme in _ALL

@@ -58,7 +58,14 @@ CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
 IRREPLACEABLE = {
     "mamba": {"dt_proj"},
 }
-MAX_ERRORS = {"w8a8": 0.05, "llm-int8": 0.05, "smoothquant": 0.05, "w4-group": 0.35, "gptq": 0.35}
+MAX_ERRORS = {
+    "w8a8": 0.05,
+    "llm-int8": 0.05,
+    "smoothquant": 0.05,
+    "w4-group": 0.35,
+    "gptq": 0.35,
+    "fp8": 0.15,
+}
 """Bounds on the median relative logit error of a token; a tie in a router can change a few more."""
 CI_SCHEMES = {
     "llama": ("w8a8", "gptq"),

@@ -219,15 +219,15 @@ class RecommendationEvaluator:
         return NEGLIGIBLE_RELATIVE_ERROR if self.prober.kind == "hidden states" else NEGLIGIBLE_KL
 
 
-def format_quantize_command(config: ProbeConfig, data: EvaluationData, keep_file: Path) -> str:
-    """Return the command that writes the recommended model and evaluates it on the same data."""
+def format_quantize_command(config: ProbeConfig, data: EvaluationData, *options: str) -> str:
+    """Return the command that writes a model with these options, and evaluates it on `data`."""
     arguments = ["mlscale", "quant", "quantize"]
     shared = (CheckpointConfig, ModuleOptions, CalibrationOptions)
     for field in (field for options in shared for field in dataclasses.fields(options)):
         value = getattr(config, field.name)
         if value != field.default and field.metadata["flag"]:
             arguments += [get_display_name(field), *([] if value is True else [str(value)])]
-    arguments += ["--keep", str(keep_file)]
+    arguments += options
     num_others = len(data.examples.inputs) - len(data.indices)
     if num_others and data.examples.kind not in ("text", "ids"):  # these depend on their number
         arguments += ["--num-sequences", str(num_others)]

@@ -21,12 +21,14 @@ from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.forward import make_custom_forward
 from mlscale.quant.custom.load import load_model
+from mlscale.quant.export_schemes import EXPORT_SCHEMES
 from mlscale.quant.planning.placement import Placement
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.probe.advice import KEEP_FILE, write_quantization_advice
 from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.ranking import compute_ranking
 from mlscale.quant.probe.recommendation import (
+    EvaluationData,
     RecommendationEvaluator,
     format_quantize_command,
     select_evaluation_data,
@@ -246,7 +248,9 @@ def probe_model(
     with steps.track_blocks(prober.model, prober.wiring.blocks):
         recommendation = evaluator.evaluate(config, checkpoint, kept, held_out)
     directory = run.path if layout.is_exportable and layout.quantizes_any(kept) else None
-    command = directory and format_quantize_command(config, held_out, directory / KEEP_FILE)
+    command = directory and format_quantize_command(
+        config, held_out, "--keep", str(directory / KEEP_FILE)
+    )
 
     # Record the input activations of the lowest-SQNR layers.
     worst = select_heatmap_rows(rows, prober.wiring.groups(), PRIMARY_SCHEME, examples.num_examples)
@@ -274,9 +278,25 @@ def probe_model(
         protocol=build_probe_protocol(
             checkpoint, examples, prober, ranking=ranking.description, schemes=schemes
         )
-        | {"quantize_command": command},
+        | {
+            "quantize_command": command,
+            "scheme_commands": _format_scheme_commands(config, held_out, layout),
+        },
         tables=tables,
     )
+
+
+def _format_scheme_commands(
+    config: ProbeConfig, data: EvaluationData, layout: Int8Layout
+) -> dict[str, str]:
+    """Return the export command of each exportable scheme that only `--full` measures."""
+    if not (config.full and layout.is_exportable):
+        return {}
+    return {
+        name: format_quantize_command(config, data, "--scheme", name)
+        for name in FULL_END_TO_END_SCHEMES
+        if name in EXPORT_SCHEMES and name not in END_TO_END_SCHEMES
+    }
 
 
 def _note_unseen_layers(coverage: ProbeCoverageTable, run: Run) -> None:

@@ -179,6 +179,9 @@ def _summarize_recommendation(
     if command := protocol["quantize_command"]:
         yield from ("", "write the model with keep.json:")
         yield StyledText(escape_control_chars(command), wrap=False)
+    for name, command in protocol.get("scheme_commands", {}).items():
+        yield from ("", f"write the model as {name} instead:")
+        yield StyledText(escape_control_chars(command), wrap=False)
 
 
 def _summarize_weights(document: Document) -> Iterator[SummaryBlock]:

@@ -10,6 +10,7 @@ from mlscale.core.config import format_flag, opt, validate_fields
 from mlscale.core.config.options import report_option
 from mlscale.core.errors import UserError
 from mlscale.quant.export_schemes import (
+    EIGHT_BIT_TARGET_SCHEMES,
     EXPORT_SCHEMES,
     GGUF_SCHEMES,
     HESSIAN_SCHEMES,
@@ -185,7 +186,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     )
     measure_speed: bool = opt(
         False,
-        help="Time a forward pass before and after quantization, with mlscale's int8 layers.",
+        help="Time a forward pass before and after quantization, with mlscale's own layers.",
         section="Evaluation",
         may_change=True,
     )
@@ -220,7 +221,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
             )
         self._check_gguf_options()
         is_gguf_gptq = self.scheme in HESSIAN_SCHEMES and self.format == "gguf"
-        is_implied = self.scheme == W8A8.name or is_gguf_gptq
+        is_implied = self.scheme in EIGHT_BIT_TARGET_SCHEMES or is_gguf_gptq
         if flags and not is_implied:
             raise UserError(
                 f"--scheme {self.scheme} cannot be combined with {flags[0]}",

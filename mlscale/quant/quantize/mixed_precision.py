@@ -41,8 +41,7 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.config import QuantizeConfig
 
 INT4_SCHEME, INT8_SCHEME, UNQUANTIZED = GPTQ.name, W8A8.name, ""
-"""Scheme used for a layer at 4, 8 and 16 bits."""
-TARGET_SCHEMES: tuple[str, ...] = (INT4_SCHEME, INT8_SCHEME)
+"""Scheme used for a layer at 4, 8 and 16 bits. `--scheme` can select another 8-bit scheme."""
 
 
 def allocate_bits(
@@ -83,7 +82,7 @@ def allocate_bits(
         raise _make_trivial_target_error(config, max_bytes)
     errors = {
         scheme: prober.estimate_sensitivity(scheme=PROXY_SCHEMES[scheme])
-        for scheme in TARGET_SCHEMES
+        for scheme in (INT4_SCHEME, config.scheme)
     }
     candidates = list_candidates(layers, errors, groups)
     frontier = SizeErrorFrontier(list(candidates.values()), fixed_bytes)
@@ -109,10 +108,10 @@ def allocate_bits(
         schemes = get_schemes(frontier[index])
     if not schemes:
         raise _make_trivial_target_error(config, max_bytes)
-    counts = {scheme: list(schemes.values()).count(scheme) for scheme in TARGET_SCHEMES}
+    counts = {scheme: list(schemes.values()).count(scheme) for scheme in errors}
     run.note(
-        f"bit allocation: {counts[INT4_SCHEME]} layers in 4 bits, {counts[INT8_SCHEME]} in 8 bits, "
-        f"{len(layers) - len(schemes)} in 16 bits"
+        f"bit allocation: {counts[INT4_SCHEME]} layers in 4 bits, "
+        f"{counts[config.scheme]} in 8 bits, {len(layers) - len(schemes)} in 16 bits"
     )
     return schemes
 
@@ -134,7 +133,7 @@ def list_candidates(
 
     Args:
         layers: Layers to quantize, in whole fused groups.
-        errors: Predicted quantization error by scheme and layer name.
+        errors: Predicted quantization error by layer name, for the 4-bit and the 8-bit scheme.
         groups: Fused groups; the sizes and errors of their layers add up.
     """
     linears = {linear.name: linear for linear in layers}
@@ -145,7 +144,7 @@ def list_candidates(
                 sum(compute_layer_bytes(linears[name], scheme) for name in unit),
                 sum(errors[scheme][name] for name in unit) if scheme != UNQUANTIZED else 0.0,
             )
-            for scheme in (*TARGET_SCHEMES, UNQUANTIZED)
+            for scheme in (*errors, UNQUANTIZED)
         ]
         for unit in split_into_fused_units(linears, groups)
     }

@@ -9,7 +9,12 @@ from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.quant.analysis.output_error import make_output_comparison
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
 from mlscale.quant.experts import build_experts_table
-from mlscale.quant.export_schemes import CALIBRATED_SCHEMES, HESSIAN_SCHEMES, MAXIMA_SCHEMES
+from mlscale.quant.export_schemes import (
+    CALIBRATED_SCHEMES,
+    EXPORT_SCHEMES,
+    HESSIAN_SCHEMES,
+    MAXIMA_SCHEMES,
+)
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.formats.base import (
     ExportFormat,
@@ -67,7 +72,9 @@ def plan_quantization(requested: ExportFormat, job: QuantizationJob) -> Quantiza
         # Backward passes for 4 and 8 bits
         job.progress.total += 2 * len(select_gradient_inputs(prober.examples))
     device_note = describe_compute_setup(config.dtype, run.device)
-    if run.device == "cpu" and not has_lazy_tensors(prober.model):
+    if EXPORT_SCHEMES[config.scheme].is_float:
+        device_note += f"; {config.scheme} layers multiply in float32"
+    elif run.device == "cpu" and not has_lazy_tensors(prober.model):
         device_note += f"; int8 matmul: {describe_int8_backend()}"
     run.reporter.note(device_note)
     schemes: dict[str, str] = dict.fromkeys((linear.name for linear in layers), config.scheme)

@@ -37,8 +37,9 @@ from mlscale.quant.quantize.consumers import ExportLoader, silence_loaders
 from mlscale.quant.quantize.transforms import compute_output_error, is_output_finite
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
 from mlscale.quant.runtime.experts import find_expert_slices
+from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.gpt2 import can_export_as_opt, map_gpt2_to_opt_names
-from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.layers import QUANTIZED_LINEAR_CLASSES, Int8Linear, SmoothedInt8Linear
 from mlscale.quant.schemes.quantizers import compute_row_scales
 
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ WEIGHT_TOLERANCE = 1e-6
 ROUNDING_ERROR_MARGIN = 3.0
 """Two independent roundings of the inputs differ by step / sqrt(6) per feature (RMS), which makes
 step * ||W|| / sqrt(6) at the output. The limit of 3 * step * ||W|| is seven times that."""
+FP8_RELATIVE_STEP = 1 / 8
+"""The largest distance between adjacent normal E4M3 values, relative to their magnitude."""
 MIN_WEIGHTS_FOR_GC = 10**7
 """A full garbage collection takes longer than verifying a smaller model."""
 
@@ -123,7 +126,7 @@ def verify_export(
     num_weights = sum(tensor.numel() for tensor in model.parameters()) + sum(
         module.in_features * module.out_features
         for module in model.modules()
-        if isinstance(module, Int8Linear | Int4Linear)
+        if isinstance(module, QUANTIZED_LINEAR_CLASSES)
     )
     rows: list[LoaderVerificationRow] = []
     for loader in loaders:
@@ -219,7 +222,7 @@ def _find_quantized_layers(model: nn.Module) -> dict[str, ReferenceLayer]:
     layers = {
         name: ReferenceLayer(module)
         for name, module in model.named_modules()
-        if isinstance(module, Int8Linear | Int4Linear | QuantizedConv)
+        if isinstance(module, (*QUANTIZED_LINEAR_CLASSES, QuantizedConv))
     }
     inner = {f"{name}.{CONV_INNER_LAYER}" for name in layers}
     return {name: counterpart for name, counterpart in layers.items() if name not in inner}
@@ -270,7 +273,11 @@ def _compare_layer_output(
 
 
 def _bound_rounding_error(x: Tensor, output: Tensor, module: nn.Module, w_OI: Tensor) -> float:
-    """Return an upper bound on the output error from rounding `x` to int8 differently."""
+    """Return an upper bound on the output error from rounding `x` to 8 bits differently."""
+    if isinstance(module, Fp8Linear):
+        # Errors of different features are independent, unless the features have equal values.
+        independent = l2_norm(x * torch.linalg.vector_norm(w_OI, dim=0))
+        return FP8_RELATIVE_STEP * max(independent, l2_norm(output))
     is_convolution = isinstance(module, QuantizedConv)
     layer = module.matrix if is_convolution else module
     if not isinstance(layer, Int8Linear):

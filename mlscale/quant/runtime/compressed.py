@@ -18,14 +18,16 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.layers import Int4Linear
+from mlscale.quant.schemes.fp8 import FP8_DTYPE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 COMPRESSED_TENSORS = "compressed-tensors"
-INT8_FORMAT, PACKED_FORMAT = "int-quantized", "pack-quantized"
-"""The compressed-tensors names for W8A8 layers, and for weights packed into int32."""
+INT8_FORMAT, FP8_FORMAT, PACKED_FORMAT = "int-quantized", "float-quantized", "pack-quantized"
+"""The compressed-tensors names for W8A8 and FP8 layers, and for weights packed into int32."""
 INT4_VALUES_PER_WORD = 8
 EXPERTS_TARGET = r"re:.*experts\.\d+\..+"
 """Transformers recognizes the experts' config group by a regular expression that mentions them."""
@@ -48,10 +50,7 @@ def build_quantization_config(
     """
     groups: dict[LayerKind, list[str]] = {}
     for name, layer in layers.items():
-        kind = (
-            (PACKED_FORMAT, layer.group) if isinstance(layer, Int4Linear) else (INT8_FORMAT, None)
-        )
-        groups.setdefault(kind, []).append(name)
+        groups.setdefault(_get_layer_kind(layer), []).append(name)
     largest = max(groups.values(), key=len, default=[])
     # Transformers can initialize T5 only with dequantized weights, which needs a single group
     dequantize = [layer_format for layer_format, _ in groups] == [PACKED_FORMAT]
@@ -68,10 +67,8 @@ def build_quantization_config(
         "config_groups": {
             f"group_{index}": {
                 "targets": names,
-                "weights": _build_weights_config(group),
-                "input_activations": PER_TOKEN_INT8_ACTIVATIONS
-                if layer_format == INT8_FORMAT
-                else None,
+                "weights": _build_weights_config(layer_format, group),
+                "input_activations": _build_activations_config(layer_format),
                 "output_activations": None,
                 "format": layer_format,
             }
@@ -82,19 +79,28 @@ def build_quantization_config(
     }
 
 
-PER_TOKEN_INT8_ACTIVATIONS = {
-    "num_bits": 8,
-    "type": "int",
-    "symmetric": True,
-    "strategy": "token",
-    "dynamic": True,
-}
+def _get_layer_kind(layer: nn.Module) -> LayerKind:
+    if isinstance(layer, Int4Linear):
+        return PACKED_FORMAT, layer.group
+    return FP8_FORMAT if isinstance(layer, Fp8Linear) else INT8_FORMAT, None
 
 
-def _build_weights_config(group: int | None) -> dict[str, Any]:
+def _build_activations_config(layer_format: str) -> dict[str, Any] | None:
+    if layer_format == PACKED_FORMAT:
+        return None
+    return {
+        "num_bits": 8,
+        "type": "float" if layer_format == FP8_FORMAT else "int",
+        "symmetric": True,
+        "strategy": "token",
+        "dynamic": True,
+    }
+
+
+def _build_weights_config(layer_format: str, group: int | None) -> dict[str, Any]:
     return {
         "num_bits": 8 if group is None else 4,
-        "type": "int",
+        "type": "float" if layer_format == FP8_FORMAT else "int",
         "symmetric": True,
         "strategy": "channel" if group is None else "group",
         "group_size": group,
@@ -106,7 +112,7 @@ def to_compressed_tensors(layer: nn.Module, tensors: Mapping[str, Tensor]) -> di
     """Convert one layer's tensors to the names and shapes of compressed-tensors.
 
     Args:
-        layer: An `Int8Linear` (not a subclass) or an `Int4Linear`.
+        layer: An `Int8Linear` (not a subclass), an `Int4Linear` or an `Fp8Linear`.
         tensors: The layer's state dict.
     """
     bias = {"bias": tensors["bias"]} if "bias" in tensors else {}
@@ -117,7 +123,8 @@ def to_compressed_tensors(layer: nn.Module, tensors: Mapping[str, Tensor]) -> di
             "weight_shape": shape,
         }
         return {**packed_weight, "weight_scale": tensors["scale"], **bias}
-    return {"weight": tensors["codes"], "weight_scale": tensors["scale"][:, None], **bias}
+    codes = tensors["codes"].view(FP8_DTYPE) if isinstance(layer, Fp8Linear) else tensors["codes"]
+    return {"weight": codes, "weight_scale": tensors["scale"][:, None], **bias}
 
 
 def from_compressed_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -129,10 +136,11 @@ def from_compressed_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
             num_pairs = (int(tensors[f"{owner}.weight_shape"][1]) + 1) // 2
             state_dict[f"{owner}.pairs"] = view_int32_as_bytes(tensor)[:, :num_pairs]
         elif part == "weight_scale":
-            is_int8 = f"{owner}.weight" in tensors
-            state_dict[f"{owner}.scale"] = tensor.flatten() if is_int8 else tensor
+            is_per_channel = f"{owner}.weight" in tensors
+            state_dict[f"{owner}.scale"] = tensor.flatten() if is_per_channel else tensor
         elif part == "weight" and f"{name}_scale" in tensors:
-            state_dict[f"{owner}.codes"] = tensor
+            is_fp8 = tensor.dtype == FP8_DTYPE
+            state_dict[f"{owner}.codes"] = tensor.view(torch.uint8) if is_fp8 else tensor
         elif part != "weight_shape":
             state_dict[name] = tensor
     return state_dict

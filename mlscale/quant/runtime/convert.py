@@ -21,6 +21,7 @@ from mlscale.quant.export_schemes import RUNTIME_SCHEMES
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.runtime.convolution import QuantizedConv
 from mlscale.quant.runtime.experts import ExpertLinear
+from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.plain import choose_group_size
@@ -234,6 +235,8 @@ def make_quantized_linear(
         return Int8Linear.from_float(w_OI, bias_O)
     if scheme == "llm-int8":
         return LlmInt8Linear.from_float_with_outliers(w_OI, maxima_I, bias_O)
+    if scheme == "fp8":
+        return Fp8Linear.from_float(w_OI, bias_O)
     if scheme == "w4-group":
         return Int4Linear.from_float(w_OI, bias_O, choose_group_size(w_OI.shape[1]))
     if scheme != "smoothquant":

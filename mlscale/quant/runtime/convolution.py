@@ -13,7 +13,9 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.layers import Int8Linear
+from mlscale.quant.schemes.fp8 import fake_quantize_fp8
 from mlscale.quant.schemes.quantizers import compute_row_scales
 
 CONV_INNER_LAYER = "matrix"
@@ -73,6 +75,8 @@ class QuantizedConv(nn.Module):
         if isinstance(self.matrix, Int8Linear):
             x = x.contiguous()
             x = fake_quantize_conv_input(x, x)
+        elif isinstance(self.matrix, Fp8Linear):
+            x = fake_quantize_fp8(x.flatten(1)).view(x.shape)
         return self.convolve(x).to(x_BCHW.dtype)
 
     def convolve(self, x_BCHW: Tensor) -> Tensor:

@@ -4,9 +4,9 @@ In memory, expert 3 has the layers `experts.gate_up_proj.3` and `experts.down_pr
 and vLLM expect the names of the original checkpoint, such as `experts.3.w1`, with separate gate and
 up projections. Scales are per row, so splitting is lossless.
 
-Transformers reads integer experts only in the packed format, which is weight-only. 8-bit experts
+Transformers reads integer experts only in the packed format, which is weight-only. Int8 experts
 are therefore packed too, and declared as W8A16. All 4-bit experts must have the same group size, so
-the scales of larger groups are repeated.
+the scales of larger groups are repeated. FP8 experts are stored like any FP8 layer.
 
 Shape letters: O output and I input features.
 
@@ -25,9 +25,17 @@ from torch import Tensor, nn
 from transformers.conversion_mapping import get_model_conversion_mapping
 
 from mlscale.quant.linears import is_weight_transposed
-from mlscale.quant.runtime.compressed import view_bytes_as_int32, view_int32_as_bytes
-from mlscale.quant.runtime.layers import Int4Linear, Int8Linear
+from mlscale.quant.runtime.compressed import (
+    FP8_FORMAT,
+    PACKED_FORMAT,
+    LayerKind,
+    view_bytes_as_int32,
+    view_int32_as_bytes,
+)
+from mlscale.quant.runtime.fp8 import Fp8Linear
+from mlscale.quant.runtime.layers import QUANTIZED_LINEAR_CLASSES, Int4Linear
 from mlscale.quant.runtime.standalone import run_experts
+from mlscale.quant.schemes.fp8 import FP8_DTYPE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -132,7 +140,7 @@ def find_expert_layouts(model: Any) -> dict[str, ExpertsLayout]:
         others = [
             f"{prefix}.{key}"
             for prefix, child in model.get_submodule(block).named_modules(prefix=block)
-            if not isinstance(child, Int8Linear | Int4Linear)
+            if not isinstance(child, QUANTIZED_LINEAR_CLASSES)
             for key, _ in (
                 *child.named_parameters(recurse=False),
                 *child.named_buffers(recurse=False),
@@ -176,6 +184,16 @@ def find_stored_group_size(model: nn.Module) -> int | None:
     return math.gcd(*(layer.group for layer in layers if isinstance(layer, Int4Linear))) or None
 
 
+def find_stored_experts_kind(model: nn.Module) -> LayerKind | None:
+    """Return the format and the group size of all quantized experts, or None if there are none."""
+    layers = [model.get_submodule(name) for name in find_expert_slices(model)]
+    if not layers:
+        return None
+    if isinstance(layers[0], Fp8Linear):
+        return FP8_FORMAT, None
+    return PACKED_FORMAT, find_stored_group_size(model)
+
+
 def to_stored_experts(
     tensors: Mapping[str, Tensor], layouts: Mapping[str, ExpertsLayout], model: nn.Module
 ) -> dict[str, Tensor]:
@@ -197,6 +215,9 @@ def to_stored_experts(
                 stored[f"{name}.weight_scale"] = (
                     rows.repeat_interleave(layer.group // group, dim=1) if group else rows[:, None]
                 )
+                continue
+            if isinstance(layer, Fp8Linear):
+                stored[f"{name}.weight"] = rows.view(FP8_DTYPE)
                 continue
             unsigned = rows if group else rows.view(torch.uint8) ^ INT8_SIGN_BIT
             stored[f"{name}.weight_packed"] = view_bytes_as_int32(unsigned)
@@ -221,6 +242,12 @@ def from_stored_experts(
         parts = list(
             iter_stored_layer_names(layouts[location.module], location.parameter, location.index)
         )
+        if f"{parts[0]}.weight" in state_dict:  # FP8 is not packed
+            codes = [state_dict.pop(f"{part}.weight").view(torch.uint8) for part in parts]
+            scales = [state_dict.pop(f"{part}.weight_scale") for part in parts]
+            state_dict[f"{name}.codes"] = torch.cat(codes)
+            state_dict[f"{name}.scale"] = torch.cat(scales).flatten()
+            continue
         packed, scale, _ = (
             torch.cat([state_dict.pop(f"{part}.{key}") for part in parts])
             for key in ("weight_packed", "weight_scale", "weight_shape")

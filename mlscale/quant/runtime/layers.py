@@ -21,6 +21,7 @@ from torch.nn import functional as F
 
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.quant.export_schemes import DEFAULT_GROUP_SIZE
+from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.weight import Int8WeightModule
 from mlscale.quant.schemes.llm_int8 import (
     OUTLIER_THRESHOLD,
@@ -301,6 +302,10 @@ class Int4Linear(nn.Module):
         """Return the feature counts, bias flag and group size for `repr`."""
         bias = self.bias is not None
         return f"{self.in_features}, {self.out_features}, bias={bias}, group={self.group}"
+
+
+QUANTIZED_LINEAR_CLASSES = (Int8Linear, Int4Linear, Fp8Linear)
+"""Every quantized linear layer is an instance of one of these."""
 
 
 def pack_int4(codes_OI: Tensor) -> Tensor:

@@ -27,6 +27,7 @@ from mlscale.quant.loading.vision.libraries import VisionArchitecture, build_mod
 from mlscale.quant.runtime.compressed import from_compressed_tensors
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
 from mlscale.quant.runtime.experts import from_stored_experts
+from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.gpt2 import (
     from_opt_state_dict,
     is_exported_as_opt,
@@ -330,6 +331,8 @@ def make_stored_layer(
     if layer_class is Int4Linear:
         return Int4Linear(get_tensor("pairs"), scale, int(layer["in"]), int(layer["group"]), bias)
     codes = get_tensor("codes")
+    if layer_class is Fp8Linear:
+        return Fp8Linear(codes, scale, bias)
     if layer_class is SmoothedInt8Linear:
         return SmoothedInt8Linear(codes, scale, _upcast_to_float32(get_tensor("divisor")), bias)
     if layer_class is LlmInt8Linear:

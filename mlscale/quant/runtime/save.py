@@ -32,7 +32,6 @@ from mlscale.quant.multimodal import find_vision_prefixes
 from mlscale.quant.runtime import standalone
 from mlscale.quant.runtime.compressed import (
     COMPRESSED_TENSORS,
-    PACKED_FORMAT,
     build_quantization_config,
     to_compressed_tensors,
 )
@@ -42,9 +41,10 @@ from mlscale.quant.runtime.experts import (
     describe_unfused_experts,
     find_expert_layouts,
     find_expert_slices,
-    find_stored_group_size,
+    find_stored_experts_kind,
     to_stored_experts,
 )
+from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.gpt2 import (
     can_export_as_opt,
     map_gpt2_to_opt_names,
@@ -78,6 +78,7 @@ LAYER_KIND_NAMES: dict[type[nn.Module], str] = {
     SmoothedInt8Linear: "int8 smoothed",
     LlmInt8Linear: "int8 mixed",
     Int4Linear: "int4 grouped",
+    Fp8Linear: "fp8",
 }
 """Value of "kind" in the metadata file, by layer class."""
 
@@ -221,7 +222,7 @@ def _convert_to_compressed_format(
     model_config["quantization_config"] = build_quantization_config(
         {name: layer for key, layer in layers.items() for name in list_names(key)},
         list(dict.fromkeys(name for key in float_layers for name in list_names(key))),
-        (PACKED_FORMAT, find_stored_group_size(model)) if find_expert_slices(model) else None,
+        find_stored_experts_kind(model),
     )
     # Otherwise, a hook decompresses the weights when the model is first called. `generate` runs the
     # vision tower before that, and sentence-transformers calls `forward` directly.

@@ -67,9 +67,10 @@ class QuantizedLayer(nn.Module):
         buffers: Any = self
         inputs = x.float()
         bias = None if buffers.bias is None else buffers.bias.float()
+        fake_quantize = fake_quantize_fp8 if self.metadata["kind"] == "fp8" else fake_quantize_rows
         if self.kernel:
             if "codes" in self._buffers:  # one activation scale per sample
-                inputs = fake_quantize_rows(inputs.flatten(1)).view(x.shape)
+                inputs = fake_quantize(inputs.flatten(1)).view(x.shape)
             convolve = F.conv1d if len(self.kernel) == 1 else F.conv2d
             return convolve(inputs, self.weight, bias, **self.options).to(x.dtype)
         if "codes" not in self._buffers:
@@ -77,7 +78,7 @@ class QuantizedLayer(nn.Module):
         if "divisor" in self._buffers:
             inputs = inputs / buffers.divisor.float()
         if "kept" not in self._buffers or not inputs.numel():
-            return F.linear(fake_quantize_rows(inputs), self._dequantize_codes(), bias).to(x.dtype)
+            return F.linear(fake_quantize(inputs), self._dequantize_codes(), bias).to(x.dtype)
 
         # LLM.int8(): multiply outlier features separately, in float16 unless they overflow it
         is_outlier_I = inputs.flatten(0, -2).abs().amax(0) >= self.metadata["threshold"]
@@ -92,11 +93,13 @@ class QuantizedLayer(nn.Module):
         return (F.linear(inliers, self._dequantize_codes()) + outlier_output).to(x.dtype)
 
     def _dequantize_codes(self) -> Tensor:
-        """Dequantize the stored integers to a float32 weight (O, I)."""
+        """Dequantize the stored values to a float32 weight (O, I)."""
         buffers: Any = self
         weight_OI: Tensor
         if "codes" in self._buffers:
-            weight_OI = buffers.codes.float() * buffers.scale.float()[:, None]
+            is_fp8 = self.metadata["kind"] == "fp8"
+            codes_OI = buffers.codes.view(torch.float8_e4m3fn) if is_fp8 else buffers.codes
+            weight_OI = codes_OI.float() * buffers.scale.float()[:, None]
             return weight_OI
         num_in = self.metadata["in"]
         both_OP2 = torch.stack(
@@ -115,6 +118,14 @@ def fake_quantize_rows(x: Tensor) -> Tensor:
         return x
     scale = (x.abs().amax(-1, keepdim=True) / 127).clamp_min(torch.finfo(torch.float32).tiny)
     return (x / scale).round() * scale
+
+
+def fake_quantize_fp8(x: Tensor) -> Tensor:
+    """Quantize each row to FP8 (E4M3) with its own scale, and dequantize it."""
+    if not x.numel():
+        return x
+    scale = (x.abs().amax(-1, keepdim=True) / 448).clamp_min(torch.finfo(torch.float32).tiny)
+    return (x / scale).to(torch.float8_e4m3fn).float() * scale
 
 
 def install_expert_layers(experts: Any, layers: dict[str, list[Any]]) -> None:

@@ -60,7 +60,9 @@ def _dequantize_layer(parts: dict[str, Tensor], layer: dict[str, Any]) -> Tensor
         both_OP2 = torch.stack((parts["pairs"] & 15, parts["pairs"] >> 4), dim=2)
         scale_OI = parts["scale"].repeat_interleave(layer["group"], dim=1)[:, : layer["in"]]
         return (both_OP2.flatten(1)[:, : layer["in"]].float() - 8) * scale_OI
-    weight_OI = parts["codes"].float() * parts["scale"][:, None]
+    is_fp8 = layer["kind"] == "fp8"
+    codes_OI = parts["codes"].view(torch.float8_e4m3fn) if is_fp8 else parts["codes"]
+    weight_OI = codes_OI.float() * parts["scale"][:, None]
     if "divisor" in parts:
         weight_OI = weight_OI / parts["divisor"]
     if "kept" in parts:

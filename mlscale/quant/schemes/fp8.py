@@ -17,7 +17,8 @@ from torch import Tensor
 
 from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, absmax
 
-FP8_MAX = torch.finfo(torch.float8_e4m3fn).max
+FP8_DTYPE = torch.float8_e4m3fn
+FP8_MAX = torch.finfo(FP8_DTYPE).max
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +47,27 @@ class Fp8Scheme:
         return FakeFp8Linear(fake_quantize_fp8(w_OI))
 
 
-def fake_quantize_fp8(x_RC: Tensor) -> Tensor:
-    """Fake-quantize values (R, C) to E4M3, scaling each row's maximum to the largest FP8 value."""
+def quantize_fp8(x_RC: Tensor) -> tuple[Tensor, Tensor]:
+    """Quantize values (R, C) to E4M3, scaling each row's maximum to the largest FP8 value.
+
+    Returns:
+        The bit patterns (R, C) as uint8, and the scales (R, 1).
+    """
     scale_R1 = absmax(x_RC, dim=1, keepdim=True).div_(FP8_MAX).clamp_min_(MIN_QUANTIZATION_SCALE)
-    scaled_RC = x_RC / scale_R1
-    if x_RC.device.type == "mps":  # MPS has no FP8 dtypes
-        scaled_RC = scaled_RC.cpu()
-    return scaled_RC.to(torch.float8_e4m3fn).float().to(x_RC.device).mul_(scale_R1)
+    codes_RC = _move_off_mps(x_RC / scale_R1).to(FP8_DTYPE).view(torch.uint8)
+    return codes_RC.to(x_RC.device), scale_R1
+
+
+def dequantize_fp8(codes_RC: Tensor, scale_R1: Tensor) -> Tensor:
+    """Return the float32 values (R, C) for the result of `quantize_fp8`."""
+    return _move_off_mps(codes_RC).view(FP8_DTYPE).float().to(codes_RC.device).mul_(scale_R1)
+
+
+def fake_quantize_fp8(x_RC: Tensor) -> Tensor:
+    """Quantize values (R, C) to E4M3 with one scale per row, and dequantize them."""
+    return dequantize_fp8(*quantize_fp8(x_RC))
+
+
+def _move_off_mps(x: Tensor) -> Tensor:
+    """Move a tensor from MPS, which has no FP8 dtypes, to the CPU."""
+    return x.cpu() if x.device.type == "mps" else x

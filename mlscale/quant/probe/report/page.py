@@ -227,6 +227,7 @@ HIDDEN_PROTOCOL_KEYS = frozenset(
         "identification",
         "ignores_custom_code",
         "quantize_command",
+        "scheme_commands",
         "factory_template",
     }
 )

@@ -204,4 +204,6 @@ def build_recommendation_section(
     ]
     if command := protocol["quantize_command"]:
         blocks.append(CodeSnippet(caption="Write the model with keep.json", text=command))
+    for name, command in protocol.get("scheme_commands", {}).items():
+        blocks.append(CodeSnippet(caption=f"Write the model as {name} instead", text=command))
     return [Section("Recommendation", tuple(blocks))]

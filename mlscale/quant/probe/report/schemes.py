@@ -49,7 +49,6 @@ SCHEME_DESCRIPTIONS = {
     "a8": "int8 activations with per-token scales",
     "per-tensor": "w8a8 with one static, calibrated scale per activation tensor",
     "hadamard": "w8a8 after a Hadamard rotation that spreads outliers across features",
-    "fp8": "FP8 (e4m3) weights and activations, with the same scale granularity as w8a8",
     "w4-column": "int4 weights with per-channel scales",
     **{name: scheme.description for name, scheme in EXPORT_SCHEMES.items()},
 }

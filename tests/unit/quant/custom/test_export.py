@@ -147,6 +147,7 @@ def test_printed_command_writes_a_module_with_the_probed_size_and_error(name, bu
         ("recurrent", "smoothquant"),
         ("regressor", "llm-int8"),
         ("global_module", "gptq"),
+        ("tied", "fp8"),
     ],
 )
 def test_exported_script_loads_the_same_weights_without_mlscale(name, scheme, build):

@@ -140,6 +140,7 @@ def test_quantize_keeps_routers_exact_and_reports_file_sizes(run_quantize: Any) 
         ("mixtral", "gptq", "block_sparse_moe.experts.3.w3"),
         ("qwen3_moe", "smoothquant", "mlp.experts.3.up_proj"),
         ("qwen3_moe", "w4-group", "mlp.experts.3.up_proj"),
+        ("qwen3_moe", "fp8", "mlp.experts.3.up_proj"),
     ],
 )
 def test_quantized_experts_reload_in_transformers(
@@ -153,16 +154,17 @@ def test_quantized_experts_reload_in_transformers(
     assert result.protocol["format"] == "compressed-tensors"
     assert result.metrics["size_ratio"].value <= 0.6
     stored = load_file(directory / "model.safetensors")
-    assert f"model.layers.0.{stored_name}.weight_packed" in stored
+    assert (
+        f"model.layers.0.{stored_name}.{'weight' if scheme == 'fp8' else 'weight_packed'}" in stored
+    )
     loaded = load_quantized(directory)
     for reloaded in (
         load_with_transformers(directory, monkeypatch),
         load_checkpoint(directory).model,
         loaded,
     ):
-        assert (
-            0 < measure_error(reloaded, model) < (0.3 if scheme in ("gptq", "w4-group") else 0.04)
-        )
+        limit = {"gptq": 0.3, "w4-group": 0.3, "fp8": 0.12}.get(scheme, 0.04)
+        assert 0 < measure_error(reloaded, model) < limit
 
     loaded.save_pretrained(run.path / "again")
     saved = load_file(run.path / "again" / "model.safetensors")

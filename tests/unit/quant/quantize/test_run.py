@@ -46,7 +46,7 @@ def compute_logits(model: Any, ids: Path, num_sequences: int = 4) -> torch.Tenso
 
 @pytest.mark.parametrize(
     ("scheme", "name"),
-    pairwise(["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"], ["llama", "gpt2"]),
+    pairwise(["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq", "fp8"], ["llama", "gpt2"]),
 )
 def test_exported_model_reproduces_reported_kl(
     make_model: MakeModel,

@@ -14,6 +14,7 @@ from torch.nn import functional as F
 from mlscale.quant.export_schemes import RUNTIME_SCHEMES
 from mlscale.quant.linears import find_linears
 from mlscale.quant.runtime.convert import is_layer_replaceable
+from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.layers import Int8Linear
 from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.registry import SCHEMES
@@ -81,7 +82,7 @@ def test_quantized_model_layers_match_fake_quantization(
     maxima = collect_input_maxima(model, ids)
     records = calibrate_and_quantize(model, scheme, ids)
     assert {layer.name for layer in records} == set(weights)
-    with torch.inference_mode(), record_calls(model, (Int8Linear,)) as seen:
+    with torch.inference_mode(), record_calls(model, (Int8Linear, Fp8Linear)) as seen:
         model(input_ids=ids)
     if scheme != "w4-group":
         assert {layer_name for layer_name, _, _ in seen} == set(weights)
@@ -106,7 +107,7 @@ def test_quantized_model_stays_close_to_original_and_generates(
         calibrate_and_quantize(model, scheme, ids)
         quantized = model(input_ids=ids).logits
     error = float((quantized - original).norm() / original.norm())
-    assert 1e-4 < error < (0.5 if scheme == "w4-group" else 0.05)
+    assert 1e-4 < error < {"w4-group": 0.5, "fp8": 0.15}.get(scheme, 0.05)
     assert model.generate(ids, max_new_tokens=3, do_sample=False).shape == (2, 23)
 
 

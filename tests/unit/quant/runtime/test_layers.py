@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
-from mlscale.quant.export_schemes import RUNTIME_SCHEMES
+from mlscale.quant.export_schemes import EXPORT_SCHEMES, RUNTIME_SCHEMES
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.runtime import kernels, layers, weight
 from mlscale.quant.runtime.convert import make_quantized_linear
@@ -24,6 +24,8 @@ from mlscale.quant.runtime.layers import (
 )
 from mlscale.quant.schemes.quantizers import quantize_groups
 from mlscale.quant.schemes.registry import SCHEMES
+
+INTEGER_SCHEMES = [name for name in RUNTIME_SCHEMES if not EXPORT_SCHEMES[name].is_float]
 
 
 @pytest.fixture(autouse=True)
@@ -86,7 +88,7 @@ def test_quantized_linear_preserves_shapes_and_dtypes(scheme: str) -> None:
     assert "8, 5, bias=True" in repr(layer)
 
 
-@pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
+@pytest.mark.parametrize("scheme", INTEGER_SCHEMES)
 def test_small_int8_linear_skips_activation_quantization_for_single_token(scheme: str) -> None:
     w_OI, bias_O, x_1I = randn(6, 64), randn(6, seed=1), randn(1, 64, seed=2)
     x_1I[0, 3] = 30
@@ -109,7 +111,7 @@ def test_large_int8_linear_quantizes_activations_for_single_token(
     assert not torch.allclose(layer(x_1I), F.linear(x_1I, layer.weight), rtol=1e-4, atol=1e-3)
 
 
-@pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
+@pytest.mark.parametrize("scheme", INTEGER_SCHEMES)
 def test_dequantized_weight_is_within_quantization_step(scheme: str) -> None:
     w_OI = randn(9, 64)
     layer = make_quantized_linear(scheme, w_OI, maxima_I=torch.full((64,), 2.0))

@@ -130,6 +130,9 @@ def test_streamed_probe_equals_probe_in_memory(name, tmp_path, monkeypatch):
         ("t5", {"scheme": "w8a8", "shard_gb": 1e-5}),
         ("mixtral", {"scheme": "gptq"}),
         nightly("mixtral", {"scheme": "w8a8"}),
+        ("mixtral", {"scheme": "fp8"}),
+        nightly("gpt2", {"scheme": "fp8"}),
+        nightly("t5", {"scheme": "fp8"}),
     ],
 )
 def test_streamed_export_is_identical_to_export_from_memory(name, options, tmp_path):

@@ -1,0 +1,60 @@
+"""The linear layer of the fp8 scheme, which is `FP8_DYNAMIC` in compressed-tensors.
+
+It rounds as FP8 kernels do but multiplies in float32, so it saves memory and not time.
+
+Shape letters: T tokens; I input and O output features.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from mlscale.core.streaming.tensor import materialize
+from mlscale.quant.schemes.fp8 import dequantize_fp8, fake_quantize_fp8, quantize_fp8
+
+
+class Fp8Linear(nn.Module):
+    """A linear layer with per-channel E4M3 weights and dynamic per-token E4M3 activations.
+
+    Args:
+        codes: (O, I) bit patterns of the E4M3 weight, as uint8. `Module.float` would expand an
+            FP8 buffer, and MPS cannot hold one.
+        scale: (O,) float32 per-channel scales.
+        bias: (O,) float32 bias, or None.
+    """
+
+    codes: Tensor
+    scale: Tensor
+    bias: Tensor | None
+
+    def __init__(self, codes: Tensor, scale: Tensor, bias: Tensor | None = None) -> None:
+        super().__init__()
+        self.out_features, self.in_features = codes.shape
+        self.register_buffer("codes", codes)
+        self.register_buffer("scale", scale)
+        self.register_buffer("bias", bias)
+
+    @classmethod
+    def from_float(cls, w_OI: Tensor, bias: Tensor | None = None) -> Fp8Linear:
+        """Quantize a float weight (O, I) per output channel and build the layer."""
+        codes_OI, scale_O1 = quantize_fp8(w_OI.float())
+        return cls(codes_OI, scale_O1.flatten(), bias)
+
+    @property
+    def weight(self) -> Tensor:
+        """The dequantized float32 weight (O, I), computed on each access."""
+        return dequantize_fp8(materialize(self.codes), self.scale.float()[:, None])
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the outputs (..., O) for inputs (..., I), in the input dtype."""
+        x_TI = fake_quantize_fp8(x.detach().float().reshape(-1, self.in_features))
+        bias_O = None if self.bias is None else self.bias.float()
+        with torch.autocast(x.device.type, enabled=False):
+            y_TO = F.linear(x_TI, self.weight, bias_O)
+        return y_TO.view(*x.shape[:-1], self.out_features).to(x.dtype)
+
+    def extra_repr(self) -> str:
+        """Return the feature counts and bias flag for `repr`."""
+        return f"{self.in_features}, {self.out_features}, bias={self.bias is not None}"
