@@ -168,7 +168,7 @@ def test_probe_weights_only_result_is_subset_of_full_result(capsys: Capture) -> 
     quick = probe_json(capsys, "--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS)
     full = probe_json(capsys, "--ckpt", "model.pt", *SMALL_ARGS, *NO_REPORT_ARGS)
     assert len(quick["tables"]["weights"]) == 14
-    assert quick["protocol"].keys() <= full["protocol"].keys()
+    assert quick["protocol"].keys() - full["protocol"].keys() == {"factory_template"}
     for part in ("tables", "metrics"):
         assert quick[part] == {key: full[part][key] for key in quick[part]}
 

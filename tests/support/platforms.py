@@ -1,6 +1,7 @@
 """Skip markers for Windows, and process control that works there as well as on POSIX systems."""
 
 import ctypes
+import functools
 import gc
 import os
 import signal
@@ -88,11 +89,13 @@ def use_posix_text_defaults():
     def is_called_by_test():
         return sys._getframe(2).f_code.co_filename.startswith(TESTS_DIR)
 
+    @functools.wraps(read_text)
     def read(path, encoding=None, errors=None, **options):
         if is_called_by_test():
             encoding = encoding or "utf-8"
         return read_text(path, encoding, errors, **options)
 
+    @functools.wraps(write_text)  # a test pickles it
     def write(path, data, encoding=None, errors=None, newline=None):
         if is_called_by_test():
             encoding = encoding or "utf-8"
