@@ -34,6 +34,7 @@ OTHER_SUBJECTS = {
     "quant.loading.load": ["quant.probe"],
     "quant.probe.recommendation": ["quant.quantize"],
     "quant.probe.report.recommendation": ["quant.quantize"],
+    "quant.probe.run": ["quant.quantize"],
     "rl.dqn.atari": ["atari.eval"],
     "tokenize.tokenizer": ["tokenize.encode", "tokenize.train"],
 }

@@ -110,7 +110,7 @@ def test_probe_summary_fits_80_columns(capsys: Capture) -> None:
     )
     *lines, command = stream.getvalue().splitlines()
     assert command == result["protocol"]["quantize_command"]  # on one line, for copying
-    assert max(map(len, lines)) <= 80
+    assert max(len(line) for line in lines if not line.startswith("mlscale quant")) <= 80
     assert "feature 507 in 2 blocks, up to 24,179 (13,529x median)" in stream.getvalue()
     assert "measured error: " in stream.getvalue()
     # Piped output has no width limit, but the layer table is the same.

@@ -176,11 +176,11 @@ def _summarize_recommendation(
         yield StyledText(to_plain_text(f"{label}: {text}"), styles.get(label, ""))
     table = build_recommendation_table(tables["recommendation"], protocol)
     yield from ("", short_table(table), table.caption)
+    for name, command in protocol.get("scheme_commands", {}).items():
+        yield from ("", f"write the model as {name}:")
+        yield StyledText(escape_control_chars(command), wrap=False)
     if command := protocol["quantize_command"]:
         yield from ("", "write the model with keep.json:")
-        yield StyledText(escape_control_chars(command), wrap=False)
-    for name, command in protocol.get("scheme_commands", {}).items():
-        yield from ("", f"write the model as {name} instead:")
         yield StyledText(escape_control_chars(command), wrap=False)
 
 
