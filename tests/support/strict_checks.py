@@ -68,11 +68,12 @@ def check_transfers(device: str) -> None:
 
 
 def check_loader_workers(device: str) -> None:
-    loader = DataLoader([1], num_workers=1, collate_fn=lambda _: torch.ones(1, device=device))
+    forked = {"num_workers": 1, "multiprocessing_context": "fork"}  # not the default in Python 3.14
+    loader = DataLoader([1], collate_fn=lambda _: torch.ones(1, device=device), **forked)
     with pytest.raises(RuntimeError, match="forked subprocess"):
         list(loader)
     if device == "cuda":
-        assert all(batch.is_pinned() for batch in DataLoader([1], num_workers=1, pin_memory=True))
+        assert all(batch.is_pinned() for batch in DataLoader([1], pin_memory=True, **forked))
 
 
 def check_mixed_precision(device: str) -> None:
@@ -107,7 +108,7 @@ def check_mps() -> None:
     with pytest.raises(TypeError, match="float64"):
         torch.ones(2, dtype=torch.float64).to("mps")
     with pytest.raises(NotImplementedError, match="MPS"):
-        torch.geqrf(x)
+        torch.ormqr(x, x[0], x)
 
 
 def check_cuda() -> None:

@@ -69,7 +69,7 @@ def test_recipe_sweep_writes_result_report_and_models(
     assert all(row["seeds"] == [0, 1] for row in rows)
     assert {row["factor"] for row in result.tables["effects"]} == {"weight_decay"}
     assert result.protocol["control"] == rows[0]["label"]
-    assert str(small_config.data_dir) in result.protocol["data"]["origin"]
+    assert small_config.data_dir.as_posix() in result.protocol["data"]["origin"]
     assert result.metrics[f"{rows[0]['label']}/loss"].n == 2
     json.dumps(run.finish(result))
     names = {path.name for path in (tmp_path / "run").iterdir()}

@@ -52,7 +52,7 @@ def test_load_tokens_splits_bytes_in_order(config: RecipeConfig, text_dir: Path)
     text = (text_dir / "a.txt").read_bytes()
     assert vocab_size == 256
     assert bytes(tokens.train.tolist()) + bytes(tokens.validation.tolist()) == text
-    assert str(text_dir) in source.origin
+    assert text_dir.as_posix() in source.origin
 
 
 def test_tokenized_corpus_round_trips_through_disk(tmp_path: Path, tokens: TokenizedCorpus) -> None:

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 NUM_IN, NUM_OUT = 2560, 7
 BACKEND_NAMES = ("OneDnnWeight", "OneDnnUnsignedWeight", "FbgemmInt8Weight", "FbgemmFloatWeight")
-HAS_FBGEMM = packing.FbgemmFloatWeight in packing.list_cpu_backends()
+HAS_FBGEMM = (
+    packing.FbgemmFloatWeight in packing.list_cpu_backends()
+    and "fbgemm" in torch.backends.quantized.supported_engines  # not in the Windows build
+)
 is_backend_correct = functools.cache(packing.is_backend_correct)
 
 

@@ -207,8 +207,9 @@ def test_report_figures_use_selected_metric(
         study="atari.compare", tables=tables, protocol=describe_scoring_options(config, REFERENCE)
     )
     write_scoring_report(run, result, title="t")
-    raw_score_figures = {"improvement", "learning_by_game"}
-    names = {"aggregates", f"{metric}_by_game", "profiles", "efficiency", f"learning_{metric}"}
+    raw_score_figures = {"probability_of_improvement", "learning_by_game"}
+    stems = ("aggregate_scores", "performance_profiles", "learning_efficiency", "learning")
+    names = {f"{metric}_by_game", *(f"{stem}_{metric}" for stem in stems)}
     assert set(figures) == names | raw_score_figures
     captions = re.findall(
         r"<figcaption>(.*?)</figcaption>", read_artifact(run, "report.html"), re.DOTALL
