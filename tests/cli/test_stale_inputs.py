@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from platforms import native
 from safetensors.numpy import save_file
 
 from mlscale.cli.main import run_command
@@ -244,10 +245,12 @@ def test_overwrite_removes_checkpoints_behind_link(mlscale):
     ("launch", "count", "resumes"), [("a", "0", True), ("b", "1", True), ("b", "0", False)]
 )
 def test_overwrite_resumes_after_torchrun_restart(mlscale, monkeypatch, launch, count, resumes):
-    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", "/logs/a/attempt_0/0/error.json")
+    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", native("/logs/a/attempt_0/0/error.json"))
     mlscale(SEARCH)
     Path("calls.log").unlink()
-    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", f"/logs/{launch}/attempt_{count}/0/error.json")
+    monkeypatch.setenv(
+        "TORCHELASTIC_ERROR_FILE", native(f"/logs/{launch}/attempt_{count}/0/error.json")
+    )
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", count)
     assert mlscale(f"{SEARCH} --overwrite")[0] == 0
     assert Path("calls.log").exists() != resumes

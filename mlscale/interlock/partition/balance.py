@@ -98,8 +98,17 @@ def estimate_layer_costs(layers: Sequence[nn.Module], example: Any, balance: str
 def _count_flops(layer: nn.Module, inputs: Any) -> tuple[float, Any]:
     from torch.utils.flop_counter import FlopCounterMode
 
-    with FlopCounterMode(display=False) as counter:
-        outputs = layer(inputs)
+    # Without gradients, the counter fails if a module receives a view of a trainable parameter,
+    # as Qwen3.5's convolution does in Transformers 5.27.
+    trainable = [param for param in layer.parameters() if param.requires_grad]
+    try:
+        for param in trainable:
+            param.requires_grad_(False)
+        with FlopCounterMode(display=False) as counter:
+            outputs = layer(inputs)
+    finally:
+        for param in trainable:
+            param.requires_grad_(True)
     flops = counter.get_total_flops()
     if not flops:  # the counter does not see the matmuls inside fused recurrent kernels
         num_tokens = get_hidden_state(outputs).shape[:-1].numel()

@@ -275,3 +275,22 @@ def test_missing_default_head_error_explains_head() -> None:
     with pytest.raises(UserError, match="no default auxiliary head") as caught:
         build_stage_head(model, make_stages(model, x), 0, x)
     assert "head=" in caught.value.hint
+
+
+def test_flops_are_counted_if_a_module_receives_a_view_of_a_parameter():
+    class Product(nn.Module):
+        def forward(self, x, weight):
+            return x @ weight
+
+    class Layer(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.weight = nn.Parameter(torch.ones(4, 1, 3))
+            self.product = Product()
+
+        def forward(self, x):
+            return self.product(x, self.weight.squeeze(1))
+
+    layer = Layer()
+    assert estimate_layer_costs([layer], torch.ones(2, 4), "flops") == [2 * 2 * 4 * 3]
+    assert layer.weight.requires_grad

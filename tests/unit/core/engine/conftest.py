@@ -130,7 +130,7 @@ def block_in_loader(payload, finished):
             time.sleep(1000 * index)
             return os.getpid()
 
-    sys.batches = iter(DataLoader(Stuck(), num_workers=1))
+    sys.batches = iter(DataLoader(Stuck(), num_workers=1, multiprocessing_context="fork"))
     yield {"child": int(next(sys.batches))}
     while payload["end"] == "never":
         time.sleep(0.05)
