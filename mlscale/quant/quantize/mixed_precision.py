@@ -80,7 +80,7 @@ def allocate_bits(
     max_bytes = fixed_bytes + sum(compute_layer_bytes(layer, UNQUANTIZED) for layer in layers)
     if budget is not None and budget >= max_bytes:
         raise _make_trivial_target_error(config, max_bytes)
-    errors = {
+    errors: dict[str, dict[str, float]] = {
         scheme: prober.estimate_sensitivity(scheme=PROXY_SCHEMES[scheme])
         for scheme in (INT4_SCHEME, config.scheme)
     }
