@@ -223,6 +223,8 @@ def _read_int(path: Path) -> int | None:
 
 
 def _read_text(path: Path) -> str:
+    if sys.platform == "win32" and Path("/") == SYSTEM_ROOT:
+        return ""  # Wine has Z:\proc, whose files would be recorded as inputs of the user's code.
     try:
         return os.fsdecode(path.read_bytes()).strip()
     except OSError:
