@@ -205,6 +205,8 @@ def test_run_keeps_released_table_file_names(name, result_of, folder):
 def test_exported_intervals_have_numeric_bounds(name, result_of, folder):
     result_of(name)
     for file in (folder / name).glob("tables/*.csv"):
+        if file.stem == "memory_and_messages":  # its pairs of numbers are lists by stage
+            continue
         for row in csv.reader(file.read_text(encoding="utf-8").splitlines()):
             cells = [
                 cell.replace("\N{MINUS SIGN}", "-").replace(",", "").lstrip("'") for cell in row
