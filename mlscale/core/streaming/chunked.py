@@ -1,26 +1,52 @@
 """Operators that read a large lazy weight in chunks, such as an embedding table or an LM head.
 
-With a vocabulary of 128,000 tokens, either is ten times the size of any other layer.
+With a vocabulary of 128,000 tokens, either is ten times the size of any other layer. On a CPU,
+chunks also save time: filling a new float32 copy of a weight takes longer than multiplying it by a
+hundred tokens.
 
 Shape letters: T tokens; I input and O output features; V vocabulary.
 """
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from mlscale.core.streaming.read_cache import is_caching_reads
+
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 MAX_UNCHUNKED_NUMEL = 1 << 26
-"""Weights up to this size (268 MB in float32) are read whole."""
+"""Weights up to this size (268 MB in float32) may be read whole."""
 MATMUL_CHUNK_NUMEL = 1 << 22
+SMALL_MATMUL_CHUNK_NUMEL = 1 << 20
+"""Values that a CPU converts and multiplies while they are in its cache."""
 CPU_CHUNK_NUMEL = 1 << 18
 """Values processed at a time by elementwise operators, few enough to stay in the CPU cache."""
 GPU_CHUNK_NUMEL = 1 << 25
+
+_are_small_chunks_allowed = [False]
+
+
+@contextlib.contextmanager
+def allow_small_chunks() -> Iterator[None]:
+    """Let a CPU multiply by any lazy weight in chunks, which changes how the sums are rounded."""
+    _are_small_chunks_allowed.append(True)
+    try:
+        yield
+    finally:
+        _are_small_chunks_allowed.pop()
+
+
+def prefers_chunks(matrix: Tensor) -> bool:
+    """Return whether to read a lazy matrix in small chunks. The read cache keeps it whole."""
+    is_allowed = _are_small_chunks_allowed[-1] and not is_caching_reads()
+    return is_allowed and matrix.is_cpu and matrix.numel() > 2 * SMALL_MATMUL_CHUNK_NUMEL
 
 
 def split_rows(tensor: Tensor, max_numel: int | None = None) -> tuple[Tensor, ...]:
@@ -31,9 +57,26 @@ def split_rows(tensor: Tensor, max_numel: int | None = None) -> tuple[Tensor, ..
     return torch.split(tensor, max(1, max_numel * len(tensor) // tensor.numel()))
 
 
+def list_row_ranges(matrix: Tensor) -> list[slice]:
+    """Return ranges of about equally many rows, each of which is a chunk for a matmul."""
+    max_numel = SMALL_MATMUL_CHUNK_NUMEL if matrix.is_cpu else GPU_CHUNK_NUMEL
+    num_rows = len(matrix)
+    count = max(1, min(num_rows, -(-matrix.numel() // max_numel)))
+    return [slice(num_rows * k // count, num_rows * (k + 1) // count) for k in range(count)]
+
+
+def are_values_equal(first: Tensor, second: Tensor) -> bool:
+    """Like `torch.equal`, which takes four times as long as NumPy for float32 on a CPU."""
+    if all(type(x) is Tensor and x.is_cpu and x.dtype == torch.float32 for x in (first, second)):
+        return np.array_equal(first.detach().numpy(), second.detach().numpy())
+    return torch.equal(first, second)
+
+
 def _multiply(x_TI: Tensor, w_IO: Tensor) -> Tensor:
     """Multiply by a weight, in chunks along the dimension that is outermost in its file."""
     x_TI = x_TI if type(x_TI) is Tensor else x_TI.clone()
+    if prefers_chunks(w_IO):
+        return _multiply_in_small_chunks(x_TI, w_IO)
     if w_IO.stride(0) < w_IO.stride(1):
         y_TO = x_TI.new_empty(len(x_TI), w_IO.shape[1])
         chunks = split_rows(w_IO.T, MATMUL_CHUNK_NUMEL if x_TI.is_cpu else None)
@@ -45,6 +88,21 @@ def _multiply(x_TI: Tensor, w_IO: Tensor) -> Tensor:
     for chunk_IO, part_TI in zip(chunks, torch.split(x_TI, len(chunks[0]), 1), strict=True):
         y_TO.addmm_(part_TI, chunk_IO.clone())
     return y_TO
+
+
+def _multiply_in_small_chunks(x_TI: Tensor, w_IO: Tensor) -> Tensor:
+    if w_IO.stride(0) >= w_IO.stride(1):
+        y_TO = x_TI.new_zeros(len(x_TI), w_IO.shape[1])
+        for rows in list_row_ranges(w_IO):
+            y_TO.addmm_(x_TI[:, rows], w_IO[rows].clone())
+        return y_TO
+    # With the weight first, MKL is up to twice as fast for few tokens.
+    x_IT = x_TI.T.contiguous()
+    w_OI = w_IO.T
+    y_OT = x_TI.new_empty(len(w_OI), len(x_TI))
+    for rows in list_row_ranges(w_OI):
+        torch.mm(w_OI[rows].clone(), x_IT, out=y_OT[rows])
+    return y_OT.T.contiguous()
 
 
 def _multiply_add(
@@ -64,13 +122,10 @@ def _look_up(table_VI: Tensor, ids: Tensor, *_: Any) -> Tensor:
 
 
 def _are_equal(first: Tensor, second: Tensor) -> bool:
+    numel = SMALL_MATMUL_CHUNK_NUMEL if first.is_cpu else MATMUL_CHUNK_NUMEL
     return first.shape == second.shape and all(
-        torch.equal(*(chunk.clone() for chunk in pair))
-        for pair in zip(
-            split_rows(first, MATMUL_CHUNK_NUMEL),
-            split_rows(second, MATMUL_CHUNK_NUMEL),
-            strict=True,
-        )
+        are_values_equal(*(chunk.clone() for chunk in pair))
+        for pair in zip(split_rows(first, numel), split_rows(second, numel), strict=True)
     )
 
 
@@ -80,3 +135,9 @@ CHUNKED_OPERATORS: dict[Any, Callable[..., Any]] = {
     torch.ops.aten.embedding.default: _look_up,
     torch.ops.aten.equal.default: _are_equal,
 }
+MATMUL_OPERATORS = (
+    torch.ops.aten.linear.default,
+    torch.ops.aten.matmul.default,
+    torch.ops.aten.mm.default,
+    torch.ops.aten.addmm.default,
+)

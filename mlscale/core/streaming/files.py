@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.streaming.chunked import split_rows
+from mlscale.core.streaming.chunked import list_row_ranges, prefers_chunks, split_rows
 from mlscale.core.streaming.sources import FileSource, compute_span
 from mlscale.core.streaming.tensor import LazyStorage, LazyTensor, materialize, to_lazy
 from mlscale.core.system.files import replace_atomically, translate_write_errors
@@ -39,7 +39,8 @@ SAFETENSORS_DTYPES = {
     "U8": torch.uint8,
     "BOOL": torch.bool,
 }
-READ_CHUNK_NUMEL = 1 << 22
+READ_CHUNK_NUMEL = 1 << 20
+GPU_READ_CHUNK_NUMEL = 1 << 22
 HEADER_LENGTH_BYTES = 8
 MAX_HEADER_BYTES = 100_000_000
 """The limit of the safetensors format."""
@@ -138,16 +139,34 @@ def write_safetensors(
 
 def iter_chunks(tensor: Tensor) -> Iterator[Tensor]:
     """Yield a tensor's rows as ordinary tensors, in chunks that take little memory."""
+    tensor = _make_sliceable(tensor)
+    if not isinstance(tensor, LazyTensor):
+        yield from split_rows(tensor)
+        return
+    for chunk in split_rows(tensor, READ_CHUNK_NUMEL if tensor.is_cpu else GPU_READ_CHUNK_NUMEL):
+        yield from split_rows(materialize(chunk))
+
+
+def iter_matmul_chunks(matrix: Tensor) -> Iterator[tuple[slice, Tensor]]:
+    """Yield the row ranges of `list_row_ranges`, each with its values as an ordinary tensor."""
+    matrix = _make_sliceable(matrix)
+    for rows in list_row_ranges(matrix):
+        yield rows, materialize(matrix[rows])
+
+
+def _make_sliceable(tensor: Tensor) -> Tensor:
+    """Read a lazy tensor whole if reading some of its rows would take as long."""
     tensor = tensor.detach()
     if isinstance(tensor, LazyTensor) and not (
         tensor.lazy_storage.source.is_seekable and tensor.is_contiguous()
     ):
-        tensor = materialize(tensor)
-    if not isinstance(tensor, LazyTensor):
-        yield from split_rows(tensor)
-        return
-    for chunk in split_rows(tensor, READ_CHUNK_NUMEL):
-        yield from split_rows(materialize(chunk))
+        return materialize(tensor)
+    return tensor
+
+
+def load_unless_chunked(matrix: Tensor) -> Tensor:
+    """Read a lazy matrix, unless reading it in chunks on each use is faster."""
+    return _make_sliceable(matrix) if prefers_chunks(matrix) else materialize(matrix)
 
 
 def iter_tensor_bytes(tensor: Tensor) -> Iterator[memoryview]:

@@ -40,6 +40,11 @@ def cache_reads(max_bytes: int) -> Iterator[None]:
         _caches.pop()
 
 
+def is_caching_reads() -> bool:
+    """Return whether reads are kept for later batches."""
+    return _caches[-1].max_bytes > 0
+
+
 def read_cached(key: Hashable, num_bytes: int, read: Callable[[], Tensor]) -> Tensor | None:
     """Return the shared result of `read`, which must not be modified; None if it does not fit."""
     cache = _caches[-1]

@@ -172,3 +172,19 @@ class ComputedSource:
         """Compute all values and return those in [start, stop)."""
         values = self.compute().contiguous().view(-1)  # reshape may return a strided view
         return values[start:stop].to(device, copy=stop - start < len(values))
+
+
+@dataclass(frozen=True, slots=True)
+class RowwiseSource:
+    """A matrix whose rows a function computes on the CPU, given the first and the end row."""
+
+    compute: Callable[[int, int], Tensor]
+    num_columns: int
+    dtype: torch.dtype
+    is_seekable = True
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Compute the rows that contain the values in [start, stop), and return those values."""
+        first_row, skip = divmod(start, self.num_columns)
+        values = self.compute(first_row, -(-stop // self.num_columns)).contiguous().view(-1)
+        return values[skip : skip + stop - start].to(device, copy=stop - start < len(values))

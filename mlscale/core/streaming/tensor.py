@@ -22,13 +22,19 @@ import torch
 from torch import Tensor
 
 from mlscale.core.resources.allocator import enforce_memory_limit
-from mlscale.core.streaming.chunked import CHUNKED_OPERATORS, MAX_UNCHUNKED_NUMEL
+from mlscale.core.streaming.chunked import (
+    CHUNKED_OPERATORS,
+    MATMUL_OPERATORS,
+    MAX_UNCHUNKED_NUMEL,
+    prefers_chunks,
+)
 from mlscale.core.streaming.read_cache import read_cached
 from mlscale.core.streaming.sources import (
     ComputedSource,
     ConcatenatedSource,
     ConvertedSource,
     MemorySource,
+    RowwiseSource,
     TensorSource,
     compute_span,
 )
@@ -46,6 +52,9 @@ MAX_RESIDENT_VECTOR_NUMEL = 1 << 20
 MIN_CONCATENATED_RANGE_NUMEL = 256
 """Parts that interleave more finely than this are concatenated whole on each read."""
 ADDRESS_SPACING = 1 << 44
+ROWWISE_OPERATORS = (aten.add.Tensor, aten.sub.Tensor, aten.mul.Tensor, aten.div.Tensor)
+"""Deferred operators that are computed only for the rows read, e.g. to dequantize a weight. Their
+rounding does not depend on the position of a value, as that of vectorized `exp` does."""
 
 _addresses = itertools.count(-ADDRESS_SPACING, -ADDRESS_SPACING)
 _deferral = [False]
@@ -80,6 +89,15 @@ class _Snapshot:
         span = compute_span(self.shape, self.strides)
         values = self.source.read(self.offset, self.offset + span, device)
         return values.as_strided(self.shape, self.strides)
+
+    @property
+    def has_seekable_rows(self) -> bool:
+        row_span = compute_span(self.shape[1:], self.strides[1:])
+        return self.source.is_seekable and self.strides[0] >= row_span
+
+    def select_rows(self, start: int, stop: int) -> _Snapshot:
+        offset = self.offset + start * self.strides[0]
+        return replace(self, shape=(stop - start, *self.shape[1:]), offset=offset)
 
 
 class LazyTensor(Tensor):
@@ -154,9 +172,7 @@ class LazyTensor(Tensor):
     ) -> Any:
         """Run an operator that has a lazy argument."""
         kwargs = kwargs or {}
-        is_large = any(
-            isinstance(arg, LazyTensor) and arg.numel() > MAX_UNCHUNKED_NUMEL for arg in args
-        )
+        is_large = any(isinstance(arg, LazyTensor) and _is_large(arg, func) for arg in args)
         # In inference mode, composite operators such as `linear` and `reshape` arrive whole.
         is_composite = func.is_view or is_large or _deferral[-1] or func is aten.embedding.default
         if is_composite and (result := _decompose(func, args, kwargs)) is not NotImplemented:
@@ -209,12 +225,26 @@ def has_lazy_tensors(model: nn.Module) -> bool:
     return any(isinstance(tensor, LazyTensor) for tensor in (*model.parameters(), *model.buffers()))
 
 
+def get_stored_dtype(tensor: Tensor) -> torch.dtype:
+    """Return the dtype from which a lazy float32 tensor is converted, or else its own dtype."""
+    source = tensor.lazy_storage.source if isinstance(tensor, LazyTensor) else None
+    if isinstance(source, ConvertedSource) and source.dtype == torch.float32:
+        return source.source.dtype
+    return tensor.dtype
+
+
 def update_(tensor: Tensor, function: Callable[[Tensor], Tensor]) -> None:
     """Replace a tensor's values with `function(values)`, on every read if the tensor is lazy."""
     if not isinstance(tensor, LazyTensor):
         tensor.copy_(function(tensor))
         return
     _record_edit(tensor, lambda values: values.copy_(function(values)))
+
+
+def _is_large(tensor: LazyTensor, func: Any) -> bool:
+    """Return whether an operator should read a tensor in chunks."""
+    is_matmul = func in MATMUL_OPERATORS
+    return tensor.numel() > MAX_UNCHUNKED_NUMEL or (is_matmul and prefers_chunks(tensor))
 
 
 def _decompose(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -311,21 +341,43 @@ def _convert(tensor: LazyTensor, **options: Any) -> Tensor:
         source = ComputedSource(snapshot.read, tensor.dtype)
         layout = copy_layout.contiguous()
         numel = tensor.numel()
-    if dtype != tensor.dtype:
+    is_round_trip = dtype in (torch.bfloat16, torch.float16) and dtype == get_stored_dtype(tensor)
+    if is_round_trip and isinstance(source, ConvertedSource) and dtype != tensor.dtype:
+        source = source.source
+    elif dtype != tensor.dtype:
         source = ConvertedSource(source, dtype)
     return LazyTensor(LazyStorage(source, numel), layout, device)
 
 
 def _capture(arguments: Any) -> Callable[[], Any]:
     """Return a function that gives the arguments with their current values, on the CPU."""
-
-    def capture_tensor(tensor: Tensor) -> _Snapshot:
-        return _take_snapshot(
-            tensor if isinstance(tensor, LazyTensor) else to_lazy(tensor.to(CPU, copy=True))
-        )
-
-    captured = map_instances(Tensor, capture_tensor, arguments)
+    captured = map_instances(Tensor, _capture_tensor, arguments)
     return lambda: map_instances(_Snapshot, _Snapshot.read, captured)
+
+
+def _capture_tensor(tensor: Tensor) -> _Snapshot:
+    return _take_snapshot(
+        tensor if isinstance(tensor, LazyTensor) else to_lazy(tensor.to(CPU, copy=True))
+    )
+
+
+def _make_rowwise_source(func: Any, args: tuple[Any, ...], layout: Tensor) -> TensorSource | None:
+    """Return the result of an elementwise operator, if its operands can be read row by row."""
+    captured = map_instances(Tensor, _capture_tensor, args)
+
+    def has_rows(operand: Any) -> bool:
+        is_matrix = isinstance(operand, _Snapshot) and len(operand.shape) == 2
+        return is_matrix and operand.shape[0] == len(layout)
+
+    if not all(operand.has_seekable_rows for operand in filter(has_rows, captured)):
+        return None
+
+    def compute(start: int, stop: int) -> Tensor:
+        operands = [item.select_rows(start, stop) if has_rows(item) else item for item in captured]
+        result: Tensor = func(*map_instances(_Snapshot, _Snapshot.read, operands))
+        return result
+
+    return RowwiseSource(compute, layout.shape[1], layout.dtype)
 
 
 def _defer(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -346,6 +398,10 @@ def _defer(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             with defer_operations(enabled=False):
                 return CHUNKED_OPERATORS[func](*args, **kwargs)
         return _run_eagerly(func, args, kwargs)
+    device = next(arg.device for arg in iter_leaves((args, kwargs)) if isinstance(arg, LazyTensor))
+    is_rowwise = func in ROWWISE_OPERATORS and not kwargs and layout.dim() == 2 and layout.numel()
+    if is_rowwise and (source := _make_rowwise_source(func, args, layout)):
+        return LazyTensor.from_source(source, layout.shape, device)
     get_arguments = _capture((args, kwargs))
 
     def compute() -> Tensor:
@@ -353,7 +409,6 @@ def _defer(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result: Tensor = func(*values, **options)
         return result
 
-    device = next(arg.device for arg in iter_leaves((args, kwargs)) if isinstance(arg, LazyTensor))
     return LazyTensor.from_source(ComputedSource(compute, layout.dtype), layout.shape, device)
 
 

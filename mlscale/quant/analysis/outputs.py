@@ -18,12 +18,17 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
+from mlscale.core.streaming.files import iter_matmul_chunks, load_unless_chunked
 from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.analysis.inputs import sample_rows_stratified
 from mlscale.quant.analysis.weight_cache import Int8WeightCache, SimulatedInt8Weight
 from mlscale.quant.linears import LinearRef
 from mlscale.quant.metrics.outputs import power_ratio_db
-from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_, find_outlier_features
+from mlscale.quant.schemes.llm_int8 import (
+    add_float16_matmul_,
+    add_outlier_matmul_,
+    find_outlier_features,
+)
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 from mlscale.quant.schemes.registry import SCHEMES
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
@@ -168,7 +173,7 @@ class OutputSqnrPass:
         x_SI = call.x_SI
         weight_S = call.weight_S
         stats = self.by_name[name]
-        w_OI = materialize(call.linear.weight).float()
+        w_OI = load_unless_chunked(call.linear.weight).float()
         stats.num_calls += 1
         stats.num_sampled += len(x_SI)
         y_SO = x_SI @ w_OI.T
@@ -194,7 +199,11 @@ def compute_smoothing_scales(
     """Compute each layer's SmoothQuant scales (I,). Layers that share a norm share scales."""
     scales: dict[str, Tensor] = {}
     for group in wiring.groups():
-        weights = (materialize(linears[name].weight).float() for name in group)
+        weights = (
+            chunk_OI.float()
+            for name in group
+            for _, chunk_OI in iter_matmul_chunks(linears[name].weight)
+        )
         scale_I = compute_smoothquant_scales(inputs[group[0]].maxima_I, weights)
         scales |= dict.fromkeys(group, scale_I)
     return scales
@@ -227,7 +236,7 @@ def iter_quantized_outputs(
         x_SI: (S, I) sampled input rows.
         call_maxima_I: (I,) feature maxima of the whole call, which determine the features that
             LLM.int8() keeps in 16-bit precision.
-        w_OI: (O, I) weight.
+        w_OI: (O, I) weight, which may be lazy.
         schemes: Scheme names, which may include `BITSANDBYTES_SCHEME`.
         maxima_I: (I,) calibrated feature maxima.
         scale_I: (I,) SmoothQuant scales.
@@ -235,12 +244,11 @@ def iter_quantized_outputs(
     """
     weight = quantize(w_OI, None)
     w8a8_SO = weight.matmul(x_SI)
-    rounded_OI = weight.quantized.dequantize()
     outliers_K = find_outlier_features(call_maxima_I[None])
     inliers_SO = None
     for name in schemes:
         if name == "w8":
-            yield name, x_SI @ rounded_OI.T
+            yield name, weight.matmul_weight_only(x_SI)
         elif name == "a8":
             yield name, fake_quantize_rows(x_SI) @ w_OI.T
         elif name == "w8a8" or (name in MIXED_PRECISION_SCHEMES and not len(outliers_K)):
@@ -248,12 +256,15 @@ def iter_quantized_outputs(
         elif name in MIXED_PRECISION_SCHEMES:
             if inliers_SO is None:
                 inliers_SO = weight.matmul(x_SI.index_fill(1, outliers_K, 0.0))
-            outliers_OI = w_OI if name == "llm-int8" else rounded_OI
-            yield name, add_outlier_matmul_(inliers_SO.clone(), x_SI, outliers_OI, outliers_K)
+            if name == BITSANDBYTES_SCHEME:
+                w_OK = weight.dequantize_columns(outliers_K)
+                yield name, add_float16_matmul_(inliers_SO.clone(), x_SI[:, outliers_K], w_OK)
+            else:
+                yield name, add_outlier_matmul_(inliers_SO.clone(), x_SI, w_OI, outliers_K)
         elif name == "smoothquant":
             yield name, quantize(w_OI, scale_I).matmul(x_SI / scale_I)
         else:
-            yield name, SCHEMES[name].prepare(w_OI, maxima_I).output(x_SI)
+            yield name, SCHEMES[name].prepare(materialize(w_OI), maxima_I).output(x_SI)
 
 
 class QuantizingHandler:
@@ -286,7 +297,8 @@ class QuantizingHandler:
         name = product.linear.name
         if name in self._kept or not len(product.rows):  # an expert may receive no tokens
             return product.exact()
-        return product.shaped(self._quantized_matmul(name, product.rows, product.load_weight()))
+        w_OI = load_unless_chunked(product.linear.weight).float()
+        return product.shaped(self._quantized_matmul(name, product.rows, w_OI))
 
     def _quantized_matmul(self, name: str, x_TI: Tensor, w_OI: Tensor) -> Tensor:
         if self._scheme == "w8a8":
@@ -301,4 +313,5 @@ class QuantizingHandler:
                 return weight.matmul(x_TI)
             y_TO = weight.matmul(x_TI.index_fill(1, outliers_K, 0.0))
             return add_outlier_matmul_(y_TO, x_TI, w_OI, outliers_K)
-        return SCHEMES[self._scheme].prepare(w_OI, self._inputs[name].maxima_I).output(x_TI)
+        layer = SCHEMES[self._scheme].prepare(materialize(w_OI), self._inputs[name].maxima_I)
+        return layer.output(x_TI)

@@ -31,13 +31,15 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from mlscale.core.streaming.files import ScratchFile
+from mlscale.core.streaming.files import ScratchFile, load_unless_chunked
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.quant.analysis.forward import LazyLogitsOutput
 from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.weight_cache import SimulatedInt8Weight
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
+from mlscale.quant.export_schemes import W8A8
 from mlscale.quant.metrics.tiled_logits import compute_head_logits, compute_hidden_gradient
-from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_
+from mlscale.quant.schemes.llm_int8 import add_float16_matmul_
 from mlscale.quant.schemes.registry import SCHEMES
 
 if TYPE_CHECKING:
@@ -251,14 +253,10 @@ class SensitivityEstimator(GradientPass):
         name = product.linear.name
         with torch.no_grad():
             x_RI = product.rows
-            w_OI = product.load_weight()
+            w_OI = load_unless_chunked(product.linear.weight).float()
             # The rounding error of a 16-bit output would be as large as the quantization error.
             exact = y if y.dtype == torch.float32 else product.shaped(x_RI @ w_OI.T)
-            layer: Any = self._scheme.prepare(w_OI, None)
-            outputs = [layer.output(x_RI)]
-            if (outliers_K := self._outliers.get(name)) is not None and len(outliers_K):
-                inliers_RO = layer.output(x_RI.index_fill(1, outliers_K, 0.0))
-                outputs.append(add_outlier_matmul_(inliers_RO, x_RI, layer.weight_OI, outliers_K))
+            outputs = self._simulate(x_RI, w_OI, self._outliers.get(name))
             errors = [self._save(product.shaped(y_RO) - exact) for y_RO in outputs]
 
         def accumulate(gradient: Tensor) -> None:
@@ -270,6 +268,22 @@ class SensitivityEstimator(GradientPass):
             self._changes[key] = changes_SR if previous_SR is None else previous_SR + changes_SR
 
         return watch_gradient(y, accumulate)
+
+    def _simulate(self, x_RI: Tensor, w_OI: Tensor, outliers_K: Tensor | None) -> list[Tensor]:
+        """Return the output (R, O) under the scheme, and under bitsandbytes if that differs."""
+        if isinstance(w_OI, LazyTensor) and self._scheme.name == W8A8.name:
+            weight = SimulatedInt8Weight(w_OI)
+            multiply = weight.matmul
+            select_columns = weight.dequantize_columns
+        else:
+            layer: Any = self._scheme.prepare(materialize(w_OI), None)
+            multiply = layer.output
+            select_columns = lambda features_K: layer.weight_OI[:, features_K]  # noqa: E731
+        if outliers_K is None or not len(outliers_K):
+            return [multiply(x_RI)]
+        inliers_RO = multiply(x_RI.index_fill(1, outliers_K, 0.0))
+        add_float16_matmul_(inliers_RO, x_RI[:, outliers_K], select_columns(outliers_K))
+        return [multiply(x_RI), inliers_RO]
 
 
 def watch_gradient(y: Tensor, hook: Callable[[Tensor], None]) -> Tensor:

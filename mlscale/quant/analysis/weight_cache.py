@@ -1,6 +1,6 @@
 """Simulated int8 weights, which are kept between the passes over a model if memory allows.
 
-Shape letters: T tokens; I input and O output features.
+Shape letters: T tokens; I input and O output features; K selected input features.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from mlscale.quant.runtime.kernels import (
     can_use_int_mm,
     dequantize_accumulators,
     int8_matmul,
+    multiply_by_codes,
     quantize_per_token,
 )
 from mlscale.quant.runtime.split_matmul import SplitMatmulWeight, can_use_split_matmul
@@ -30,7 +31,7 @@ class SimulatedInt8Weight:
     """A weight that is quantized per output channel, and multiplied by per-token int8 inputs.
 
     Args:
-        w_OI: (O, I) float32 weight.
+        w_OI: (O, I) float32 weight, which may be lazy.
         scale_I: (I,) SmoothQuant scales that multiply the weight, or None.
 
     Attributes:
@@ -38,7 +39,7 @@ class SimulatedInt8Weight:
     """
 
     def __init__(self, w_OI: Tensor, scale_I: Tensor | None = None) -> None:
-        self.quantized = quantize_rows(w_OI if scale_I is None else w_OI * scale_I)
+        self.quantized = quantize_rows(w_OI, factor_C=scale_I)
 
     @property
     def max_bytes(self) -> int:
@@ -60,7 +61,15 @@ class SimulatedInt8Weight:
             codes_TI, scale_T1 = quantize_per_token(x_TI)
             return self._split_weight.matmul(codes_TI, scale_O).mul_(scale_T1)
         codes_TI, scale_T1 = quantize_per_token(x_TI, torch.float32)
-        return (codes_TI @ codes_OI.float().T).mul_(scale_O).mul_(scale_T1)
+        return multiply_by_codes(codes_TI, codes_OI).mul_(scale_O).mul_(scale_T1)
+
+    def matmul_weight_only(self, x_TI: Tensor) -> Tensor:
+        """Return the product (T, O) with inputs that are not quantized."""
+        return multiply_by_codes(x_TI, self.quantized.codes).mul_(self.quantized.scale.flatten())
+
+    def dequantize_columns(self, features_K: Tensor) -> Tensor:
+        """Return the dequantized weights (O, K) of some input features."""
+        return self.quantized.codes[:, features_K] * self.quantized.scale
 
     def _uses_split_matmul(self) -> bool:
         codes_OI = self.quantized.codes
@@ -86,7 +95,7 @@ class Int8WeightCache:
 
         Args:
             name: Name of the layer.
-            w_OI: (O, I) float32 weight.
+            w_OI: (O, I) float32 weight, which may be lazy.
             scale_I: (I,) SmoothQuant scales that multiply the weight, or None.
         """
         key = (name, scale_I is not None)

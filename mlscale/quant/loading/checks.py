@@ -110,9 +110,7 @@ def check_finite(weights: Mapping[str, Tensor], path: Path) -> None:
     """
     bad = []
     for name, tensor in weights.items():
-        # aminmax propagates NaN without copying the tensor
-        extremes = (value for chunk in iter_chunks(tensor) for value in torch.aminmax(chunk))
-        if not all(math.isfinite(value.item()) for value in extremes):
+        if not all(map(_is_finite, iter_chunks(tensor))):
             bad.append(name)
     if bad:
         raise UserError(
@@ -120,6 +118,13 @@ def check_finite(weights: Mapping[str, Tensor], path: Path) -> None:
             f"{format_name_list(bad)}",
             "training diverged or the file is corrupt; try an earlier checkpoint",
         )
+
+
+def _is_finite(values: Tensor) -> bool:
+    """Test the sum, which is fastest, and then the extremes, because a sum can overflow."""
+    return math.isfinite(values.sum().item()) or all(
+        math.isfinite(extreme.item()) for extreme in torch.aminmax(values)
+    )
 
 
 def deduplicate_tied_weights(

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
+from mlscale.core.streaming.chunked import split_rows
 from mlscale.quant.metrics.outputs import sum_of_squares
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
@@ -159,12 +160,23 @@ def spectral_norm(
     largest = 0.0
     for _ in range(max_iterations):
         v_IB = torch.linalg.qr(v_IB.cpu()).Q.to(w_OI.device)  # MPS has no QR or SVD
-        u_OB = (v_IB.T @ w_OI.T).T  # with the thin factor first: up to ten times as fast
+        u_OB, next_IB = _multiply_twice(w_OI, v_IB)
         previous, largest = largest, float(torch.linalg.matrix_norm(u_OB.cpu(), ord=2))
         if largest - previous <= tolerance * largest:
             break
-        v_IB = (u_OB.T @ w_OI).T
+        v_IB = next_IB
     return largest
+
+
+def _multiply_twice(w_OI: Tensor, v_IB: Tensor) -> tuple[Tensor, Tensor]:
+    """Return u = W v and W^T u. Each chunk of W is in the cache for its second product."""
+    v_BI = v_IB.T.contiguous()
+    next_BI = torch.zeros_like(v_BI)
+    parts = []
+    for chunk_OI in split_rows(w_OI) if w_OI.is_contiguous() else (w_OI,):
+        parts.append(v_BI @ chunk_OI.T)  # with the thin factor first: up to ten times as fast
+        next_BI.addmm_(parts[-1], chunk_OI)
+    return torch.cat(parts, dim=1).T, next_BI.T
 
 
 MASSIVE_ACTIVATION_THRESHOLD = 100.0

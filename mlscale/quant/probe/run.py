@@ -11,6 +11,7 @@ from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.core.resources.limits import get_available_memory
 from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Result
+from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober
 from mlscale.quant.analysis.progress import ProgressCounter
@@ -77,7 +78,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
         WorkFailed: The unquantized model produces non-finite values.
     """
     track_inputs([config.text, config.images, config.audio, config.model_config])
-    with Placement(config, run) as placement:
+    with Placement(config, run) as placement, allow_small_chunks():
         result = _probe_checkpoint(config, run, placement)
         if config.report and run.path is not None:
             from mlscale.quant.probe.report.page import write_report

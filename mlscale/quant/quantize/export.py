@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.config import to_dict
 from mlscale.core.errors import WorkFailed
 from mlscale.core.runs.results import Result
+from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.publish import (
@@ -55,7 +56,8 @@ def export_model(
         remove_directory(staging)
         raise
     try:
-        verification = export_format.verify(staging, inputs, on_progress)
+        with allow_small_chunks():
+            verification = export_format.verify(staging, inputs, on_progress)
     except WorkFailed as error:
         raise _make_verification_failure(error, run, run.path, export_format) from error
     export_format.finish(staging)

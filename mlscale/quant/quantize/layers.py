@@ -238,6 +238,7 @@ def make_gptq_linear(
     w_OI: Tensor, bias_O: Tensor | None, *, hessian: Tensor | HessianFactor
 ) -> Int4Linear:
     """Quantize a weight with GPTQ: with searched scales for a factor, and otherwise with absmax."""
+    w_OI = materialize(w_OI)
     group = choose_group_size(w_OI.shape[1])
     if isinstance(hessian, HessianFactor):
         quantized = quantize_int4(w_OI.float(), hessian, group)

@@ -22,7 +22,7 @@ from mlscale.quant.runtime.convolution import QuantizedConv
 from mlscale.quant.runtime.standalone import replace_modules
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.linears import LinearRef
@@ -49,7 +49,8 @@ class FloatStandInLinear(nn.Module):
         super().__init__()
         self.out_features, self.in_features = w_OI.shape
         self._w_OI = w_OI
-        self.weight = w_OI.new_full((), torch.nan).expand(w_OI.shape) if hide_weight else w_OI
+        nan = torch.full((), torch.nan, dtype=w_OI.dtype, device=w_OI.device)
+        self.weight = nan.expand(w_OI.shape) if hide_weight else w_OI
         self.bias = None if bias is None else bias.detach()
 
     def forward(self, x: Tensor) -> Tensor:
@@ -66,24 +67,56 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
         if not is_layer_replaceable(linear)
     }
 
-    # The search below would find these too, but with several forward passes for each. Whether an
-    # expert is called depends on the input.
     candidates = [linear for linear in linears if linear.name not in reasons]
-    dense = [linear for linear in candidates if not is_expert(linear)]
-    called = _count_module_calls(prober, dense, reference)
-    for linear in dense:
-        if prober.wiring.calls[linear.name] and not called[linear.name]:
-            reasons[linear.name] = REASON_WEIGHT_READ_DIRECTLY
-
-    passes = functools.partial(can_replace_together, prober, reference)
-    candidates = [linear for linear in candidates if linear.name not in reasons]
-    reasons |= {
-        linear.name: REASON_OUTPUT_CHANGED for linear in bisect_failing_items(candidates, passes)
-    }
+    if not _are_all_replaceable(prober, reference, candidates):
+        reasons |= _explain_failed_replacement(prober, reference, candidates)
     return [
         SkippedLayer(linear.name, "replacement", reasons[linear.name])
         for linear in linears
         if linear.name in reasons
+    ]
+
+
+def _are_all_replaceable(
+    prober: Prober, reference: ReferenceOutput, linears: Sequence[LinearRef]
+) -> bool:
+    """Return whether the model calls all stand-ins and keeps its output, in one forward pass."""
+    with (
+        _use_stand_ins(prober.model, linears) as stand_ins,
+        _count_calls(stand_ins) as calls,
+    ):
+        return reference.is_preserved() and not _find_bypassed_layers(prober, linears, calls)
+
+
+def _explain_failed_replacement(
+    prober: Prober, reference: ReferenceOutput, linears: Sequence[LinearRef]
+) -> dict[str, str]:
+    """Return the reason by name for each layer that breaks the model if it is replaced."""
+    # The bisection would find these too, but with several forward passes for each.
+    modules = {
+        module: linear.name
+        for linear in linears
+        for _, module in find_modules_sharing_weight(prober.model, linear)
+    }
+    with _count_calls(modules) as calls:
+        reference.measure_error()
+    bypassed = _find_bypassed_layers(prober, linears, calls)
+    reasons = dict.fromkeys(bypassed, REASON_WEIGHT_READ_DIRECTLY)
+    passes = functools.partial(can_replace_together, prober, reference)
+    others = [linear for linear in linears if linear.name not in reasons]
+    return reasons | {
+        linear.name: REASON_OUTPUT_CHANGED for linear in bisect_failing_items(others, passes)
+    }
+
+
+def _find_bypassed_layers(
+    prober: Prober, linears: Sequence[LinearRef], calls: Counter[str]
+) -> list[str]:
+    """Return the used layers whose module was not called. An expert may have had no tokens."""
+    return [
+        linear.name
+        for linear in linears
+        if prober.wiring.calls[linear.name] and not calls[linear.name] and not is_expert(linear)
     ]
 
 
@@ -103,33 +136,32 @@ def _get_irreplaceable_reason(linear: LinearRef) -> str:
     return REASON_PART_OF_FUSED_MODULE if is_part else REASON_CUSTOM_FORWARD
 
 
-def _count_module_calls(
-    prober: Prober, linears: Sequence[LinearRef], reference: ReferenceOutput
-) -> Counter[str]:
-    """Count the calls of each layer's modules in one forward pass."""
+@contextlib.contextmanager
+def _count_calls(names: Mapping[nn.Module, str]) -> Iterator[Counter[str]]:
+    """Count the calls of some modules in this context, under their layer names."""
     calls: Counter[str] = Counter()
     with contextlib.ExitStack() as hooks:
-        for linear in linears:
-            for _, module in find_modules_sharing_weight(prober.model, linear):
-                hooks.enter_context(
-                    module.register_forward_pre_hook(
-                        lambda *_, name=linear.name: calls.update([name])
-                    )
-                )
-        reference.measure_error()
-    return calls
+        for module, name in names.items():
+            hooks.enter_context(
+                module.register_forward_pre_hook(lambda *_, name=name: calls.update([name]))
+            )
+        yield calls
 
 
 @contextlib.contextmanager
-def _use_stand_ins(model: nn.Module, linears: Sequence[LinearRef]) -> Iterator[None]:
-    stand_ins = {
-        module: _make_stand_in(module, linear.weight)
+def _use_stand_ins(
+    model: nn.Module, linears: Sequence[LinearRef]
+) -> Iterator[dict[nn.Module, str]]:
+    """Replace the layers in this context, and provide the layer name of each stand-in."""
+    owners = {
+        module: linear
         for linear in linears
         for _, module in find_modules_sharing_weight(model, linear)
     }
+    stand_ins = {module: _make_stand_in(module, linear.weight) for module, linear in owners.items()}
     replace_modules(model, stand_ins)
     try:
-        yield
+        yield {stand_ins[module]: linear.name for module, linear in owners.items()}
     finally:
         replace_modules(model, {stand_in: module for module, stand_in in stand_ins.items()})
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
@@ -9,6 +10,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.resources.devices import describe_compute_setup
+from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.core.system.files import DISK_FULL_ERRNOS
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.quant.analysis.prober import Prober
@@ -62,7 +64,12 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     if run.path is not None:
         recover_model(run.path)
     try:
-        with Placement(config, run) as placement:
+        # Rounding a sum differently would change a few weights of a calibrated export.
+        is_exact = (
+            config.uses_gptq or config.scheme in CALIBRATED_SCHEMES or config.format == "gguf"
+        )
+        chunking = contextlib.nullcontext() if is_exact else allow_small_chunks()
+        with Placement(config, run) as placement, chunking:
             result = _quantize_checkpoint(config, run, placement)
     except WorkFailed as error:
         # Repeating a command that has --overwrite would discard the finished blocks

@@ -10,37 +10,34 @@ differ as much as either differs from float32. So the comparison has three parts
    rounding. This covers the config, the architecture and everything between the layers.
 
 Transformers fuses and dequantizes experts on loading, so part 2 does not apply to them there.
-
-Shape letters: T tokens, or images of a convolution; I input and O output features.
 """
 
 from __future__ import annotations
 
 import contextlib
 import gc
-import math
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.core.resources.allocator import return_freed_memory
-from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, l2_norm, relative_error
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.linears import is_weight_transposed
 from mlscale.quant.quantize.consumers import ExportLoader, silence_loaders
 from mlscale.quant.quantize.transforms import compute_output_error, is_output_finite
+from mlscale.quant.quantize.verify_layers import (
+    ExportMismatchError,
+    LayerCheck,
+    ReferenceLayer,
+    compare_tensor,
+)
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
 from mlscale.quant.runtime.experts import find_expert_slices
-from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.gpt2 import can_export_as_opt, map_gpt2_to_opt_names
-from mlscale.quant.runtime.layers import QUANTIZED_LINEAR_CLASSES, Int8Linear, SmoothedInt8Linear
-from mlscale.quant.schemes.quantizers import compute_row_scales
+from mlscale.quant.runtime.layers import QUANTIZED_LINEAR_CLASSES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -52,43 +49,8 @@ if TYPE_CHECKING:
 
 OUTPUT_TOLERANCE = 1e-3
 """Maximum relative error of the model's output with activation rounding bypassed."""
-WEIGHT_TOLERANCE = 1e-6
-"""Maximum relative error of a dequantized weight: a few float32 roundoffs."""
-ROUNDING_ERROR_MARGIN = 3.0
-"""Two independent roundings of the inputs differ by step / sqrt(6) per feature (RMS), which makes
-step * ||W|| / sqrt(6) at the output. The limit of 3 * step * ||W|| is seven times that."""
-FP8_RELATIVE_STEP = 1 / 8
-"""The largest distance between adjacent normal E4M3 values, relative to their magnitude."""
 MIN_WEIGHTS_FOR_GC = 10**7
 """A full garbage collection takes longer than verifying a smaller model."""
-
-
-class ExportMismatchError(Exception):
-    """The reloaded model differs from the in-memory model."""
-
-
-@dataclass(frozen=True, slots=True)
-class ReferenceLayer:
-    """The in-memory layer that a reloaded layer must reproduce.
-
-    Args:
-        layer: In-memory integer layer or convolution.
-        part: Index of the output block; OPT splits GPT-2's fused projection into three layers.
-        num_parts: Number of equal output blocks.
-    """
-
-    layer: Any
-    part: int = 0
-    num_parts: int = 1
-
-    def select(self, values: Tensor, dim: int) -> Tensor:
-        """Return the block of output features that belongs to the reloaded layer."""
-        return values.chunk(self.num_parts, dim)[self.part]
-
-    def dequantize(self) -> tuple[Tensor, Tensor | None]:
-        """Return the weight and bias in float32; unpacking the weight is slow."""
-        bias = self.layer.bias
-        return self.select(self.layer.weight, 0), None if bias is None else self.select(bias, 0)
 
 
 def verify_export(
@@ -120,7 +82,7 @@ def verify_export(
         return bind_forward(instance)(inputs)
 
     layers = _find_quantized_layers(model)
-    expected = _run_unrounded(model, layers, run_model, unchecked=set())
+    expected = _run_unrounded(model, layers, run_model)
     if not is_output_finite(expected):
         raise WorkFailed("the output of the quantized model is NaN or infinite")
     num_weights = sum(tensor.numel() for tensor in model.parameters()) + sum(
@@ -183,15 +145,10 @@ def _compare_reloaded_model(
             for part, opt_name in enumerate(names.get(name, [name]))
         }
     fused = _compare_fused_experts(reloaded, model, layers)
-    # The forward pass comes first because compressed-tensors dequantizes the weights during it
     modules = {name: counterpart for name, counterpart in layers.items() if name not in fused}
-    unchecked = set(modules)
-    actual = _run_unrounded(reloaded, modules, run_model, unchecked)
-    for name in sorted(unchecked):
-        _compare_weights(name, reloaded.get_submodule(name), *layers[name].dequantize())
-    if (
-        not is_converted_to_opt
-    ):  # `load_quantized` compares the same tensors under their GPT-2 names
+    actual = _run_and_compare_layers(reloaded, modules, run_model)
+    # `load_quantized` compares the same tensors under their GPT-2 names.
+    if not is_converted_to_opt:
         _compare_other_tensors(reloaded, model, layers)
     error = compute_output_error(actual, expected)
     if error > OUTPUT_TOLERANCE:
@@ -212,7 +169,7 @@ def _compare_fused_experts(
         if isinstance(parameter, Tensor):
             weight = parameter.detach()[location.index]
             weight = weight.T if is_weight_transposed(experts) else weight
-            _compare_tensor(f"{name}.weight", weight, layers[name].dequantize()[0])
+            compare_tensor(f"{name}.weight", weight, layers[name].layer.weight)
             names.add(name)
     return names
 
@@ -232,87 +189,31 @@ def _run_unrounded(
     model: nn.Module,
     layers: Mapping[str, ReferenceLayer],
     run_model: Callable[[nn.Module], ForwardOutput],
-    unchecked: set[str],
 ) -> ForwardOutput:
-    """Run a model with activation quantization bypassed in every quantized layer.
-
-    Layers named in `unchecked` are compared at their first call and removed from the set.
-    """
-
-    def make_hook(name: str, counterpart: ReferenceLayer) -> Callable[..., Tensor]:
-        def hook(module: nn.Module, args: tuple[Tensor, ...], output: Tensor) -> Tensor:
-            x = args[0]
-            weight, bias = counterpart.dequantize()
-            if name in unchecked and output.numel():
-                _compare_weights(name, module, weight, bias)
-                _compare_layer_output(name, x, output, counterpart, weight.flatten(1))
-                unchecked.remove(name)
-            if isinstance(counterpart.layer, QuantizedConv):
-                return counterpart.layer.convolve(x)
-            return F.linear(x, weight, bias)
-
-        return hook
-
-    with contextlib.ExitStack() as hooks, torch.no_grad():
-        for name, counterpart in layers.items():
-            module = model.get_submodule(name)
-            hooks.enter_context(module.register_forward_hook(make_hook(name, counterpart)))
+    """Run the in-memory model with activation quantization bypassed in every quantized layer."""
+    with contextlib.ExitStack() as stack, torch.no_grad():
+        for counterpart in layers.values():
+            counterpart.layer.forward = counterpart.compute_unrounded
+            stack.callback(delattr, counterpart.layer, "forward")
         return run_model(model)
 
 
-def _compare_layer_output(
-    name: str, x: Tensor, actual: Tensor, counterpart: ReferenceLayer, w_OI: Tensor
-) -> None:
-    expected = counterpart.select(counterpart.layer.forward(x), -1)
-    limit = EQUIVALENCE_TOLERANCE * l2_norm(expected) + _bound_rounding_error(
-        x, expected, counterpart.layer, w_OI
-    )
-    if actual.shape != expected.shape or not l2_norm(actual - expected) <= limit:
-        error = relative_error(actual, expected)
-        raise ExportMismatchError(f"the output of {name} has relative error {error:.2g}")
-
-
-def _bound_rounding_error(x: Tensor, output: Tensor, module: nn.Module, w_OI: Tensor) -> float:
-    """Return an upper bound on the output error from rounding `x` to 8 bits differently."""
-    if isinstance(module, Fp8Linear):
-        # Errors of different features are independent, unless the features have equal values.
-        independent = l2_norm(x * torch.linalg.vector_norm(w_OI, dim=0))
-        return FP8_RELATIVE_STEP * max(independent, l2_norm(output))
-    is_convolution = isinstance(module, QuantizedConv)
-    layer = module.matrix if is_convolution else module
-    if not isinstance(layer, Int8Linear):
-        return 0.0
-    x_TI = x.flatten(1) if is_convolution else x.reshape(-1, x.shape[-1])
-    if isinstance(layer, SmoothedInt8Linear) and not is_convolution:
-        x_TI = x_TI / layer.divisor
-        w_OI = w_OI * layer.divisor
-    rows_per_step = output.numel() / (len(w_OI) * len(x_TI))
-    bound = l2_norm(compute_row_scales(x_TI)) * l2_norm(w_OI) * math.sqrt(rows_per_step)
-    # A single token is not rounded in memory, so the errors are not independent: the worst case
-    return bound * (
-        math.sqrt(w_OI.shape[1]) if output.numel() == len(w_OI) else ROUNDING_ERROR_MARGIN
-    )
-
-
-def _compare_weights(name: str, reloaded: nn.Module, weight: Tensor, bias: Tensor | None) -> None:
-    for part, expected in (("weight", weight), ("bias", bias)):
-        _compare_tensor(f"{name}.{part}", getattr(reloaded, part, None), expected)
-
-
-def _compare_tensor(name: str, actual: Tensor | None, expected: Tensor | None) -> None:
-    if actual is None and expected is None:
-        return
-    error = math.inf
-    if actual is not None and expected is not None:
-        error = _compute_weight_error(materialize(actual.detach()), expected)
-    if error > WEIGHT_TOLERANCE:
-        raise ExportMismatchError(f"the reloaded tensor {name} has relative error {error:.2g}")
-
-
-def _compute_weight_error(actual: Tensor, expected: Tensor) -> float:
-    """Return the relative error; testing for equality first is several times faster."""
-    actual = actual.float()
-    return 0.0 if torch.equal(actual, expected) else relative_error(actual, expected)
+def _run_and_compare_layers(
+    reloaded: nn.Module,
+    layers: Mapping[str, ReferenceLayer],
+    run_model: Callable[[nn.Module], ForwardOutput],
+) -> ForwardOutput:
+    """Like `_run_unrounded`, for a reloaded model. Each layer is compared at its first call."""
+    checks = [LayerCheck(name, reloaded.get_submodule(name), item) for name, item in layers.items()]
+    with contextlib.ExitStack() as hooks, torch.no_grad():
+        for check in checks:
+            hooks.enter_context(check.module.register_forward_pre_hook(check.sample_inputs))
+            hooks.enter_context(check.module.register_forward_hook(check.replace_output))
+        output = run_model(reloaded)
+    # This comes last because compressed-tensors dequantizes the weights during the forward pass.
+    for check in checks:
+        check.finish()
+    return output
 
 
 def _is_persistent(module: nn.Module, key: str) -> bool:

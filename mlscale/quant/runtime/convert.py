@@ -13,16 +13,23 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.core.errors import make_unknown_name_error
-from mlscale.core.streaming.files import iter_chunks
-from mlscale.core.streaming.tensor import materialize
+from mlscale.core.streaming.chunked import are_values_equal, split_rows
+from mlscale.core.streaming.files import iter_chunks, load_unless_chunked
+from mlscale.core.streaming.tensor import get_stored_dtype, materialize
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, make_test_inputs, relative_error
 from mlscale.quant.experts import find_routers
 from mlscale.quant.export_schemes import RUNTIME_SCHEMES
-from mlscale.quant.metrics.outputs import sqnr_db
+from mlscale.quant.metrics.outputs import SqnrAccumulator
 from mlscale.quant.runtime.convolution import QuantizedConv
 from mlscale.quant.runtime.experts import ExpertLinear
 from mlscale.quant.runtime.fp8 import Fp8Linear
-from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.layers import (
+    QUANTIZED_LINEAR_CLASSES,
+    Int4Linear,
+    Int8Linear,
+    LlmInt8Linear,
+    SmoothedInt8Linear,
+)
 from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales, require_calibration_maxima
@@ -113,8 +120,11 @@ def quantize_layer(
 def build_quantized_layers(
     model: nn.Module, linear: LinearRef, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
 ) -> list[tuple[nn.Module, QuantizedLayerInfo]]:
-    """Build and describe a quantized layer for each module that uses a linear layer's weight."""
-    w_OI = materialize(linear.weight).contiguous()
+    """Build and describe a quantized layer for each module that uses a linear layer's weight.
+
+    The weight that `make_layer` receives may be lazy.
+    """
+    w_OI = load_unless_chunked(linear.weight).contiguous()
     layers = {
         name: make_layer(w_OI, _copy_bias(module))
         for name, module in find_modules_sharing_weight(model, linear)
@@ -170,7 +180,9 @@ def to_half_precision(values: Tensor) -> Tensor:
 
 def is_lossless_in(values: Tensor, dtype: torch.dtype) -> bool:
     """Return whether a dtype represents all values exactly, without copying the whole tensor."""
-    return all(torch.equal(chunk.to(dtype).float(), chunk.float()) for chunk in iter_chunks(values))
+    return get_stored_dtype(values) == dtype or all(
+        are_values_equal(chunk.to(dtype).float(), chunk.float()) for chunk in iter_chunks(values)
+    )
 
 
 def find_modules_sharing_weight(model: nn.Module, linear: LinearRef) -> list[tuple[str, nn.Module]]:
@@ -193,8 +205,11 @@ def _copy_bias(module: nn.Module) -> Tensor | None:
 def _describe_quantized_layer(
     linear: LinearRef, name: str, w_OI: Tensor, layer: nn.Module
 ) -> QuantizedLayerInfo:
-    weight = layer.weight
-    assert isinstance(weight, Tensor)  # noqa: S101 - every quantized layer has a weight
+    assert isinstance(layer, QUANTIZED_LINEAR_CLASSES)  # noqa: S101 - for the type checker
+    sqnr = SqnrAccumulator()
+    for rows, rounded_OI in layer.iter_weight_chunks():
+        for pair in zip(split_rows(materialize(w_OI[rows])), split_rows(rounded_OI), strict=True):
+            sqnr.add(*pair)
     num_out, num_in = w_OI.shape
     num_biases = num_out if layer.bias is not None else 0
     return QuantizedLayerInfo(
@@ -202,7 +217,7 @@ def _describe_quantized_layer(
         features_in=num_in,
         features_out=num_out,
         is_transposed=linear.transposed,
-        weight_sqnr_db=sqnr_db(w_OI, weight),
+        weight_sqnr_db=sqnr.db,
         num_bytes=sum(buffer.numel() * buffer.element_size() for buffer in layer.buffers()),
         num_bytes_before=4 * (num_out * num_in + num_biases),
     )
@@ -220,7 +235,7 @@ def make_quantized_linear(
 
     Args:
         scheme: One of `RUNTIME_SCHEMES`.
-        w_OI: (O, I) weight.
+        w_OI: (O, I) weight, which may be lazy.
         bias_O: (O,) bias, or None.
         maxima_I: (I,) maximum magnitude of each input feature in calibration. Used by smoothquant,
             and optional for llm-int8.
@@ -233,10 +248,11 @@ def make_quantized_linear(
     """
     if scheme == "w8a8":
         return Int8Linear.from_float(w_OI, bias_O)
-    if scheme == "llm-int8":
-        return LlmInt8Linear.from_float_with_outliers(w_OI, maxima_I, bias_O)
     if scheme == "fp8":
         return Fp8Linear.from_float(w_OI, bias_O)
+    w_OI = materialize(w_OI)
+    if scheme == "llm-int8":
+        return LlmInt8Linear.from_float_with_outliers(w_OI, maxima_I, bias_O)
     if scheme == "w4-group":
         return Int4Linear.from_float(w_OI, bias_O, choose_group_size(w_OI.shape[1]))
     if scheme != "smoothquant":

@@ -7,12 +7,18 @@ Shape letters: T tokens; I input and O output features.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.core.streaming.files import iter_chunks, iter_matmul_chunks
 from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.schemes.fp8 import dequantize_fp8, fake_quantize_fp8, quantize_fp8
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 
 class Fp8Linear(nn.Module):
@@ -39,20 +45,26 @@ class Fp8Linear(nn.Module):
     @classmethod
     def from_float(cls, w_OI: Tensor, bias: Tensor | None = None) -> Fp8Linear:
         """Quantize a float weight (O, I) per output channel and build the layer."""
-        codes_OI, scale_O1 = quantize_fp8(w_OI.float())
-        return cls(codes_OI, scale_O1.flatten(), bias)
+        codes, scales = zip(*map(quantize_fp8, iter_chunks(w_OI.float())), strict=True)
+        return cls(torch.cat(codes), torch.cat(scales).flatten(), bias)
 
     @property
     def weight(self) -> Tensor:
         """The dequantized float32 weight (O, I), computed on each access."""
         return dequantize_fp8(materialize(self.codes), self.scale.float()[:, None])
 
+    def iter_weight_chunks(self) -> Iterator[tuple[slice, Tensor]]:
+        """Yield `weight` in chunks of rows, each with its range."""
+        for rows, codes_OI in iter_matmul_chunks(self.codes):
+            yield rows, dequantize_fp8(codes_OI, self.scale[rows, None].float())
+
     def forward(self, x: Tensor) -> Tensor:
         """Return the outputs (..., O) for inputs (..., I), in the input dtype."""
         x_TI = fake_quantize_fp8(x.detach().float().reshape(-1, self.in_features))
-        bias_O = None if self.bias is None else self.bias.float()
         with torch.autocast(x.device.type, enabled=False):
-            y_TO = F.linear(x_TI, self.weight, bias_O)
+            y_TO = torch.cat([F.linear(x_TI, w_OI) for _, w_OI in self.iter_weight_chunks()], 1)
+        if self.bias is not None:
+            y_TO += self.bias
         return y_TO.view(*x.shape[:-1], self.out_features).to(x.dtype)
 
     def extra_repr(self) -> str:

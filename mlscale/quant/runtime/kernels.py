@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from mlscale.core.streaming.chunked import list_row_ranges
 from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, compute_row_scales
 
 if TYPE_CHECKING:
@@ -34,6 +35,8 @@ QUANTIZE_CHUNK_NUMEL = 1 << 17
 """Number of values quantized or rescaled at a time on a CPU, chosen to fit in its cache."""
 MAX_EXACT_ROW_L1_NORM = 2**24 // 127
 """Maximum sum of |int8 weights| in a row for which float32 accumulation is exact."""
+MAX_CHUNKED_TOKENS = 256
+"""Up to this many tokens, a float32 copy of a whole weight is a large part of a matmul's time."""
 CACHE_ALIASING_BYTES = 512
 """Rows whose length is a multiple of this map to only a few cache sets."""
 ROW_PADDING_BYTES = 64
@@ -256,9 +259,24 @@ def _int8_matmul_via_float(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
     # Blocks of this width are exact for any weight, which saves a pass over it.
     num_blocks = -(-codes_OI.shape[1] // (MAX_EXACT_ROW_L1_NORM // 128))
     if num_blocks <= 1:
-        return codes_TI.float() @ codes_OI.float().T
+        return multiply_by_codes(codes_TI.float(), codes_OI)
     sums_TO = codes_TI.new_zeros(len(codes_TI), len(codes_OI), dtype=torch.int32)
     parts = (codes.chunk(num_blocks, dim=1) for codes in (codes_TI, codes_OI))
     for part_TI, part_OI in zip(*parts, strict=True):
-        sums_TO += (part_TI.float() @ part_OI.float().T).int()
+        sums_TO += multiply_by_codes(part_TI.float(), part_OI).int()
     return sums_TO
+
+
+def multiply_by_codes(x_TI: Tensor, codes_OI: Tensor) -> Tensor:
+    """Multiply float32 inputs by an int8 weight, whose chunks share one float32 buffer."""
+    ranges = list_row_ranges(codes_OI)
+    is_memory_bound = x_TI.is_cpu and len(x_TI) <= MAX_CHUNKED_TOKENS
+    if len(ranges) == 1 or not is_memory_bound or codes_OI.stride(1) != 1:
+        return x_TI @ codes_OI.float().T
+    buffer_OI = x_TI.new_empty(len(codes_OI) // len(ranges) + 1, codes_OI.shape[1])
+    y_OT = x_TI.new_empty(len(codes_OI), len(x_TI))
+    x_IT = x_TI.T.contiguous()
+    for rows in ranges:
+        chunk_OI = buffer_OI[: rows.stop - rows.start].copy_(codes_OI[rows])
+        torch.mm(chunk_OI, x_IT, out=y_OT[rows])  # in MKL, this order is faster for few tokens
+    return y_OT.T.contiguous()

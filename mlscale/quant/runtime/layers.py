@@ -15,10 +15,13 @@ with float16 weights; G groups per row; P bytes per row.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.core.streaming.files import iter_matmul_chunks
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.quant.export_schemes import DEFAULT_GROUP_SIZE
 from mlscale.quant.runtime.fp8 import Fp8Linear
@@ -33,6 +36,9 @@ from mlscale.quant.schemes.quantizers import (
     quantize_groups,
     quantize_rows,
 )
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 SMALL_LAYER_MAX_WEIGHTS = 700_000
 """Layers up to this size use a cached float32 weight for single-token inputs. Quantizing the token
@@ -72,9 +78,16 @@ class Int8Linear(Int8WeightModule):
     @property
     def weight(self) -> Tensor:
         """The dequantized float32 weight (O, I), computed on each access."""
-        return QuantizedTensor(
-            self.get_int8_weight(), self.scale[:, None], self.in_features
-        ).dequantize()
+        return self._dequantize(self.get_int8_weight(), slice(None))
+
+    def iter_weight_chunks(self) -> Iterator[tuple[slice, Tensor]]:
+        """Yield `weight` in chunks of rows, each with its range."""
+        codes_OI = self.codes if isinstance(self.codes, LazyTensor) else self.get_int8_weight()
+        for rows, chunk_OI in iter_matmul_chunks(codes_OI):
+            yield rows, self._dequantize(chunk_OI, rows)
+
+    def _dequantize(self, codes_OI: Tensor, rows: slice) -> Tensor:
+        return QuantizedTensor(codes_OI, self.scale[rows, None], self.in_features).dequantize()
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the outputs (..., O) for inputs (..., I), in the input dtype."""
@@ -141,13 +154,12 @@ class SmoothedInt8Linear(Int8Linear):
         cls, w_OI: Tensor, divisor: Tensor, bias: Tensor | None = None
     ) -> SmoothedInt8Linear:
         """Build the layer from a float weight (O, I) and the smoothing scales (I,)."""
-        quantized = quantize_rows(w_OI.float() * divisor)
+        quantized = quantize_rows(w_OI.float(), factor_C=divisor)
         return cls(quantized.codes, quantized.scale.flatten(), divisor, bias)
 
-    @property
-    def weight(self) -> Tensor:
-        """The dequantized float32 weight (O, I) with the smoothing undone."""
-        return super().weight / self.divisor
+    def _dequantize(self, codes_OI: Tensor, rows: slice) -> Tensor:
+        """Dequantize some rows, and undo the smoothing."""
+        return super()._dequantize(codes_OI, rows) / self.divisor
 
     def _matmul(self, x_TI: Tensor) -> Tensor:
         return self.matmul(x_TI / self._read_buffer("divisor"), self._read_buffer("bias"))
@@ -211,10 +223,10 @@ class LlmInt8Linear(Int8Linear):
         scale = quantized.scale.flatten()
         return cls(quantized.codes, scale, kept, kept_weight, bias, threshold)
 
-    @property
-    def weight(self) -> Tensor:
-        """The dequantized float32 weight (O, I) with the stored outlier columns restored."""
-        return super().weight.index_copy_(1, self.kept, self.kept_weight.float())
+    def _dequantize(self, codes_OI: Tensor, rows: slice) -> Tensor:
+        """Dequantize some rows, and restore the stored outlier columns."""
+        kept_OJ = self.kept_weight[rows].float()
+        return super()._dequantize(codes_OI, rows).index_copy_(1, self.kept, kept_OJ)
 
     def extra_repr(self) -> str:
         """Add the number of stored outlier features and the threshold to `repr`."""
@@ -291,8 +303,17 @@ class Int4Linear(nn.Module):
     @property
     def weight(self) -> Tensor:
         """The dequantized float32 weight (O, I), computed on each access."""
-        codes = unpack_int4(materialize(self.pairs), self.in_features)
-        return QuantizedTensor(codes, materialize(self.scale), self.group).dequantize()
+        return self._dequantize(materialize(self.pairs), materialize(self.scale))
+
+    def iter_weight_chunks(self) -> Iterator[tuple[slice, Tensor]]:
+        """Yield `weight` in chunks of rows, each with its range."""
+        scale_OG = materialize(self.scale)
+        for rows, pairs_OP in iter_matmul_chunks(self.pairs):
+            yield rows, self._dequantize(pairs_OP, scale_OG[rows])
+
+    def _dequantize(self, pairs_OP: Tensor, scale_OG: Tensor) -> Tensor:
+        codes_OI = unpack_int4(pairs_OP, self.in_features)
+        return QuantizedTensor(codes_OI, scale_OG, self.group).dequantize()
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the outputs (..., O) for inputs (..., I), in the input dtype."""

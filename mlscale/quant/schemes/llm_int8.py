@@ -17,6 +17,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from mlscale.core.streaming.files import iter_matmul_chunks
+from mlscale.core.streaming.tensor import LazyTensor
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
 OUTLIER_THRESHOLD = 6.0
@@ -71,8 +73,15 @@ def find_outlier_features(x_TI: Tensor, threshold: float = OUTLIER_THRESHOLD) ->
 
 def add_outlier_matmul_(y_TO: Tensor, x_TI: Tensor, w_OI: Tensor, outliers_K: Tensor) -> Tensor:
     """Add the float16 matmul of the outlier features to the output (T, O), in place."""
-    x_TK = x_TI[:, outliers_K]
-    w_OK = w_OI[:, outliers_K]
+    if isinstance(w_OI, LazyTensor):
+        w_OK = torch.cat([chunk_OI[:, outliers_K] for _, chunk_OI in iter_matmul_chunks(w_OI)])
+    else:
+        w_OK = w_OI[:, outliers_K]
+    return add_float16_matmul_(y_TO, x_TI[:, outliers_K], w_OK)
+
+
+def add_float16_matmul_(y_TO: Tensor, x_TK: Tensor, w_OK: Tensor) -> Tensor:
+    """Add the product of inputs and weights, both rounded to float16, to the output in place."""
     return y_TO.addmm_(round_to_float16(x_TK), round_to_float16(w_OK).T)
 
 

@@ -17,6 +17,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from mlscale.core.streaming.chunked import split_rows
+from mlscale.core.streaming.files import iter_chunks
+from mlscale.core.streaming.tensor import LazyTensor
 
 SMALL_TENSOR_NUMEL = 1 << 14
 """Up to this size, the overhead per operation matters more than the number of memory passes."""
@@ -80,17 +82,35 @@ def get_qmax(bits: int) -> int:
     return int(2 ** (bits - 1) - 1)
 
 
-def quantize_rows(x_RC: Tensor, bits: int = 8) -> QuantizedTensor:
+def quantize_rows(x_RC: Tensor, bits: int = 8, factor_C: Tensor | None = None) -> QuantizedTensor:
     """Quantize a matrix (R, C) with one scale per row: per token, or per output channel.
+
+    The matrix may be lazy. `factor_C` multiplies its columns first, without a full-size copy.
 
     Source: Dettmers et al. 2022 (vector-wise quantization); Ahmadian et al. 2023, equation 1.
     """
-    if len(chunks := _split_if_large(x_RC)) > 1:
-        parts = [quantize_rows(chunk_RC, bits) for chunk_RC in chunks]
-        codes_RC = torch.cat([part.codes for part in parts])
-        return QuantizedTensor(codes_RC, torch.cat([part.scale for part in parts]), x_RC.shape[1])
+    if isinstance(x_RC, LazyTensor) or _is_large(x_RC):
+        return _quantize_rows_in_chunks(x_RC, bits, factor_C)
+    x_RC = x_RC if factor_C is None else x_RC * factor_C
     scale_R1 = compute_row_scales(x_RC, bits)
     return QuantizedTensor(_round_to_codes(x_RC, scale_R1, bits), scale_R1, x_RC.shape[1])
+
+
+def _quantize_rows_in_chunks(x_RC: Tensor, bits: int, factor_C: Tensor | None) -> QuantizedTensor:
+    codes_RC = torch.empty(x_RC.shape, dtype=torch.int8, device=x_RC.device)
+    scales: list[Tensor] = []
+    start = 0
+    for rows_RC in iter_chunks(x_RC):
+        chunk_RC = rows_RC if factor_C is None else rows_RC * factor_C
+        scale_R1 = compute_row_scales(chunk_RC, bits)
+        if x_RC.is_cpu and chunk_RC.dtype == torch.float32 and bool(scale_R1.isfinite().all()):
+            rounded_RC = (chunk_RC / scale_R1).round_()  # no value can be out of range
+        else:
+            rounded_RC = _round_to_codes(chunk_RC, scale_R1, bits)
+        codes_RC[start : start + len(chunk_RC)] = rounded_RC
+        start += len(chunk_RC)
+        scales.append(scale_R1)
+    return QuantizedTensor(codes_RC, torch.cat(scales), x_RC.shape[1])
 
 
 def quantize_groups(w_OI: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
@@ -109,7 +129,7 @@ def quantize_groups(w_OI: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
 
 def fake_quantize_rows(x_RC: Tensor, bits: int = 8) -> Tensor:
     """Quantize and dequantize a matrix (R, C) with per-row scales, staying in floating point."""
-    if len(chunks := _split_if_large(x_RC)) > 1:
+    if _is_large(x_RC) and len(chunks := split_rows(x_RC)) > 1:
         rounded_RC = torch.empty_like(x_RC)
         for chunk_RC, out_RC in zip(chunks, split_rows(rounded_RC), strict=True):
             out_RC.copy_(fake_quantize_rows(chunk_RC, bits))
@@ -133,9 +153,9 @@ def compute_row_scales(x: Tensor, bits: int = 8) -> Tensor:
     return absmax(x, dim=-1, keepdim=True).div_(get_qmax(bits)).clamp_min_(MIN_QUANTIZATION_SCALE)
 
 
-def _split_if_large(x_RC: Tensor) -> tuple[Tensor, ...]:
+def _is_large(x_RC: Tensor) -> bool:
     is_large = x_RC.numel() > LARGE_TENSOR_NUMEL and x_RC.is_cpu and x_RC.is_contiguous()
-    return split_rows(x_RC) if is_large and not x_RC.requires_grad else (x_RC,)
+    return is_large and not x_RC.requires_grad
 
 
 def _round_to_codes(x: Tensor, scale: Tensor, bits: int) -> Tensor:

@@ -138,6 +138,9 @@ def test_verify_export_detects_corrupted_export(
     settings, fault, cause = FAULTS[case]
     if settings["format"] == COMPRESSED["format"]:
         pytest.importorskip("compressed_tensors")
+    # As in a large model, weights are compared in chunks, and outputs on a sample of the tokens.
+    monkeypatch.setattr("mlscale.core.streaming.chunked.SMALL_MATMUL_CHUNK_NUMEL", 400)
+    monkeypatch.setattr("mlscale.quant.quantize.verify_layers.MAX_COMPARED_TOKENS", 8)
     inject_after_saving(monkeypatch, fault)
     with pytest.raises(WorkFailed, match=cause) as caught:
         run_quantize(**settings)

@@ -28,6 +28,7 @@ from mlscale.quant.quantize.config import QuantizeConfig
 
 pytestmark = pytest.mark.slow
 
+COMMANDS = (probe, quantize)
 SIZES = {
     "vocab_size": 40,
     "hidden_size": 32,
@@ -143,6 +144,29 @@ def test_streamed_export_is_identical_to_export_from_memory(name, options, tmp_p
     assert streamed.metrics["kl"].value == pytest.approx(loaded.metrics["kl"].value, rel=1e-4)
     assert streamed.tables["verification"]["loaders"][-1]["status"] == "passed"
     assert not (tmp_path / "streamed" / blocks.BLOCKS_DIR).exists()
+
+
+@pytest.mark.parametrize("name", ["llama", "gpt2"])
+def test_small_chunks_change_only_the_rounding_of_metrics(name, tmp_path, monkeypatch):
+    torch.manual_seed(0)
+    model = MODELS[name]()
+    for key, gain in model.named_parameters():
+        if gain.dim() == 1 and key.endswith("weight"):
+            gain.data[3] = 8  # an outlier feature
+    model.save_pretrained("model")
+    loaded = [run_command(module, f"loaded{i}", tmp_path)[0] for i, module in enumerate(COMMANDS)]
+    monkeypatch.setattr("mlscale.core.streaming.chunked.SMALL_MATMUL_CHUNK_NUMEL", 400)
+    streamed = [
+        run_command(module, f"streamed{i}", tmp_path, streaming="always")[0]
+        for i, module in enumerate(COMMANDS)
+    ]
+    assert read_export(tmp_path / "streamed1") == read_export(tmp_path / "loaded1")
+    for actual, expected in zip(streamed, loaded, strict=True):
+        kl = expected.metrics["kl"].value
+        assert actual.metrics["kl"].value == pytest.approx(kl, rel=0.05, abs=1e-7)
+    expected = {row["name"]: row["sqnr_db"] for row in loaded[0].tables["layers"]}
+    for row in streamed[0].tables["layers"]:
+        assert row["sqnr_db"] == pytest.approx(expected[row["name"]], abs=0.05)
 
 
 @pytest.fixture

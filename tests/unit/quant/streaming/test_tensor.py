@@ -110,6 +110,7 @@ def test_backward_pass_rereads_weight_instead_of_saving_it(store, read_sizes):
 def test_large_weights_are_read_in_chunks(store, read_sizes, monkeypatch):
     monkeypatch.setattr(lazy, "MAX_UNCHUNKED_NUMEL", 10)
     monkeypatch.setattr(chunked, "MATMUL_CHUNK_NUMEL", 12)
+    monkeypatch.setattr(chunked, "SMALL_MATMUL_CHUNK_NUMEL", 12)
     w_OI, bias_O, ids = torch.randn(11, 4), torch.randn(11), torch.tensor([[10, 0], [3, 10]])
     results = []
     for weight in (w_OI, store(w_OI)):
@@ -120,6 +121,27 @@ def test_large_weights_are_read_in_chunks(store, read_sizes, monkeypatch):
     assert torch.equal(store(w_OI), w_OI)
     assert not torch.equal(store(w_OI), w_OI.index_fill(0, torch.tensor([10]), 0))
     assert max(read_sizes) == 48
+
+
+@pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
+def test_small_chunks_are_used_only_where_allowed(store, read_sizes, monkeypatch, mode):
+    monkeypatch.setattr(chunked, "SMALL_MATMUL_CHUNK_NUMEL", 12)
+    w_OI, bias_O, x_BTI = torch.randn(11, 4), torch.randn(11), torch.randn(2, 3, 4)
+    with mode():
+        F.linear(x_BTI, store(w_OI), bias_O)
+        assert read_sizes == [176]
+        with chunked.allow_small_chunks():
+            actual = F.linear(x_BTI, store(w_OI), bias_O), x_BTI @ store(w_OI.T.contiguous())
+    torch.testing.assert_close(actual, (F.linear(x_BTI, w_OI, bias_O), x_BTI @ w_OI.T))
+    assert (sum(read_sizes[1:]), max(read_sizes[1:])) == (2 * 176, 48)
+
+
+def test_rows_of_a_dequantized_weight_read_only_their_codes(store, read_sizes):
+    codes_OI, scale_O1 = torch.arange(48, dtype=torch.int8).view(8, 6), torch.rand(8, 1)
+    with defer_operations():
+        w_OI = store(codes_OI).float() * scale_O1 - torch.arange(6.0)
+    assert torch.equal(materialize(w_OI[3:5]), (codes_OI * scale_O1 - torch.arange(6.0))[3:5])
+    assert sum(read_sizes) == 12
 
 
 def test_write_safetensors_round_trips_through_the_library(store, tmp_path):
