@@ -197,7 +197,7 @@ def test_bench_report_contains_findings_figures_and_topology_plots(tmp_path: Pat
     result = run_bench(SMALL_CONFIG, run)  # all runs are already logged
     html = (tmp_path / "run" / "report.html").read_text(encoding="utf-8")
     assert "rank correlation 1.00 (no " in html  # a few identical values
-    assert html.count("<img") == 5
+    assert html.count("<img") == 6
     assert {"accuracy_gini.svg", "disagreement.png", "graphs.svg"} <= {
         path.name for path in (tmp_path / "run" / "figures").iterdir()
     }
