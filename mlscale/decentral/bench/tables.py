@@ -96,7 +96,7 @@ def build_quality_table(rows: Sequence[BenchCellRow], quality: QualityMetric) ->
 
 
 def build_loss_table(rows: Sequence[BenchCellRow]) -> SortableTable:
-    """Build the table of the test loss by which language models are compared; else it is empty."""
+    """Build the test loss table of a language model benchmark. It is empty for other tasks."""
     value, difference, _ = QUALITY_COLUMNS["test_loss"]
     is_added = choose_ranking_metric(rows) is not choose_quality_metric(rows)
     return build_table(

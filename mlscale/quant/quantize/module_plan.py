@@ -129,7 +129,7 @@ class ModulePlan:
         return [*(linear.name for linear in self.replaceable), *names]
 
     def select(self, kept: Collection[str]) -> tuple[list[LinearRef], list[WeightOnlyParameter]]:
-        """Return what is quantized if some layers stay in 16 bits."""
+        """Return the layers and parameters to quantize, excluding those named in `kept`."""
         return (
             [linear for linear in self.replaceable if linear.name not in kept],
             [weight for weight in self.weight_only if set(weight.layers).isdisjoint(kept)],

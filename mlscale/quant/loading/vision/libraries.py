@@ -30,7 +30,7 @@ class MissingLibraryError(UserError):
 
 @dataclass(frozen=True, slots=True)
 class VisionArchitecture:
-    """What is needed to build a module. An export stores it.
+    """The specification of a torchvision or timm model, as stored in an export.
 
     Args:
         name: "torchvision/NAME" or "timm/NAME". A timm name may end in the tag of its weights.
