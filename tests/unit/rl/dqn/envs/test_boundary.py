@@ -52,6 +52,7 @@ def test_inspect_environment_reads_created_environment(
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:`NBitBase` is deprecated")  # raised by importing minigrid
 def test_inspect_environment_imports_minigrid_and_drops_mission() -> None:
     if not gym_envs.importlib.util.find_spec("minigrid"):
         pytest.skip("minigrid is not installed")
