@@ -235,6 +235,8 @@ CASES = [
         ["| per token | ~ | ~ |", "| probe score | ~ | ~ |", "predicted errors: #"],
     ),
     Case("quant_reactions.py", ["120 reactions of up to # tokens"]),
+    Case("quant_speed.py baseline", ["baseline: ~ CPU s", "0.0001: none", "is identical: True"]),
+    Case("quant_speed.py peer", ["fp8, mlscale: ~ CPU s", "llm-compressor is omitted"]),
     Case(
         "quant_streaming.py large",
         ["(as planted)", "quantize: # s, # CPU s, # GB, verified with ['"],

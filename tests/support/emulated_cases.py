@@ -213,6 +213,7 @@ LANGUAGE_CASES = (
     Case(
         "quant-smoothquant", f"{QUANTIZE} --scheme smoothquant", interrupt=None, nightly_on=("mps",)
     ),
+    Case("quant-fp8", f"{QUANTIZE} --scheme fp8", interrupt=None, nightly_on=ALL_DEVICES),
     Case(
         "quant-gguf",
         "quant quantize --ckpt llama --text ids.npy --num-sequences 4 --seq-len 16 --format gguf"

@@ -10,16 +10,17 @@ Shape letters: T tokens; I input and O output features; V vocabulary.
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from mlscale.core.streaming.product_cache import multiply_cached
 from mlscale.core.streaming.read_cache import is_caching_reads
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Hashable, Iterator, Sequence
 
 MAX_UNCHUNKED_NUMEL = 1 << 26
 """Weights up to this size (268 MB in float32) may be read whole."""
@@ -31,6 +32,15 @@ CPU_CHUNK_NUMEL = 1 << 18
 GPU_CHUNK_NUMEL = 1 << 25
 
 _are_small_chunks_allowed = [False]
+
+
+@runtime_checkable
+class _StoredTensor(Protocol):
+    """The methods of `LazyTensor` that its operators need."""
+
+    def identify_values(self) -> Hashable: ...
+
+    def iter_rows(self, ranges: Sequence[slice]) -> Iterator[Tensor]: ...
 
 
 @contextlib.contextmanager
@@ -57,26 +67,48 @@ def split_rows(tensor: Tensor, max_numel: int | None = None) -> tuple[Tensor, ..
     return torch.split(tensor, max(1, max_numel * len(tensor) // tensor.numel()))
 
 
-def list_row_ranges(matrix: Tensor) -> list[slice]:
+def list_row_ranges(matrix: Tensor, max_numel: int | None = None) -> list[slice]:
     """Return ranges of about equally many rows, each of which is a chunk for a matmul."""
-    max_numel = SMALL_MATMUL_CHUNK_NUMEL if matrix.is_cpu else GPU_CHUNK_NUMEL
+    max_numel = max_numel or (SMALL_MATMUL_CHUNK_NUMEL if matrix.is_cpu else GPU_CHUNK_NUMEL)
     num_rows = len(matrix)
     count = max(1, min(num_rows, -(-matrix.numel() // max_numel)))
     return [slice(num_rows * k // count, num_rows * (k + 1) // count) for k in range(count)]
 
 
+def iter_row_chunks(
+    matrix: Tensor, ranges: Sequence[slice] | None = None
+) -> Iterator[tuple[slice, Tensor]]:
+    """Yield ranges of rows, by default `list_row_ranges`, with values that the next overwrites."""
+    ranges = ranges or list_row_ranges(matrix)
+    if isinstance(matrix, _StoredTensor):
+        return zip(ranges, matrix.iter_rows(ranges), strict=True)
+    return ((rows, matrix[rows]) for rows in ranges)
+
+
 def are_values_equal(first: Tensor, second: Tensor) -> bool:
-    """Like `torch.equal`, which takes four times as long as NumPy for float32 on a CPU."""
-    if all(type(x) is Tensor and x.is_cpu and x.dtype == torch.float32 for x in (first, second)):
+    """Like `torch.equal`, which takes at least four times as long as NumPy on a CPU."""
+    dtypes = (torch.float32, torch.int8, torch.uint8)
+    if all(type(x) is Tensor and x.is_cpu and x.dtype in dtypes for x in (first, second)):
         return np.array_equal(first.detach().numpy(), second.detach().numpy())
     return torch.equal(first, second)
+
+
+def are_equal_in_chunks(first: Tensor, second: Tensor) -> bool:
+    """Like `torch.equal`, for tensors that may be lazy."""
+    if first.shape != second.shape:
+        return False
+    if not first.dim():
+        return are_values_equal(first.clone(), second.clone())
+    pairs = zip(iter_row_chunks(first), iter_row_chunks(second), strict=True)
+    return all(are_values_equal(left, right) for (_, left), (_, right) in pairs)
 
 
 def _multiply(x_TI: Tensor, w_IO: Tensor) -> Tensor:
     """Multiply by a weight, in chunks along the dimension that is outermost in its file."""
     x_TI = x_TI if type(x_TI) is Tensor else x_TI.clone()
-    if prefers_chunks(w_IO):
-        return _multiply_in_small_chunks(x_TI, w_IO)
+    if prefers_chunks(w_IO) and isinstance(w_IO, _StoredTensor):
+        key = w_IO.identify_values()
+        return multiply_cached(key, x_TI, lambda x_TI: _multiply_in_small_chunks(x_TI, w_IO))
     if w_IO.stride(0) < w_IO.stride(1):
         y_TO = x_TI.new_empty(len(x_TI), w_IO.shape[1])
         chunks = split_rows(w_IO.T, MATMUL_CHUNK_NUMEL if x_TI.is_cpu else None)
@@ -93,15 +125,15 @@ def _multiply(x_TI: Tensor, w_IO: Tensor) -> Tensor:
 def _multiply_in_small_chunks(x_TI: Tensor, w_IO: Tensor) -> Tensor:
     if w_IO.stride(0) >= w_IO.stride(1):
         y_TO = x_TI.new_zeros(len(x_TI), w_IO.shape[1])
-        for rows in list_row_ranges(w_IO):
-            y_TO.addmm_(x_TI[:, rows], w_IO[rows].clone())
+        for rows, chunk_IO in iter_row_chunks(w_IO):
+            y_TO.addmm_(x_TI[:, rows], chunk_IO)
         return y_TO
     # With the weight first, MKL is up to twice as fast for few tokens.
     x_IT = x_TI.T.contiguous()
     w_OI = w_IO.T
     y_OT = x_TI.new_empty(len(w_OI), len(x_TI))
-    for rows in list_row_ranges(w_OI):
-        torch.mm(w_OI[rows].clone(), x_IT, out=y_OT[rows])
+    for rows, chunk_OI in iter_row_chunks(w_OI):
+        torch.mm(chunk_OI, x_IT, out=y_OT[rows])
     return y_OT.T.contiguous()
 
 
@@ -121,19 +153,11 @@ def _look_up(table_VI: Tensor, ids: Tensor, *_: Any) -> Tensor:
     return torch.stack([table_VI[token].clone() for token in unique_ids.tolist()])[index]
 
 
-def _are_equal(first: Tensor, second: Tensor) -> bool:
-    numel = SMALL_MATMUL_CHUNK_NUMEL if first.is_cpu else MATMUL_CHUNK_NUMEL
-    return first.shape == second.shape and all(
-        are_values_equal(*(chunk.clone() for chunk in pair))
-        for pair in zip(split_rows(first, numel), split_rows(second, numel), strict=True)
-    )
-
-
 CHUNKED_OPERATORS: dict[Any, Callable[..., Any]] = {
     torch.ops.aten.mm.default: _multiply,
     torch.ops.aten.addmm.default: _multiply_add,
     torch.ops.aten.embedding.default: _look_up,
-    torch.ops.aten.equal.default: _are_equal,
+    torch.ops.aten.equal.default: are_equal_in_chunks,
 }
 MATMUL_OPERATORS = (
     torch.ops.aten.linear.default,

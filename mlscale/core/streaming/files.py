@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.streaming.chunked import list_row_ranges, prefers_chunks, split_rows
+from mlscale.core.streaming.chunked import iter_row_chunks, prefers_chunks, split_rows
 from mlscale.core.streaming.sources import FileSource, compute_span
 from mlscale.core.streaming.tensor import LazyStorage, LazyTensor, materialize, to_lazy
 from mlscale.core.system.files import replace_atomically, translate_write_errors
@@ -138,20 +138,25 @@ def write_safetensors(
 
 
 def iter_chunks(tensor: Tensor) -> Iterator[Tensor]:
-    """Yield a tensor's rows as ordinary tensors, in chunks that take little memory."""
+    """Yield a tensor's rows as ordinary tensors, in small chunks. Each is valid until the next."""
     tensor = _make_sliceable(tensor)
     if not isinstance(tensor, LazyTensor):
         yield from split_rows(tensor)
         return
-    for chunk in split_rows(tensor, READ_CHUNK_NUMEL if tensor.is_cpu else GPU_READ_CHUNK_NUMEL):
-        yield from split_rows(materialize(chunk))
+    if not tensor.dim() or not tensor.numel():
+        yield materialize(tensor)
+        return
+    max_numel = READ_CHUNK_NUMEL if tensor.is_cpu else GPU_READ_CHUNK_NUMEL
+    num_rows = len(tensor)
+    step = max(1, max_numel * num_rows // tensor.numel())
+    ranges = [slice(start, min(start + step, num_rows)) for start in range(0, num_rows, step)]
+    for chunk in tensor.iter_rows(ranges):
+        yield from split_rows(chunk)
 
 
 def iter_matmul_chunks(matrix: Tensor) -> Iterator[tuple[slice, Tensor]]:
-    """Yield the row ranges of `list_row_ranges`, each with its values as an ordinary tensor."""
-    matrix = _make_sliceable(matrix)
-    for rows in list_row_ranges(matrix):
-        yield rows, materialize(matrix[rows])
+    """Like `iter_row_chunks`, but also efficient for a computed or transposed lazy matrix."""
+    return iter_row_chunks(_make_sliceable(matrix))
 
 
 def _make_sliceable(tensor: Tensor) -> Tensor:
@@ -170,7 +175,7 @@ def load_unless_chunked(matrix: Tensor) -> Tensor:
 
 
 def iter_tensor_bytes(tensor: Tensor) -> Iterator[memoryview]:
-    """Yield the bytes of a tensor in row-major order, in chunks."""
+    """Yield the bytes of a tensor in row-major order, in chunks. Each is valid until the next."""
     for chunk in iter_chunks(tensor):
         if chunk.numel():
             flat = chunk.cpu().contiguous().view(-1)

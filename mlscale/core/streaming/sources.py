@@ -127,6 +127,27 @@ class ConvertedSource:
         return values
 
 
+def iter_ranges(source: TensorSource, ranges: Sequence[range]) -> Iterator[Tensor]:
+    """Yield the values in each range on the CPU. Each tensor may overwrite the previous one.
+
+    Reused buffers stay in the CPU cache, and cause no page faults with any allocator.
+    """
+    if not isinstance(source, FileSource | ConvertedSource):
+        for indices in ranges:
+            yield source.read(indices.start, indices.stop, torch.device("cpu"))
+        return
+    buffer = torch.empty(max(map(len, ranges)), dtype=source.dtype, device="cpu")
+    if isinstance(source, ConvertedSource):
+        for stored in iter_ranges(source.source, ranges):
+            yield buffer[: len(stored)].copy_(stored)
+        return
+    data = buffer.view(torch.uint8).numpy().data
+    size = source.dtype.itemsize
+    for indices in ranges:
+        source.file.read_into(data[: len(indices) * size], source.offset + indices.start * size)
+        yield buffer[: len(indices)]
+
+
 class ConcatenatedSource:
     """Ranges of other sources of one dtype, end to end, e.g. the experts of a fused weight."""
 

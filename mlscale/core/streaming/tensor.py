@@ -28,7 +28,7 @@ from mlscale.core.streaming.chunked import (
     MAX_UNCHUNKED_NUMEL,
     prefers_chunks,
 )
-from mlscale.core.streaming.read_cache import read_cached
+from mlscale.core.streaming.read_cache import is_caching_reads, read_cached
 from mlscale.core.streaming.sources import (
     ComputedSource,
     ConcatenatedSource,
@@ -37,11 +37,12 @@ from mlscale.core.streaming.sources import (
     RowwiseSource,
     TensorSource,
     compute_span,
+    iter_ranges,
 )
 from mlscale.core.trees import iter_leaves, map_instances
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Hashable, Iterator, Sequence
 
     from torch import nn
 
@@ -158,6 +159,25 @@ class LazyTensor(Tensor):
     def tolist(self) -> Any:
         """Read the values into a nested list."""
         return materialize(self).tolist()
+
+    def identify_values(self) -> Hashable:
+        """Return a key that is equal for two tensors only if their values are."""
+        return _take_snapshot(self)
+
+    def iter_rows(self, ranges: Sequence[slice]) -> Iterator[Tensor]:
+        """Yield each range of rows as an ordinary tensor, which the next one may overwrite."""
+        if not (self.is_cpu and self.is_contiguous() and self.numel()) or is_caching_reads():
+            yield from (materialize(self[rows]) for rows in ranges)
+            return
+        enforce_memory_limit()
+        view = _take_snapshot(self)
+        width = math.prod(view.shape[1:])
+        value_ranges = [
+            range(view.offset + rows.start * width, view.offset + rows.stop * width)
+            for rows in ranges
+        ]
+        for values in iter_ranges(view.source, value_ranges):
+            yield values.view(-1, *view.shape[1:])
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set an attribute. Assigning to `data`, as `Module.to` does, also replaces the values."""

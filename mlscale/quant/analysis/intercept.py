@@ -45,6 +45,7 @@ class MatmulCall:
             expects.
         conv_input: (B, channels, *spatial) input of a convolution. With a stride, the patches may
             omit some of its values.
+        is_plain_product: Whether `exact` is known to return `x @ weight.T`, without a bias.
     """
 
     linear: LinearRef
@@ -52,6 +53,7 @@ class MatmulCall:
     exact: Callable[[], Tensor]
     shaped: Callable[[Tensor], Tensor]
     conv_input: Tensor | None = None
+    is_plain_product: bool = False
 
     @property
     def rows(self) -> Tensor:
@@ -171,6 +173,7 @@ class _InterceptionMode(TorchFunctionMode):
                 input,
                 lambda: func(input, weight, bias),
                 lambda y_RO: _with_bias(y_RO, bias).view(*input.shape[:-1], -1),
+                is_plain_product=bias is None,
             )
         )
 

@@ -25,7 +25,6 @@ from mlscale.quant.analysis.weight_cache import Int8WeightCache, SimulatedInt8We
 from mlscale.quant.linears import LinearRef
 from mlscale.quant.metrics.outputs import power_ratio_db
 from mlscale.quant.schemes.llm_int8 import (
-    add_float16_matmul_,
     add_outlier_matmul_,
     find_outlier_features,
 )
@@ -76,19 +75,25 @@ class SampledCall:
         x_SI: (S, I) sampled input rows.
         weight_S: (S,) number of rows that each sampled row represents.
         maxima_I: (I,) feature maxima of all rows.
+        y_SO: (S, O) unquantized product of the sampled rows, if the model's output provides it.
     """
 
     linear: LinearRef
     x_SI: Tensor
     weight_S: Tensor
     maxima_I: Tensor
+    y_SO: Tensor | None
 
 
-def sample_call(product: MatmulCall, seed: int) -> SampledCall:
-    """Sample the input rows of a call."""
+def sample_call(product: MatmulCall, y: Tensor, seed: int) -> SampledCall:
+    """Sample the rows of a call, given its unquantized output."""
     x_RI = product.rows
     sample = sample_rows_stratified(x_RI, MAX_OUTPUT_SAMPLE_ROWS, seed)
-    return SampledCall(product.linear, x_RI[sample.index_S], sample.weight_S, absmax(x_RI, dim=0))
+    y_SO = None
+    if product.is_plain_product and y.dtype == torch.float32:
+        y_SO = y.reshape(len(x_RI), -1)[sample.index_S]
+    x_SI = x_RI[sample.index_S]
+    return SampledCall(product.linear, x_SI, sample.weight_S, absmax(x_RI, dim=0), y_SO)
 
 
 class ReferenceCache:
@@ -116,12 +121,14 @@ class ReferenceCache:
         return self._free_bytes > 0
 
     def __call__(self, product: MatmulCall) -> Tensor:
-        """Sample the layer's inputs, and call the handler."""
+        """Call the handler, and sample the layer's rows."""
+        y = self._handler(product)
         if self.is_complete and len(product.rows):
-            self.calls.append(sample_call(product, self._num_calls[product.linear.name]))
+            call = sample_call(product, y, self._num_calls[product.linear.name])
+            self.calls.append(call)
             self._num_calls[product.linear.name] += 1
-            self._reserve(self.calls[-1].x_SI.nbytes)
-        return self._handler(product)
+            self._reserve(call.x_SI.nbytes + (0 if call.y_SO is None else call.y_SO.nbytes))
+        return y
 
     def add_output(self, output: ForwardOutput, *, is_reusable: bool) -> None:
         """Keep the output of a batch. If it is not reusable, discard everything."""
@@ -163,9 +170,10 @@ class OutputSqnrPass:
 
     def __call__(self, product: MatmulCall) -> Tensor:
         """Measure each scheme's error on sampled rows and return the unquantized output."""
+        y = product.exact()
         if len(product.rows):  # an expert may receive no tokens
-            self.add(sample_call(product, self.by_name[product.linear.name].num_calls))
-        return product.exact()
+            self.add(sample_call(product, y, self.by_name[product.linear.name].num_calls))
+        return y
 
     def add(self, call: SampledCall) -> None:
         """Measure each scheme's error on the sampled rows of one call."""
@@ -176,7 +184,7 @@ class OutputSqnrPass:
         w_OI = load_unless_chunked(call.linear.weight).float()
         stats.num_calls += 1
         stats.num_sampled += len(x_SI)
-        y_SO = x_SI @ w_OI.T
+        y_SO = x_SI @ w_OI.T if call.y_SO is None else call.y_SO
         stats.signal += _weighted_sum_of_squares(y_SO, weight_S)
         for scheme, quantized_SO in iter_quantized_outputs(
             x_SI,
@@ -257,8 +265,7 @@ def iter_quantized_outputs(
             if inliers_SO is None:
                 inliers_SO = weight.matmul(x_SI.index_fill(1, outliers_K, 0.0))
             if name == BITSANDBYTES_SCHEME:
-                w_OK = weight.dequantize_columns(outliers_K)
-                yield name, add_float16_matmul_(inliers_SO.clone(), x_SI[:, outliers_K], w_OK)
+                yield name, weight.add_outlier_matmul_(inliers_SO.clone(), x_SI, outliers_K)
             else:
                 yield name, add_outlier_matmul_(inliers_SO.clone(), x_SI, w_OI, outliers_K)
         elif name == "smoothquant":
@@ -297,7 +304,7 @@ class QuantizingHandler:
         name = product.linear.name
         if name in self._kept or not len(product.rows):  # an expert may receive no tokens
             return product.exact()
-        w_OI = load_unless_chunked(product.linear.weight).float()
+        w_OI = product.linear.weight.float()  # it is not read if its codes are cached
         return product.shaped(self._quantized_matmul(name, product.rows, w_OI))
 
     def _quantized_matmul(self, name: str, x_TI: Tensor, w_OI: Tensor) -> Tensor:
@@ -307,10 +314,11 @@ class QuantizingHandler:
             scale_I = self._scales[name]
             return self._weights.quantize(name, w_OI, scale_I).matmul(x_TI / scale_I)
         if self._scheme == "llm-int8":
-            weight = self._weights.quantize(name, w_OI)
             outliers_K = find_outlier_features(x_TI)
             if not len(outliers_K):
-                return weight.matmul(x_TI)
+                return self._weights.quantize(name, w_OI).matmul(x_TI)
+            w_OI = load_unless_chunked(w_OI)
+            weight = self._weights.quantize(name, w_OI)
             y_TO = weight.matmul(x_TI.index_fill(1, outliers_K, 0.0))
             return add_outlier_matmul_(y_TO, x_TI, w_OI, outliers_K)
         layer = SCHEMES[self._scheme].prepare(materialize(w_OI), self._inputs[name].maxima_I)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -96,11 +96,6 @@ class CalibrationStats:
     cache: ReferenceCache | None = None
     weights: Int8WeightCache = field(default_factory=Int8WeightCache)
 
-    def release_caches(self) -> CalibrationStats:
-        """Clear the kept weights, and return the statistics without the kept outputs."""
-        self.weights.clear()
-        return replace(self, cache=None)
-
 
 class Prober:
     """Runs a model on calibration data and measures the quantization error of its layers.
@@ -163,12 +158,13 @@ class Prober:
         def run_trace() -> None:
             self.kind = self.exact_forward(trace_inputs).kind
 
-        self.wiring = trace_connectivity(model, self.coverage.linears, run_trace)
         self.lazy_logits_forward = self.forward
-        self.has_compact_outputs = self.kind != "words"
         self._gradient_forward = self.exact_forward
-        if self.kind == "words":
-            self._enable_lazy_logits(trace_inputs)
+        with self.memory.cache_products():
+            self.wiring = trace_connectivity(model, self.coverage.linears, run_trace)
+            self.has_compact_outputs = self.kind != "words"
+            if self.kind == "words":
+                self._enable_lazy_logits(trace_inputs)
 
     def _enable_lazy_logits(self, inputs: ModelInputs) -> None:
         lm_head = find_lm_head(self.model, self.exact_forward, inputs)
@@ -191,9 +187,10 @@ class Prober:
         tables = (module for module in self.model.modules() if isinstance(module, nn.Embedding))
         embedding = next(filter(has_lazy_tensors, tables), None)
         inputs = to_truncated_batch(self.examples.inputs[0], TRACE_SEQ_LEN)
-        return find_replayable_stacks(
-            stacks, lambda: self.lazy_logits_forward(inputs).values, embedding
-        )
+        with self.memory.cache_products():
+            return find_replayable_stacks(
+                stacks, lambda: self.lazy_logits_forward(inputs).values, embedding
+            )
 
     def iter_outputs(
         self,
@@ -234,12 +231,13 @@ class Prober:
         """Return the number of batches in one pass over the calibration data."""
         return sum(1 for _ in self.examples.batches(self._batch_tokens))
 
-    def calibrate(self, *, cache_bytes: int = 0) -> CalibrationStats:
+    def calibrate(self, *, cache_bytes: int = 0, weight_bytes: int = 0) -> CalibrationStats:
         """Run the first pass and return the input statistics of every layer.
 
         Args:
-            cache_bytes: Memory for the unquantized model's outputs, and as much again for int8
-                weights, which `measure` would otherwise compute again.
+            cache_bytes: Memory for the unquantized model's outputs, which `measure` would
+                otherwise compute again.
+            weight_bytes: Memory for the int8 weights that later passes share.
 
         Raises:
             WorkFailed: The unquantized model produces non-finite activations.
@@ -262,7 +260,7 @@ class Prober:
         _check_finite(inputs, self._dtype)
         scales = compute_smoothing_scales(self.linears, self.wiring, inputs.by_name)
         reference = cache if cache.is_complete else None
-        return CalibrationStats(inputs, residual, scales, reference, Int8WeightCache(cache_bytes))
+        return CalibrationStats(inputs, residual, scales, reference, Int8WeightCache(weight_bytes))
 
     def measure(
         self, calibration: CalibrationStats, *, schemes: Sequence[str], end_to_end: Sequence[str]
@@ -363,6 +361,7 @@ class Prober:
         *,
         seed: int,
         batch_bytes: int,
+        weights: Int8WeightCache | None = None,
     ) -> SensitivityEstimator:
         """Run the backward passes that predict the sensitivities.
 
@@ -371,6 +370,7 @@ class Prober:
             outliers: See `SensitivityEstimator`.
             seed: Seed of the random projections.
             batch_bytes: Memory for batching the sequences. With 0, they run one at a time.
+            weights: Int8 weights to share with other passes.
         """
         if not batch_bytes:
             return_freed_memory()
@@ -380,6 +380,7 @@ class Prober:
             self._gradient_forward,
             scheme=scheme,
             outliers=outliers,
+            weights=weights,
             seed=seed,
             scratch_dir=self.memory.scratch_dir,
         )

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -35,11 +35,10 @@ from mlscale.core.streaming.files import ScratchFile, load_unless_chunked
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.quant.analysis.forward import LazyLogitsOutput
 from mlscale.quant.analysis.intercept import intercept_matmuls
-from mlscale.quant.analysis.weight_cache import SimulatedInt8Weight
+from mlscale.quant.analysis.weight_cache import Int8WeightCache
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
 from mlscale.quant.export_schemes import W8A8
 from mlscale.quant.metrics.tiled_logits import compute_head_logits, compute_hidden_gradient
-from mlscale.quant.schemes.llm_int8 import add_float16_matmul_
 from mlscale.quant.schemes.registry import SCHEMES
 
 if TYPE_CHECKING:
@@ -208,6 +207,7 @@ class SensitivityEstimator(GradientPass):
         scheme: Quantization scheme to evaluate; it must not need calibration.
         outliers: Indices (K,) of each layer's outlier features. If given, the same pass also
             evaluates bitsandbytes, which is w8a8 without rounding the inputs of these features.
+        weights: Int8 weights to share with other passes. Default: keep none.
         seed: Seed of the random projections.
         scratch_dir: Where a streamed model's activations are stored for the backward pass.
     """
@@ -220,12 +220,14 @@ class SensitivityEstimator(GradientPass):
         *,
         scheme: str = "w8a8",
         outliers: Mapping[str, Tensor] | None = None,
+        weights: Int8WeightCache | None = None,
         seed: int = 0,
         scratch_dir: Path | None = None,
     ) -> None:
         super().__init__(model, linears, forward, seed=seed, scratch_dir=scratch_dir)
         self._scheme = SCHEMES[scheme]
         self._outliers = outliers or {}
+        self._weights = weights or Int8WeightCache()
         self._sums = {linear.name: np.zeros(2) for linear in linears}
         self._changes: dict[tuple[str, int], Tensor] = {}
 
@@ -256,7 +258,7 @@ class SensitivityEstimator(GradientPass):
             w_OI = load_unless_chunked(product.linear.weight).float()
             # The rounding error of a 16-bit output would be as large as the quantization error.
             exact = y if y.dtype == torch.float32 else product.shaped(x_RI @ w_OI.T)
-            outputs = self._simulate(x_RI, w_OI, self._outliers.get(name))
+            outputs = self._simulate(name, x_RI, w_OI)
             errors = [self._save(product.shaped(y_RO) - exact) for y_RO in outputs]
 
         def accumulate(gradient: Tensor) -> None:
@@ -269,21 +271,16 @@ class SensitivityEstimator(GradientPass):
 
         return watch_gradient(y, accumulate)
 
-    def _simulate(self, x_RI: Tensor, w_OI: Tensor, outliers_K: Tensor | None) -> list[Tensor]:
+    def _simulate(self, name: str, x_RI: Tensor, w_OI: Tensor) -> list[Tensor]:
         """Return the output (R, O) under the scheme, and under bitsandbytes if that differs."""
-        if isinstance(w_OI, LazyTensor) and self._scheme.name == W8A8.name:
-            weight = SimulatedInt8Weight(w_OI)
-            multiply = weight.matmul
-            select_columns = weight.dequantize_columns
-        else:
-            layer: Any = self._scheme.prepare(materialize(w_OI), None)
-            multiply = layer.output
-            select_columns = lambda features_K: layer.weight_OI[:, features_K]  # noqa: E731
+        if self._scheme.name != W8A8.name:
+            return [self._scheme.prepare(materialize(w_OI), None).output(x_RI)]
+        weight = self._weights.quantize(name, w_OI)
+        outliers_K = self._outliers.get(name)
         if outliers_K is None or not len(outliers_K):
-            return [multiply(x_RI)]
-        inliers_RO = multiply(x_RI.index_fill(1, outliers_K, 0.0))
-        add_float16_matmul_(inliers_RO, x_RI[:, outliers_K], select_columns(outliers_K))
-        return [multiply(x_RI), inliers_RO]
+            return [weight.matmul(x_RI)]
+        inliers_RO = weight.matmul(x_RI.index_fill(1, outliers_K, 0.0))
+        return [weight.matmul(x_RI), weight.add_outlier_matmul_(inliers_RO, x_RI, outliers_K)]
 
 
 def watch_gradient(y: Tensor, hook: Callable[[Tensor], None]) -> Tensor:

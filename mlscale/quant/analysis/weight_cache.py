@@ -5,11 +5,12 @@ Shape letters: T tokens; I input and O output features; K selected input feature
 
 from __future__ import annotations
 
-import functools
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import torch
 
+from mlscale.core.streaming.files import load_unless_chunked
 from mlscale.quant.runtime.kernels import (
     can_use_int_mm,
     dequantize_accumulators,
@@ -17,14 +18,12 @@ from mlscale.quant.runtime.kernels import (
     multiply_by_codes,
     quantize_per_token,
 )
-from mlscale.quant.runtime.split_matmul import SplitMatmulWeight, can_use_split_matmul
+from mlscale.quant.runtime.split_matmul import multiply_split, prefers_split_matmul
+from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_
 from mlscale.quant.schemes.quantizers import quantize_rows
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-MIN_SPLIT_MATMUL_TOKENS, MIN_SPLIT_MATMUL_WEIGHTS = 256, 2**19
-"""Minimum sizes for `SplitMatmulWeight`, whose packing and sparse correction add overhead."""
 
 
 class SimulatedInt8Weight:
@@ -39,12 +38,9 @@ class SimulatedInt8Weight:
     """
 
     def __init__(self, w_OI: Tensor, scale_I: Tensor | None = None) -> None:
-        self.quantized = quantize_rows(w_OI, factor_C=scale_I)
-
-    @property
-    def max_bytes(self) -> int:
-        """Size of the codes, with the prepacked copy that `matmul` may make."""
-        return (2 if self._uses_split_matmul() else 1) * self.quantized.codes.nbytes
+        quantized = quantize_rows(w_OI, factor_C=scale_I)
+        # GPT-2 stores its weights transposed.
+        self.quantized = replace(quantized, codes=quantized.codes.contiguous())
 
     def matmul(self, x_TI: Tensor) -> Tensor:
         """Quantize the inputs per token, and return the rescaled product (T, O).
@@ -57,9 +53,9 @@ class SimulatedInt8Weight:
         if not x_TI.is_cpu or can_use_int_mm(x_TI, codes_OI):
             codes_TI, scale_T1 = quantize_per_token(x_TI)
             return dequantize_accumulators(int8_matmul(codes_TI, codes_OI), scale_T1, scale_O, None)
-        if len(x_TI) >= MIN_SPLIT_MATMUL_TOKENS and self._uses_split_matmul():
+        if prefers_split_matmul(x_TI, codes_OI):
             codes_TI, scale_T1 = quantize_per_token(x_TI)
-            return self._split_weight.matmul(codes_TI, scale_O).mul_(scale_T1)
+            return multiply_split(codes_TI, codes_OI).mul_(scale_O).mul_(scale_T1)
         codes_TI, scale_T1 = quantize_per_token(x_TI, torch.float32)
         return multiply_by_codes(codes_TI, codes_OI).mul_(scale_O).mul_(scale_T1)
 
@@ -67,25 +63,18 @@ class SimulatedInt8Weight:
         """Return the product (T, O) with inputs that are not quantized."""
         return multiply_by_codes(x_TI, self.quantized.codes).mul_(self.quantized.scale.flatten())
 
-    def dequantize_columns(self, features_K: Tensor) -> Tensor:
-        """Return the dequantized weights (O, K) of some input features."""
-        return self.quantized.codes[:, features_K] * self.quantized.scale
-
-    def _uses_split_matmul(self) -> bool:
-        codes_OI = self.quantized.codes
-        is_large = codes_OI.numel() >= MIN_SPLIT_MATMUL_WEIGHTS
-        return is_large and codes_OI.is_cpu and can_use_split_matmul()
-
-    @functools.cached_property
-    def _split_weight(self) -> SplitMatmulWeight:
-        return SplitMatmulWeight(self.quantized.codes)
+    def add_outlier_matmul_(self, y_TO: Tensor, x_TI: Tensor, outliers_K: Tensor) -> Tensor:
+        """Add the product of the outlier features with the dequantized weight, as bitsandbytes."""
+        return add_outlier_matmul_(
+            y_TO, x_TI, self.quantized.codes, outliers_K, self.quantized.scale
+        )
 
 
 class Int8WeightCache:
     """Quantizes weights per output channel, and keeps the first results that fit in `max_bytes`."""
 
     def __init__(self, max_bytes: int = 0) -> None:
-        self._max_bytes = self._free_bytes = max_bytes
+        self._free_bytes = max_bytes
         self._weights: dict[tuple[str, bool], SimulatedInt8Weight] = {}
 
     def quantize(
@@ -101,13 +90,8 @@ class Int8WeightCache:
         key = (name, scale_I is not None)
         if key in self._weights:
             return self._weights[key]
-        weight = SimulatedInt8Weight(w_OI, scale_I)
-        if weight.max_bytes <= self._free_bytes:
-            self._free_bytes -= weight.max_bytes
+        weight = SimulatedInt8Weight(load_unless_chunked(w_OI), scale_I)
+        if weight.quantized.codes.nbytes <= self._free_bytes:
+            self._free_bytes -= weight.quantized.codes.nbytes
             self._weights[key] = weight
         return weight
-
-    def clear(self) -> None:
-        """Release all weights."""
-        self._weights.clear()
-        self._free_bytes = self._max_bytes

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.core.streaming.chunked import iter_row_chunks
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.core.training.logit_transform import IDENTITY_TRANSFORM, LogitTransform
 
@@ -102,10 +103,10 @@ def _iter_tiles(
 ) -> Iterator[tuple[slice, Tensor, Tensor | None]]:
     """Yield each tile's range of the vocabulary, weight (C, H) and bias (C,)."""
     size = TILE_ENTRIES if weight_VH.is_cpu else GPU_TILE_ENTRIES
-    for start in range(0, len(weight_VH), size):
-        tile = slice(start, start + size)
-        bias_C = None if bias_V is None else materialize(bias_V[tile])
-        yield tile, materialize(weight_VH[tile]), bias_C
+    vocab_size = len(weight_VH)
+    tiles = [slice(start, min(start + size, vocab_size)) for start in range(0, vocab_size, size)]
+    for tile, weight_CH in iter_row_chunks(weight_VH, tiles):
+        yield tile, weight_CH, None if bias_V is None else materialize(bias_V[tile])
 
 
 def _iter_logit_tiles(

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from mlscale.core.streaming.chunked import split_rows
 from mlscale.quant.metrics.outputs import sum_of_squares
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
@@ -120,63 +119,6 @@ def gain_std(gains_I: Tensor) -> float:
     Source: Ahmadian et al. 2023.
     """
     return float(gains_I.float().std(correction=0))
-
-
-NUM_SUBSPACE_VECTORS = 8
-MAX_POWER_ITERATIONS = 100
-POWER_ITERATION_TOLERANCE = 1e-5
-
-
-def spectral_norm(
-    w_OI: Tensor,
-    *,
-    tolerance: float = POWER_ITERATION_TOLERANCE,
-    max_iterations: int = MAX_POWER_ITERATIONS,
-    seed: int = 0,
-) -> float:
-    """Estimate a matrix's largest singular value by subspace iteration.
-
-    The estimate converges from below. Iterating on several vectors converges faster than on one
-    when the top singular values are close.
-
-    Args:
-        w_OI: (O, I) weight.
-        tolerance: Relative increase of the estimate below which the iteration stops.
-        max_iterations: Maximum number of iterations.
-        seed: Seed of the initial vectors.
-
-    Returns:
-        The spectral norm, or NaN if any weight is not finite.
-
-    Source: Halko, Martinsson and Tropp 2011.
-    """
-    if w_OI.numel() and not (w_OI.amax().isfinite() and w_OI.amin().isfinite()):
-        return float("nan")
-    num_columns = min(NUM_SUBSPACE_VECTORS, *w_OI.shape)
-    if num_columns == 0:
-        return 0.0
-    rng = torch.Generator().manual_seed(seed)
-    v_IB = torch.randn(w_OI.shape[1], num_columns, generator=rng)
-    largest = 0.0
-    for _ in range(max_iterations):
-        v_IB = torch.linalg.qr(v_IB.cpu()).Q.to(w_OI.device)  # MPS has no QR or SVD
-        u_OB, next_IB = _multiply_twice(w_OI, v_IB)
-        previous, largest = largest, float(torch.linalg.matrix_norm(u_OB.cpu(), ord=2))
-        if largest - previous <= tolerance * largest:
-            break
-        v_IB = next_IB
-    return largest
-
-
-def _multiply_twice(w_OI: Tensor, v_IB: Tensor) -> tuple[Tensor, Tensor]:
-    """Return u = W v and W^T u. Each chunk of W is in the cache for its second product."""
-    v_BI = v_IB.T.contiguous()
-    next_BI = torch.zeros_like(v_BI)
-    parts = []
-    for chunk_OI in split_rows(w_OI) if w_OI.is_contiguous() else (w_OI,):
-        parts.append(v_BI @ chunk_OI.T)  # with the thin factor first: up to ten times as fast
-        next_BI.addmm_(parts[-1], chunk_OI)
-    return torch.cat(parts, dim=1).T, next_BI.T
 
 
 MASSIVE_ACTIVATION_THRESHOLD = 100.0

@@ -48,6 +48,8 @@ WEIGHT_CACHE_MARGIN_BYTES = 64 * 10**6
 """Cache for the weights of a block that are not linear layers, such as routers."""
 ACTIVATION_MEMORY_FRACTION = 0.5
 """Fraction of the spare host memory that activations may take. Further ones are written to disk."""
+MAX_CACHE_FRACTION = 0.75
+"""Fraction of the memory for activations that a cache may take instead."""
 EAGER_LOADING_FACTOR = 16
 """A checkpoint this many times smaller than the available memory is loaded without an estimate."""
 
@@ -143,8 +145,8 @@ class Placement:
         self._check_fits(size, workload)
         if self.is_streaming:
             working = size.estimate_working_bytes(workload)
-            limit = get_resident_memory() + (working + RESERVED_BYTES) // 2
-            self._settings.enter_context(limit_freed_memory(limit))
+            self._resident_limit = get_resident_memory() + (working + RESERVED_BYTES) // 2
+            self._settings.enter_context(limit_freed_memory(self._resident_limit))
             if FRAGMENTATION_FACTOR * working <= self._get_free_bytes():
                 self._settings.enter_context(reuse_large_allocations())
         self._size = size
@@ -162,6 +164,15 @@ class Placement:
             self._workload = replace(self._workload, logit_tokens=self._workload.batch_tokens)
             self._check_fits(self._size, self._workload)
             self._divide_spare_memory()
+
+    def reserve_cache(self, max_bytes: int) -> int:
+        """Take up to `max_bytes` of host memory from the activations, and return the amount."""
+        num_bytes = min(max_bytes, int(MAX_CACHE_FRACTION * self.memory.activation_bytes))
+        self.memory.activation_bytes -= num_bytes
+        if self.is_streaming:
+            self._resident_limit += num_bytes
+            self._settings.enter_context(limit_freed_memory(self._resident_limit))
+        return num_bytes
 
     def _divide_spare_memory(self) -> None:
         """Give the streamed weights of one block priority over the activations."""

@@ -97,7 +97,8 @@ class Int8Layout:
 
 
 def _find_unsupported_layers(prober: Prober) -> list[str]:
-    skipped = find_irreplaceable_layers(prober, ReferenceOutput(prober))
+    with prober.memory.cache_products():
+        skipped = find_irreplaceable_layers(prober, ReferenceOutput(prober))
     # `quant quantize` splits fused experts into linear layers first.
     names = (layer.name for layer in skipped if prober.linears[layer.name].kind != "expert")
     unsupported = expand_to_fused_groups(names, prober.wiring.fused)

@@ -53,7 +53,11 @@ def compute_ranking(
     schemes = (PRIMARY_SCHEME, BITSANDBYTES_SCHEME)
     try:
         estimator = prober.backpropagate(
-            PRIMARY_SCHEME, outliers, seed=seed, batch_bytes=batch_bytes
+            PRIMARY_SCHEME,
+            outliers,
+            seed=seed,
+            batch_bytes=batch_bytes,
+            weights=calibration.weights,
         )
     except (RuntimeError, UserError) as error:
         run.note(

@@ -24,6 +24,7 @@ from mlscale.quant.experts import ExpertsTable, build_experts_table
 from mlscale.quant.export_schemes import DEFAULT_GROUP_SIZE
 from mlscale.quant.linears import is_expert
 from mlscale.quant.metrics.outputs import none_if_lossless
+from mlscale.quant.metrics.spectral import spectral_norm
 from mlscale.quant.metrics.values import (
     KURTOSIS_DEFINITION,
     MASSIVE_ACTIVATION_MEDIAN_RATIO,
@@ -32,7 +33,6 @@ from mlscale.quant.metrics.values import (
     OUTLIER_MIN_SITE_FRACTION,
     OUTLIER_POOLING_DESCRIPTION,
     gain_std,
-    spectral_norm,
 )
 from mlscale.quant.probe.advice import choose_remedy
 from mlscale.quant.probe.weights import SPECTRAL_NORM_TOLERANCE

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
@@ -188,12 +189,7 @@ def probe_model(
     )
     if placement is not None:
         placement.reserve_logits(is_compact=prober.has_compact_outputs)
-    if not any(prober.wiring.calls.values()):
-        raise UserError(
-            f"the forward pass of {type(checkpoint.model).__name__} used none of its linear or "
-            "convolution layers in a way that can be measured",
-            "layers must be applied by F.linear, F.conv1d, F.conv2d or a matrix product",
-        )
+    _check_layers_called(prober)
     schemes = FULL_SCHEMES if config.full else DEFAULT_SCHEMES
     end_to_end_schemes = FULL_END_TO_END_SCHEMES if config.full else END_TO_END_SCHEMES
     steps.total = (
@@ -205,21 +201,15 @@ def probe_model(
     steps("weight statistics")
 
     # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
+    caches = _plan_caches(prober, placement, cache_bytes)
     with steps.track_blocks(prober.model, prober.wiring.blocks):
-        calibration = prober.calibrate(cache_bytes=cache_bytes)
+        calibration = prober.calibrate(cache_bytes=caches.references, weight_bytes=caches.weights)
         outputs, comparisons = prober.measure(
             calibration, schemes=(*schemes, BITSANDBYTES_SCHEME), end_to_end=end_to_end_schemes
         )
         references = calibration.cache.outputs if calibration.cache else None
-        calibration = calibration.release_caches()  # the backward pass reuses their memory
-        ranking = compute_ranking(
-            prober,
-            calibration,
-            outputs,
-            run,
-            config.seed,
-            GRADIENT_BATCH_BYTES if cache_bytes else 0,
-        )
+        calibration = replace(calibration, cache=None)  # the backward pass reuses its memory
+        ranking = compute_ranking(prober, calibration, outputs, run, config.seed, caches.gradients)
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
     rows = build_layer_rows(
@@ -275,7 +265,7 @@ def probe_model(
     return Result(
         study=run.study,
         metrics=compute_probe_metrics(tables, examples.num_examples)
-        | compute_weight_metrics(prober.coverage),
+        | compute_weight_metrics(prober.coverage, checkpoint.state, weights["weights"]),
         protocol=build_probe_protocol(
             checkpoint, examples, prober, ranking=ranking.description, schemes=schemes
         )
@@ -285,6 +275,35 @@ def probe_model(
         },
         tables=tables,
     )
+
+
+def _check_layers_called(prober: Prober) -> None:
+    if not any(prober.wiring.calls.values()):
+        raise UserError(
+            f"the forward pass of {type(prober.model).__name__} used none of its linear or "
+            "convolution layers in a way that can be measured",
+            "layers must be applied by F.linear, F.conv1d, F.conv2d or a matrix product",
+        )
+
+
+class _CacheSizes(NamedTuple):
+    """Bytes for the unquantized outputs, the int8 weights and the batches of the backward pass."""
+
+    references: int
+    weights: int
+    gradients: int
+
+
+def _plan_caches(prober: Prober, placement: Placement | None, cache_bytes: int) -> _CacheSizes:
+    """Divide the spare host memory. On another device, only `cache_bytes` is known to be free."""
+    if placement is None or placement.device != "cpu":
+        return _CacheSizes(cache_bytes, cache_bytes, GRADIENT_BATCH_BYTES if cache_bytes else 0)
+    # Each weight has plain codes and those of SmoothQuant.
+    num_codes = 2 * sum(linear.weight.numel() for linear in prober.coverage.linears)
+    weight_bytes = placement.reserve_cache(num_codes)
+    # The outputs are freed before the backward pass.
+    shared_bytes = placement.reserve_cache(GRADIENT_BATCH_BYTES)
+    return _CacheSizes(shared_bytes, weight_bytes, shared_bytes)
 
 
 def _format_scheme_commands(

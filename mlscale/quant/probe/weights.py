@@ -13,16 +13,17 @@ import torch
 from mlscale.core.errors import UserError
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.streaming.files import iter_chunks
-from mlscale.core.streaming.tensor import materialize
+from mlscale.core.streaming.tensor import LazyTensor, materialize, to_lazy
 from mlscale.quant.custom.template import format_factory_template
 from mlscale.quant.loading.load import WEIGHTS_ONLY_REASON
 from mlscale.quant.metrics.outputs import none_if_lossless, power_ratio_db, sum_of_squares
-from mlscale.quant.metrics.values import gain_std, spectral_norm
+from mlscale.quant.metrics.spectral import spectral_norm
+from mlscale.quant.metrics.values import gain_std
 from mlscale.quant.schemes.plain import choose_group_size
-from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows, quantize_groups
+from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 
     from torch import Tensor
 
@@ -88,10 +89,29 @@ def build_weight_tables(
     }
 
 
-def compute_weight_metrics(coverage: LayerCoverage) -> dict[str, Metric]:
-    """Return the lowest int8 SQNR among a model's weights, ignoring tensors it does not use."""
-    ratios = [_compute_weight_sqnr(linear.weight, ("w8",))["w8"] for linear in coverage.linears]
+def compute_weight_metrics(
+    coverage: LayerCoverage, state: Mapping[str, Tensor], rows: Sequence[WeightStatsRow]
+) -> dict[str, Metric]:
+    """Return the lowest int8 SQNR among a model's weights, ignoring tensors it does not use.
+
+    A streamed weight that `rows`, the `weights` table of `state`, covers is not read again.
+    """
+    known = {
+        _identify_streamed(w_OI): row["weight_sqnr_db"]
+        for (_, w_OI), row in zip(_iter_weight_matrices(state), rows, strict=True)
+        if isinstance(w_OI, LazyTensor)
+    }
+    ratios = []
+    for linear in coverage.linears:
+        sqnr = known.get(_identify_streamed(linear.weight))
+        ratios.append((sqnr or _compute_weight_sqnr(linear.weight, ("w8",)))["w8"])
     return {"worst_weight_sqnr": Metric(none_if_lossless(min(ratios)), "dB", len(ratios))}
+
+
+def _identify_streamed(w_OI: Tensor) -> Hashable:
+    if not isinstance(w_OI, LazyTensor):
+        return None
+    return to_lazy(w_OI.float()).identify_values()
 
 
 def build_weight_rows(
@@ -179,10 +199,15 @@ def _has_transposed_gpt2_weights(state: Mapping[str, Tensor]) -> bool:
     return bool(projections) and projections[0].shape[0] < projections[0].shape[1]
 
 
+def _fake_quantize_groups(w_OI: Tensor) -> Tensor:
+    groups = w_OI.view(-1, choose_group_size(w_OI.shape[1]))
+    return fake_quantize_rows(groups, bits=4).view_as(w_OI)
+
+
 WEIGHT_QUANTIZERS: dict[str, Callable[[Tensor], Tensor]] = {
     "w8": fake_quantize_rows,
     "w4-column": lambda w_OI: fake_quantize_rows(w_OI, bits=4),
-    "w4-group": lambda w_OI: quantize_groups(w_OI, choose_group_size(w_OI.shape[1])).dequantize(),
+    "w4-group": _fake_quantize_groups,
 }
 
 

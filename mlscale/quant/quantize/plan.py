@@ -66,8 +66,9 @@ def plan_quantization(requested: ExportFormat, job: QuantizationJob) -> Quantiza
     config = requested.config
     run = requested.run
     prober = job.prober
-    reference = ReferenceOutput(prober)
-    layers, kept, skipped = _select_supported_layers(requested, prober, reference)
+    with prober.memory.cache_products():
+        reference = ReferenceOutput(prober)
+        layers, kept, skipped = _select_supported_layers(requested, prober, reference)
     if config.has_target:
         # Backward passes for 4 and 8 bits
         job.progress.total += 2 * len(select_gradient_inputs(prober.examples))

@@ -145,7 +145,8 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     return_freed_memory()
     inputs = to_truncated_batch(evaluator.sample.inputs[0], MAX_VERIFICATION_TOKENS)
     make_room(run, space.export)
-    verification = export_model(summary, inputs, progress)
+    with placement.memory.cache_products():
+        verification = export_model(summary, inputs, progress)
     result = build_result(
         run,
         config,

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.core.resources.allocator import return_freed_memory
+from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.linears import is_weight_transposed
@@ -119,7 +120,7 @@ def verify_export(
                 f"{sanitize_for_display(cause, 300)}"
             ) from failure
         rows.append(row | {"status": "passed", "output_error": error})
-        if num_weights >= MIN_WEIGHTS_FOR_GC:
+        if num_weights >= MIN_WEIGHTS_FOR_GC and not has_lazy_tensors(model):
             gc.collect()  # models have reference cycles; hold only one reloaded model at a time
             return_freed_memory()
         on_progress(f"verified with {loader.name}")

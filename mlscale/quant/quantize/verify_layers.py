@@ -1,12 +1,14 @@
 """Compare one reloaded layer with its in-memory counterpart: parts 1 and 2 of `verify.py`.
 
-One visit to the weight, a chunk at a time, compares it and computes the unrounded output.
+Weights are compared a chunk at a time. Under `cache_products`, a layer's unrounded output is
+computed once for all loaders whose models give it the same input.
 
 Shape letters: T tokens, and S of them in a sample; I input and O output features.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -14,10 +16,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from mlscale.core.streaming.chunked import are_values_equal
-from mlscale.core.streaming.files import load_unless_chunked
-from mlscale.core.streaming.tensor import materialize
-from mlscale.quant.analysis.inputs import sample_rows_stratified
+from mlscale.core.streaming.chunked import are_equal_in_chunks, are_values_equal
+from mlscale.core.streaming.files import iter_matmul_chunks
+from mlscale.core.streaming.product_cache import multiply_cached
+from mlscale.core.streaming.tensor import has_lazy_tensors, materialize
+from mlscale.quant.analysis.inputs import WeightedSample, sample_rows_stratified
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, l2_norm, relative_error
 from mlscale.quant.runtime.convolution import QuantizedConv
 from mlscale.quant.runtime.fp8 import Fp8Linear
@@ -25,7 +28,7 @@ from mlscale.quant.runtime.layers import Int8Linear, SmoothedInt8Linear
 from mlscale.quant.schemes.quantizers import compute_row_scales
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator
 
 WEIGHT_TOLERANCE = 1e-6
 """Maximum relative error of a dequantized weight: a few float32 roundoffs."""
@@ -34,6 +37,8 @@ ROUNDING_ERROR_MARGIN = 3.0
 step * ||W|| / sqrt(6) at the output. The limit of 3 * step * ||W|| is seven times that."""
 FP8_RELATIVE_STEP = 1 / 8
 """The largest distance between adjacent normal E4M3 values, relative to their magnitude."""
+MIN_FLOAT32_SUM = 1e-20
+"""A smaller sum of squares may have lost terms to underflow."""
 MAX_COMPARED_TOKENS = 32
 """A linear layer's own output is compared on a sample that includes its largest inputs."""
 
@@ -42,7 +47,7 @@ class ExportMismatchError(Exception):
     """The reloaded model differs from the in-memory model."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ReferenceLayer:
     """The in-memory layer that a reloaded layer must reproduce.
 
@@ -80,21 +85,27 @@ class ReferenceLayer:
     def iter_weight_chunks(self) -> Iterator[tuple[slice, Tensor]]:
         """Yield the reloaded layer's float32 weight in chunks of rows, each with its range."""
         if self.is_convolution or self.num_parts > 1:
-            yield slice(None), self.select(self.layer.weight, 0)
+            yield from iter_matmul_chunks(self.select(self.layer.weight, 0))
         else:
             yield from self.layer.iter_weight_chunks()
 
-    def compute_unrounded(
-        self, x: Tensor, chunks: Iterable[tuple[slice, Tensor]] | None = None
-    ) -> Tensor:
-        """Return the output without activation rounding, consuming `iter_weight_chunks`."""
-        chunks = chunks or self.iter_weight_chunks()
+    @functools.cached_property
+    def column_norms(self) -> Tensor:
+        """The float64 norm (I,) of the weights of each input feature."""
+        squares = [_sum_column_squares(chunk.flatten(1)) for _, chunk in self.iter_weight_chunks()]
+        return torch.stack(squares).sum(0).sqrt()
+
+    def compute_unrounded(self, x: Tensor) -> Tensor:
+        """Return the output without activation rounding."""
         if self.is_convolution:
-            list(chunks)
             y: Tensor = self.layer.convolve(x)
             return y
+        return multiply_cached(self, x, self._multiply)
+
+    def _multiply(self, x: Tensor) -> Tensor:
         x_IT = x.reshape(-1, x.shape[-1]).T.contiguous()
-        y_TO = torch.cat([chunk_OI @ x_IT for _, chunk_OI in chunks]).T.contiguous()
+        parts = [chunk_OI @ x_IT for _, chunk_OI in self.iter_weight_chunks()]
+        y_TO = torch.cat(parts).T.contiguous()
         if (bias_O := self.bias) is not None:
             y_TO += bias_O
         return y_TO.view(*x.shape[:-1], y_TO.shape[1])
@@ -115,67 +126,85 @@ class LayerCheck:
         self._reference = reference
         self._is_checked = False
         self._x = torch.empty(0)
-        self._factor_S1 = torch.ones(())
+        self._sample: WeightedSample | None = None
 
     def sample_inputs(self, _: nn.Module, args: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Keep the layer's input, and let it run on a sample of the tokens."""
         x = self._x = args[0]
-        self._factor_S1 = torch.ones(())
-        if self._reference.is_convolution or math.prod(x.shape[:-1]) <= MAX_COMPARED_TOKENS:
-            return args
-        x_TI = x.reshape(-1, x.shape[-1])
-        sample = sample_rows_stratified(x_TI, MAX_COMPARED_TOKENS, seed=0)
-        self._factor_S1 = sample.weight_S.sqrt()[:, None]  # norms then estimate those of all tokens
-        return x_TI[sample.index_S].view(*[1] * (x.dim() - 2), -1, x.shape[-1]), *args[1:]
+        self._sample = None
+        if not self._reference.is_convolution and math.prod(x.shape[:-1]) > MAX_COMPARED_TOKENS:
+            self._sample = sample_rows_stratified(x.flatten(0, -2), MAX_COMPARED_TOKENS, seed=0)
+        return self._select_tokens(x), *args[1:]
 
     def replace_output(self, _: nn.Module, args: tuple[Tensor, ...], output: Tensor) -> Tensor:
         """Return the unrounded output for all tokens, after comparing the layer if it is new."""
-        x, self._x = self._x, torch.empty(0)
-        if self._is_checked or not output.numel():
-            return self._reference.compute_unrounded(x)
-        unrounded = self._reference.compute_unrounded(x, self._iter_compared_chunks())
-        self._compare_output(args[0], output)
+        unrounded = self._reference.compute_unrounded(self._x)
+        self._x = torch.empty(0)
+        if not self._is_checked and output.numel():
+            self._compare_weights()
+            self._compare_output(args[0], output, self._select_tokens(unrounded))
         return unrounded
 
     def finish(self) -> None:
         """Compare the weights if the layer was never called."""
         if not self._is_checked:
-            for _ in self._iter_compared_chunks():
-                pass
+            self._compare_weights()
 
-    def _iter_compared_chunks(self) -> Iterator[tuple[slice, Tensor]]:
-        """Yield the chunks of the reference weight, after comparing each with the reloaded one."""
+    def _select_tokens(self, values: Tensor) -> Tensor:
+        if self._sample is None:
+            return values
+        rows = values.flatten(0, -2)[self._sample.index_S]
+        return rows.view(*[1] * (values.dim() - 2), *rows.shape)
+
+    def _compare_weights(self) -> None:
         self._is_checked = True
         reference = self._reference
-        name = f"{self._name}.weight"
-        module: Any = self.module
-        if type(module) is type(reference.layer):  # its `weight` would be dequantized whole
-            actual_chunks = ReferenceLayer(module).iter_weight_chunks()
-            for (_, actual), (rows, expected) in zip(
-                actual_chunks, reference.iter_weight_chunks(), strict=True
-            ):
-                compare_tensor(name, actual, expected)
-                yield rows, expected
-        else:
-            weight = getattr(module, "weight", None)
-            if weight is None or weight.shape != reference.weight_shape:
-                raise _make_tensor_error(name, math.inf)
-            weight = load_unless_chunked(weight.detach())
-            for rows, expected in reference.iter_weight_chunks():
-                compare_tensor(name, weight[rows], expected)
-                yield rows, expected
-        compare_tensor(f"{self._name}.bias", getattr(module, "bias", None), reference.bias)
+        if _have_equal_streamed_state(self.module, reference.layer):
+            return
+        chunks = zip(self._iter_reloaded_chunks(), reference.iter_weight_chunks(), strict=True)
+        for (_, actual), (_, expected) in chunks:
+            compare_tensor(f"{self._name}.weight", actual, expected)
+        compare_tensor(f"{self._name}.bias", getattr(self.module, "bias", None), reference.bias)
 
-    def _compare_output(self, x: Tensor, actual: Tensor) -> None:
+    def _iter_reloaded_chunks(self) -> Iterator[tuple[slice, Tensor]]:
+        """Return the reloaded weight in the chunks of `ReferenceLayer.iter_weight_chunks`."""
+        reference = self._reference
+        if type(self.module) is type(reference.layer):  # its `weight` would be dequantized whole
+            return ReferenceLayer(self.module).iter_weight_chunks()
+        weight = getattr(self.module, "weight", None)
+        if weight is None or weight.shape != reference.weight_shape:
+            raise _make_tensor_error(f"{self._name}.weight", math.inf)
+        return iter_matmul_chunks(weight)
+
+    def _compare_output(self, x: Tensor, actual: Tensor, unrounded: Tensor) -> None:
+        if self._is_within_rounding(x, actual, unrounded):
+            return
+        # If many features have equal values, their rounding errors add up beyond the bound.
         expected = self._reference.select(self._reference.layer.forward(x), -1)
-        if actual.shape == expected.shape:
-            factor_S1 = self._factor_S1
+        if not self._is_within_rounding(x, actual, expected):
+            error = relative_error(actual, expected)
+            raise ExportMismatchError(f"the output of {self._name} has relative error {error:.2g}")
+
+    def _is_within_rounding(self, x: Tensor, actual: Tensor, expected: Tensor) -> bool:
+        if actual.shape != expected.shape:
+            return False
+        if self._sample is not None:  # the norms then estimate those of all tokens
+            factor_S1 = self._sample.weight_S.sqrt()[:, None]
             x, actual, expected = factor_S1 * x, factor_S1 * actual, factor_S1 * expected
-            excess = l2_norm(actual - expected) - EQUIVALENCE_TOLERANCE * l2_norm(expected)
-            if excess <= 0 or excess <= _bound_rounding_error(x, expected, self._reference):
-                return
-        error = relative_error(actual, expected)
-        raise ExportMismatchError(f"the output of {self._name} has relative error {error:.2g}")
+        excess = l2_norm(actual - expected) - EQUIVALENCE_TOLERANCE * l2_norm(expected)
+        return excess <= 0 or excess <= _bound_rounding_error(x, expected, self._reference)
+
+
+def _have_equal_streamed_state(actual: nn.Module, expected: nn.Module) -> bool:
+    """Return whether two streamed layers have the same class, settings, codes and scales."""
+    if type(actual) is not type(expected) or repr(actual) != repr(expected):
+        return False
+    if not has_lazy_tensors(expected):
+        return False
+    first, second = actual.state_dict(), expected.state_dict()
+    return first.keys() == second.keys() and all(
+        are_equal_in_chunks(first[name], second[name]) for name in first
+    )
 
 
 def _bound_rounding_error(x: Tensor, output: Tensor, reference: ReferenceLayer) -> float:
@@ -184,12 +213,12 @@ def _bound_rounding_error(x: Tensor, output: Tensor, reference: ReferenceLayer) 
     layer = reference.layer.matrix if is_convolution else reference.layer
     if isinstance(layer, Fp8Linear) and not is_convolution:
         # Errors of different features are independent, unless the features have equal values.
-        independent = l2_norm(x * _compute_column_norms(reference))
+        independent = l2_norm(x * reference.column_norms)
         return FP8_RELATIVE_STEP * max(independent, l2_norm(output))
     if not isinstance(layer, Int8Linear):
         return 0.0
     x_TI = x.flatten(1) if is_convolution else x.reshape(-1, x.shape[-1])
-    norms_I = _compute_column_norms(reference)
+    norms_I = reference.column_norms
     if isinstance(layer, SmoothedInt8Linear) and not is_convolution:
         x_TI = x_TI / layer.divisor
         norms_I = norms_I * layer.divisor
@@ -200,14 +229,12 @@ def _bound_rounding_error(x: Tensor, output: Tensor, reference: ReferenceLayer) 
     return bound * (math.sqrt(len(norms_I)) if output.numel() == num_out else ROUNDING_ERROR_MARGIN)
 
 
-def _compute_column_norms(reference: ReferenceLayer) -> Tensor:
-    """Return the float64 norm (I,) of the weights of each input feature."""
-    squares = []
-    for _, chunk in reference.iter_weight_chunks():
-        # The squares of very large or small weights are outside the range of float32.
-        largest = max(float(chunk.amax()), -float(chunk.amin())) or 1.0
-        squares.append((chunk.flatten(1) / largest).square_().sum(0).double() * largest**2)
-    return torch.stack(squares).sum(0).sqrt()
+def _sum_column_squares(w_OI: Tensor) -> Tensor:
+    """Return the float64 sums of squares (I,), computed in float32 unless they exceed its range."""
+    sums_I = w_OI.square().sum(0)
+    if MIN_FLOAT32_SUM < float(sums_I.max()) < math.inf:
+        return sums_I.double()
+    return w_OI.double().square_().sum(0)
 
 
 def compare_tensor(name: str, actual: Tensor | None, expected: Tensor | None) -> None:

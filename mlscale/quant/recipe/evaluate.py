@@ -21,13 +21,13 @@ from mlscale.quant.metrics.outputs import (
     nll_per_position,
     top1_agreement_per_position,
 )
+from mlscale.quant.metrics.spectral import spectral_norm
 from mlscale.quant.metrics.values import (
     OutlierFeatureCounter,
     crest_factor_per_token,
     gain_std,
     make_deviation_outlier_rule,
     make_magnitude_outlier_rule,
-    spectral_norm,
 )
 from mlscale.quant.planning.float32 import use_full_float32
 from mlscale.quant.recipe.model import (

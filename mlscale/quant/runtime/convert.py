@@ -14,7 +14,7 @@ from torch.nn import functional as F
 
 from mlscale.core.errors import make_unknown_name_error
 from mlscale.core.streaming.chunked import are_values_equal, split_rows
-from mlscale.core.streaming.files import iter_chunks, load_unless_chunked
+from mlscale.core.streaming.files import iter_chunks, iter_matmul_chunks, load_unless_chunked
 from mlscale.core.streaming.tensor import get_stored_dtype, materialize
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, make_test_inputs, relative_error
 from mlscale.quant.experts import find_routers
@@ -207,8 +207,9 @@ def _describe_quantized_layer(
 ) -> QuantizedLayerInfo:
     assert isinstance(layer, QUANTIZED_LINEAR_CLASSES)  # noqa: S101 - for the type checker
     sqnr = SqnrAccumulator()
-    for rows, rounded_OI in layer.iter_weight_chunks():
-        for pair in zip(split_rows(materialize(w_OI[rows])), split_rows(rounded_OI), strict=True):
+    chunks = zip(iter_matmul_chunks(w_OI), layer.iter_weight_chunks(), strict=True)
+    for (_, chunk_OI), (_, rounded_OI) in chunks:
+        for pair in zip(split_rows(chunk_OI), split_rows(rounded_OI), strict=True):
             sqnr.add(*pair)
     num_out, num_in = w_OI.shape
     num_biases = num_out if layer.bias is not None else 0

@@ -109,13 +109,13 @@ class FbgemmInt8Block:
         For many tokens, this is twice as fast as a sparse matmul.
         """
         correction_OT = torch.embedding_bag(
-            _fast_transpose(codes_TI),
+            transpose_contiguous(codes_TI),
             self._columns,
             self._row_offsets,
             per_sample_weights=self._values,
             include_last_offset=True,
         )[0]
-        return _fast_transpose(correction_OT)
+        return transpose_contiguous(correction_OT)
 
     def unpack(self) -> Tensor:
         """Return the original int8 weights (O, I)."""
@@ -139,7 +139,7 @@ def _call_packed_op(operator: Callable[..., Tensor], *arguments: object) -> Tens
         return getattr(operator, "_op", operator)(*arguments)
 
 
-def _fast_transpose(matrix: Tensor) -> Tensor:
+def transpose_contiguous(matrix: Tensor) -> Tensor:
     """Return `matrix.T.contiguous()` for a contiguous matrix, vectorized by `channel_shuffle`."""
     num_rows, num_columns = matrix.shape
     size = num_rows * num_columns

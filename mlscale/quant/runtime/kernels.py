@@ -21,7 +21,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from mlscale.core.streaming.chunked import list_row_ranges
+from mlscale.core.streaming.chunked import iter_row_chunks, list_row_ranges
+from mlscale.core.streaming.tensor import LazyTensor
 from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, compute_row_scales
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ MAX_EXACT_ROW_L1_NORM = 2**24 // 127
 """Maximum sum of |int8 weights| in a row for which float32 accumulation is exact."""
 MAX_CHUNKED_TOKENS = 256
 """Up to this many tokens, a float32 copy of a whole weight is a large part of a matmul's time."""
+STREAMED_CHUNK_NUMEL = 1 << 23
+"""Codes of a lazy weight that are read at a time."""
 CACHE_ALIASING_BYTES = 512
 """Rows whose length is a multiple of this map to only a few cache sets."""
 ROW_PADDING_BYTES = 64
@@ -115,8 +118,11 @@ def _int_mm(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
 def int8_matmul(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
     """Multiply int8 activations (T, I) by int8 weights (O, I) and return the exact sums (T, O).
 
-    The result is int32, or float32 if that represents every sum exactly.
+    The result is int32, or float32 if that represents every sum exactly. The weight may be lazy.
     """
+    if isinstance(codes_OI, LazyTensor):
+        chunks = iter_row_chunks(codes_OI, list_row_ranges(codes_OI, STREAMED_CHUNK_NUMEL))
+        return torch.cat([int8_matmul(codes_TI, chunk_OI) for _, chunk_OI in chunks], dim=1)
     if not len(codes_TI) or not can_use_int_mm(codes_TI, codes_OI):
         return _int8_matmul_via_float(codes_TI, codes_OI)
     num_rows = len(codes_TI)

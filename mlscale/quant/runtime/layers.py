@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.core.streaming.chunked import list_row_ranges
 from mlscale.core.streaming.files import iter_matmul_chunks
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.quant.export_schemes import DEFAULT_GROUP_SIZE
@@ -308,8 +309,10 @@ class Int4Linear(nn.Module):
     def iter_weight_chunks(self) -> Iterator[tuple[slice, Tensor]]:
         """Yield `weight` in chunks of rows, each with its range."""
         scale_OG = materialize(self.scale)
-        for rows, pairs_OP in iter_matmul_chunks(self.pairs):
-            yield rows, self._dequantize(pairs_OP, scale_OG[rows])
+        pairs_OP = materialize(self.pairs)
+        # The chunks must be those of a float weight, which has twice as many elements.
+        for rows in list_row_ranges(pairs_OP[:, :1].expand(-1, self.in_features)):
+            yield rows, self._dequantize(pairs_OP[rows], scale_OG[rows])
 
     def _dequantize(self, pairs_OP: Tensor, scale_OG: Tensor) -> Tensor:
         codes_OI = unpack_int4(pairs_OP, self.in_features)

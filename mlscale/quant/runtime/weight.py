@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from mlscale.core.streaming.files import load_unless_chunked
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.quant.runtime.kernels import (
     apply_token_scales_,
@@ -23,6 +24,7 @@ from mlscale.quant.runtime.kernels import (
     quantize_per_token,
 )
 from mlscale.quant.runtime.packing import PackedWeight, gather_packed_columns, select_cpu_backend
+from mlscale.quant.runtime.split_matmul import multiply_split, prefers_split_matmul
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -57,9 +59,9 @@ class Int8WeightModule(nn.Module):
         weight = self._packed or self._prepare_weight(x_TI)
         if isinstance(weight, Tensor):
             codes_TI, scale_T1 = quantize_per_token(x_TI)
-            return dequantize_accumulators(
-                int8_matmul(codes_TI, weight), scale_T1, self.scale, bias_O
-            )
+            is_split = isinstance(self.codes, LazyTensor) and prefers_split_matmul(x_TI, weight)
+            multiply = multiply_split if is_split else int8_matmul
+            return dequantize_accumulators(multiply(codes_TI, weight), scale_T1, self.scale, bias_O)
         codes_TI, scale_T1 = quantize_per_token(x_TI, weight.input_dtype)
         return apply_token_scales_(
             weight.matmul(codes_TI, self._read_buffer("scale")), scale_T1, bias_O
@@ -81,7 +83,7 @@ class Int8WeightModule(nn.Module):
         """Return the weight for a matmul on the device of `other`, prepacked if that is faster."""
         weight = self._get_stored_weight()
         if isinstance(weight, LazyTensor):
-            return materialize(weight)
+            return load_unless_chunked(weight)
         if not isinstance(weight, Tensor):
             return weight
         backend = select_cpu_backend() if other.device.type == "cpu" and weight.numel() else None

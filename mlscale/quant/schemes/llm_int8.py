@@ -12,13 +12,14 @@ so the weights are quantized only once.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from mlscale.core.streaming.files import iter_matmul_chunks
-from mlscale.core.streaming.tensor import LazyTensor
+from mlscale.core.streaming.tensor import get_stored_dtype
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
 OUTLIER_THRESHOLD = 6.0
@@ -71,21 +72,27 @@ def find_outlier_features(x_TI: Tensor, threshold: float = OUTLIER_THRESHOLD) ->
     return (absmax(x_TI, dim=0) >= threshold).nonzero().flatten()
 
 
-def add_outlier_matmul_(y_TO: Tensor, x_TI: Tensor, w_OI: Tensor, outliers_K: Tensor) -> Tensor:
-    """Add the float16 matmul of the outlier features to the output (T, O), in place."""
-    if isinstance(w_OI, LazyTensor):
-        w_OK = torch.cat([chunk_OI[:, outliers_K] for _, chunk_OI in iter_matmul_chunks(w_OI)])
-    else:
-        w_OK = w_OI[:, outliers_K]
-    return add_float16_matmul_(y_TO, x_TI[:, outliers_K], w_OK)
+def add_outlier_matmul_(
+    y_TO: Tensor, x_TI: Tensor, w_OI: Tensor, outliers_K: Tensor, scale_O1: Tensor | None = None
+) -> Tensor:
+    """Add the float16 matmul of the outlier features to the output (T, O), in place.
 
-
-def add_float16_matmul_(y_TO: Tensor, x_TK: Tensor, w_OK: Tensor) -> Tensor:
-    """Add the product of inputs and weights, both rounded to float16, to the output in place."""
-    return y_TO.addmm_(round_to_float16(x_TK), round_to_float16(w_OK).T)
+    The weight may be lazy. With `scale_O1`, it holds int8 codes.
+    """
+    x_TK = round_to_float16(x_TI[:, outliers_K])
+    if get_stored_dtype(w_OI) in (torch.bfloat16, torch.float16):
+        w_OI = w_OI.to(get_stored_dtype(w_OI))  # only the selected columns are converted
+    for rows, chunk_OI in iter_matmul_chunks(w_OI):
+        w_OK = chunk_OI.gather(1, outliers_K.expand(len(chunk_OI), -1)).to(y_TO.dtype)
+        if scale_O1 is not None:
+            w_OK *= scale_O1[rows]
+        y_TO[:, rows].addmm_(x_TK, round_to_float16(w_OK).T)
+    return y_TO
 
 
 def round_to_float16(x: Tensor) -> Tensor:
-    """Round to float16 precision and return float32. Values that overflow are left unchanged."""
-    rounded = x.half().float()
+    """Round to float16 precision and keep the dtype. Values that overflow are left unchanged."""
+    rounded = x.half().to(x.dtype)
+    if x.is_cpu and math.isfinite(rounded.detach().sum()):  # several times faster than `where`
+        return rounded
     return torch.where(rounded.isinf(), x, rounded)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.streaming.files import ScratchFile
+from mlscale.core.streaming.product_cache import cache_products
 from mlscale.core.streaming.read_cache import cache_reads
 from mlscale.core.streaming.tensor import materialize
 from mlscale.core.trees import map_instances
@@ -19,6 +20,9 @@ from mlscale.core.trees import map_instances
 if TYPE_CHECKING:
     from collections.abc import Sized
     from contextlib import AbstractContextManager
+
+MAX_PRODUCT_CACHE_BYTES = 2**29
+"""Holds the outputs of all linear layers of Llama 2 7B for about 100 tokens."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -38,6 +42,10 @@ class SpareMemory:
     def cache_weights(self, batches: Sized) -> AbstractContextManager[None]:
         """Return a context in which several batches share the streamed weights that fit."""
         return cache_reads(self.weight_bytes if len(batches) > 1 else 0)
+
+    def cache_products(self) -> AbstractContextManager[None]:
+        """Return a context in which repeated passes on one input share their matrix products."""
+        return cache_products(min(self.activation_bytes, MAX_PRODUCT_CACHE_BYTES))
 
     def release(self, num_bytes: int) -> None:
         """Return the host memory of an activation that was freed."""

@@ -17,24 +17,20 @@ def test_split_matmul_gives_the_float32_result(monkeypatch, is_transposed):
     inputs[1], inputs[2, 5], inputs[3, 7] = 0.0, torch.nan, torch.inf
     weight = torch.randn(1024, 512).T if is_transposed else torch.randn(512, 1024)
     monkeypatch.setattr(weight_cache, "can_use_int_mm", lambda *_: False)
-    monkeypatch.setattr(weight_cache, "can_use_split_matmul", lambda: False)
+    monkeypatch.setattr(weight_cache, "prefers_split_matmul", lambda *_: False)
     expected = SimulatedInt8Weight(weight).matmul(inputs)
-    monkeypatch.setattr(weight_cache, "can_use_split_matmul", lambda: True)
-    simulated = SimulatedInt8Weight(weight)
-    actual = simulated.matmul(inputs)
-    assert "_split_weight" in vars(simulated)
-    assert simulated.max_bytes == 2 * weight.numel()
+    monkeypatch.setattr(weight_cache, "prefers_split_matmul", lambda *_: True)
+    monkeypatch.delattr(weight_cache, "multiply_by_codes")
+    actual = SimulatedInt8Weight(weight).matmul(inputs)
     is_finite = inputs.isfinite().all(dim=1)
     assert torch.equal(actual[is_finite], expected[is_finite])
     assert not actual[~is_finite].isfinite().any()
 
 
-def test_cache_keeps_the_first_weights_that_fit_until_it_is_cleared():
+def test_cache_keeps_the_first_weights_that_fit():
     weight, cache = torch.randn(8, 16), Int8WeightCache(200)
 
     def is_kept(name):
         return cache.quantize(name, weight) is cache.quantize(name, weight)
 
     assert (is_kept("first"), is_kept("second")) == (True, False)
-    cache.clear()
-    assert (is_kept("second"), is_kept("first")) == (True, False)

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mlscale.quant.metrics.outputs import SqnrAccumulator, power_ratio_db, sqnr_db
+from mlscale.quant.metrics.spectral import spectral_norm
 from mlscale.quant.metrics.values import (
     OutlierFeatureCounter,
     RoundTripError,
@@ -20,7 +21,6 @@ from mlscale.quant.metrics.values import (
     make_deviation_outlier_rule,
     make_magnitude_outlier_rule,
     predict_int8_activation_sqnr,
-    spectral_norm,
     std_per_token,
 )
 from mlscale.quant.schemes.quantizers import fake_quantize_rows

@@ -118,6 +118,16 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
     "remote code": (MLSCALE, edit_code("/ 127", "/ 7"), "remote code"),
     "auto map": (MLSCALE, edit_config(lambda settings: settings.pop("auto_map")), "remote code"),
 }
+FAULTS |= {
+    f"{name}, streamed": (settings | {"streaming": "always"}, fault, cause)
+    for name, (settings, fault, cause) in FAULTS.items()
+    if name in ("one int8 code", "one embedding value", "rope base", "activation bits", "divisor")
+}
+FAULTS["one code for load_quantized, streamed"] = (
+    MLSCALE | {"streaming": "always"},
+    edit_tensor(f"{UP}.codes", flip_lowest_bit),
+    f"load_quantized: the reloaded tensor {UP}.weight",
+)
 
 
 def inject_after_saving(monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:

@@ -11,7 +11,8 @@ from torch.nn import functional as F
 
 from mlscale.quant.linears import find_linears
 from mlscale.quant.metrics.outputs import sqnr_db
-from mlscale.quant.metrics.values import crest_factor_per_token, kurtosis_per_token, spectral_norm
+from mlscale.quant.metrics.spectral import spectral_norm
+from mlscale.quant.metrics.values import crest_factor_per_token, kurtosis_per_token
 from mlscale.quant.recipe import evaluate
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization

@@ -156,6 +156,9 @@ def test_small_chunks_change_only_the_rounding_of_metrics(name, tmp_path, monkey
     model.save_pretrained("model")
     loaded = [run_command(module, f"loaded{i}", tmp_path)[0] for i, module in enumerate(COMMANDS)]
     monkeypatch.setattr("mlscale.core.streaming.chunked.SMALL_MATMUL_CHUNK_NUMEL", 400)
+    monkeypatch.setattr("mlscale.quant.runtime.kernels.STREAMED_CHUNK_NUMEL", 400)
+    if name == "llama":
+        monkeypatch.setattr("mlscale.quant.runtime.split_matmul.MIN_WEIGHTS", 0)
     streamed = [
         run_command(module, f"streamed{i}", tmp_path, streaming="always")[0]
         for i, module in enumerate(COMMANDS)

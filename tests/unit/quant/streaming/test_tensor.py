@@ -12,6 +12,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.streaming import chunked, files, sources
 from mlscale.core.streaming import tensor as lazy
 from mlscale.core.streaming.files import read_safetensors_lazily, write_safetensors
+from mlscale.core.streaming.product_cache import cache_products
 from mlscale.core.streaming.tensor import LazyTensor, defer_operations, materialize, update_
 from mlscale.quant.loading.pickled import read_pickled_weights
 
@@ -134,6 +135,33 @@ def test_small_chunks_are_used_only_where_allowed(store, read_sizes, monkeypatch
             actual = F.linear(x_BTI, store(w_OI), bias_O), x_BTI @ store(w_OI.T.contiguous())
     torch.testing.assert_close(actual, (F.linear(x_BTI, w_OI, bias_O), x_BTI @ w_OI.T))
     assert (sum(read_sizes[1:]), max(read_sizes[1:])) == (2 * 176, 48)
+
+
+def test_chunks_of_a_view_have_its_values_and_share_one_buffer(store):
+    values = torch.randn(23, 2, 3).bfloat16()
+    chunks = [(x, x.clone()) for x in files.iter_chunks(store(values).float()[4:])]
+    assert torch.equal(torch.cat([copy for _, copy in chunks]), values[4:].float())
+    assert (len(chunks), len({chunk.data_ptr() for chunk, _ in chunks})) == (7, 1)
+
+
+def test_product_cache_skips_only_an_identical_multiplication(store, read_sizes, monkeypatch):
+    monkeypatch.setattr(chunked, "SMALL_MATMUL_CHUNK_NUMEL", 12)
+    w_OI, x_TI = torch.randn(8, 8), torch.randn(3, 8)
+    stored_OI = store(w_OI)
+
+    def is_read(x_TI, lazy_OI, expected_OI):
+        read_sizes.clear()
+        y_TO = F.linear(x_TI, lazy_OI)
+        torch.testing.assert_close(y_TO, x_TI @ expected_OI.T)
+        y_TO.zero_()
+        return bool(read_sizes)
+
+    with chunked.allow_small_chunks(), cache_products(2 * 3 * 8 * 4):
+        assert [is_read(x_TI, stored_OI, w_OI) for _ in range(3)] == [True, False, False]
+        assert is_read(x_TI.nextafter(x_TI + 1), stored_OI, w_OI)
+        # The cache is now full.
+        assert [is_read(x_TI, stored_OI.T, w_OI.T) for _ in range(2)] == [True, True]
+        assert is_read(x_TI, stored_OI.copy_(store(2 * w_OI)), 2 * w_OI)
 
 
 def test_rows_of_a_dequantized_weight_read_only_their_codes(store, read_sizes):
