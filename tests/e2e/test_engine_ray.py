@@ -197,7 +197,9 @@ def cluster(guard_log):
     from ray.cluster_utils import Cluster
 
     with isolate_ray(ray):
-        cluster = Cluster()
+        # An exit handler would hold the last reference to a node's gRPC client. On Python 3.14,
+        # forked processes clear these handlers, and destroying the client there crashes.
+        cluster = Cluster(shutdown_at_exit=False)
         try:
             cluster.add_node(
                 num_cpus=0, include_dashboard=False, include_log_monitor=False, no_monitor=True
