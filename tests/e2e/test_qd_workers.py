@@ -115,7 +115,7 @@ from ray.cluster_utils import Cluster
 from mlscale.core.engine.ray_isolation import isolate_ray
 
 with isolate_ray(ray):
-    cluster = Cluster(shutdown_at_exit=False)  # see the fixture in test_engine_ray.py
+    cluster = Cluster()
     try:
         cluster.add_node(
             num_cpus=2, include_dashboard=False, include_log_monitor=False, no_monitor=True
