@@ -17,11 +17,28 @@ if TYPE_CHECKING:
 CPU_CONVERSION_CHUNK_NUMEL = 1 << 20
 """Values converted at a time on a CPU, so that the stored values stay in its cache."""
 GPU_CONVERSION_CHUNK_NUMEL = 1 << 25
+E4M3_NAN_BITS = 0x7F
 
 
 def compute_span(shape: Sequence[int], strides: Sequence[int]) -> int:
     """Return the number of values from the first to the last element of a non-empty view."""
     return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
+
+
+def convert_values(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Like `values.to(dtype)`, but vectorized for E4M3, which a CPU converts value by value."""
+    is_e4m3_on_cpu = (
+        values.dtype == torch.float8_e4m3fn and type(values) is Tensor and values.is_cpu
+    )
+    if not (is_e4m3_on_cpu and dtype == torch.float32 and values.numel()):
+        return values.to(dtype)
+    bits = values.view(torch.int8)
+    if int((bits & E4M3_NAN_BITS).amax()) == E4M3_NAN_BITS:
+        return values.to(dtype)
+    # Align the mantissa with float16's, and clear the copy of the sign in the top exponent bit.
+    # The exponent's bias is then 15 instead of 7.
+    shifted = bits.short().mul_(2**7).bitwise_and_(~(1 << 14))
+    return shifted.view(torch.float16).float().mul_(2**8)
 
 
 class TensorSource(Protocol):
@@ -119,7 +136,7 @@ class ConvertedSource:
         """Read and convert the values in [start, stop), in chunks if possible."""
         chunk = CPU_CONVERSION_CHUNK_NUMEL if device.type == "cpu" else GPU_CONVERSION_CHUNK_NUMEL
         if stop - start <= chunk or not self.is_seekable:
-            return self.source.read(start, stop, device).to(self.dtype)
+            return convert_values(self.source.read(start, stop, device), self.dtype)
         values = torch.empty(stop - start, dtype=self.dtype, device=device)
         for first in range(start, stop, chunk):
             last = min(stop, first + chunk)

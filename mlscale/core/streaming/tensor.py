@@ -33,6 +33,7 @@ from mlscale.core.streaming.sources import (
     ComputedSource,
     ConcatenatedSource,
     ConvertedSource,
+    FileSource,
     MemorySource,
     RowwiseSource,
     TensorSource,
@@ -166,6 +167,10 @@ class LazyTensor(Tensor):
 
     def iter_rows(self, ranges: Sequence[slice]) -> Iterator[Tensor]:
         """Yield each range of rows as an ordinary tensor, which the next one may overwrite."""
+        if not self.lazy_storage.source.is_seekable:  # Each read would compute all values.
+            whole = materialize(self)
+            yield from (whole[rows] for rows in ranges)
+            return
         if not (self.is_cpu and self.is_contiguous() and self.numel()) or is_caching_reads():
             yield from (materialize(self[rows]) for rows in ranges)
             return
@@ -200,7 +205,7 @@ class LazyTensor(Tensor):
         if func._schema.is_mutable:
             return _run_mutation(func, args, kwargs)
         if func is aten.view.dtype:
-            return _defer(func, args, kwargs)
+            return _reinterpret(*args, **kwargs)
         if func.is_view or func is aten._unsafe_view.default:
             return _make_views(func, args, kwargs)
         if func in (aten._to_copy.default, aten.clone.default):
@@ -331,6 +336,16 @@ def _make_views(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any
             lambda layout: LazyTensor(base.lazy_storage, layout, base.device),
             func(_to_meta(base), *args[1:], **kwargs),
         )
+
+
+def _reinterpret(tensor: LazyTensor, dtype: torch.dtype) -> Any:
+    """View a tensor as another dtype. Stored values, such as FP8 codes, stay readable by row."""
+    source = tensor.lazy_storage.source
+    has_same_width = dtype.itemsize == tensor.element_size()
+    if not (isinstance(source, FileSource) and has_same_width) or _is_small_vector(tensor):
+        return _defer(aten.view.dtype, (tensor, dtype), {})
+    storage = LazyStorage(replace(source, dtype=dtype), tensor.lazy_storage.numel)
+    return LazyTensor(storage, _to_meta(tensor), tensor.device)
 
 
 def _copy(func: Any, tensor: LazyTensor, options: dict[str, Any]) -> Any:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from mlscale.core.streaming.sources import convert_values
 from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, absmax
 
 FP8_DTYPE = torch.float8_e4m3fn
@@ -60,7 +61,8 @@ def quantize_fp8(x_RC: Tensor) -> tuple[Tensor, Tensor]:
 
 def dequantize_fp8(codes_RC: Tensor, scale_R1: Tensor) -> Tensor:
     """Return the float32 values (R, C) for the result of `quantize_fp8`."""
-    return _move_off_mps(codes_RC).view(FP8_DTYPE).float().to(codes_RC.device).mul_(scale_R1)
+    values_RC = convert_values(_move_off_mps(codes_RC).view(FP8_DTYPE), torch.float32)
+    return values_RC.to(codes_RC.device).mul_(scale_R1)
 
 
 def fake_quantize_fp8(x_RC: Tensor) -> Tensor:

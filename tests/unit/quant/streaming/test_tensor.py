@@ -137,6 +137,23 @@ def test_small_chunks_are_used_only_where_allowed(store, read_sizes, monkeypatch
     assert (sum(read_sizes[1:]), max(read_sizes[1:])) == (2 * 176, 48)
 
 
+def test_every_e4m3_value_converts_to_the_same_bits_as_in_torch():
+    for value in torch.arange(256, dtype=torch.uint8).view(torch.float8_e4m3fn).split(1):
+        actual = sources.convert_values(value, torch.float32)
+        assert torch.equal(actual.view(torch.int32), value.float().view(torch.int32))
+
+
+def test_chunks_read_a_reinterpreted_or_computed_weight_once(store, read_sizes, monkeypatch):
+    monkeypatch.setattr(chunked, "SMALL_MATMUL_CHUNK_NUMEL", 12)
+    codes = torch.arange(-24, 24, dtype=torch.int8).view(8, 6)
+    assert chunked.are_equal_in_chunks(store(codes)[2:].view(torch.uint8), codes[2:].byte())
+    assert read_sizes == [12, 12, 12]
+    with defer_operations():
+        computed = store(codes).abs()
+    assert chunked.are_equal_in_chunks(computed, codes.abs())
+    assert read_sizes[3:] == [48]
+
+
 def test_chunks_of_a_view_have_its_values_and_share_one_buffer(store):
     values = torch.randn(23, 2, 3).bfloat16()
     chunks = [(x, x.clone()) for x in files.iter_chunks(store(values).float()[4:])]
