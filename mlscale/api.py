@@ -38,6 +38,7 @@ class RunResult(Result):
         config: The resolved configuration, by config key.
         artifacts: The files that the run wrote, relative to `path`.
         elapsed_s: Wall-clock time in seconds, including earlier attempts of a resumed run.
+        answer: The result in one or two sentences, if the command states it.
 
     Example:
         >>> result = mlscale.run("qd.run", preset="tiny", seed=3, out="runs/arm")
@@ -51,6 +52,7 @@ class RunResult(Result):
     config: Mapping[str, Any] = field(default_factory=dict)
     artifacts: tuple[str, ...] = ()
     elapsed_s: float | None = None
+    answer: str = ""
 
 
 def run(
@@ -184,6 +186,7 @@ def _to_run_result(document: Mapping[str, Any], path: Path | None) -> RunResult:
         config=document["config"],
         artifacts=tuple(document["artifacts"]),
         elapsed_s=document["elapsed_s"],
+        answer=document.get("answer", ""),
     )
 
 

@@ -18,6 +18,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.gates.report import summarize_gates
 from mlscale.core.gates.thresholds import parse_gates
+from mlscale.core.report.summary import StyledText
 from mlscale.core.runs.stored import read_run
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.core.system.shell import format_shell_command
@@ -40,6 +41,7 @@ COMMON_FLAGS = (
     "require",
     "json",
     "markdown",
+    "details",
     "quiet",
     "debug",
 )
@@ -74,11 +76,22 @@ def run_from_flags(command: Command[Any], flags: Mapping[str, Any]) -> None:
     invocation = Invocation(
         command=command, config=config, out=flags["out"], overwrite=flags["overwrite"], gates=gates
     )
-    run_and_print(invocation, as_json=flags["json"], quiet=flags["quiet"], as_markdown=as_markdown)
+    run_and_print(
+        invocation,
+        as_json=flags["json"],
+        quiet=flags["quiet"],
+        as_markdown=as_markdown,
+        details=flags.get("details", True),
+    )
 
 
 def run_and_print(
-    invocation: Invocation[Any], *, as_json: bool, quiet: bool, as_markdown: bool = False
+    invocation: Invocation[Any],
+    *,
+    as_json: bool,
+    quiet: bool,
+    as_markdown: bool = False,
+    details: bool = True,
 ) -> None:
     """Run a command with progress on stderr, and print its result on stdout.
 
@@ -86,7 +99,7 @@ def run_and_print(
         MlscaleError: If the command or a gate fails. The result is printed first.
         SystemExit: If the result is incomplete, or another rank has already reported the error.
     """
-    reporter = TerminalReporter(quiet=quiet, plain=as_json)
+    reporter = TerminalReporter(quiet=quiet, plain=as_json, details=details)
     stdout = sys.stdout
 
     def print_partial_result(finished: FinishedRun) -> None:
@@ -108,14 +121,23 @@ def run_and_print(
     if as_markdown:
         _print_markdown(finished.command, finished.command.name, finished.document)
     else:
-        _print_result(finished, as_json=as_json, quiet=quiet)
+        _print_result(finished, as_json=as_json, quiet=quiet, details=details)
     if finished.document["status"] != "complete":
         raise SystemExit(1)
     enforce_gates(finished.command, finished.document)
 
 
-def _summarize(command: Command[Any], document: Mapping[str, Any]) -> Iterator[SummaryBlock]:
-    yield from import_reference(command.summarize)(document)
+def _summarize(
+    command: Command[Any], document: Mapping[str, Any], *, details: bool = True
+) -> Iterator[SummaryBlock]:
+    """Yield the summary. Scripts search redirected output, so only a terminal gets the answer."""
+    has_answer = sys.stdout.isatty() and document.get("answer")
+    if has_answer:
+        yield from (StyledText(document["answer"], "bold"), "")
+    if has_answer and command.summarize_briefly and not details:
+        yield from import_reference(command.summarize_briefly)(document)
+    else:
+        yield from import_reference(command.summarize)(document)
     if document.get("gates"):
         yield ""
         yield from summarize_gates(document["gates"])
@@ -126,13 +148,18 @@ def _print_markdown(command: Command[Any], study: str, document: Mapping[str, An
     sys.stdout.write(to_markdown(f"mlscale {study.replace('.', ' ')}", blocks))
 
 
-def _print_result(finished: FinishedRun, *, as_json: bool, quiet: bool) -> None:
+def _print_result(
+    finished: FinishedRun, *, as_json: bool, quiet: bool, details: bool = True
+) -> None:
     if as_json:
         print_document(finished.document)
         return
-    print_summary(_summarize(finished.command, finished.document), make_console())
+    print_summary(_summarize(finished.command, finished.document, details=details), make_console())
     if finished.path is None or quiet:
         return
+    if sys.stdout.isatty() and sys.stderr.isatty() and not details:
+        command = format_shell_command(["mlscale", "runs", "show", finished.path])
+        sys.stderr.write(f"\nall tables: {escape_control_chars(command)}\n")
     sys.stderr.write(f"run directory: {escape_control_chars(str(finished.path))}\n")
     for name, label in VIEWABLE_ARTIFACTS.items():
         if (finished.path / name).exists():

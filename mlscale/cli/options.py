@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from mlscale.commands.base import Command
 
 COMMON_SECTION = "Common options"
+REQUIRED_MARKER = "[required]"
 REQUIRE_HELP = (
     "Exit with code 3 unless a metric meets a threshold, e.g. 'METRIC>=0.9' in quotes; "
     "also <=, < and >. Repeatable."
@@ -53,6 +54,9 @@ def build_parameters(command: Command[Any]) -> list[inspect.Parameter]:
     config_help = "JSON, YAML or TOML file with settings. Flags take precedence."
     if command.metrics is not None or command.forwards_gates:
         parameters.append(_build_common_option("require", list[str], REQUIRE_HELP, metavar="GATE"))
+    if command.summarize_briefly:
+        details_help = "In a terminal, print all tables and notes, as for redirected output."
+        parameters.append(_build_common_option("details", bool, details_help))
     if command.markdown:
         markdown_help = "Print GitHub-flavored Markdown, e.g. for a job summary."
         parameters.append(_build_common_option("markdown", bool, markdown_help))
@@ -191,7 +195,7 @@ def _format_help(field: dataclasses.Field[Any], annotation: Any) -> str:
     text = str(field.metadata["help"])
     default = field.default
     if default is REQUIRED:
-        return f"{text} [required]"
+        return f"{text} {REQUIRED_MARKER}"
     if default is None or default == "" or default == ():
         return text
     if annotation is bool:

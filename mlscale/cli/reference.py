@@ -11,7 +11,7 @@ import typer
 from mlscale.cli.main import app
 from mlscale.commands.option_names import iter_options
 from mlscale.commands.registry import get_all_commands
-from mlscale.core.config import get_choices
+from mlscale.core.config import format_flag, get_choices, get_display_name
 from mlscale.core.config.serialization import to_json_value
 
 if TYPE_CHECKING:
@@ -37,8 +37,19 @@ def reference() -> str:
     for path, text in _collect_help(typer.main.get_command(app), "mlscale", parent=None):
         parts += ["", f"## {path}", "", "```", text, "```"]
         if command := commands.get(".".join(path.split()[1:])):
+            parts += _list_renamed_keys(command)
             parts += _tabulate_config_only_keys(command)
     return "\n".join(parts) + "\n"
+
+
+def _list_renamed_keys(command: Command[Any]) -> list[str]:
+    """Return a paragraph with the flags whose keys in `config.json` have another name."""
+    pairs = []
+    for option in iter_options(command.config_type):
+        flag = get_display_name(option.field, option.key.removesuffix(option.field.name))
+        if option.has_flag and flag.startswith("--") and flag != format_flag(option.key):
+            pairs.append(f"`{flag}` as `{option.key}`")
+    return ["", f"`config.json` stores {', '.join(pairs)}."] if pairs else []
 
 
 def _tabulate_config_only_keys(command: Command[Any]) -> list[str]:

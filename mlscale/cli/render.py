@@ -18,7 +18,7 @@ from rich.text import Text
 from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
 from mlscale.core.errors import CodeHint
 from mlscale.core.report.numbers import format_compact
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WARNING_PREFIX, DetailNote
 from mlscale.core.system.files import to_json
 from mlscale.core.system.interrupts import STDERR_DESCRIPTOR, discard_disconnected_output
 from mlscale.core.system.safe_text import escape_control_chars
@@ -147,9 +147,11 @@ class TerminalReporter:
     Args:
         quiet: Print nothing.
         plain: Print lines instead of a progress bar, even on a terminal.
+        details: Print every `DetailNote`, even on a terminal.
     """
 
-    def __init__(self, *, quiet: bool, plain: bool) -> None:
+    def __init__(self, *, quiet: bool, plain: bool, details: bool = True) -> None:
+        self._is_brief = sys.stderr.isatty() and not details
         self._quiet = quiet
         self._console = make_console(stderr=True)
         self._bar: Progress | None = None
@@ -173,7 +175,7 @@ class TerminalReporter:
 
     def note(self, text: str) -> None:
         """Print a note, e.g. about a skipped input or a chosen default."""
-        if not self._quiet:
+        if not self._quiet and not (self._is_brief and isinstance(text, DetailNote)):
             prefix = "" if text.startswith(WARNING_PREFIX) else "note: "
             print_prose(self._console, prefix + to_single_line(text))
 

@@ -47,13 +47,16 @@ class Command(Generic[ConfigT]):
         name: Name in results and run directories. "atari.eval" is `mlscale atari eval`.
         summary: One sentence for the command list and for `--help`.
         details: Additional paragraph for `--help`.
-        examples: Command lines shown at the end of `--help`.
+        examples: Command lines shown at the start of `--help`.
         config_type: Frozen dataclass whose fields become flags.
         presets: Configuration factories by preset name.
         default_preset: Selects a preset from the given options when `--preset` is omitted.
         defaults: Returns defaults that depend on the given options. They override a preset.
         run: Reference to a function `(config, run)` that returns a `Result`.
         summarize: Reference to a function `(document)` that yields summary blocks.
+        answer: Reference to a function `(document)` that states a complete result in one or two
+            sentences, which lead the terminal output and the report.
+        summarize_briefly: Like `summarize`, for a terminal without `--details`.
         markdown: Like `summarize`, for the output of `--markdown`. Default: no such flag.
         metrics: The metrics that the command produces, if any. It then accepts `--require`.
         forwards_gates: Whether `rewrite` applies the gates of `--require` to a stored run.
@@ -80,6 +83,8 @@ class Command(Generic[ConfigT]):
     defaults: Callable[[Mapping[str, Any]], Mapping[str, Any]] | None = None
     run: str = ""
     summarize: str = ""
+    answer: str = ""
+    summarize_briefly: str = ""
     markdown: str = ""
     metrics: MetricSet | None = None
     forwards_gates: bool = False

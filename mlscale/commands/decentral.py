@@ -88,6 +88,7 @@ DECENTRAL_TRAIN_COMMAND = Command(
     examples=("mlscale decentral train --graph exp --gpus 8",),
     config_type=TrainConfig,
     run="mlscale.decentral.training.run:run",
+    answer="mlscale.decentral.training.answer:answer_train",
     summarize="mlscale.decentral.terminal:summarize_train",
     metrics=TRAIN_METRICS,
     presets=TRAIN_PRESETS,

@@ -139,6 +139,7 @@ class _ResultRecorder:
         write_training_report(
             run,
             result,
+            label="" if self._invocation.out else command.label(run.config),
             panels=report.panels,
             next_commands=report.next_commands,
             extra_sections=build_sections(run.config, run, result) if build_sections else (),
@@ -204,7 +205,10 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
             if command.prepare is not None:
                 command.prepare(run.config)
             check_custom_task_names(command, run.config, invocation.gates)
-            result: Result = import_reference(command.run)(run.config, run)
+            run_study = import_reference(command.run)
+            if command.answer:
+                run.format_answer = import_reference(command.answer)
+            result: Result = run_study(run.config, run)
     except KeyboardInterrupt as interrupt:
         recorder.record_failure(run, interrupt)
         if run.path is None:

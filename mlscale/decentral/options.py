@@ -10,7 +10,9 @@ mixing_weights_option = partial(
     opt, default="default", help="Weighting rule of the mixing matrix. Each topology has a default."
 )
 mixing_form_option = partial(
-    opt, default="plain", help="Form of the mixing matrix: plain W, or lazy (I + W) / 2."
+    opt,
+    default="plain",
+    help="Form of the mixing matrix: plain W, or lazy (I + W) / 2. Here, damped equals lazy.",
 )
 evaluated_replicas_option = partial(
     opt,

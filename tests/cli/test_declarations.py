@@ -43,10 +43,11 @@ def parse(monkeypatch, tmp_path, capsys):
 
 
 @for_each_command
-def test_help_ends_with_valid_examples(command, parse, capsys):
+def test_help_has_valid_examples(command, parse, capsys):
     assert main.run_command([*command.name.split("."), "--help"]) == 0
     help_text = capsys.readouterr().out.replace("\\\n", " ")
-    assert shlex.split(help_text.splitlines()[-1]) == shlex.split(command.examples[-1])
+    _, *lines = help_text.partition("\nExample")[2].partition("\n\n")[0].splitlines()
+    assert list(map(shlex.split, lines)) == list(map(shlex.split, command.examples))
     for example in command.examples:
         assert parse(example) == command.name
 

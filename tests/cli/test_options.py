@@ -64,7 +64,7 @@ PRESETS = {
 Call = Callable[..., tuple[int, Any, str]]
 
 DEFAULT_OUTPUT = SimpleNamespace(
-    out=None, overwrite=False, as_json=False, quiet=False, as_markdown=False
+    out=None, overwrite=False, as_json=False, quiet=False, as_markdown=False, details=True
 )
 
 
@@ -142,7 +142,7 @@ def test_flag_changes_only_its_field(call: Call, flags: list[str], changes: dict
 def test_output_options_reach_invocation(call: Call) -> None:
     _, got, _ = call(*REQUIRED_ARGS, "--json", "--out", "d", "-q", "--debug", "--overwrite")
     assert got[1] == SimpleNamespace(
-        out=Path("d"), overwrite=True, as_json=True, quiet=True, as_markdown=False
+        out=Path("d"), overwrite=True, as_json=True, quiet=True, as_markdown=False, details=True
     )
 
 

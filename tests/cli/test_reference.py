@@ -1,5 +1,6 @@
 """Tests that docs/cli.md matches the `--help` output."""
 
+import re
 from pathlib import Path
 
 from mlscale.cli.reference import reference
@@ -21,3 +22,21 @@ def test_cli_reference_has_section_per_command() -> None:
     finetune = text.split("## mlscale pretrain finetune")[1].split("\n## ")[0]
     assert "| `weight_decay` | `0.1` | AdamW" in finetune
     assert "| `epochs` |" not in finetune
+
+
+def test_help_starts_with_examples_and_required_flags() -> None:
+    pages = [page for page in reference().split("```")[1::2] if "Common options:" in page]
+    assert len(pages) > 40
+    for page in pages:
+        titles = re.findall(r"^([A-Z].*):$", page, re.MULTILINE)
+        assert titles[0] in ("Example", "Examples"), page
+        options = page.partition(f"\n{titles[1]}:")[2].split("\n  --")[1:]
+        is_required = ["[required]" in option for option in options]
+        assert is_required == sorted(is_required, reverse=True), page
+    (train,) = (page for page in pages if "Usage: mlscale decentral train" in page)
+    flags = ["--task", "--graph", "--gpus", "--lr", "--sync-dtype", "--elastic", "--out"]
+    assert flags == sorted(flags, key=lambda flag: train.index(f"\n  {flag} "))
+
+
+def test_cli_reference_names_the_stored_keys_of_flags() -> None:
+    assert "`--base-model` as `like`" in reference()

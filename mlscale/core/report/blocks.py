@@ -199,6 +199,7 @@ class Report:
     Args:
         title: Report heading.
         status: Run status, e.g. "complete" or "interrupted".
+        answer: The result in one or two sentences.
         facts: Metadata below the heading: study, seed, date, versions and command.
         notes: Notes on anything that was skipped, defaulted or approximated.
         cards: Headline metrics.
@@ -209,6 +210,7 @@ class Report:
 
     title: str
     status: str = "complete"
+    answer: str = ""
     facts: KeyValueList = field(default_factory=lambda: KeyValueList({}))
     notes: tuple[str, ...] = ()
     cards: tuple[MetricCard, ...] = ()

@@ -57,6 +57,7 @@ def build_report(
     return Report(
         title=title,
         status=result.status,
+        answer=run.get_answer(result),
         facts=KeyValueList({name: text for name, text in facts.items() if text}),
         notes=tuple(dict.fromkeys((*run.notes, *result.notes))),
         cards=cards,

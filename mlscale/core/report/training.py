@@ -31,6 +31,7 @@ def write_training_report(
     run: Run,
     result: Result,
     *,
+    label: str = "",
     panels: Sequence[Panel] = (),
     next_commands: Sequence[str] = (),
     extra_sections: Sequence[Section] = (),
@@ -41,6 +42,7 @@ def write_training_report(
     Args:
         run: The run whose logged records are plotted.
         result: Result of the run, which may be partial.
+        label: Describes the run in the title. Default: the name of its directory.
         panels: Panels to plot first. Keys that were not logged are skipped, and logged keys that
             are in no panel are plotted afterward.
         next_commands: Commands to suggest after a complete run, in shell syntax. The argument `RUN`
@@ -75,7 +77,7 @@ def write_training_report(
         )
         for name, metric in result.metrics.items()
     )
-    title = f"{run.study.replace('.', ' ')}: {run.path.resolve().name}"
+    title = f"{run.study.replace('.', ' ')}: {label or run.path.resolve().name}"
     report = build_report(run, result, title=title, cards=cards, sections=tuple(sections))
     write_html_report(run, report)
 

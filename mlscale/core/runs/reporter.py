@@ -26,6 +26,12 @@ class InfoNote(str):
     __slots__ = ()
 
 
+class DetailNote(str):
+    """A note that a terminal shows only with `--details`. Redirected output always has it."""
+
+    __slots__ = ()
+
+
 class Reporter(Protocol):
     """Receives the notes and progress updates of a run. A reporter never affects the result."""
 

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import glob
 import time
+import warnings
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
@@ -60,6 +61,7 @@ class Run:
         records: The records of `metrics.jsonl`, including those from before a resume.
         listeners: Additional consumers of the logged records.
         get_series: Returns the name of the job that a record belongs to, if the run has jobs.
+        format_answer: States the outcome of a complete result document in words.
         document: The content of `result.json`, once the run has finished.
         notes: Notes reported so far.
         artifacts: Names of the files written so far.
@@ -84,6 +86,7 @@ class Run:
         self.records: list[dict[str, Any]] = []
         self.listeners: list[RecordListener] = []
         self.get_series: Callable[[Mapping[str, Any]], str] | None = None
+        self.format_answer: Callable[[dict[str, Any]], str] | None = None
         self.document: dict[str, Any] | None = None
         self._started_s = time.monotonic()
         self._log: MetricsLog | None = None
@@ -275,10 +278,14 @@ class Run:
         document = to_json(self._build_document(unfinished)) + "\n"
         write_atomic(run_dir / "result.json", document)
 
+    def get_answer(self, result: Result) -> str:
+        """Return the sentences that state a result, or "" if it is partial or there are none."""
+        return str(self._build_document(result).get("answer", "")) if self.format_answer else ""
+
     def _build_document(self, result: Result) -> dict[str, Any]:
         config = to_dict(self.config)
         notes = (*self.notes, *(note for note in result.notes if note not in self.notes))
-        return build_result_document(
+        document = build_result_document(
             dataclasses.replace(result, notes=notes),
             seed=int(config.get("seed", 0)),
             config=config,
@@ -286,3 +293,10 @@ class Run:
             elapsed_s=self._previous_elapsed_s + time.monotonic() - self._started_s,
             environment=environment.describe_environment(self.device),
         )
+        if self.format_answer is not None and document["status"] == "complete":
+            try:
+                document["answer"] = self.format_answer(document)
+            except (ArithmeticError, LookupError, TypeError, ValueError) as error:
+                # The result must still be written.
+                warnings.warn(f"cannot state the result in words: {error!r}", stacklevel=2)
+        return document

@@ -293,7 +293,7 @@ class TrainConfig(TrainingRecipe):
         ),
         ge=1,
         detect=get_torchrun_world_size,
-        section="Execution",
+        section="Gossip",
     )
     engine: EngineName = opt(
         "processes",

@@ -54,6 +54,7 @@ class EpochEvaluator:
     def __init__(self, setup: TrainingSetup, run: Run, model: nn.Module) -> None:
         self._setup = setup
         self._run = run
+        self.num_trained_values = sum(p.numel() for p in model.parameters() if p.requires_grad)
         self.mean_model = MeanModel(setup, model, run.device)
         self._has_model = False
         self.final_files: dict[str, bytes] = {}

@@ -6,6 +6,7 @@ import contextlib
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import torch
 import torch.distributed as dist
 
 from mlscale.core.distributed.launch import MISSING_NCCL
@@ -25,6 +26,7 @@ from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.decentral.elastic.engine import ElasticEngine
 from mlscale.decentral.elastic.membership import import_torchft
+from mlscale.decentral.exchange.costs import count_all_reduce_bytes
 from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import train_simulated
@@ -114,7 +116,20 @@ def run(config: TrainConfig, run: Run) -> Result:
 
     if observer is not None and run.path is not None:
         observer.save_final_model()
-    return _add_membership(build_result(setup, run, "complete"), elastic)
+    result = _add_all_reduce_traffic(build_result(setup, run, "complete"), config, observer)
+    return _add_membership(result, elastic)
+
+
+def _add_all_reduce_traffic(
+    result: Result, config: TrainConfig, observer: EpochEvaluator | None
+) -> Result:
+    """Add the bytes that a replica would send per step in a ring all-reduce of the gradients."""
+    if observer is None or config.elastic:
+        return result
+    model_bytes = torch.float32.itemsize * observer.num_trained_values
+    sent_bytes = count_all_reduce_bytes(model_bytes, config.gpus)
+    tables = {**result.tables, "all_reduce": {"sent_bytes_per_step": sent_bytes}}
+    return replace(result, tables=tables)
 
 
 def _prepare_elastic_replica(config: TrainConfig) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.data.model_files import find_snapshot
 from mlscale.core.data.model_names import qualify_model_name
+from mlscale.core.runs.reporter import DetailNote
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.block_scaled import dequantize_block_scaled
@@ -248,4 +249,5 @@ def drop_tied_weights(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor],
     """Return the weights with each tied tensor listed once, and a note if any were tied."""
     unique, tied = deduplicate_tied_weights(weights)
     pairs = [f"{name} = {original}" for name, original in tied.items()]
-    return unique, [f"tied weights, counted once: {format_name_list(pairs)}"] if tied else []
+    note = DetailNote(f"tied weights, counted once: {format_name_list(pairs)}")
+    return unique, [note] if tied else []

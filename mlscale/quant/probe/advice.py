@@ -12,6 +12,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.runs.reporter import DetailNote
 from mlscale.core.system.files import to_json
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
@@ -289,7 +290,7 @@ def describe_unsupported_layers(tool: str, coverage: LayerCoverage) -> str:
     if not unsupported:
         return ""
     classes = ", ".join(dict.fromkeys(type(linear.module).__name__ for linear in unsupported))
-    return (
+    return DetailNote(
         f"{tool.replace('_', '-')} does not support {len(unsupported)} of {len(coverage.linears)} "
         f"layers ({classes}): they stay unquantized regardless of the skip list"
     )

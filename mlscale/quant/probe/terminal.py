@@ -176,6 +176,11 @@ def _summarize_recommendation(
         yield StyledText(to_plain_text(f"{label}: {text}"), styles.get(label, ""))
     table = build_recommendation_table(tables["recommendation"], protocol)
     yield from ("", short_table(table), table.caption)
+    yield from summarize_export_commands(protocol)
+
+
+def summarize_export_commands(protocol: dict[str, Any]) -> Iterator[SummaryBlock]:
+    """Yield the commands that write the probed models."""
     for name, command in protocol.get("scheme_commands", {}).items():
         yield from ("", f"write the model as {name}:")
         yield StyledText(escape_control_chars(command), wrap=False)

@@ -71,16 +71,21 @@ class ScoringOptions(SeededConfig):
     saber_clip: SaberClipChoice = opt(
         "upper",
         help="SABER score clipping: upper caps it at 200%; both also clips negative scores to 0.",
+        section="Scoring",
         may_change=True,
     )
     ties: RecordTieChoice = opt(
         "count",
         help="Whether tying a world record counts as breaking it (count) or not (strict).",
+        section="Scoring",
         may_change=True,
     )
-    resamples: int = resamples_option(le=1_000_000, may_change=True)
+    resamples: int = resamples_option(le=1_000_000, section="Scoring", may_change=True)
     report: bool = opt(
-        True, help="Write report.html and export its figures and tables.", may_change=True
+        True,
+        help="Write report.html and export its figures and tables.",
+        section="Scoring",
+        may_change=True,
     )
 
 
@@ -234,8 +239,9 @@ class EvalConfig(ScoringOptions):
     games: str = opt(
         "",
         help=(
-            "Games to evaluate: atari57, atari100k, atari5, records, or comma-separated names. "
-            "Default: eight games for dqn and dqn_mbe, otherwise all that the agent supports."
+            "Games to evaluate: all (atari57), atari100k, atari5, records, or comma-separated "
+            "names. Default: eight games for dqn and dqn_mbe, the games of the checkpoints in "
+            "--ckpt, otherwise all that the agent supports."
         ),
         section="Episodes",
     )

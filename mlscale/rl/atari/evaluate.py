@@ -17,6 +17,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes, fit_sweep
+from mlscale.core.runs.reporter import DetailNote
 from mlscale.core.runs.results import Result
 from mlscale.core.sweeps.grid import JobGrid, run_grid
 from mlscale.rl.atari.agents.base import PolicyOutputError
@@ -257,7 +258,7 @@ def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry, games: Seq
     if entry.note:
         run.note(entry.note)
     if entry.default_games_note and not config.games:
-        run.note(entry.default_games_note)
+        run.note(DetailNote(entry.default_games_note))
     if entry.stored_scores and entry.default_games and not config.games:
         run.note(describe_default_games(entry))
     has_episode_limit = config.stop_at_record is not None or config.max_frames is not None

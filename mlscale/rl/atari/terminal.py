@@ -86,7 +86,7 @@ def summarize_score(document: Document) -> Iterator[SummaryBlock]:
     scales = get_metric_scales(document["config"]["metric"])
     names = {name for scale in scales for name in COMPARISON_AGGREGATES[scale.name]}
     if len(agents) == 1:
-        yield from _summarize_game_scores(agents[0], scales[0])
+        yield from summarize_game_scores(agents[0], scales[0])
     elif len(agents) > MAX_AGENT_COLUMNS or not any(agent["num_resamples"] for agent in agents):
         names = set()
         for scale in scales:
@@ -117,7 +117,7 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
         yield from summarize_score(document)
 
 
-def _summarize_game_scores(agent: AgentScoreRow, scale: ScoreScale) -> Iterator[SummaryBlock]:
+def summarize_game_scores(agent: AgentScoreRow, scale: ScoreScale) -> Iterator[SummaryBlock]:
     """Tabulate an agent's games in descending order of normalized score, with a bar each."""
     rows = sorted(
         agent["games"], key=lambda row: (row[scale.name] is None, -(row[scale.name] or 0))

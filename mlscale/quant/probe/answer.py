@@ -1,0 +1,69 @@
+"""The answer of `mlscale quant probe`, and the short summary that follows it in a terminal."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.report.numbers import format_percent
+from mlscale.core.report.summary import StyledText, short_table, to_plain_text
+from mlscale.core.resources.allocations import format_bytes
+from mlscale.quant.probe.report.recommendation import (
+    build_recommendation_table,
+    describe_recommendation,
+)
+from mlscale.quant.probe.terminal import summarize_export_commands, summarize_probe
+from mlscale.quant.terminal import describe_examples, summarize_identification
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from mlscale.core.report.summary import Document, SummaryBlock
+
+
+def answer_probe(document: Document) -> str:
+    """Say how much int8 changes the model, and what to do about it."""
+    tables = document["tables"]
+    if "recommendation" not in tables:
+        return "Only the weights were measured, so there is no verdict on int8."
+    verdict = describe_recommendation(tables, document["protocol"])["recommendation"]
+    models = tables["recommendation"]["models"]
+    if extra_bytes := models["recommended"]["bytes"] - models["w8a8"]["bytes"]:
+        verdict += f"; the kept layers add {format_bytes(extra_bytes)}"
+    return to_plain_text(f"{_describe_change(document)}{verdict[0].upper()}{verdict[1:]}.")
+
+
+def _describe_change(document: Document) -> str:
+    """Return a sentence on the top predictions, if the export changes them as the probe does."""
+    tables = document["tables"]
+    (row,) = (row for row in tables["model"] if row["scheme"] == "w8a8")
+    if row["top1"] is None or not tables["recommendation"]["compares_schemes"]:
+        return ""
+    changed = "none" if row["top1"] == 1 else format_percent(1 - row["top1"], 2)
+    return f"int8 changes {changed} of the top predictions on {_describe_data(document)}. "
+
+
+def _describe_data(document: Document) -> str:
+    tokens = document["protocol"]["tokens"]
+    return describe_examples(tokens["kind"], tokens["num_tokens"], tokens["sequences"])
+
+
+def summarize_probe_briefly(document: Document) -> Iterator[SummaryBlock]:
+    """Yield the recommendation's table, its caveats and the command that writes the model."""
+    tables = document["tables"]
+    protocol = document["protocol"]
+    config = document["config"]
+    asks_for_more = config["full"] or config["sweep"] or config["floor_db"] is not None
+    if "recommendation" not in tables or asks_for_more or config["target_kl"]:
+        yield from summarize_probe(document)
+        return
+    table = build_recommendation_table(tables["recommendation"], protocol)
+    yield from (short_table(table), table.caption, "")
+    yield f"model: {protocol['model']}, probed on {_describe_data(document)}"
+    yield from summarize_identification(protocol)
+    for label, text in describe_recommendation(tables, protocol).items():
+        if label != "recommendation":
+            style = "bold red" if label == "WARNING" else ""
+            yield StyledText(to_plain_text(f"{label}: {text}"), style)
+    if warning := protocol.get("ranking_warning"):
+        yield StyledText(f"WARNING: {warning}", "bold red")
+    yield from summarize_export_commands(protocol)

@@ -1,0 +1,100 @@
+"""The answer of the Atari scoring commands, and the short summary of `mlscale atari eval`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.report.numbers import format_count, format_percent
+from mlscale.core.report.summary import to_plain_text
+from mlscale.rl.atari.episode_notes import count_truncated_episodes
+from mlscale.rl.atari.metrics.scales import get_metric_scales
+from mlscale.rl.atari.report.labels import shorten_agent_labels
+from mlscale.rl.atari.terminal import summarize_eval, summarize_game_scores
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from mlscale.core.report.summary import Document, SummaryBlock
+    from mlscale.rl.atari.metrics.rows import AgentScoreRow
+    from mlscale.rl.atari.metrics.scales import ScoreScale
+
+MAX_BRIEF_GAMES = 14
+
+
+def answer_scores(document: Document) -> str:
+    """Give the median and mean of one agent, or the range of the medians of several."""
+    if "agents" not in document["tables"]:
+        return ""
+    scale = get_metric_scales(document["config"]["metric"])[0]
+    agents = shorten_agent_labels(document["tables"])["agents"]
+    agents = [agent for agent in agents if _list_scored_games(agent, scale)]
+    if not agents:
+        return f"None of the games has a score of the {scale.full} to compare with."
+    if len(agents) > 1:
+        return to_plain_text(_describe_agents(agents, scale))
+    return to_plain_text(_describe_agent(agents[0], scale))
+
+
+def _list_scored_games(agent: AgentScoreRow, scale: ScoreScale) -> list[str]:
+    return sorted(row["name"] for row in agent["games"] if row[scale.name] is not None)
+
+
+def _format_aggregate(agent: AgentScoreRow, scale: ScoreScale, statistic: str) -> str:
+    aggregate = agent["aggregates"][f"{scale.name}_{statistic}"]
+    text = format_percent(aggregate["value"])
+    if aggregate["ci95"]:
+        text += f" (95% CI {' to '.join(map(format_percent, aggregate['ci95']))})"
+    return text
+
+
+def _describe_agent(agent: AgentScoreRow, scale: ScoreScale) -> str:
+    games = _list_scored_games(agent, scale)
+    median = _format_aggregate(agent, scale, "median")
+    text = f"{agent['agent']} reaches {median} of the {scale.full}"
+    if len(games) == 1:
+        text += f" in {games[0]}, where random play is 0%."
+    else:
+        mean = _format_aggregate(agent, scale, "mean")
+        cap = ", with each game capped at 200%" if scale.name == "saber" else ""
+        text += f" in the median of {len(games)} games, and {mean} on average{cap}."
+    truncated = [row for row in agent["games"] if count_truncated_episodes(row)]
+    if truncated:  # In Skiing, a truncated episode can exceed the record.
+        return f"{text} Episodes ended before game over in {format_count(len(truncated), 'game')}."
+    if scale.name == "hns":
+        return text
+    num_records = sum(bool(row["record_broken"]) for row in agent["games"])
+    records = format_count(num_records, "record") if num_records else "no record"
+    return f"{text} It reaches {records}."
+
+
+def _describe_agents(agents: list[AgentScoreRow], scale: ScoreScale) -> str:
+    key = f"{scale.name}_median"
+    ranked = sorted(agents, key=lambda agent: agent["aggregates"][key]["value"] or 0)
+    lowest, highest = (
+        f"{_format_aggregate(agent, scale, 'median')} for {agent['agent']}"
+        for agent in (ranked[0], ranked[-1])
+    )
+    text = f"Relative to the {scale.full}, the median score ranges from {lowest} to {highest}."
+    if len({tuple(_list_scored_games(agent, scale)) for agent in agents}) > 1:
+        return f"{text} The agents were scored on different games."
+    return text
+
+
+def summarize_eval_briefly(document: Document) -> Iterator[SummaryBlock]:
+    """Yield the scores of all games, or of the best and worst ones."""
+    agents = document["tables"]["agents"]
+    scale, *other_scales = get_metric_scales(document["config"]["metric"])
+    if len(agents) > 1 or other_scales:
+        yield from summarize_eval(document)
+        return
+    agent: AgentScoreRow = agents[0]
+    games = agent["games"]
+    scored = [row for row in games if row[scale.name] is not None]
+    if len(scored) > MAX_BRIEF_GAMES:
+        half = MAX_BRIEF_GAMES // 2
+        scored.sort(key=lambda row: row[scale.name] or 0)
+        yield f"the {half} highest and {half} lowest of {len(scored)} games:"
+        games = scored[:half] + scored[-half:]
+    yield from summarize_game_scores({**agent, "games": games}, scale)
+    yield f"{scale.title}: 0% is random play, and 100% is the {scale.full}"
+    yield f"protocol: {document['protocol']['name']}"

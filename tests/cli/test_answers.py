@@ -1,0 +1,112 @@
+"""The sentences that lead a result, and the short summaries in a terminal."""
+
+import re
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import transformers
+
+import mlscale
+from mlscale.cli.main import run_command
+from mlscale.cli.render import TerminalReporter
+from mlscale.core.runs.reporter import DetailNote
+
+
+@pytest.fixture
+def run_cli(tmp_path, monkeypatch, capsys):
+    """Return a function that runs a command, and returns its stdout and its result."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("TERM", "dumb")
+
+    def run(command, *, is_terminal=True):
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+        assert run_command([*command.split(), "--out", "run", "--overwrite"]) == 0
+        return re.sub(r"\x1b\[[\d;]*m", "", capsys.readouterr().out), mlscale.load_result("run")
+
+    return run
+
+
+def assert_is_brief_and_leads_with_answer(output, result):
+    assert " ".join(output.split("\n\n")[0].split()) == result.answer
+    lines = [line for line in output.splitlines() if not line.startswith("mlscale ")]
+    assert len(lines) <= 25  # The paths follow on stderr.
+    assert max(map(len, lines)) <= 80
+    assert f'<p class="answer">{result.answer[:20]}' in Path("run/report.html").read_text()
+
+
+def test_atari_eval_is_brief_only_in_a_terminal_without_details(run_cli):
+    output, result = run_cli("atari eval --agent rainbow")
+    assert_is_brief_and_leads_with_answer(output, result)
+    assert re.findall(r"\d[\d.]*%?", result.answer) == ["4.65%", "56", "27.1%", "3"]
+    assert ("Assault" in output, "Venture" in output, "Alien" in output) == (True, True, False)
+    detailed, _ = run_cli("atari eval --agent rainbow --no-report --details")
+    redirected, same = run_cli("atari eval --agent rainbow --no-report", is_terminal=False)
+    assert "Alien" in detailed
+    assert redirected.startswith("game ")
+    assert detailed.split() == same.answer.split() + redirected.split()
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        # Random play scores 0 in Freeway, and the record is 38.
+        ("a,freeway,0,19", "a reaches 50.0% of the human world record in Freeway"),
+        ("a,freeway,0,19 a,freeway,1,19 a,freeway,2,19", "(95% CI 50.0% to 50.0%)"),
+        ("a,freeway,0,38 b,freeway,0,19", "from 50.0% for b to 100% for a."),
+        ("a,surround,0,1", "None of the games"),
+    ],
+)
+def test_atari_answer_states_hand_computed_scores(run_cli, rows, expected):
+    Path("scores.csv").write_text("\n".join(["agent,game,seed,score", *rows.split()]))
+    _, result = run_cli("atari score scores.csv --no-report")
+    assert expected in result.answer
+
+
+def test_result_is_saved_if_its_answer_fails(run_cli, monkeypatch):
+    monkeypatch.setattr("mlscale.rl.atari.answer.answer_scores", lambda document: document["x"])
+    with pytest.warns(UserWarning, match="KeyError"):
+        _, result = run_cli("atari eval --agent rainbow --no-report")
+    assert (result.status, result.answer) == ("complete", "")
+
+
+def test_decentral_answer_compares_with_the_measured_traffic_of_all_reduce(run_cli):
+    command = "decentral train --gpus 4 --engine simulate --epochs 1"
+    _, baseline = run_cli(f"{command} --algorithm allreduce")
+    output, ring = run_cli(f"{command} --graph ring")
+    assert_is_brief_and_leads_with_answer(output, ring)
+    measured = baseline.metrics["sent_bytes_per_step"].value
+    assert ring.tables["all_reduce"]["sent_bytes_per_step"] == pytest.approx(measured)
+    assert "1.3 times as much" in ring.answer  # two copies against 2 * 3 / 4
+    assert f"{ring.metrics['accuracy'].value:.1%}" in ring.answer
+
+
+def test_probe_answer_gives_no_verdict_without_running_the_model(run_cli):
+    torch.manual_seed(0)
+    config = transformers.GPT2Config(n_layer=1, n_embd=16, n_head=2, vocab_size=50)
+    transformers.GPT2LMHeadModel(config).save_pretrained("model")
+    np.save("ids.npy", np.random.default_rng(0).integers(50, size=400))
+    output, result = run_cli("quant probe --ckpt model --text ids.npy --seq-len 16")
+    assert_is_brief_and_leads_with_answer(output, result)
+    assert "top predictions on 128 tokens" in result.answer
+    assert output.count("KL, nats") == 1
+    assert result.protocol["quantize_command"] in output
+    assert "no verdict" in run_cli("quant probe --ckpt model --weights-only")[1].answer
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "details", "is_shown"),
+    [(True, False, False), (True, True, True), (False, False, True)],
+)
+def test_detail_note_is_hidden_only_in_a_terminal(
+    is_terminal, details, is_shown, monkeypatch, capsys
+):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    reporter = TerminalReporter(quiet=False, plain=True, details=details)
+    reporter.note(DetailNote("minor"))
+    reporter.note("major")
+    errors = capsys.readouterr().err
+    assert ("minor" in errors, "major" in errors) == (is_shown, True)
