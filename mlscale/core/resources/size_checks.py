@@ -199,12 +199,12 @@ def _suggest_remedies(config: ConfigT, estimate: Estimator[ConfigT], capacity: C
 
     def fits(remedies: list[Remedy], margins: tuple[int, int]) -> bool:
         changed = override(config, **{remedy.key: remedy.value for remedy in remedies})
-        allocations = [
-            dataclasses.replace(
-                item, num_bytes=item.num_bytes * (100 + margins[item.name in names]) // 100
-            )
-            for item in estimate(changed)
-        ]
+        general_margin, activation_margin = margins
+        allocations = []
+        for item in estimate(changed):
+            margin = activation_margin if item.name in names else general_margin
+            num_bytes = item.num_bytes * (100 + margin) // 100
+            allocations.append(dataclasses.replace(item, num_bytes=num_bytes))
         return capacity.find_shortage(allocations) is None
 
     names = {item.name for item in estimate(config) if item.remedies}

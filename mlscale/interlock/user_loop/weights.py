@@ -60,6 +60,8 @@ def gather_weights(
             transport.send(0, tensor, via_cpu=True)
         return None, []
     names = {id(param): name for name, param in model.named_parameters()}
+    # `deepcopy` takes a tensor from its memo instead of copying it. The copy of the model thus gets
+    # the trained values, and its tied weights stay tied.
     memo: dict[int, Any] = {}
     diverged = []
     for rank, stage in enumerate(stages):
