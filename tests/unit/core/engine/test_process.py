@@ -140,7 +140,8 @@ def test_workers_and_fork_server_exit_when_driver_is_killed(script, tmp_path, wh
 @pytest.mark.parametrize("where", ["engine", "loop"])
 def test_ctrl_c_stops_workers_of_unclosed_event_stream(script, where):
     body = "print(next(events).record['pid'], next(events).record['pid'], flush=True)\n"
-    body += "list(events)" if where == "engine" else "import time; time.sleep(1000)"
+    # Python handles a signal that arrives just before a sleep only once that sleep has ended.
+    body += "list(events)" if where == "engine" else "import time\nwhile True: time.sleep(0.1)"
     with script("hang", {"where": "sleep"}, body) as caller:
         pids = [int(word) for word in caller.stdout.readline().split()]
         press_ctrl_c(caller)
