@@ -230,13 +230,14 @@ class GridProgress:
             self._done[event.job.key] = self._sizes[event.job.key]
         else:
             return
-        # The first count of a resumed job includes earlier work, which is not throughput.
-        if event.job.key in self._resumed_keys:
+        # A resumed job reports zero until it has read its checkpoint. Its first count after that is
+        # earlier work, which would distort the throughput and the estimate of the remaining time.
+        if event.job.key in self._resumed_keys and self._done[event.job.key] > 0:
             self._resumed_keys.remove(event.job.key)
             self._initial_done += self._done[event.job.key]
-        done = sum(self._done.values())
-        total = sum(self._sizes.values())
-        rate = (done - self._initial_done) / max(time.monotonic() - self._start_s, 1e-3)
+        done = sum(self._done.values()) - self._initial_done
+        total = sum(self._sizes.values()) - self._initial_done
+        rate = done / max(time.monotonic() - self._start_s, 1e-3)
         speed = f", {rate:,.0f} {self._unit.removesuffix('s')}s/s" if rate >= 1 else ""
         self._reporter.progress(done, total, f"{event.job.key}{speed}")
 

@@ -163,14 +163,16 @@ def test_grid_progress_on_resume_excludes_earlier_work(tmp_path, monkeypatch) ->
     monkeypatch.setattr("mlscale.core.sweeps.grid.time", clock)
     progress = GridProgress(run, make_grid(A, B, job_c, job_d), "step", 100)
     clock.monotonic = lambda: 10.0
-    for job, step in ((B, 50), (job_c, 70), (job_d, 20), (B, 80)):
+    # An Atari job sends its notes with a count of zero before it has read its checkpoint.
+    for job, step in ((job_c, 0), (B, 50), (job_c, 70), (job_d, 20), (B, 80)):
         progress.take(JobProgressed(job, {"step": step}))
     for job in (B, job_c, job_d):
         progress.take(JobFinished(job))
-    assert updates[:4] == [
-        (50, 300, "b"),
-        (120, 300, "c"),
-        (140, 300, "d, 2 steps/s"),
-        (170, 300, "b, 5 steps/s"),
+    assert updates[:5] == [
+        (0, 300, "c"),
+        (0, 250, "b"),
+        (0, 180, "c"),
+        (20, 180, "d, 2 steps/s"),
+        (50, 180, "b, 5 steps/s"),
     ]
-    assert updates[-1] == (300, 300, "d, 18 steps/s")
+    assert updates[-1] == (180, 180, "d, 18 steps/s")
