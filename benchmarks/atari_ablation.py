@@ -37,6 +37,8 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "final_epsilon_0.1": {"explore": {"epsilon_final": 0.1}},
     # The full resolution needs another encoder, which is larger and subtracts no background.
     "84_pixels": {"network": "nature_norm"},
+    # Added after a screening run of the defaults was seen to score only after random actions.
+    "autofire": {"rollout": {"autofire": True}},
 }
 SCREENING_GAME = "krull"
 SCREENING_SEEDS = range(1_000, 1_002)

@@ -142,6 +142,10 @@ class RolloutConfig:
     subtract_background: bool = opt(
         True, help="Subtract the game's median frame from the input of the compact networks."
     )
+    autofire: bool = opt(
+        False,
+        help="Release FIRE at the step after each press, in training and in evaluation.",
+    )
     eval_epsilon: float = opt(
         0.01, help="Probability of a random action when the trained agent is evaluated.", ge=0, le=1
     )

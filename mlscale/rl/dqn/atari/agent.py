@@ -17,6 +17,7 @@ from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.network_agent import SamplingAgent
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
+from mlscale.rl.dqn.atari.autofire import AutofireAgent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -40,12 +41,18 @@ def get_evaluation_epsilon(config: Mapping[str, Any]) -> float:
     return float(config.get("rollout", {}).get("eval_epsilon", EVALUATION_EPSILON))
 
 
+def uses_autofire(config: Mapping[str, Any]) -> bool:
+    """Return whether an agent has autofire, given the stored config of its training run."""
+    return config.get("learner") == "parallel" and bool(config.get("rollout", {}).get("autofire"))
+
+
 def make_epsilon_greedy_agent(
     network: Callable[[Tensor], Tensor],
     trained_ids: Sequence[int],
     task: Task,
     *,
     epsilon: float = EVALUATION_EPSILON,
+    autofire: bool = False,
 ) -> SamplingAgent:
     """Create an epsilon-greedy evaluation agent from a Q-network.
 
@@ -54,12 +61,14 @@ def make_epsilon_greedy_agent(
         trained_ids: The ALE action ID of each of the A outputs.
         task: The game and protocol to evaluate on.
         epsilon: Probability of a random action.
+        autofire: Whether to release FIRE at the step after each press.
 
     Raises:
         UserError: The task's action set differs from the training action set.
     """
     check_action_set(trained_ids, task)
-    return SamplingAgent(network, trained_ids, task, epsilon)
+    agent_class = AutofireAgent if autofire else SamplingAgent
+    return agent_class(network, trained_ids, task, epsilon)
 
 
 def check_action_set(trained_ids: Sequence[int], task: Task) -> None:
@@ -89,6 +98,7 @@ def make_agent_from_weights(
     task: Task,
     *,
     epsilon: float = EVALUATION_EPSILON,
+    autofire: bool = False,
 ) -> SamplingAgent:
     """Create an epsilon-greedy evaluation agent from trained Q-network weights.
 
@@ -98,6 +108,7 @@ def make_agent_from_weights(
         trained_ids: The ALE action ID of each network output.
         task: The game and protocol to evaluate on.
         epsilon: Probability of a random action.
+        autofire: Whether to release FIRE at the step after each press.
 
     Raises:
         UserError: The weights do not match the architecture, or the action sets differ.
@@ -116,7 +127,7 @@ def make_agent_from_weights(
             "actions"
         ) from None
     return make_epsilon_greedy_agent(
-        network.eval().to(task.device), trained_ids, task, epsilon=epsilon
+        network.eval().to(task.device), trained_ids, task, epsilon=epsilon, autofire=autofire
     )
 
 

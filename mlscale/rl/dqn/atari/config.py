@@ -131,6 +131,10 @@ class AtariAgentConfig(SeededConfig):
         """Validate the config fields."""
         validate_fields(self)
         check_device_name(self.device)
+        if self.rollout.autofire and self.learner != "parallel":
+            raise UserError(
+                "rollout.autofire needs --learner parallel", "omit --learner, or use another preset"
+            )
         if self.rollout.cooldown_steps >= self.steps:
             raise UserError(
                 f"--frames must exceed the {FRAME_SKIP * self.rollout.cooldown_steps:,} frames of "

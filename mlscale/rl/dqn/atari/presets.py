@@ -58,6 +58,13 @@ def make_assault_preset() -> AtariTrainConfig:
     )
 
 
+def make_autofire_preset() -> AtariTrainConfig:
+    """Return PQN for games such as Krull, which react to a press of FIRE but not to holding it."""
+    parallel = make_parallel_preset()
+    rollout = dataclasses.replace(parallel.rollout, autofire=True)
+    return dataclasses.replace(parallel, game="krull", rollout=rollout)
+
+
 def make_atari100k_preset() -> AtariTrainConfig:
     """Return a replay DQN preset for 400k frames on one CPU core, with sticky actions."""
     return AtariTrainConfig(game=DEFAULT_GAME)
@@ -166,6 +173,7 @@ def make_tiny_preset() -> AtariTrainConfig:
 TRAIN_PRESETS: dict[str, Callable[[], AtariTrainConfig]] = {
     "parallel": make_parallel_preset,
     "assault": make_assault_preset,
+    "autofire": make_autofire_preset,
     "atari100k": make_atari100k_preset,
     "drq": make_drq_preset,
     "nature": make_nature_preset,

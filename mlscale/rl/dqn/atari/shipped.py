@@ -171,13 +171,22 @@ def load_bundled_weights(weights_dir: Traversable, file: str, sha256: str) -> We
 def _make_agent(
     weights_dir: Traversable, games: Mapping[str, Mapping[str, Any]], task: Task
 ) -> Agent:
-    from mlscale.rl.dqn.atari.agent import get_evaluation_epsilon, make_agent_from_weights
+    from mlscale.rl.dqn.atari.agent import (
+        get_evaluation_epsilon,
+        make_agent_from_weights,
+        uses_autofire,
+    )
 
     entry = games[task.game]
     weights = load_bundled_weights(weights_dir, entry["file"], entry["sha256"])  # type: ignore[arg-type]
-    epsilon = get_evaluation_epsilon(entry.get("training", {}).get("config", {}))
+    config = entry.get("training", {}).get("config", {})
     return make_agent_from_weights(
-        weights, entry["network"], entry["action_ids"], task, epsilon=epsilon
+        weights,
+        entry["network"],
+        entry["action_ids"],
+        task,
+        epsilon=get_evaluation_epsilon(config),
+        autofire=uses_autofire(config),
     )
 
 

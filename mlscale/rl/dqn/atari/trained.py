@@ -21,6 +21,7 @@ from mlscale.rl.dqn.atari.agent import (
     deserialize_weights,
     get_evaluation_epsilon,
     serialize_weights,
+    uses_autofire,
 )
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ class TrainedCheckpoint:
         network: Encoder name.
         data: The online network's weights, as a float16 safetensors file.
         epsilon: Probability of a random action in evaluation.
+        autofire: Whether the agent releases FIRE at the step after each press.
     """
 
     run: Path
@@ -60,6 +62,7 @@ class TrainedCheckpoint:
     network: str
     data: bytes
     epsilon: float = EVALUATION_EPSILON
+    autofire: bool = False
 
     @property
     def trained_frames(self) -> int:
@@ -93,6 +96,7 @@ def read_trained_checkpoint(path: Path) -> TrainedCheckpoint:
         raise UserError(f"{run / 'config.json'} is missing the key {error}") from None
     settings["game"] = find_game(settings["game"]).rom_id
     settings["epsilon"] = get_evaluation_epsilon(stored.config)
+    settings["autofire"] = uses_autofire(stored.config)
     arrays = load_checkpoint_arrays(run / CHECKPOINTS_DIR, step, ONLINE_NETWORK_PREFIX)
     return TrainedCheckpoint(
         run=run, step=step, data=serialize_weights(arrays, str(path)), **settings
@@ -166,5 +170,10 @@ def _make_agent(by_game: dict[str, TrainedCheckpoint], task: Task) -> Agent:
     trained_ids = get_protocol_actions(trained.game, EVAL_PROTOCOLS[trained.protocol])
     weights = deserialize_weights(trained.data, str(trained.checkpoint))
     return make_agent_from_weights(
-        weights, trained.network, trained_ids, task, epsilon=trained.epsilon
+        weights,
+        trained.network,
+        trained_ids,
+        task,
+        epsilon=trained.epsilon,
+        autofire=trained.autofire,
     )

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.seeding import make_rng
+from mlscale.rl.dqn.atari.autofire import Autofire
 from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
 from mlscale.rl.dqn.learning.rollouts import compute_lambda_returns
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
     from mlscale.rl.dqn.atari.config import AtariTrainConfig
     from mlscale.rl.dqn.atari.networks import AtariQNetwork
-    from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
+    from mlscale.rl.dqn.atari.screens import RolloutStep, SyncAtariVectorEnv
     from mlscale.rl.dqn.exploration.base import ExplorationStrategy
     from mlscale.rl.dqn.learning.rollouts import PqnLearner
 
@@ -66,6 +67,9 @@ class PqnTrainer:
         self._seed = config.seed
         self._act_rng = make_rng(config.seed, "act")
         self._repeats = RepeatedActions(config.lanes, config.explore.hold_steps, self._act_rng)
+        self._autofire = (
+            Autofire(components.envs.action_ids, config.lanes) if config.rollout.autofire else None
+        )
         self.only_steps = config.explore.get_exploration_only_steps(config.agent)
         self.first_update = config.steps_at_once
         self.step = 0
@@ -106,7 +110,7 @@ class PqnTrainer:
         for t in range(num_steps):
             states_TLS[t] = self._components.envs.states
             a_TL[t] = self._act(q_LA, z_LD)
-            result = self._components.envs.step(a_TL[t])
+            result = self._step_envs(a_TL[t])
             r_TL[t] = result.r_L
             ended_TL[t] = result.ended_L
             for env_index, final_obs_S in result.truncated_obs.items():  # bootstrap at truncations
@@ -166,6 +170,14 @@ class PqnTrainer:
         self._repeats.advance(a_L)
         return a_L
 
+    def _step_envs(self, a_L: NDArray[np.int64]) -> RolloutStep:
+        """Step the environments. The learner treats autofire as a part of the environment."""
+        if self._autofire is None:
+            return self._components.envs.step(a_L)
+        result = self._components.envs.step(self._autofire.apply(a_L))
+        self._autofire.reset([finished.env_index for finished in result.ended])
+        return result
+
     def _make_episode_record(self, ended: Any) -> EpisodeRecord:
         episode = EpisodeRecord(
             step=self.step,
@@ -194,6 +206,7 @@ class PqnTrainer:
             "explorer": explorer,
             "held": self._repeats.state_dict(),
             "act_rng": self._act_rng.bit_generator.state,
+            **({} if self._autofire is None else {"autofire": self._autofire.state_dict()}),
         }
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
@@ -210,6 +223,8 @@ class PqnTrainer:
         self._components.explorer.load_state_dict(tensors, state["explorer"])
         self._repeats.load_state_dict(state["held"])
         self._act_rng.bit_generator.state = state["act_rng"]
+        if self._autofire is not None:
+            self._autofire.load_state_dict(state["autofire"])
 
     def close(self) -> None:
         """End the emulator processes."""
