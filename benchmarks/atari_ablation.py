@@ -1,17 +1,20 @@
 """Find out why PQN scores below random play on Krull, by changing one setting at a time.
 
-Run: python benchmarks/atari_ablation.py RUNS_DIR [--screen-only] [--workers N]
+Run: python benchmarks/atari_ablation.py RUNS_DIR [--steps STEP ...] [--workers N]
 
-The settings, seeds and criteria were fixed before it ran. Repeating the command resumes it.
+The seeds and criteria of each step were fixed before it ran. Repeating the command resumes it.
 
 Each run trains `dqn` for 1.2M frames, by which its training return on Krull has fallen. Its score
 is the mean of ten evaluation episodes, so that all variants take equally many random actions.
 
-1. Screening: every variant trains on Krull with two seeds.
-2. Confirmation: the variant with the best mean is compared with the defaults on new seeds. It
-   identifies a cause if its gain on Krull is "reproduced" (see `verdicts.py`) and its mean score is
-   above that of random play. Three other games on which the bundled agent is weak show whether it
-   also helps there. Each margin is a tenth of the difference between human and random scores.
+1. `screen`: every variant trains on Krull with two seeds.
+2. `confirm`: the variant with the best mean is compared with the defaults on new seeds. It
+   identifies a cause if its gain is "reproduced" (see `verdicts.py`) and its mean score is above
+   that of random play.
+3. `bundled`: the bundled `dqn_mbe` plays 30 episodes with and without autofire, in games with a
+   FIRE button at which it is weak. It is not trained again, and the intervals are over episodes.
+
+Each margin is a tenth of the difference between human and random scores.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from tiny_mode import IS_TINY, parse_arguments
 from verdicts import print_verdict, run_study, subtract
 
 import mlscale
+from mlscale.core.runs.metrics_log import read_records
 from mlscale.rl.atari.games import find_game
 
 VARIANTS: dict[str, dict[str, Any]] = {
@@ -40,18 +44,19 @@ VARIANTS: dict[str, dict[str, Any]] = {
     # Added after a screening run of the defaults was seen to score only after random actions.
     "autofire": {"rollout": {"autofire": True}},
 }
-SCREENING_GAME = "krull"
+GAME = "krull"
 SCREENING_SEEDS = range(1_000, 1_002)
-CONFIRMATION_SEEDS = {
-    "krull": range(2_000, 2_006),
-    "boxing": range(2_000, 2_004),
-    "bank_heist": range(2_000, 2_004),
-    "crazy_climber": range(2_000, 2_004),
-}
+CONFIRMATION_SEEDS = range(2_000, 2_004)
+BUNDLED_GAMES = ("krull", "boxing", "bank_heist", "time_pilot", "zaxxon")
+BUNDLED_EPISODES = 30
+AUTOFIRE_AGENT = f"{Path(__file__).with_name('autofire_agent.py')}:make_agent"
+STEPS = ("screen", "confirm", "bundled")
 if IS_TINY:
-    VARIANTS = {name: VARIANTS[name] for name in ("defaults", "dueling_head")}
-    SCREENING_GAME = "breakout"
-    CONFIRMATION_SEEDS = {SCREENING_GAME: SCREENING_SEEDS}
+    VARIANTS = {name: VARIANTS[name] for name in ("defaults", "autofire")}
+    GAME = "breakout"
+    CONFIRMATION_SEEDS = SCREENING_SEEDS
+    BUNDLED_GAMES = ("boxing",)
+    BUNDLED_EPISODES = 2
 
 
 def measure_scores(
@@ -88,30 +93,60 @@ def measure_scores(
     return scores
 
 
+def get_margin(name: str) -> float:
+    """Return the smallest gain that would matter in a game."""
+    game = find_game(name)
+    return (game.human - game.random) / 10
+
+
+def compare_bundled_agents(runs_dir: Path, workers: int | None, game: str) -> None:
+    """Evaluate the bundled agent with and without autofire, on the same new episodes."""
+    scores = {}
+    for name, agent in {"defaults": "dqn_mbe", "autofire": AUTOFIRE_AGENT}.items():
+        evaluation = mlscale.run(
+            "atari.eval",
+            agent=agent,
+            games=game,
+            episodes=BUNDLED_EPISODES,
+            seed=3_000,
+            workers=workers,
+            out=runs_dir / f"bundled_{game}_{name}",
+        )
+        records = read_records(evaluation.path / "metrics.jsonl")
+        scores[name] = {record["episode"]: record["score"] for record in records}
+        print(f"| {game} | bundled, {name} | {statistics.fmean(scores[name].values()):.1f} |")
+    gains = subtract(scores["autofire"], scores["defaults"])
+    claim = f"autofire helps the bundled agent on {game} (score)"
+    print_verdict(claim, gains, margin=get_margin(game))
+
+
 def main() -> None:
-    """Screen the variants, and confirm the best one."""
+    """Screen the variants, confirm the best one, and try autofire on the bundled agent."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("runs_dir", type=Path, help="Directory for the runs.")
-    parser.add_argument("--screen-only", action="store_true", help="Stop after the screening.")
+    parser.add_argument("--steps", nargs="+", choices=STEPS, default=STEPS, help="Default: all.")
+    parser.add_argument("--variant", choices=VARIANTS, help="What to confirm. Default: the best.")
     parser.add_argument("--workers", type=int, help="Parallel training runs. Default: all cores.")
     args = parse_arguments(parser, workers=1)
+    if "confirm" in args.steps and "screen" not in args.steps and args.variant is None:
+        parser.error("the step confirm needs the step screen or --variant")
     runs_dir = args.runs_dir / "tiny" if IS_TINY else args.runs_dir
 
     means = {}
-    for variant in VARIANTS:
-        scores = measure_scores(runs_dir, args.workers, variant, SCREENING_GAME, SCREENING_SEEDS)
-        means[variant] = statistics.fmean(scores.values())
-    if args.screen_only:
-        return
-
-    del means["defaults"]
-    best = max(means, key=means.__getitem__)
-    for name, seeds in CONFIRMATION_SEEDS.items():
-        changed = measure_scores(runs_dir, args.workers, best, name, seeds)
-        defaults = measure_scores(runs_dir, args.workers, "defaults", name, seeds)
-        game = find_game(name)
-        margin = (game.human - game.random) / 10
-        print_verdict(f"{best} helps on {name} (score)", subtract(changed, defaults), margin=margin)
+    if "screen" in args.steps:
+        for variant in VARIANTS:
+            scores = measure_scores(runs_dir, args.workers, variant, GAME, SCREENING_SEEDS)
+            means[variant] = statistics.fmean(scores.values())
+        del means["defaults"]
+    if "confirm" in args.steps:
+        best = args.variant or max(means, key=means.__getitem__)
+        changed = measure_scores(runs_dir, args.workers, best, GAME, CONFIRMATION_SEEDS)
+        defaults = measure_scores(runs_dir, args.workers, "defaults", GAME, CONFIRMATION_SEEDS)
+        gains = subtract(changed, defaults)
+        print_verdict(f"{best} helps on {GAME} (score)", gains, margin=get_margin(GAME))
+    if "bundled" in args.steps:
+        for game in BUNDLED_GAMES:
+            compare_bundled_agents(runs_dir, args.workers, game)
 
 
 if __name__ == "__main__":

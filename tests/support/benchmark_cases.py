@@ -49,7 +49,10 @@ def contains_row(output: str, row: str) -> bool:
 
 
 CASES = [
-    Case("atari_ablation.py runs", ["| defaults | #, # |", "helps on breakout (score): "]),
+    Case(
+        "atari_ablation.py runs",
+        ["| defaults | #, # |", "helps on breakout (score): ", "| bundled, autofire | # |"],
+    ),
     Case("atari_bundle.py runs --output-dir weights", [": bundled with a mean score of #"]),
     Case(
         "atari_eval.py",
