@@ -41,16 +41,16 @@ JOB_MODULES = {
     "interlock": ("mlscale.interlock.bench.run", "mlscale.interlock.training.processes"),
 }
 """The modules that each command group's workers need. They are imported once for all commands."""
-_save_checkpoint, _load_checkpoint = checkpoints.save_checkpoint, checkpoints.load_checkpoint
+_iter_save_checkpoint = checkpoints.iter_save_checkpoint
+_load_checkpoint = checkpoints.load_checkpoint
 
 
-def save_checkpoint_and_interrupt(*args, **kwargs) -> Path:
-    path = _save_checkpoint(*args, **kwargs)
+def iter_save_checkpoint_and_interrupt(*args, **kwargs):
+    yield from _iter_save_checkpoint(*args, **kwargs)
     if pid := int(os.environ.pop(INTERRUPT_PID_VARIABLE, "0")):
         os.kill(pid, signal.SIGINT)
         if pid != os.getpid():
             time.sleep(WORKER_KILL_TIMEOUT_S)  # The command kills this worker before it can finish.
-    return path
 
 
 def load_checkpoint_and_mark(*args, **kwargs):
@@ -58,7 +58,7 @@ def load_checkpoint_and_mark(*args, **kwargs):
     return _load_checkpoint(*args, **kwargs)
 
 
-checkpoints.save_checkpoint = save_checkpoint_and_interrupt
+checkpoints.iter_save_checkpoint = iter_save_checkpoint_and_interrupt
 checkpoints.load_checkpoint = load_checkpoint_and_mark
 shortcuts.set_figure_rendering(False)
 if os.environ.get(PHYSICS_VARIABLE):  # in a worker process
