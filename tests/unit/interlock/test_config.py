@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 import torch
+from fake_gpus import mock_gpus
 
 from mlscale.core.errors import UserError
 from mlscale.interlock.config import TrainConfig, make_tiny_config
@@ -54,8 +55,7 @@ def test_pipeline_split_points_and_initial_weights_are_deterministic() -> None:
     ],
 )
 def test_place_stages_assigns_devices(settings, num_gpus, devices, uses_nccl, monkeypatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+    mock_gpus(monkeypatch, num_gpus)
     monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
     placement = place_stages(TrainConfig(**settings))
     assert (placement.devices, placement.uses_nccl) == (tuple(devices.split()), uses_nccl)
@@ -63,8 +63,7 @@ def test_place_stages_assigns_devices(settings, num_gpus, devices, uses_nccl, mo
 
 
 def test_place_stages_uses_host_memory_without_nccl(monkeypatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    mock_gpus(monkeypatch, 2)
     monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: False)
     placement = place_stages(TrainConfig(stages=2))
     assert (placement.devices, placement.uses_nccl) == (("cuda:0", "cuda:1"), False)
@@ -75,7 +74,6 @@ def test_place_stages_rejects_missing_gpus(monkeypatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     with pytest.raises(UserError, match="no CUDA device"):
         place_stages(TrainConfig(device="cuda"))
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    mock_gpus(monkeypatch, 1)
     with pytest.raises(UserError, match="one CUDA device per stage"):
         place_stages(TrainConfig(device="cuda", strategy="gpipe"))

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from fake_gpus import mock_gpus
 
 from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
@@ -35,8 +36,7 @@ def test_interlock_rejects_options_that_conflict_with_torchrun() -> None:
 def test_stage_uses_gpu_only_if_every_local_rank_has_one(
     num_gpus: int, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: num_gpus > 0)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+    mock_gpus(monkeypatch, num_gpus)
     monkeypatch.setattr(torch.cuda, "set_device", lambda number: None)
     assert choose_rank_device("auto", WORLD) == expected
 

@@ -4,6 +4,7 @@ import sys
 from dataclasses import dataclass
 
 import pytest
+from fake_gpus import mock_gpus
 from platforms import shell_quotes
 
 from mlscale.core.config import SeededConfig
@@ -48,8 +49,7 @@ class Settings(SeededConfig, JobSettings):
 
 @pytest.fixture
 def four_gpus(monkeypatch):
-    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
-    monkeypatch.setattr("torch.cuda.device_count", lambda: 4)
+    mock_gpus(monkeypatch, 4)
 
 
 @pytest.mark.usefixtures("four_gpus")

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from fake_gpus import mock_gpus
 
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import (
@@ -41,8 +42,7 @@ def test_check_device_name_suggests_closest_match() -> None:
 
 
 def mock_devices(monkeypatch: pytest.MonkeyPatch, *, cuda: int = 0, mps: bool = False) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: cuda > 0)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: cuda)
+    mock_gpus(monkeypatch, cuda)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: mps)
 
 

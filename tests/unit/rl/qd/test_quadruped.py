@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from fake_gpus import mock_gpus
 from matrix import nightly
 
 from mlscale.core.errors import UserError, WorkFailed
@@ -138,7 +139,7 @@ def test_quadruped_on_warp_fails_if_contacts_are_dropped(warp_simulations, monke
 
 
 def test_quadruped_selects_physics_by_device(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    mock_gpus(monkeypatch, 1)
     monkeypatch.setattr(backends, "is_warp_installed", lambda: False)
     notes = []
     assert resolve_task_device("quadruped", "cuda", notes.append) == "cpu"

@@ -7,6 +7,7 @@ from statistics import mean
 import numpy as np
 import pytest
 import torch
+from fake_gpus import mock_gpus
 from matrix import nightly
 
 from mlscale.core.config import to_dict
@@ -137,7 +138,7 @@ def test_resolve_sim_device_uses_cuda_only_with_gpu_extra(monkeypatch):
     engine = []
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: engine[0] if engine else None)
     assert resolve_sim_device("auto") == resolve_sim_device("cpu") == "cpu"
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    mock_gpus(monkeypatch, 1)
     assert resolve_sim_device("auto") == "cpu"
     with pytest.raises(UserError, match="'gpu' extra") as caught:
         resolve_sim_device("cuda")

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from chat_cases import save_base, train, write_records
+from fake_gpus import mock_gpus
 
 from mlscale.commands.memory_hints import get_memory_hint
 from mlscale.core.errors import UserError
@@ -80,8 +81,7 @@ def test_memory_hint_lists_only_supported_options(load, monkeypatch, options, is
     OpenAIGPTConfig().save_pretrained("gpt")  # has no activation checkpointing
     LlamaConfig(quantization_config={"load_in_8bit": True}).save_pretrained("8bit")
     write_records("labels.jsonl", [{"text": "a b", "label": k % 2} for k in range(20)])
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    mock_gpus(monkeypatch, 1)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation: is_ampere)
     settings = {"task": "transformers", "model": "base", "data": "chats.jsonl", "micro_batch": 1}
     hint = get_memory_hint("decentral.train", TrainConfig(**settings | options))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 import torch.distributed as dist
+from fake_gpus import mock_gpus
 from platforms import make_store
 
 from mlscale.core.distributed import RankSession
@@ -49,8 +50,7 @@ def test_decentral_rejects_options_that_conflict_with_torchrun(
 
 
 def test_choose_rank_device_needs_one_gpu_per_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    mock_gpus(monkeypatch, 1)
     assert choose_rank_device("auto", WORLD) == "cpu"
     with pytest.raises(UserError, match="2 processes"):
         choose_rank_device("cuda", WORLD)
