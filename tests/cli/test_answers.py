@@ -14,6 +14,7 @@ from mlscale.cli.main import run_command
 from mlscale.cli.render import TerminalReporter
 from mlscale.core.runs.reporter import DetailNote
 from mlscale.decentral.training.answer import answer_train
+from mlscale.quant.probe.answer import answer_probe
 
 
 @pytest.fixture
@@ -129,12 +130,29 @@ def test_decentral_answer_says_if_the_replicas_are_better_than_their_mean(run_cl
     assert "although" in answer_train({"tables": result.tables, "protocol": result.protocol})
 
 
-def test_probe_answer_gives_no_verdict_without_running_the_model(run_cli):
+def probe_small_model(run_cli):
     torch.manual_seed(0)
     config = transformers.GPT2Config(n_layer=1, n_embd=16, n_head=2, vocab_size=50)
     transformers.GPT2LMHeadModel(config).save_pretrained("model")
     np.save("ids.npy", np.random.default_rng(0).integers(50, size=400))
-    output, result = run_cli("quant probe --ckpt model --text ids.npy --seq-len 16")
+    return run_cli("quant probe --ckpt model --text ids.npy --seq-len 16")
+
+
+def test_probe_answer_calls_a_gain_uncertain_unless_the_intervals_are_separate(run_cli):
+    _, result = probe_small_model(run_cli)
+    table = result.tables["recommendation"]
+    table["verdict"] = {"status": "not good enough", "reason": None}
+    table["keep"] = ["transformer.h.0.mlp.c_proj"]
+    table["models"]["w8a8"] |= {"error": 0.5, "ci95": [0.4, 0.6], "bytes": 1000}
+    for interval, is_uncertain in [([0.2, 0.39], False), ([0.2, 0.4], True), (None, True)]:
+        table["models"]["recommended"] |= {"error": 0.25, "ci95": interval, "bytes": 1100}
+        answer = answer_probe({"tables": result.tables, "protocol": result.protocol})
+        assert "removes 50% of the error" in answer
+        assert ("their gain is uncertain" in answer) == is_uncertain
+
+
+def test_probe_answer_gives_no_verdict_without_running_the_model(run_cli):
+    output, result = probe_small_model(run_cli)
     assert_is_brief_and_leads_with_answer(output, result)
     assert "top predictions on 128 tokens" in result.answer
     assert output.count("KL, nats") == 1
