@@ -118,6 +118,8 @@ def test_readme_shows_the_real_output_of_the_probe(run_cli):
     output, shown = (" ".join(text.split()).replace(caveat, "") for text in (output, shown))
     number = re.compile(r"\d+(?:\.\d+)?")
     assert number.sub("#", output) == number.sub("#", shown)
+    exact = re.compile(r"[\d.,]+ (?:MB|tokens|layers|bits|examples)")
+    assert exact.findall(output) == exact.findall(shown)
     expected = pytest.approx([float(x) for x in number.findall(shown)], rel=0.15)
     assert [float(x) for x in number.findall(output)] == expected
 
@@ -143,11 +145,11 @@ def test_probe_answer_calls_a_gain_uncertain_unless_the_intervals_are_separate(r
     table = result.tables["recommendation"]
     table["verdict"] = {"status": "not good enough", "reason": None}
     table["keep"] = ["transformer.h.0.mlp.c_proj"]
-    table["models"]["w8a8"] |= {"error": 0.5, "ci95": [0.4, 0.6], "bytes": 1000}
+    table["models"]["w8a8"] |= {"error": 0.5, "ci95": [0.4, 0.6], "bytes": 100_000_000}
     for interval, is_uncertain in [([0.2, 0.39], False), ([0.2, 0.4], True), (None, True)]:
-        table["models"]["recommended"] |= {"error": 0.25, "ci95": interval, "bytes": 1100}
+        table["models"]["recommended"] |= {"error": 0.3, "ci95": interval, "bytes": 112_500_000}
         answer = answer_probe({"tables": result.tables, "protocol": result.protocol})
-        assert "removes 50% of the error" in answer
+        assert "removes 40% of the error; the kept layers add 12.5 MB" in answer
         assert ("their gain is uncertain" in answer) == is_uncertain
 
 
