@@ -8,6 +8,7 @@ import json
 import zipfile
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.expansion import check_expansion, check_zip_expansion
 from mlscale.core.data.saved_datasets import read_saved_features
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.system.shell import format_install_command
@@ -59,6 +60,7 @@ def iter_parquet_rows(
 
     file = _open_parquet(path, name)
     size = path.stat().st_size
+    _check_batch_sizes(file.metadata, name, size)
     num_read = 0
     try:
         for batch in file.iter_batches(batch_size=PARQUET_BATCH_ROWS, columns=columns):
@@ -70,6 +72,18 @@ def iter_parquet_rows(
                 on_progress(size * num_read // file.metadata.num_rows)
     except (OSError, pa.ArrowException) as error:
         raise UserError(f"Parquet file {name} is corrupt: {summarize_error(error)}") from None
+
+
+def _check_batch_sizes(metadata: Any, name: str, size: int) -> None:
+    """Raise a `UserError` if the average batch of a row group is too large to hold in memory."""
+    for group in map(metadata.row_group, range(metadata.num_row_groups)):
+        num_batches = max(1, group.num_rows // PARQUET_BATCH_ROWS)
+        check_expansion(
+            f"a batch of rows in {name}",
+            group.total_byte_size // num_batches,
+            size,
+            "check that it is the intended file; if so, save it without compression",
+        )
 
 
 def _open_parquet(path: Path, name: str) -> Any:
@@ -208,6 +222,9 @@ def iter_workbook_rows(path: Path, name: str) -> Iterator[tuple[int, list[Any]]]
             f"reading the Excel workbook {name} requires openpyxl", format_install_command("excel")
         ) from None
     try:
+        with zipfile.ZipFile(path) as archive:
+            hint = "check that it is the intended file; if so, save it as CSV"
+            check_zip_expansion(name, archive.infolist(), path.stat().st_size, hint)
         book = openpyxl.load_workbook(path, read_only=True, data_only=True)
         for sheet in book.worksheets:
             has_rows = False

@@ -5,15 +5,18 @@ from __future__ import annotations
 import bz2
 import contextlib
 import gzip
+import io
 import lzma
+import os
 import re
 import zipfile
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.expansion import LineLimitReader, check_zip_expansion
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
-    import io
+    from collections.abc import Iterator
     from pathlib import Path
 
 MAGIC_BYTES = 16
@@ -62,13 +65,26 @@ def is_compressed(path: Path) -> bool:
         return detect_compression(file.read(MAGIC_BYTES)) is not None
 
 
-def open_decompressed(raw: io.BufferedReader, name: str) -> contextlib.AbstractContextManager[Any]:
-    """Wrap a stream in the decompressor that its magic bytes call for, if any.
+@contextlib.contextmanager
+def open_decompressed(raw: io.BufferedReader, name: str) -> Iterator[io.BufferedReader]:
+    """Wrap a file in the decompressor that its magic bytes call for, if any.
 
     Raises:
-        UserError: The stream is a zip archive with several files, or an encrypted one.
+        UserError: The file is a zip archive with several files, or an encrypted one. Reading raises
+            it too, if a line expands beyond the limit in `expansion`.
     """
     compression = detect_compression(raw.peek(MAGIC_BYTES)[:MAGIC_BYTES])
+    if compression is None:
+        yield raw
+        return
+    size = os.fstat(raw.fileno()).st_size
+    with _open_decompressor(raw, compression, name, size) as stream:
+        yield io.BufferedReader(LineLimitReader(stream, name, size))
+
+
+def _open_decompressor(
+    raw: io.BufferedReader, compression: str, name: str, size: int
+) -> contextlib.AbstractContextManager[Any]:
     if compression == "gzip":
         return gzip.GzipFile(fileobj=raw)
     if compression == "bzip2":
@@ -82,9 +98,7 @@ def open_decompressed(raw: io.BufferedReader, name: str) -> contextlib.AbstractC
             pa.PythonFile(raw, "r"), compression
         )
         return stream
-    if compression == "zip":
-        return _open_single_member(zipfile.ZipFile(raw), name)
-    return contextlib.nullcontext(raw)
+    return _open_single_member(zipfile.ZipFile(raw), name, size)
 
 
 def list_zip_members(archive: zipfile.ZipFile) -> list[str]:
@@ -97,7 +111,7 @@ def list_zip_members(archive: zipfile.ZipFile) -> list[str]:
 
 
 def _open_single_member(
-    archive: zipfile.ZipFile, name: str
+    archive: zipfile.ZipFile, name: str, size: int
 ) -> contextlib.AbstractContextManager[Any]:
     files = list_zip_members(archive)
     if len(files) != 1:
@@ -105,8 +119,12 @@ def _open_single_member(
             f"the zip archive {name} contains {len(files)} files, expected one",
             "extract it and pass the extracted files",
         )
+    member = archive.getinfo(files[0])
+    if member.compress_type != zipfile.ZIP_DEFLATED:
+        # With bzip2 and LZMA, `zipfile` expands all that it has read at once, however large.
+        check_zip_expansion(name, [member], size)
     try:
-        return archive.open(files[0])
+        return archive.open(member)
     except RuntimeError:  # includes NotImplementedError
         raise UserError(
             f"the zip archive {name} is encrypted or uses an unsupported compression method",

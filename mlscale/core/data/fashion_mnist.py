@@ -6,6 +6,7 @@ Source: Xiao, Rasul and Vollgraf 2017 (arXiv 1708.07747).
 from __future__ import annotations
 
 import gzip
+import io
 import math
 import zlib
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.core.data.expansion import read_expanded
 from mlscale.core.data.hub import (
     DATA_DIR_HINT,
     decode_split_images,
@@ -126,7 +128,8 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
     try:
         content = path.read_bytes()
         if content.startswith(GZIP_MAGIC):
-            content = gzip.decompress(content)
+            with gzip.open(io.BytesIO(content)) as stream:
+                content = read_expanded(stream, str(path), len(content))
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise UserError(
             f"{path} is truncated or corrupt: {error}", "download the file again"

@@ -12,6 +12,7 @@ import zipfile
 import zlib
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.expansion import check_expansion, check_zip_expansion, read_expanded
 from mlscale.core.data.resolve import TRAIN_SPLIT_PATTERN, find_sibling_splits, list_visible
 from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.splits import infer_split
@@ -64,6 +65,8 @@ def _list_subdirectories(path: Path) -> list[Path]:
 def read_archive_members(path: Path, pattern: str) -> dict[str, bytes]:
     """Read the files of a directory, wheel, zip or tar archive whose path ends in `pattern`.
 
+    Files that end in `.bz2` are decompressed.
+
     Raises:
         UserError: The archive cannot be read, or no file matches the regular expression.
     """
@@ -76,16 +79,15 @@ def read_archive_members(path: Path, pattern: str) -> dict[str, bytes]:
             }
         elif zipfile.is_zipfile(path):
             with zipfile.ZipFile(path) as archive:
-                contents = {
-                    member: archive.read(member)
-                    for member in archive.namelist()
-                    if regex.match(member)
-                }
+                members = [member for member in archive.infolist() if regex.match(member.filename)]
+                check_zip_expansion(str(path), members, path.stat().st_size)
+                contents = {member.filename: archive.read(member) for member in members}
         else:
-            contents = _untar(path.read_bytes(), regex)
+            contents = _untar(path.read_bytes(), regex, str(path))
         for name, content in contents.items():
             if name.endswith(".bz2"):
-                bz2.decompress(content)  # detect corruption while the archive can be named
+                with bz2.open(io.BytesIO(content)) as stream:
+                    contents[name] = read_expanded(stream, f"{name} in {path}", len(content))
     except ARCHIVE_ERRORS as error:
         raise UserError(f"cannot read {path}: {summarize_error(error)}") from error
     if not contents:
@@ -100,7 +102,7 @@ def read_tar_members(content: bytes, regex: re.Pattern[str]) -> dict[str, bytes]
         UserError: The archive is corrupt or contains no matching file.
     """
     try:
-        contents = _untar(content, regex)
+        contents = _untar(content, regex, "the nested archive")
     except ARCHIVE_ERRORS as error:
         raise UserError(f"cannot read the nested archive: {summarize_error(error)}") from error
     if not contents:
@@ -108,10 +110,13 @@ def read_tar_members(content: bytes, regex: re.Pattern[str]) -> dict[str, bytes]
     return contents
 
 
-def _untar(content: bytes, regex: re.Pattern[str]) -> dict[str, bytes]:
+def _untar(content: bytes, regex: re.Pattern[str], name: str) -> dict[str, bytes]:
+    contents = {}
+    num_bytes = 0
     with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-        return {
-            member.name: file.read()
-            for member in archive
-            if regex.match(member.name) and (file := archive.extractfile(member)) is not None
-        }
+        for member in archive:
+            if regex.match(member.name) and (file := archive.extractfile(member)) is not None:
+                num_bytes += member.size
+                check_expansion(name, num_bytes, len(content))
+                contents[member.name] = file.read()
+    return contents

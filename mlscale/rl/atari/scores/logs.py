@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.data.expansion import check_zip_expansion
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import InputTable
 from mlscale.core.errors import UserError, summarize_error
@@ -89,6 +90,8 @@ def read_sb3_evaluations(path: Path) -> InputTable:
     """
     try:
         with np.load(path, allow_pickle=False) as saved:
+            hint = "check that it is the intended file; if so, save it again with numpy.savez"
+            check_zip_expansion(str(path), saved.zip.infolist(), path.stat().st_size, hint)
             steps = saved["timesteps"].tolist()
             returns = saved["results"].tolist()
         rows = [
