@@ -31,7 +31,6 @@ def _simigrad_target_option() -> Any:
         help="Target cosine similarity of the controller simigrad without a parameter.",
         gt=0,
         le=1,
-        legacy=0.2,
         flag=False,
     )
 

@@ -20,6 +20,7 @@ from mlscale.commands.yaml_config import (
 )
 from mlscale.core.config import get_choices, get_field_types, is_dict_option, unwrap_optional
 from mlscale.core.errors import UserError, find_closest_match
+from mlscale.core.runs.migration import migrate_config_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -30,7 +31,7 @@ COMMAND_LINE_OPTIONS = ("preset", "config", "out", "overwrite", "json", "quiet",
 _LONG_DOTTED_KEY = re.compile(rf"""(?:\.[ \t]*[\w"'-]+[ \t]*){{{MAX_CONFIG_DEPTH}}}""")
 
 
-def read_config_file(path: Path, config_type: type) -> dict[str, Any]:
+def read_config_file(path: Path, study: str, config_type: type) -> dict[str, Any]:
     """Return a config file's settings by config key. The suffix selects the format.
 
     The file may use the names of flags, with dashes or underscores, and dotted keys.
@@ -49,6 +50,7 @@ def read_config_file(path: Path, config_type: type) -> dict[str, Any]:
     try:
         values = _parse(content, file_format)
         if isinstance(values, dict):
+            values = migrate_config_file(study, values, path)
             values = _rename_to_keys(values, get_options_by_name(config_type), path)
         values = _to_json_values(values, config_type)
     except ValueError as error:

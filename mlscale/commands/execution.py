@@ -21,13 +21,14 @@ from mlscale.commands.memory_hints import get_memory_hint
 from mlscale.commands.missing_inputs import check_inputs_exist
 from mlscale.commands.registry import get_command
 from mlscale.commands.task_metrics import compute_data_digest
-from mlscale.core.config import apply_legacy_values, inherit_stored_values, to_dict
+from mlscale.core.config import inherit_stored_values, to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import record_inputs
 from mlscale.core.resources.gpu_support import report_unsupported_gpus
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.runs.files import has_reusable_state
 from mlscale.core.runs.manifest import read_manifest
+from mlscale.core.runs.migration import keep_earlier_defaults
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.reporter import use_reporter
 from mlscale.core.runs.results import Result
@@ -276,9 +277,11 @@ def _restore_stored_values(invocation: Invocation[Any]) -> Any:
     config = invocation.config
     if invocation.out is not None and _get_overwritten_policy(invocation) is None:
         with contextlib.suppress(UserError):  # a new run, or an error that `open_run` reports
-            stored = read_run(invocation.out).config
-            config = apply_legacy_values(inherit_stored_values(config, stored), stored)
-            config = restore_template_date(config, stored, invocation.out)
+            stored = read_run(invocation.out)
+            if stored.study == invocation.command.name:
+                config = inherit_stored_values(config, stored.config)
+                config = keep_earlier_defaults(stored.study, config, stored.config)
+                config = restore_template_date(config, stored.config, invocation.out)
     return config
 
 

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-from dataclasses import replace
-
-from mlscale.commands.base import Command, Invocation
+from mlscale.commands.base import Command
 from mlscale.commands.task_metrics import TASK_CONDITIONS
-from mlscale.core.errors import UserError
 from mlscale.core.gates.declarations import ALL_METRICS, MetricSet, at_least_zero
-from mlscale.core.runs.stored import read_run
 from mlscale.core.tasks.options import make_task_defaults
 from mlscale.interlock.config import (
     BENCH_PRESETS,
@@ -18,24 +13,9 @@ from mlscale.interlock.config import (
     PlanConfig,
     TrainConfig,
 )
-from mlscale.interlock.strategies import DEFAULT_STRATEGIES
 
 FINETUNING_DEFAULTS = {"optimizer": "adamw", "epochs": 3, "batch": 16}
 """The defaults of `--model` runs, apart from their learning rates."""
-RELEASED_DEFAULT_STRATEGIES = ["local", "pairwise", "3-wise", "end-to-end", "local+end-to-end"]
-
-
-def _keep_stored_strategies(invocation: Invocation[BenchConfig]) -> Invocation[BenchConfig]:
-    """Let the default command resume a run that has the default strategies of release 9c5f501."""
-    config = invocation.config
-    out = invocation.out
-    if out is not None and not invocation.overwrite and config.strategies == DEFAULT_STRATEGIES:
-        with contextlib.suppress(UserError):
-            if read_run(out).config.get("strategies") == RELEASED_DEFAULT_STRATEGIES:
-                config = replace(config, strategies=tuple(RELEASED_DEFAULT_STRATEGIES))
-                note = f"resuming with the strategies of {out}, which do not include pairwise@1"
-                return replace(invocation, config=config, notes=(*invocation.notes, note))
-    return invocation
 
 
 TRAIN_METRICS = MetricSet(
@@ -84,7 +64,6 @@ INTERLOCK_BENCH_COMMAND = Command(
     presets=BENCH_PRESETS,
     defaults=make_task_defaults(finetune=FINETUNING_DEFAULTS | {"lrs": (2e-5, 5e-5), "seeds": 3}),
     label=lambda config: f"{config.task_label}-{config.stages}",
-    rewrite=_keep_stored_strategies,
 )
 INTERLOCK_PLAN_COMMAND = Command(
     name="interlock.plan",

@@ -59,7 +59,7 @@ def resolve_config(
     config_type = command.config_type
     file_values = {}
     if config_file is not None:
-        file_values = read_config_file(config_file, config_type)
+        file_values = read_config_file(config_file, command.name, config_type)
         if run_options is not None and "require" in file_values:
             run_options["require"] = file_values.pop("require")
         try:

@@ -151,7 +151,6 @@ class TrainConfig(TrainingRecipe, SeededConfig):
             "Default: 1 for language models, otherwise 0."
         ),
         ge=0,
-        legacy=0.0,
         section="Pipeline",
     )
     balance: Literal["flops", "time"] = opt(
@@ -276,7 +275,6 @@ class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
             "Default: 1 for language models, otherwise 0."
         ),
         ge=0,
-        legacy=0.0,
         section="Comparison",
     )
     target_loss: float | None = opt(

@@ -21,7 +21,6 @@ documents_option = partial(
     help=(
         "What is never joined into one sequence: JSON or table records, lines, or nothing (joined)."
     ),
-    legacy="joined",
 )
 passage_chars_option = partial(
     opt,

@@ -49,7 +49,7 @@ num_sequences_option = partial(
 class ModelExecutionConfig(SeededConfig):
     """Options that select where a checkpoint's model runs, and how much memory it may use."""
 
-    device: str = device_option(section=HARDWARE_HELP_SECTION, legacy="cpu")
+    device: str = device_option(section=HARDWARE_HELP_SECTION)
     dtype: ComputeDtype = opt(
         "float32",
         help="Autocast dtype of the forward passes. Statistics and scales stay in float32.",
@@ -148,7 +148,6 @@ class TextCalibrationOptions:
             "but uses a long system prompt or tool list that records share only once. spread is "
             "like auto, but takes them from all over the data."
         ),
-        legacy="start",
         section=DATA_HELP_SECTION,
     )
     text_column: str | None = text_column_option(section=DATA_HELP_SECTION)
@@ -196,7 +195,6 @@ class CalibrationOptions(TextCalibrationOptions):
             "Whether the rows of a table are packed into full sequences for a sequence classifier, "
             "as for other models. Default: one example per row."
         ),
-        legacy=True,
         flag=False,
     )
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from stored_configs import resume_config
 
 import mlscale
-from mlscale.core.config import apply_legacy_values
 from mlscale.core.data.conversation_files import load_records
 from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.data.labeled.columns import ColumnSelection
@@ -248,4 +248,4 @@ def test_column_of_the_corpus_does_not_replace_that_of_labeled_data(corpus, own_
 )
 def test_repeated_command_keeps_the_stored_columns_version(command, stored, expected):
     config = StudyConfig(tasks=("a.csv",)) if command == "pretrain.study" else TrainConfig()
-    assert apply_legacy_values(config, stored).columns_version == expected
+    assert resume_config(command, config, stored).columns_version == expected

@@ -10,12 +10,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from PIL import Image
+from stored_configs import resume_config
 from torch import nn
 
 import mlscale
 from mlscale.commands.option_names import get_options_by_name
 from mlscale.commands.registry import get_all_commands, get_command
-from mlscale.core.config import apply_legacy_values, to_dict
+from mlscale.core.config import to_dict
 from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.source import hash_texts
@@ -226,19 +227,21 @@ def test_held_out_data_and_predictions_use_the_training_columns():
 
 
 def test_stored_runs_keep_their_columns():
-    def restore(config):
+    def restore(study, config):
         stored = to_dict(config)
         del stored["columns_version"]
-        return apply_legacy_values(config, stored)
+        return resume_config(study, config, stored)
 
     path = write("data.csv", make_rows("title:short article:short body:long label:class"))
-    task = load_configured_task(restore(FinetuneConfig(ckpt=Path(), task=path)))
+    task = load_configured_task(
+        restore("pretrain.finetune", FinetuneConfig(ckpt=Path(), task=path))
+    )
     assert task.columns["title"] == "text"
     assert read_for_prediction(path, {"kind": "classes"})[0] == ("title 0",)
-    columns = select_columns(restore(ProbeConfig(ckpt=Path(), text=path)))
+    columns = select_columns(restore("quant.probe", ProbeConfig(ckpt=Path(), text=path)))
     assert read_calibration_text(path, columns=columns)[0].startswith("article 0")
     config = get_command("tokenize.train").config_type()
-    assert apply_legacy_values(config, {"column": "text"}).column == "text"
+    assert resume_config("tokenize.train", config, {"column": "text"}).column == "text"
     path = write("data.jsonl", make_rows("text:long spam:class"))
     assert infer_objective(path, columns_version=1)[0] == "masked-lm"
 

@@ -101,7 +101,9 @@ def test_config_file_accepts_the_name_of_every_flag(tmp_path: Path) -> None:
         assert "seed" in settings
         for separator in "-_":
             (tmp_path / "c.json").write_text(json.dumps(settings).replace("-", separator))
-            assert read_config_file(tmp_path / "c.json", command.config_type) == expected
+            assert (
+                read_config_file(tmp_path / "c.json", command.name, command.config_type) == expected
+            )
 
 
 @pytest.mark.parametrize("text", ["lanes: 2\nnum_envs: 4", "learn.lr: 1\nlearn: {lr: 2}"])

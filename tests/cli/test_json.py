@@ -58,7 +58,8 @@ def test_json_flag_prints_exactly_result_json(
     assert out == Path("run/result.json").read_text()
     document = parse_result(out)
     assert (document["study"], document["status"], document["seed"]) == (study, "complete", 5)
-    assert document["config"] == json.loads(Path("run/config.json").read_text())
+    stored_config = json.loads(Path("run/config.json").read_text())
+    assert stored_config == {"schema": "mlscale.config/2", **document["config"]}
 
 
 def test_runs_show_json_prints_stored_result(capsys: pytest.CaptureFixture[str]) -> None:

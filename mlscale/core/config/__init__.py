@@ -16,10 +16,9 @@ from mlscale.core.config.fields import is_dict_option as is_dict_option
 from mlscale.core.config.fields import is_required as is_required
 from mlscale.core.config.fields import opt as opt
 from mlscale.core.config.fields import unwrap_optional as unwrap_optional
-from mlscale.core.config.legacy import apply_legacy_values as apply_legacy_values
-from mlscale.core.config.legacy import fill_missing_defaults as fill_missing_defaults
-from mlscale.core.config.legacy import inherit_stored_values as inherit_stored_values
 from mlscale.core.config.serialization import from_dict as from_dict
 from mlscale.core.config.serialization import to_dict as to_dict
+from mlscale.core.config.stored import fill_missing_defaults as fill_missing_defaults
+from mlscale.core.config.stored import inherit_stored_values as inherit_stored_values
 from mlscale.core.config.validation import InvalidOptionError as InvalidOptionError
 from mlscale.core.config.validation import validate_fields as validate_fields

@@ -27,8 +27,6 @@ def opt(
     section: str | None = None,
     may_change: bool = False,
     inherit: bool = False,
-    legacy: Any = REQUIRED,
-    is_version: bool = False,
     flag: bool = True,
     detect: Callable[[], Any] | None = None,
 ) -> Any:
@@ -46,10 +44,6 @@ def opt(
         section: Heading under which `--help` lists the flag.
         may_change: Whether the value may differ when a run is resumed, e.g. a budget or a device.
         inherit: Whether None means the stored value when a run is resumed, e.g. an earlier default.
-        legacy: Value of the runs stored before the field was added or its default was changed.
-            Those runs keep it when they are loaded or resumed.
-        is_version: Whether the field numbers a method's versions, so that a resumed run keeps any
-            stored value, and not only `legacy`.
         flag: Whether the field has a flag. If not, only presets and `--config` can set it.
         detect: Detects the value in the environment, or returns None. A detected value overrides
             presets, but not explicit options.
@@ -65,8 +59,6 @@ def opt(
         "section": section,
         "may_change": may_change,
         "inherit": inherit,
-        "legacy": legacy,
-        "is_version": is_version,
         "flag": flag,
         "found": detect,
     }

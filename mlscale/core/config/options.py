@@ -40,8 +40,6 @@ columns_version_option = partial(
     help="Version of the rules for detecting columns: 1 for those of 0.2.0, and 2 for 0.3.0.",
     ge=1,
     le=COLUMNS_VERSION,
-    legacy=1,
-    is_version=True,
     flag=False,
 )
 

@@ -8,7 +8,6 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.blocks import Column, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, choose_x_axis, extract_curves
-from mlscale.core.runs.metrics_log import read_records
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.stored import flatten_config, read_run
 
@@ -54,7 +53,7 @@ def compare_runs(
     """
     stored = [read_run(path) for path in paths]
     labels = _make_run_labels(paths)
-    records = [read_records(path / "metrics.jsonl") for path in paths]
+    records = [stored_run.read_records() for stored_run in stored]
     axis = choose_x_axis([record for run_records in records for record in run_records], over)
     if axis is None and over is not None:
         logged = dict.fromkeys(

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import apply_legacy_values, fill_missing_defaults, to_dict
+from mlscale.core.config import fill_missing_defaults, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
 from mlscale.core.runs.files import (
@@ -96,8 +96,6 @@ def open_run(
             MetricsLog(path / "metrics.jsonl").close()
             set_aside_run(path, replace, keep)
         elif path.exists() and not is_unused:
-            with contextlib.suppress(UserError):  # a new run, or an error that is reported next
-                config = apply_legacy_values(config, read_run(path).config)
             _check_same_run(path, study, config)
             discard_replaced_run(path)
         path.mkdir(parents=True, exist_ok=True)
@@ -207,7 +205,7 @@ def find_changed_fields(config: DataclassInstance, earlier: Mapping[str, Any]) -
     """Return the config fields that differ from a stored config and prevent resuming.
 
     `trust` and fields marked `may_change` are ignored. Nested fields have dotted names, like their
-    flags. A field missing from `earlier`, which an older version wrote, takes its default.
+    flags. A field missing from `earlier` takes its default.
     """
     now = to_dict(config)
     earlier = fill_missing_defaults(type(config), earlier)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NotRequired, TypedDict
 
-RESULT_SCHEMA_ID = "mlscale.result/1"
+from mlscale.core.runs.migration.versions import RESULT_SCHEMA_ID
 
 RunStatus = Literal["complete", "interrupted", "failed", "unfinished"]
 

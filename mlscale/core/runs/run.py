@@ -26,6 +26,8 @@ from mlscale.core.runs.metrics_log import (
     read_records,
     replace_linked_log,
 )
+from mlscale.core.runs.migration import rename_record
+from mlscale.core.runs.migration.versions import CONFIG_SCHEMA_ID
 from mlscale.core.runs.reporter import (
     HangupSafeReporter,
     InfoNote,
@@ -260,7 +262,7 @@ class Run:
 
     def _load_and_mark_unfinished(self, metrics: Path) -> None:
         run_dir = metrics.parent
-        self.records = read_records(metrics)
+        self.records = [rename_record(self.study, record) for record in read_records(metrics)]
         if drop_incomplete_line(metrics):
             self.note("dropped the last line of metrics.jsonl, which a crash left incomplete")
         with contextlib.suppress(FileNotFoundError):
@@ -273,7 +275,8 @@ class Run:
             with contextlib.suppress(LookupError, TypeError):
                 self.device = str(result["environment"]["device"])
             self._original_files[RUN_MANIFEST_FILE] = (run_dir / RUN_MANIFEST_FILE).read_bytes()
-        write_atomic(run_dir / "config.json", to_json(to_dict(self.config)) + "\n")
+        config = {"schema": CONFIG_SCHEMA_ID, **to_dict(self.config)}
+        write_atomic(run_dir / "config.json", to_json(config) + "\n")
         unfinished = Result(study=self.study, status="unfinished")
         document = to_json(self._build_document(unfinished)) + "\n"
         write_atomic(run_dir / "result.json", document)

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.migration import migrate_config, migrate_result, rename_record
 from mlscale.core.runs.results import is_finite_number
 from mlscale.core.system.files import from_json
 
@@ -32,8 +34,8 @@ class StoredRun:
         path: The run directory.
         study: Study name.
         status: "complete", "failed", "interrupted", or "unfinished" (running or killed).
-        config: Content of `config.json`.
-        result: Content of `result.json`.
+        config: The settings in `config.json`, migrated to today's form.
+        result: Content of `result.json`, migrated to today's form.
     """
 
     path: Path
@@ -41,6 +43,15 @@ class StoredRun:
     status: str
     config: Mapping[str, Any]
     result: Mapping[str, Any]
+
+    def read_records(self) -> list[dict[str, Any]]:
+        """Read the records of `metrics.jsonl`, migrated to today's form.
+
+        Raises:
+            UserError: The file is unreadable or corrupt.
+        """
+        records = read_records(self.path / "metrics.jsonl")
+        return [rename_record(self.study, record) for record in records]
 
 
 def read_run(
@@ -66,12 +77,13 @@ def read_run(
     )
     if "study" not in result or "status" not in result:
         raise UserError(f"{path / 'result.json'} is not an mlscale result file", missing_hint)
+    study = str(result["study"])
     return StoredRun(
         path=path,
-        study=str(result["study"]),
+        study=study,
         status=str(result["status"]),
-        config=config,
-        result=result,
+        config=migrate_config(study, config, path / "config.json"),
+        result=migrate_result(result, path / "result.json"),
     )
 
 
@@ -97,7 +109,7 @@ def read_result(path: Path) -> dict[str, Any]:
             raise UserError(f"{file} is corrupt: invalid metric {name!r}", hint)
         metric["value"] = _to_number(metric.get("value"))
         metric["ci95"] = ci95 and [_to_number(bound) for bound in ci95]
-    return document
+    return migrate_result(document, file)
 
 
 def _to_number(value: Any) -> float | None:

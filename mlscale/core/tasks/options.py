@@ -168,8 +168,6 @@ class TaskOptions:
         ),
         ge=1,
         le=3,
-        legacy=1,
-        is_version=True,
         flag=False,
     )
     data_version: int = opt(
@@ -180,7 +178,6 @@ class TaskOptions:
         ),
         ge=1,
         le=2,
-        legacy=1,
         flag=False,
     )
     dtype: TrainingDtype = opt(
@@ -215,7 +212,6 @@ class TaskOptions:
         ),
         ge=1,
         le=2,
-        legacy=1,
         flag=False,
     )
     max_train: int | None = opt(

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.errors import UserError
-from mlscale.core.runs.metrics_log import read_records
 from mlscale.core.runs.stored import read_run
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.decentral.algorithms.names import uses_graph
@@ -95,7 +94,7 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
         )
     if stored.status != "complete":
         run.note(f"{path} is {stored.status}: using its partial results")
-    records = read_records(path / "metrics.jsonl")
+    records = stored.read_records()
     if not any("epoch" in record for record in records):
         resume = format_resume_command(path, stored.config)
         raise UserError(f"{path} has no finished epoch", f"resume with: {resume}")

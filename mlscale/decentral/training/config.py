@@ -148,7 +148,6 @@ class TrainingRecipe(SeededConfig, TaskOptions):
     warmup_from_zero: bool = opt(
         True,
         help="Whether the warmup starts from 0 if the learning rate is not scaled.",
-        legacy=False,
         flag=False,
     )
     schedule: Literal["cosine", "constant", "step"] = opt(

@@ -38,7 +38,7 @@ class DiffConfig(SeededConfig):
             "a float32 checkpoint equals its bfloat16 copy."
         ),
     )
-    device: str = device_option(section=HARDWARE_HELP_SECTION, legacy="cpu")
+    device: str = device_option(section=HARDWARE_HELP_SECTION)
     max_memory: str = opt(
         "",
         help=(

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.runs.migration import migrate_result
 from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.rows import LayerDiffRow, MetricChange, ModelDiffRow
 from mlscale.quant.formatting import format_name_list
@@ -56,7 +57,8 @@ def read_probe_result(path: Path) -> dict[str, Any]:
     Raises:
         UserError: The run is incomplete or analyzed only weights, so it has no per-layer results.
     """
-    document: dict[str, Any] = json.loads(_get_result_path(path).read_text(encoding="utf-8"))
+    file = _get_result_path(path)
+    document = migrate_result(json.loads(file.read_text(encoding="utf-8")), file)
     tables = document.get("tables")
     if document.get("status") != "complete" or not isinstance(tables, dict):
         raise UserError(

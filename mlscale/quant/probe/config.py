@@ -68,7 +68,6 @@ class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
             "Recommend remedies for the layers whose output SQNR is below this value, e.g. 25, "
             "instead of spending --keep-budget."
         ),
-        legacy=25.0,
         metavar="DB",
         cli_name="min-sqnr-db",
         section=ANALYSIS_HELP_SECTION,

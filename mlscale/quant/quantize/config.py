@@ -148,7 +148,6 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
             "Scales of 4-bit GPTQ layers: searched for the levels -8 to 7, or those of "
             "round-to-nearest. GGUF types always search."
         ),
-        legacy="absmax",
         flag=False,
     )
     sequences: int | None = num_sequences_option(
@@ -157,7 +156,6 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
             f"Number of calibration sequences. Default: {DEFAULT_NUM_SEQUENCES}; for GGUF, more if "
             "the model is wide or has experts, or as many as the run in --reuse-errors."
         ),
-        legacy=DEFAULT_NUM_SEQUENCES,
     )
     task: Path | None = opt(
         None,

@@ -105,7 +105,6 @@ class TrainConfig(AgentConfig):
             "If the Q-values diverge, restart with the settings of the stable preset, provided "
             "that all of them have their default values. Off if one of them is given explicitly."
         ),
-        legacy=False,
         flag=False,
     )
     checkpoint_every_steps: int = opt(

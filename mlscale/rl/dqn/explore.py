@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
@@ -59,7 +58,6 @@ def run(config: ExplorationConfig, run: Run) -> Result:
         WorkFailed: The environment failed.
     """
     set_torch_threads()
-    config = apply_legacy_values(config, to_dict(run.config))
     info = inspect_environment(config, run)
     check_sizes(config, lambda sizes: estimate_exploration(sizes, info.obs_dim))
     policies = select_policies(config, info, run)

@@ -125,9 +125,7 @@ class RolloutConfig:
     max_grad_norm: float | None = opt(
         10.0, help="Maximum global L2 norm for gradient clipping.", gt=0
     )
-    discount: float = opt(
-        0.997, help="Discount factor (gamma) of the PQN returns.", ge=0, le=1, legacy=0.99
-    )
+    discount: float = opt(0.997, help="Discount factor (gamma) of the PQN returns.", ge=0, le=1)
     trace: float = opt(
         0.8, help="Lambda of the Q(lambda) returns; 0 gives one-step targets.", ge=0, le=1
     )
@@ -175,7 +173,6 @@ class LearnConfig(LearnerConfig):
             "If the first observation has a norm above 2, learn as if all observations were "
             "divided by that norm."
         ),
-        legacy=False,
         flag=False,
     )
 
@@ -252,7 +249,6 @@ class MbeConfig:
             "with a ridge term added to the covariance. auto selects counts if observations repeat "
             "exactly, and the last one otherwise."
         ),
-        legacy="regularised",
         flag=False,
     )
     relative_ridge: float = opt(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.checkpoints import remove_checkpoints
@@ -50,7 +49,6 @@ def run(config: TrainConfig, run: Run) -> Result:
             are kept.
     """
     set_torch_threads()
-    config = apply_legacy_values(config, to_dict(run.config))
     info = inspect_environment(config, run)
     _check_memory(config, info)
     run.reporter.note(describe_compute_setup("float32", run.device))

@@ -52,7 +52,6 @@ class LocomotionConfig(SeededConfig):
         help="Total number of control steps to train for, summed over all environments.",
         ge=1,
         may_change=True,
-        legacy=3_072_000,
     )
     commands: CommandMode = _commands_option()
     slopes: bool = opt(
@@ -85,7 +84,6 @@ class LocomotionConfig(SeededConfig):
         ),
         ge=0.05,
         le=20,
-        legacy=1.0,
     )
     learn: PpoConfig = opt(PpoConfig(), help="PPO hyperparameters.")
     reward: RewardConfig = opt(RewardConfig(), help="Weights of the reward terms.", flag=False)

@@ -46,7 +46,6 @@ class PpoConfig:
     symmetric: bool = opt(
         True,
         help="Tie the networks' weights so that they are left-right symmetric, if the robot is.",
-        legacy=False,
         flag=False,
     )
     warm_start_noise: float = opt(
@@ -80,24 +79,18 @@ class RewardConfig:
     )
     strides: float = opt(0.5, help="Reward weight for foot air time in excess of `stride_s`.")
     stride_s: float = opt(0.15, help="Foot air time, in seconds, that earns zero reward.", ge=0)
-    clearance: float = opt(
-        0.4, help="Reward weight for swinging the feet at `clearance_target`.", legacy=0.0
-    )
+    clearance: float = opt(0.4, help="Reward weight for swinging the feet at `clearance_target`.")
     clearance_target: float = opt(
         0.2, help="Target foot height during a swing, as a fraction of the standing height.", gt=0
     )
-    slip: float = opt(
-        -0.1, help="Reward weight for the squared speed of feet on the ground.", legacy=0.0
-    )
+    slip: float = opt(-0.1, help="Reward weight for the squared speed of feet on the ground.")
     base_height: float = opt(
-        -3.0, help="Reward weight for the squared relative error of the base height.", legacy=0.0
+        -3.0, help="Reward weight for the squared relative error of the base height."
     )
     base_height_target: float = opt(
         0.95, help="Target base height, as a fraction of the standing height.", gt=0
     )
-    collisions: float = opt(
-        -1.0, help="Reward weight for ground contact of any part but the feet.", legacy=0.0
-    )
+    collisions: float = opt(-1.0, help="Reward weight for ground contact of any part but the feet.")
 
     def __post_init__(self) -> None:
         """Validate the field ranges."""

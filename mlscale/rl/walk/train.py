@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
@@ -59,7 +58,6 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: The simulation diverged or the loss became NaN; earlier checkpoints are kept.
     """
     set_torch_threads()
-    config = apply_legacy_values(config, to_dict(run.config))
     run.device = _select_device(config)
     robot = load_robot(config, run)
     config = _adapt_config(config, robot, run)

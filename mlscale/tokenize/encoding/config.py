@@ -40,7 +40,6 @@ class EncodeConfig(CorpusConfig):
             "Document boundary in text files; auto is files with --line-ends exact, and otherwise "
             "blank-lines. Each JSON or table record is always one document."
         ),
-        legacy="blank-lines",
     )
     line_ends: NewlineMode = opt(
         "auto",
@@ -49,12 +48,10 @@ class EncodeConfig(CorpusConfig):
             "each text file unchanged, as one document. auto is exact for a tokenizer trained with "
             "--spaces code, and otherwise replaces newlines only in text files."
         ),
-        legacy="space",
     )
     trim_records: bool = opt(
         False,
         help="Convert CRLF to LF in records and drop their trailing newlines, as in text files.",
-        legacy=True,
         flag=False,
     )
     append_eos: bool = opt(

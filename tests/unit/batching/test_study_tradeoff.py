@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 from inline_engine import InlineEngine
+from stored_configs import resume_config
 
 from mlscale.batching.config import StudyConfig, TrainConfig
 from mlscale.batching.study import run as study
@@ -14,7 +15,6 @@ from mlscale.batching.study.tradeoff import (
     recommend_method,
 )
 from mlscale.cli.main import run_command
-from mlscale.core.config import apply_legacy_values
 from mlscale.core.runs.opening import open_run
 from mlscale.core.statistics.comparison import summarize_values
 
@@ -74,4 +74,7 @@ def test_recommended_command_repeats_first_seed_of_study(tmp_path, monkeypatch, 
 def test_stored_simigrad_run_keeps_earlier_target():
     config = TrainConfig(controller="simigrad")
     assert config.controller_spec == "simigrad:0.1"
-    assert apply_legacy_values(config, {"controller": "simigrad"}).controller_spec == "simigrad:0.2"
+    assert (
+        resume_config("batch.train", config, {"controller": "simigrad"}).controller_spec
+        == "simigrad:0.2"
+    )

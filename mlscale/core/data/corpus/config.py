@@ -41,9 +41,9 @@ class CorpusConfig(SeededConfig):
         argument=True,
         metavar="CORPUS",
     )
-    column: str = text_column_option(default="", legacy="text", section="Corpus reading")
+    column: str = text_column_option(default="", section="Corpus reading")
     # Before version 2, the column of a corpus was not detected.
-    columns_version: int = columns_version_option(legacy=2)
+    columns_version: int = columns_version_option()
     errors: DecodeErrorMode = opt(
         "strict",
         help="Handling of invalid UTF-8: strict raises an error, replace substitutes U+FFFD.",

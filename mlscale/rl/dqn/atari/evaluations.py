@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.metrics_log import read_records
 from mlscale.core.runs.stored import StoredRun, read_run
 from mlscale.core.statistics.intervals import mean_interval
 from mlscale.rl.atari.config import EvalConfig
@@ -93,7 +92,7 @@ def read_evaluations(path: Path) -> list[GameEvaluation]:
         raise UserError(
             f"{path} has episodes truncated by --max-frames {stored.config['max_frames']}"
         )
-    records = read_records(path / "metrics.jsonl")
+    records = stored.read_records()
     evaluations = []
     for game, weight_info in weights.items():
         episodes = _collect_episodes(records, game, stored)

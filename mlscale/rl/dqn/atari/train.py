@@ -7,7 +7,6 @@ import dataclasses
 import statistics
 from typing import TYPE_CHECKING
 
-from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.resources.allocator import keep_freed_memory
@@ -51,7 +50,6 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
         UserError: The game or device is unknown, or the replay buffer does not fit in memory.
         WorkFailed: A loss became NaN or infinite. Earlier checkpoints are kept.
     """
-    config = apply_legacy_values(config, to_dict(run.config))
     games = parse_games(config.game)
     if len(games) != 1:
         study = format_shell_command(["mlscale", "atari", "study", "--games", config.game])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import apply_legacy_values, from_dict, to_dict
+from mlscale.core.config import from_dict, to_dict
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.resources.devices import set_torch_threads
@@ -47,7 +47,6 @@ def run(config: StudyConfig, run: Run) -> Result:
             memory.
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
-    config = apply_legacy_values(config, to_dict(run.config))
     info = inspect_environment(config, run)  # fail here rather than in every job
     _note_exploration_only(config, run)
     engine = make_engine(

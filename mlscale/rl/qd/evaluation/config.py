@@ -35,7 +35,6 @@ class EvaluationSettings:
             "Default: 1/16 of the batch, or 1/8 of a batch below 128."
         ),
         ge=0,
-        legacy=0,
         section="Parallel evaluation",
     )
     eval_threads: int = opt(

@@ -66,7 +66,6 @@ class TaskSettings:
             "Default: 0,1 for a custom task, and the observation bounds for Gymnasium."
         ),
         section="Custom task",
-        legacy=UNIT_BOUNDS,
     )
     offset: float | None = opt(
         None,

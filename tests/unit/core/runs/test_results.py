@@ -101,7 +101,7 @@ def test_to_jsonable_is_strict_json_and_idempotent(
 @pytest.mark.parametrize(
     "change",
     [
-        {"schema": "mlscale.result/2"},
+        {"schema": "mlscale.result/1"},
         {"study": "Atari Eval"},
         {"status": "done"},
         {"seed": "0"},

@@ -17,6 +17,7 @@ import pytest
 from mlscale.core.config import SeededConfig, opt, to_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import opening
+from mlscale.core.runs.migration.versions import CONFIG_SCHEMA_ID
 from mlscale.core.runs.opening import find_changed_fields, open_run
 from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Metric, Result
@@ -73,7 +74,10 @@ def test_open_run_writes_config_and_unfinished_result_first(tmp_path: Path) -> N
     run = open_run("t.study", config, out=tmp_path / "deep" / "run")
     assert run.path == tmp_path / "deep" / "run"
     assert list_names(run.path) == ["config.json", "metrics.jsonl", "result.json"]
-    assert read_strict_json(run.path / "config.json") == to_dict(config)
+    assert read_strict_json(run.path / "config.json") == {
+        "schema": CONFIG_SCHEMA_ID,
+        **to_dict(config),
+    }
     before = read_strict_json(run.path / "result.json")
     assert (before["status"], before["seed"], before["study"]) == ("unfinished", 3, "t.study")
     run.log({"step": 1, "loss": 0.5})
@@ -168,7 +172,7 @@ def test_open_run_allows_changes_to_fields_marked_may_change(tmp_path: Path) -> 
     path = write_finished_run(tmp_path / "run")
     more = Config(steps=50, optim=Optim(threads=4))
     open_run("t.study", more, out=path)
-    assert read_strict_json(path / "config.json") == to_dict(more)
+    assert read_strict_json(path / "config.json") == {"schema": CONFIG_SCHEMA_ID, **to_dict(more)}
 
 
 def test_find_changed_fields_lists_differing_fields() -> None:
@@ -189,7 +193,10 @@ def test_field_missing_from_stored_config_takes_its_default(tmp_path: Path) -> N
     with pytest.raises(UserError, match=r"different settings: width, optim\.lr$"):
         open_run("t.study", other, out=path)
     open_run("t.study", Config(), out=path)
-    assert read_strict_json(path / "config.json") == to_dict(Config())
+    assert read_strict_json(path / "config.json") == {
+        "schema": CONFIG_SCHEMA_ID,
+        **to_dict(Config()),
+    }
 
 
 def test_open_run_rejects_run_of_another_study(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ import torch
 from imagenet_reference import OUTPUTS_FILE, SEEDS, SIZES, summarize, write_image_directory
 
 from mlscale.core.config import from_dict
-from mlscale.core.config.legacy import fill_missing_defaults
 from mlscale.core.tasks.image_models import Bottleneck
 from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.tasks.registry import load_task, make_task
@@ -38,7 +37,7 @@ def test_imagenet_test_transform_equals_torchvision(directory):
 
 def test_imagenet_stored_run_keeps_released_transform_and_digest(directory):
     """The expected values are those of release 6fd205aa."""
-    stored = fill_missing_defaults(TrainConfig, {"task": "imagenet", "data_dir": str(directory)})
+    stored = {"task": "imagenet", "data_dir": str(directory), "imagenet_version": 1}
     task = load_task(from_dict(TrainConfig, stored, where="stored"))
     checksums = [
         summarize(task.get_batch(INDICES, 0, split).inputs)[0] for split in ("train", "test")

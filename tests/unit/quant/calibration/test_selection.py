@@ -11,11 +11,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from stored_configs import resume_config
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch import nn
 from transformers import PreTrainedTokenizerFast
 
-from mlscale.core.config import apply_legacy_values
 from mlscale.quant.calibration import spread, text
 from mlscale.quant.calibration.columns import DETECTED_COLUMNS
 from mlscale.quant.calibration.pairs import load_sentence_pairs
@@ -109,7 +109,7 @@ def test_other_records_keep_their_first_tokens(num_shared, num_own, sampling, lo
 
 
 def test_stored_runs_keep_the_first_tokens_and_another_hash(load, tmp_path):
-    assert apply_legacy_values(ProbeConfig(ckpt=tmp_path), {}).sampling == "start"
+    assert resume_config("quant.probe", ProbeConfig(ckpt=tmp_path), {}).sampling == "start"
     path = write_chats(tmp_path / "chats.jsonl", 900, 20)
     sources = [load(path, sampling=name)[1].source for name in ("start", "auto", "spread")]
     assert len({source.sha256 for source in sources}) == 3

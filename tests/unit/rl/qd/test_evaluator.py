@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from stored_configs import resume_config
 
-from mlscale.core.config import apply_legacy_values, fill_missing_defaults
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.rl.qd.evaluation import evaluator
 from mlscale.rl.qd.run_config import RunConfig
@@ -92,8 +92,7 @@ def test_evaluator_stops_splitting_only_if_the_function_needs_the_whole_batch() 
 
 def test_stored_runs_keep_whole_batches_and_unit_bounds() -> None:
     stored = {"bounds": [0.0, 1.0]}
-    assert fill_missing_defaults(RunConfig, stored)["eval_chunk_size"] == 0
-    config = apply_legacy_values(RunConfig(), stored)
+    config = resume_config("qd.run", RunConfig(), stored)
     assert (config.eval_chunk_size, config.bounds) == (0, (0.0, 1.0))
 
 

@@ -3,8 +3,8 @@
 import dataclasses
 
 import pytest
+from stored_configs import resume_config
 
-from mlscale.core.config import apply_legacy_values
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import GroundConfig, TrainConfig
 from mlscale.rl.walk.environment import LocomotionEnv
@@ -22,7 +22,10 @@ def test_default_ground_scales_but_given_and_stored_settings_do_not():
     assert (ground.max_step_height, ground.scan_x[-1], ground.scan_y[0]) == (0.25, 1.4, -0.4)
     assert ground.tread_depth == 0.4
     assert scale_to_robot(config, make_robot(0.9)).ground == config.ground
-    assert scale_to_robot(apply_legacy_values(config, {}), make_robot(2)).ground == config.ground
+    assert (
+        scale_to_robot(resume_config("walk.train", config, {}), make_robot(2)).ground
+        == config.ground
+    )
 
 
 def test_commands_keep_the_froude_number():

@@ -9,6 +9,7 @@ import pytest
 import torch
 from fake_gpus import mock_gpus
 from matrix import nightly
+from stored_configs import resume_config
 
 from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
@@ -156,7 +157,9 @@ def test_stored_run_without_gait_settings_keeps_its_rewards(tmp_path):
     open_run("walk.train", make_config(), out=tmp_path).finish(Result(study="walk.train"))
     (tmp_path / "config.json").write_text(json.dumps(stored))
     for _ in range(2):  # the second time, config.json has been rewritten
-        run = open_run("walk.train", make_config(), out=tmp_path)
+        stored = json.loads((tmp_path / "config.json").read_text())
+        config = resume_config("walk.train", make_config(), stored)
+        run = open_run("walk.train", config, out=tmp_path)
         run.finish(Result(study="walk.train"))
         assert run.config.reward == RewardConfig(clearance=0, slip=0, base_height=0, collisions=0)
         assert not run.config.learn.symmetric

@@ -10,7 +10,7 @@ import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import apply_legacy_values, to_dict
+from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, JobProgressed, JobWorkspace
 from mlscale.core.errors import UserError
@@ -46,7 +46,6 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
     """
     if run.path is None:
         raise ValueError("atari study needs a run with an output directory")
-    config = apply_legacy_values(config, to_dict(run.config))
     games = [game.rom_id for game in parse_games(config.games)]
     references = (
         read_reference_curves(config.beside, games, config.frames, run) if config.beside else []

@@ -12,6 +12,7 @@ from scipy import stats
 
 from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError
+from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.agents.base import AgentEntry, Task
 from mlscale.rl.atari.agents.registry import find_agent
 from mlscale.rl.dqn.atari import shipped
@@ -60,7 +61,7 @@ def test_bundle_weights_copies_manifest_values_from_runs(
     assert entry["action_ids"] == list(range(18))
     training = entry["training"]
     assert training["command"] == "mlscale atari train --preset atari100k --seed 3 --frames 400"
-    assert training["config"] == json.loads((pong_run / "config.json").read_text())
+    assert training["config"] == read_run(pong_run).config
     assert (training["git"], training["dirty"]) == ("0123abc", False)
     assert training["final_return"]["value"] == -3.5
     evaluation_entry = entry["evaluation"]

@@ -13,6 +13,7 @@ from mlscale.commands.rl import RL_TRAIN_COMMAND
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.runs.metrics_log import read_records
 from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.stored import read_run
 from mlscale.rl.dqn import train
 from mlscale.rl.dqn.config import ExploreConfig, LearnConfig, MbeConfig, TrainConfig
 from mlscale.rl.dqn.learning.value_range import ValueRange
@@ -131,7 +132,8 @@ def test_train_does_not_restart_run_stored_without_the_setting(tmp_path, events)
     del config["restart_on_divergence"]
     (tmp_path / "config.json").write_text(json.dumps(config), encoding="utf-8")
     for steps in (80, STEPS):  # The first resume rewrites config.json.
-        result = run_training(tmp_path, steps=steps)
+        restarts = read_run(tmp_path).config["restart_on_divergence"]
+        result = run_training(tmp_path, steps=steps, restart_on_divergence=restarts)
     assert "discarded_steps" not in result["protocol"]
     assert result["notes"][-1].startswith("WARNING")
 

@@ -1,0 +1,18 @@
+"""Upgrade what any release stored in a run directory to today's form, as it is read.
+
+The files stay as they are, and studies see only today's form. `config.json` and `result.json` name
+their format version in `schema`; a config without one has version 1. Each module holds the tables
+for one kind of change:
+
+- `config_keys`: renamed settings and choices.
+- `result_keys`: renamed result keys, values and units.
+- `settings`: settings that were added, or whose default has changed.
+
+`--help` imports this package, so it depends on the standard library only.
+"""
+
+from mlscale.core.runs.migration.documents import migrate_config as migrate_config
+from mlscale.core.runs.migration.documents import migrate_config_file as migrate_config_file
+from mlscale.core.runs.migration.documents import migrate_result as migrate_result
+from mlscale.core.runs.migration.result_keys import rename_record as rename_record
+from mlscale.core.runs.migration.settings import keep_earlier_defaults as keep_earlier_defaults

@@ -1,0 +1,34 @@
+"""The format version of `config.json` and `result.json`."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+FORMAT_VERSION = 2
+"""Releases up to 0.5.0 wrote version 1."""
+CONFIG_SCHEMA_ID = f"mlscale.config/{FORMAT_VERSION}"
+RESULT_SCHEMA_ID = f"mlscale.result/{FORMAT_VERSION}"
+_SCHEMA_ID = re.compile(r"mlscale\.(?:config|result)/(\d{1,9})")
+
+
+def read_version(document: Mapping[str, Any], file: Path) -> int:
+    """Return the format version of a config or result.
+
+    Raises:
+        UserError: A newer version of mlscale wrote the file.
+    """
+    match = _SCHEMA_ID.fullmatch(str(document.get("schema")))
+    version = int(match[1]) if match else 1
+    if version > FORMAT_VERSION:
+        raise UserError(
+            f"{file} was written by a newer version of mlscale, in the format {document['schema']}",
+            "upgrade mlscale",
+        )
+    return version
