@@ -64,6 +64,13 @@ class UserError(MlscaleError):
     exit_code = 2
 
 
+class InsufficientMemoryError(UserError):
+    """The settings need more host or GPU memory than is available (exit code 2).
+
+    Its hint names the settings to lower.
+    """
+
+
 class WorkFailed(MlscaleError):
     """The input was valid, but the run failed (exit code 1).
 

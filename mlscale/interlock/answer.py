@@ -71,7 +71,7 @@ def answer_bench(document: Document) -> str:
     if not differences:
         return join_sentences(means + exclusions)
     verdict = _describe_speedup(rows.values(), limit)
-    if any(note.endswith(TRAIN_LONGER_ADVICE) for note in document["notes"]):
+    if not protocol.get("beats_trivial_baseline", True):
         verdict = f"No strategy clearly beats a trivial baseline, so {TRAIN_LONGER_ADVICE}"
     return join_sentences(verdict, comparison + exclusions)
 

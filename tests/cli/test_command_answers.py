@@ -7,8 +7,9 @@ import pytest
 
 from mlscale.commands.base import import_reference
 from mlscale.commands.registry import get_all_commands, get_command
+from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
-from mlscale.core.sweeps.baselines import warn_if_not_better
+from mlscale.core.sweeps.baselines import TrivialBaseline, compare_with_baseline
 from mlscale.interlock.config import BenchConfig
 
 MEASURE_NOTHING = {
@@ -213,15 +214,15 @@ def test_interlock_bench_needs_speed_and_noninferiority(margin, direction, speed
 
 def test_interlock_bench_recommends_nothing_if_no_strategy_has_learned():
     run = Run("interlock.bench", BenchConfig())
-    accuracies = {"local": 0.1, "end-to-end": 0.1}
-    warn_if_not_better(run, accuracies, metric="accuracy", baseline=("a bigram table", 0.2))
+    methods = {name: {"accuracy": summary(0.1)} for name in ("local", "end-to-end")}
+    baseline = TrivialBaseline("a bigram table", test_loss=None, accuracy=0.2)
+    result = compare_with_baseline(run, Result(study=run.study), baseline, methods)
     rows = make_rows(
         "strategy missing_seeds accuracy test_loss speedup noninferiority difference",
         ("local", [], summary(0.1), summary(1), 1.5, "non-inferior", summary(0.0, 0.01)),
     )
-    protocol = {"accuracy_margin": 0.05}
-    config = {"strategies": ["local"]}
-    text = answer("interlock.bench", {}, protocol, config, run.notes, strategies=rows)
+    protocol = {**result.protocol, "accuracy_margin": 0.05}
+    text = answer("interlock.bench", {}, protocol, {"strategies": ["local"]}, strategies=rows)
     assert text.startswith("No strategy clearly beats a trivial baseline")
 
 

@@ -50,6 +50,7 @@ def test_runs_compare_tabulates_settings_metrics_and_curves(
     assert results.splitlines()[2] == "| best_return | 2 | 5 |"
 
 
+@pytest.mark.renders_figures
 def test_runs_compare_omits_metric_logged_by_one_run(tmp_path: Path) -> None:
     for name, extra in (("run1", {}), ("run10", {"novelty": 2.0})):
         run = open_run("rl.train", TrainConfig(), out=tmp_path / name)
@@ -60,7 +61,9 @@ def test_runs_compare_omits_metric_logged_by_one_run(tmp_path: Path) -> None:
         run.finish(Result(study="rl.train"))
     names = [str(tmp_path / name) for name in ("run1", "run10")]
     assert main.run_command(["runs", "compare", *names, "-q", "--out", str(tmp_path / "both")]) == 0
-    assert "novelty" not in (tmp_path / "both" / "figures" / "curves.svg").read_text().lower()
+    figure = (tmp_path / "both" / "figures" / "curves.svg").read_text().lower()
+    assert "return" in figure
+    assert "novelty" not in figure
 
 
 def test_runs_compare_rejects_single_run_and_unknown_axis(tmp_path: Path, capsys: Capture) -> None:

@@ -29,7 +29,7 @@ from mlscale.core.data.saved_datasets import list_saved_shards
 from mlscale.core.data.splits import DatasetFiles, SplitName, select_named_splits
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError
-from mlscale.core.runs.reporter import WARNING_PREFIX, get_active_reporter
+from mlscale.core.runs.reporter import WarningNote, get_active_reporter
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -173,8 +173,10 @@ def _note_unused_content(dataset: RecordDataset, data: str) -> None:
     # LLaVA's and LLaMA-Factory's records list their images next to the messages.
     if images := match_column(("image", "images"), unused):
         dataset.notes.append(
-            f"{WARNING_PREFIX}{data}: only text is trained on, so the model sees these "
-            f"conversations without the column {images}"
+            WarningNote(
+                f"{data}: only text is trained on, so the model sees these "
+                f"conversations without the column {images}"
+            )
         )
     if dataset.num_skipped:
         dataset.notes.append(f"{data}: skipped {dataset.num_skipped:,} rows without a completion")

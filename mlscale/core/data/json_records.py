@@ -134,12 +134,17 @@ def _describe_json_error(error: Exception) -> str:
     return "JSON is nested too deeply" if isinstance(error, RecursionError) else str(error)
 
 
+class _DuplicateKeyError(ValueError):
+    """A JSON object has the same key twice."""
+
+
 def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> JsonRecord:
     """Build a dict from the key-value pairs of a JSON object, rejecting duplicate keys."""
     record = dict(pairs)
     if len(record) < len(pairs):
         counts = Counter(key for key, _ in pairs)
-        raise ValueError(f"key {max(counts, key=counts.__getitem__)!r} appears twice in one object")
+        key = max(counts, key=counts.__getitem__)
+        raise _DuplicateKeyError(f"key {key!r} appears twice in one object")
     return record
 
 
@@ -183,7 +188,7 @@ def _iter_array_items(
 
 
 def _may_be_incomplete(error: Exception) -> bool:
-    return not isinstance(error, RecursionError) and "appears twice" not in str(error)
+    return not isinstance(error, RecursionError | _DuplicateKeyError)
 
 
 def _skip_separator(text: str, offset: int, separator: str) -> int:

@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.reporter import WarningNote
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
 
 def replace_flags(text: str, replacements: Mapping[str, str]) -> str:
     """Replace the matches of each regular expression in a message, in order."""
+    if isinstance(text, WarningNote):
+        return WarningNote(replace_flags(text.text, replacements))
     for pattern, replacement in replacements.items():
         text = re.sub(pattern, replacement, text)
     return text

@@ -25,7 +25,7 @@ from mlscale.core.distributed.network import use_loopback_interface
 from mlscale.core.distributed.store import POLL_INTERVAL_S, TimeoutStore
 from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded, Progress
 from mlscale.core.engine.local import LocalEngine
-from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.errors import DivergenceError, MlscaleError, UserError, WorkFailed
 from mlscale.core.system.interrupts import defer_interrupts
 from mlscale.core.system.native_output import discard_native_stdout
 from mlscale.core.system.threads import poll_in_thread
@@ -265,9 +265,20 @@ class EpochCollector(ABC):
 
     def build_error(self, event: JobFailed) -> MlscaleError:
         """Build the error that ends the run, with the failed rank's name and traceback."""
-        prefix = "" if isinstance(event.error, MissingRankError) else f"{event.job.key}: "
-        error_type = UserError if isinstance(event.error, UserError) else WorkFailed
-        error = error_type(f"{prefix}{event.error.message}", event.error.hint)
+        cause = event.error
+        if not isinstance(cause, MissingRankError):
+            message = f"{event.job.key}: {cause.message}"
+        elif cause.rank is None:
+            message = cause.message
+        else:
+            message = cause.describe(self.describe_rank(cause.rank))
+        error: MlscaleError
+        if isinstance(cause, UserError):
+            error = UserError(message, cause.hint)
+        elif isinstance(cause, DivergenceError):
+            error = DivergenceError(message, cause.hint)
+        else:
+            error = WorkFailed(message, cause.hint)
         error.worker_traceback = event.traceback
         return error
 

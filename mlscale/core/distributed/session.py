@@ -57,6 +57,7 @@ class RankSession:
         timeout_s: Maximum time to wait for another rank.
         prefix: The key prefix of this attempt. None until rank 0 has replied.
         device: The device of this rank, once all ranks have agreed on its type.
+        name_rank: Returns the name of a rank in error messages. Default: "rank N".
     """
 
     def __init__(self, store: Store, world: TorchrunWorld, timeout_s: float) -> None:
@@ -64,6 +65,7 @@ class RankSession:
         self.timeout_s = timeout_s
         self.prefix = None if world.rank else f"mlscale/{secrets.token_hex(16)}"
         self.device = "cpu"
+        self.name_rank: Callable[[int], str] = "rank {}".format
         self._store = TimeoutStore(store, timeout_s)
         self._hosts = {world.rank: socket.gethostname()}
         self._exchange_ids = itertools.count()
@@ -87,10 +89,11 @@ class RankSession:
         self._hosts = self._wait(keys, "join", None if self.world.rank else answer_requests)
 
     def describe_rank(self, rank: int) -> str:
-        """Return "rank N", with its host if the launch spans several machines."""
+        """Return a rank's name, with its host if the launch spans several machines."""
         is_multi_node = self.world.size > self.world.local_size
         host = self._hosts.get(rank) if is_multi_node else None
-        return f"rank {rank} on {host}" if host else f"rank {rank}"
+        name = self.name_rank(rank)
+        return f"{name} on {host}" if host else name
 
     def describe_ranks(self) -> list[str]:
         """Return the display name of every rank, as formatted by `describe_rank`."""

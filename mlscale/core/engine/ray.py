@@ -21,6 +21,7 @@ from mlscale.core.engine.ray_worker import (
 )
 from mlscale.core.engine.work import make_failure_message
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
+from mlscale.core.inputs.recorder import WorkerInputError
 from mlscale.core.resources.devices import list_job_devices
 from mlscale.core.resources.limits import get_default_num_workers
 
@@ -239,9 +240,9 @@ def _add_host_to_failure(event: JobEvent, worker: WorkerStarted | None) -> JobEv
         return event
     if isinstance(event, WorkerLost):
         return replace(event, reason=f"on {worker.host} {event.reason}")
-    location = f"on {worker.host}"
-    if worker.has_cwd and f"{location} " in event.error.message:
+    if worker.has_cwd and isinstance(event.error, WorkerInputError):
         return event
+    location = f"on {worker.host}"
     if not worker.has_cwd:
         location += f", where the working directory {Path.cwd()} does not exist"
     message = f"{location}: {event.error.message}"

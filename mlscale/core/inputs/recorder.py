@@ -24,6 +24,10 @@ if TYPE_CHECKING:
 CHANGED_INPUT_HINT = "restore the original input, or restart with --overwrite or another --out DIR"
 
 
+class WorkerInputError(UserError):
+    """A worker read other input than the driver. The message names the worker's host."""
+
+
 @dataclass(frozen=True, slots=True)
 class WorkerInputReport:
     """The inputs that a worker has read since its last report.
@@ -139,7 +143,7 @@ class InputRecorder:
         """In the driver, record a worker's inputs.
 
         Raises:
-            UserError: The worker read other content than the driver or another worker.
+            WorkerInputError: The worker read other content than the driver or another worker.
         """
         for name in report.written:
             self.observe_write(name)
@@ -148,7 +152,7 @@ class InputRecorder:
             if local is None:
                 continue
             if local.digest != remote.digest:
-                raise UserError(
+                raise WorkerInputError(
                     f"the worker on {report.host} read different input than the driver: "
                     f"{describe_change(local, remote)}",
                     "every host needs the same files, they must not change during the run, and "

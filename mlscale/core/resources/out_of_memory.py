@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.errors import InsufficientMemoryError, MlscaleError, WorkFailed
 
 DEFAULT_HINT = "use a smaller batch size or model, or make more memory available"
 
@@ -29,7 +29,7 @@ def translate_out_of_memory(error: BaseException, hint: str = DEFAULT_HINT) -> W
             latter keeps the start of its message, which names the job or the rank.
         hint: The advice to attach.
     """
-    if isinstance(error, UserError) and error.message.startswith("not enough memory"):
+    if isinstance(error, InsufficientMemoryError):
         return None  # A size check has already named the setting to lower.
     message = _summarize_reported(error.message) if isinstance(error, MlscaleError) else None
     if message is None and (cause := _find_cause(error)):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from mlscale.core.config import get_display_name
-from mlscale.core.errors import UserError
+from mlscale.core.errors import InsufficientMemoryError, UserError
 from mlscale.core.resources.allocations import Allocation, Capacity, Remedy, Usage, in_workers
 
 if TYPE_CHECKING:
@@ -67,7 +67,8 @@ def check_sizes(config: ConfigT, estimate: Estimator[ConfigT]) -> None:
     hint = _suggest_settings(settings, shortage, find_shortage)
     if flags := _suggest_remedies(config, estimate, capacity):
         hint = f"add {flags}" if hint == GENERAL_HINT else f"add {flags}, or {hint}"
-    raise UserError(
+    error_type = InsufficientMemoryError if "memory" in shortage.unit else UserError
+    raise error_type(
         f"not enough {shortage.unit.removesuffix(' per process')} for {name}: the run needs at "
         f"least {shortage.format_amount(shortage.needed)}"
         f"{' per process' if shortage.unit.endswith('per process') else ''}, but the limit leaves "

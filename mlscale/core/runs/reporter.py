@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from mlscale.core.system.interrupts import discard_disconnected_output, is_stopping
 
@@ -13,7 +13,26 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
 WARNING_PREFIX = "WARNING: "
-"""Starts a note that puts the result in doubt."""
+"""Starts a `WarningNote`, which is how a stored or cached note shows that it is a warning."""
+
+
+class WarningNote(str):
+    """A note that puts the result in doubt. It reads "WARNING: " followed by its `text`."""
+
+    __slots__ = ()
+
+    def __new__(cls, text: str) -> Self:
+        """Create the warning from a text without the prefix."""
+        return super().__new__(cls, WARNING_PREFIX + text)
+
+    def __getnewargs__(self) -> tuple[str]:
+        """Omit the prefix when pickling or copying, because `__new__` adds it."""
+        return (self.text,)
+
+    @property
+    def text(self) -> str:
+        """The note without its prefix."""
+        return self[len(WARNING_PREFIX) :]
 
 
 class InfoNote(str):

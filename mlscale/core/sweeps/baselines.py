@@ -15,6 +15,7 @@ import numpy as np
 
 from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.numbers import format_magnitude, format_percent
+from mlscale.core.runs.reporter import WarningNote
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -115,6 +116,8 @@ def compare_with_baseline(
 ) -> Result:
     """Warn about the methods that do not beat a baseline, and add it to the result's protocol.
 
+    If none of several methods beats it, the protocol also has `"beats_trivial_baseline": False`.
+
     Args:
         run: Receives the warning.
         result: The study's result.
@@ -128,23 +131,31 @@ def compare_with_baseline(
     def get_means(key: str) -> dict[str, float]:
         return {name: row[key]["mean"] for name, row in methods.items() if row.get(key)}
 
-    has_warned = baseline.accuracy is not None and warn_if_not_better(
-        run,
-        get_means("accuracy"),
-        metric="accuracy",
-        baseline=(baseline.name, baseline.accuracy),
-        margin=MIN_RELATIVE_GAIN * (1 - baseline.accuracy),
-        format_value=format_percent,
-    )
-    if baseline.test_loss is not None and not has_warned:
-        warn_if_not_better(
+    means: dict[str, float] = {}
+    weak: list[str] = []
+    if baseline.accuracy is not None:
+        means = get_means("accuracy")
+        weak = warn_if_not_better(
             run,
-            get_means("test_loss"),
+            means,
+            metric="accuracy",
+            baseline=(baseline.name, baseline.accuracy),
+            margin=MIN_RELATIVE_GAIN * (1 - baseline.accuracy),
+            format_value=format_percent,
+        )
+    if baseline.test_loss is not None and not weak:
+        means = get_means("test_loss")
+        weak = warn_if_not_better(
+            run,
+            means,
             metric="test loss",
             baseline=(baseline.name, baseline.test_loss),
             higher_is_better=False,
         )
-    return replace(result, protocol={**result.protocol, "trivial_baseline": baseline.describe()})
+    protocol = {**result.protocol, "trivial_baseline": baseline.describe()}
+    if len(weak) == len(means) > 1:
+        protocol["beats_trivial_baseline"] = False
+    return replace(result, protocol=protocol)
 
 
 def warn_if_not_better(
@@ -156,7 +167,7 @@ def warn_if_not_better(
     higher_is_better: bool = True,
     margin: float | None = None,
     format_value: Callable[[float], str] = format_magnitude,
-) -> bool:
+) -> list[str]:
     """Add a warning to the run if some methods do not improve on a baseline by a margin.
 
     Args:
@@ -169,7 +180,7 @@ def warn_if_not_better(
         format_value: Formats a value of the metric.
 
     Returns:
-        Whether a warning was added.
+        The names of those methods.
     """
     baseline_name, reference = baseline
     if margin is None:
@@ -177,12 +188,14 @@ def warn_if_not_better(
     sign = 1 if higher_is_better else -1
     weak = [name for name, value in values.items() if not sign * (value - reference) > margin]
     if not weak:
-        return False
+        return []
     listed = [f"{name} ({format_value(values[name])})" for name in weak]
     methods = format_truncated_list(listed, MAX_LISTED_METHODS)
     consequence = f"; {TRAIN_LONGER_ADVICE}" if len(weak) == len(values) > 1 else ""
     run.note(
-        f"WARNING: the {metric} is not clearly better than that of {baseline_name} "
-        f"({format_value(reference)}) for {methods}{consequence}"
+        WarningNote(
+            f"the {metric} is not clearly better than that of {baseline_name} "
+            f"({format_value(reference)}) for {methods}{consequence}"
+        )
     )
-    return True
+    return weak

@@ -6,6 +6,7 @@ import statistics
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.sweeps.seed_sweep import LR_SELECTION_METHOD, is_job_complete
 
 if TYPE_CHECKING:
@@ -106,6 +107,8 @@ def warn_if_lr_at_edge(run: Run, best_lrs: Mapping[str, float], lrs: Sequence[fl
     for edge, superlative, comparative in edges:
         if names := [name for name, lr in best_lrs.items() if lr == edge]:
             run.note(
-                f"WARNING: the best learning rate is the {superlative} of the grid ({edge:g}) for "
-                f"{', '.join(names)}; add a {comparative} one to --lrs and resume the run"
+                WarningNote(
+                    f"the best learning rate is the {superlative} of the grid ({edge:g}) for "
+                    f"{', '.join(names)}; add a {comparative} one to --lrs and resume the run"
+                )
             )

@@ -50,6 +50,12 @@ MAX_CHECKED_TEST_EXAMPLES = 512
 DIVISION = "training depends on how a batch is divided into micro-batches and replicas"
 
 
+class BatchDivisionNote(str):
+    """A note that the result of training depends on the micro-batch size."""
+
+    __slots__ = ()
+
+
 def spread_indices(size: int, count: int) -> NDArray[np.int64]:
     """Return at most `count` evenly spaced indices of a dataset."""
     return np.linspace(0, size - 1, min(size, count)).astype(np.int64)
@@ -86,12 +92,16 @@ def verify_loss_weights(
         return verified, []
     if is_loss_verified and (verified := choose_denominator(objective, loss_splits)):
         return verified, [
-            "the model's outputs for an example depend on the other examples of its batch, e.g. "
-            f"through padding, so {DIVISION}"
+            BatchDivisionNote(
+                "the model's outputs for an example depend on the other examples of its batch, "
+                f"e.g. through padding, so {DIVISION}"
+            )
         ]
     return objective, [
-        f"the loss is not a mean over examples or labels, so {DIVISION}; if it is a mean over "
-        "something else, return that number from Task.loss_denominator"
+        BatchDivisionNote(
+            f"the loss is not a mean over examples or labels, so {DIVISION}; if it is a mean over "
+            "something else, return that number from Task.loss_denominator"
+        )
     ]
 
 
@@ -116,7 +126,10 @@ def find_updated_buffers(objective: Objective, model: nn.Module, batch: Batch) -
             objective.forward(model, batch)
         after = dict(model.named_buffers())
         changed = [name for name, old in before.items() if not torch.equal(old, after[name])]
-    return [f"each forward pass updates the buffer {name}, so {DIVISION}" for name in changed[:1]]
+    return [
+        BatchDivisionNote(f"each forward pass updates the buffer {name}, so {DIVISION}")
+        for name in changed[:1]
+    ]
 
 
 def check_metrics(task: TrainingTask, model: nn.Module, outputs: Any, targets: Any) -> list[str]:

@@ -14,9 +14,13 @@ class LossMonitor:
     """Checks losses at once on the CPU, and in groups on an accelerator.
 
     Call `check` before saving a checkpoint or a result, so that neither follows a divergence.
+
+    Args:
+        hint: The hint of the `DivergenceError`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, hint: str = "try a lower --lr") -> None:
+        self._hint = hint
         self._pending: list[tuple[int, Tensor]] = []
 
     def update(self, loss: Tensor, step: int) -> None:
@@ -37,5 +41,5 @@ class LossMonitor:
         step, loss = next((step, loss) for step, loss in pending if not loss.isfinite().all())
         value = float(loss[~loss.isfinite()][0])
         raise DivergenceError(
-            f"training diverged: the loss became {value} in step {step:,}", "try a lower --lr"
+            f"training diverged: the loss became {value} in step {step:,}", self._hint
         )

@@ -15,7 +15,7 @@ import torch
 
 from mlscale.core.config import from_dict
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import DivergenceError
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
@@ -42,8 +42,6 @@ if TYPE_CHECKING:
 
 HEARTBEAT_INTERVAL_S = 0.5
 """Minimum time between heartbeats, because small models take many steps per second."""
-DIVERGENCE_MESSAGE = "training diverged"
-"""The phrase in the trainer's error when a loss is NaN or infinite."""
 
 
 def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
@@ -69,9 +67,7 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
     try:
         for message in stream.run_in_thread(lambda: _train(config, run, payload, stream)):
             yield {**cell_keys, **message} if isinstance(message, dict) else message
-    except WorkFailed as error:
-        if DIVERGENCE_MESSAGE not in error.message:
-            raise
+    except DivergenceError as error:
         run.finish(Result(study=run.study, status="failed"))
         yield {**cell_keys, "outcome": "diverged", "why": error.message}
         return

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.distributed.agreement import ANY_PATH, get_shared_settings
-from mlscale.core.tasks.validation import DIVISION
+from mlscale.core.tasks.validation import BatchDivisionNote
 from mlscale.core.training.modes import BATCH_NORM_TYPES
 from mlscale.core.user_code.trust import is_file_reference
 
@@ -41,6 +41,6 @@ def get_run_settings(setup: TrainingSetup, model: nn.Module) -> dict[str, Any]:
     micro_batch = min(config.micro_batch or setup.batch, setup.batch)
     if any(isinstance(module, BATCH_NORM_TYPES) and module.training for module in model.modules()):
         settings["--micro-batch-size, on which batch norm depends,"] = micro_batch
-    elif any(DIVISION in note for note in setup.task.notes):
+    elif any(isinstance(note, BatchDivisionNote) for note in setup.task.notes):
         settings["--micro-batch-size, on which this task depends,"] = micro_batch
     return settings

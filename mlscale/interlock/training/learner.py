@@ -30,6 +30,7 @@ from mlscale.core.training.step import ManagedOptimizer, build_optimizer, list_o
 from mlscale.core.trees import map_instances
 from mlscale.interlock.stage import PipelineStage
 from mlscale.interlock.training.chunked_loss import enable_chunked_loss
+from mlscale.interlock.training.remedies import suggest_remedy
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -115,7 +116,7 @@ class StageTrainer:
             feature_loss=enable_chunked_loss(pipeline.task, body if is_last else head),
         )
         self.totals = EpochTotals()
-        self._monitor = LossMonitor()
+        self._monitor = LossMonitor(suggest_remedy(config))
         self._unread_losses: list[Tensor] = []
 
     def step(self, step: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import InsufficientMemoryError
 from mlscale.core.resources.allocations import FLOAT32_BYTES, Allocation, Capacity, in_workers
 from mlscale.core.resources.size_checks import check_sizes, override
 from mlscale.core.system.torchrun import torchrun_world
@@ -97,9 +97,8 @@ def check_stage_memory(pipeline: PipelineSetup, devices: Sequence[str]) -> None:
 
     try:
         check_sizes(config, estimate)
-    except UserError as error:
-        if error.message.startswith(("not enough memory", "not enough GPU memory")):
-            error.hint = f"{error.hint}; {_suggest_stages(pipeline, sizes, devices[0])}"
+    except InsufficientMemoryError as error:
+        error.hint = f"{error.hint}; {_suggest_stages(pipeline, sizes, devices[0])}"
         raise
 
 

@@ -11,13 +11,13 @@ from mlscale.core.tasks.evaluation import check_test_metrics
 from mlscale.interlock.runtime.activations import describe_activation_growth
 from mlscale.interlock.training.evaluation import evaluate_whole_model, needs_whole_model
 from mlscale.interlock.training.learner import load_eval_weights
+from mlscale.interlock.training.remedies import suggest_remedy
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from mlscale.core.runs.run import Run
-    from mlscale.interlock.config import TrainConfig
     from mlscale.interlock.training.checkpoints import StageCheckpoints
     from mlscale.interlock.training.setup import PartitionedNetwork, PipelineSetup
 
@@ -138,9 +138,3 @@ def summarize_activations(reports: Reports) -> dict[str, Any]:
     values = [report["rms"] for report in reports if report["rms"] is not None]
     has_blowup = bool(list_activation_warnings(reports))
     return {"activation_rms": max(values), "activation_blowup": has_blowup} if values else {}
-
-
-def suggest_remedy(config: TrainConfig) -> str:
-    """Return advice against exploding activations or divergence."""
-    local_loss = "--local-loss-weight 1, or " if config.would_use_local_loss else ""
-    return f"try {local_loss}a lower --lr"

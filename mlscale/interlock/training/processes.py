@@ -54,6 +54,11 @@ def list_preloaded_modules() -> tuple[str, ...]:
     return ("torch.fx.experimental.symbolic_shapes", *imported)
 
 
+def name_stage(rank: int) -> str:
+    """Return the name of a rank in error messages. Stages are numbered from 1."""
+    return f"stage {rank + 1}"
+
+
 def train_in_processes(
     pipeline: PipelineSetup,
     start_step: int,
@@ -100,7 +105,7 @@ class StageCollector(EpochCollector):
 
     def describe_rank(self, rank: int) -> str:
         """Return the one-based stage name of a rank."""
-        return f"stage {rank + 1}"
+        return name_stage(rank)
 
     def show_progress(self, values: Mapping[str, Any]) -> None:
         """Update the progress display with the first stage's step."""

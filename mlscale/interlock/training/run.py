@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -46,7 +45,7 @@ from mlscale.interlock.training.memory import (
     estimate_stages,
     make_pipeline_estimator,
 )
-from mlscale.interlock.training.observer import PipelineEvaluator, suggest_remedy
+from mlscale.interlock.training.observer import PipelineEvaluator
 from mlscale.interlock.training.processes import train_in_processes
 from mlscale.interlock.training.report import write_report
 from mlscale.interlock.training.setup import build_pipeline_setup
@@ -133,7 +132,8 @@ def _train(
     try:
         engine(pipeline, start_step, observer)
     except WorkFailed as error:
-        _explain_failure(error, pipeline, run)
+        if error.hint is None and run.path is not None and find_resume_step(pipeline, run):
+            error.hint = f"resume with: {format_resume_command(run.path, to_dict(run.config))}"
         error.partial = build_result(pipeline, run, "failed")
         write_report(run, error.partial, observer.traces)
         raise
@@ -149,16 +149,6 @@ def _choose_local_engine(config: TrainConfig, run: Run) -> tuple[Engine, StagePl
     if config.engine == "one":
         return partial(train_in_single_process, device=run.device), placement
     return partial(train_in_processes, placement=placement), placement
-
-
-def _explain_failure(error: WorkFailed, pipeline: PipelineSetup, run: Run) -> None:
-    """Name stages instead of ranks in an error, and add a hint on how to continue."""
-    config = pipeline.config
-    error.message = re.sub(r"\brank (\d+)", lambda rank: f"stage {int(rank[1]) + 1}", error.message)
-    if error.hint == "try a lower --lr":
-        error.hint = suggest_remedy(config)
-    elif error.hint is None and run.path is not None and find_resume_step(pipeline, run):
-        error.hint = f"resume with: {format_resume_command(run.path, to_dict(run.config))}"
 
 
 def prepare_pipeline(

@@ -39,6 +39,7 @@ from mlscale.interlock.training.checkpoints import (
 from mlscale.interlock.training.evaluation import evaluate_stages, needs_whole_model
 from mlscale.interlock.training.learner import build_stage_trainer, get_checkpoint_weights
 from mlscale.interlock.training.loop import make_stage_runner, train_steps
+from mlscale.interlock.training.processes import name_stage
 from mlscale.interlock.training.setup import build_pipeline_setup
 from mlscale.interlock.training.traces import write_trace
 
@@ -146,6 +147,7 @@ def train_torchrun_stage(
     """
     world = session.world
     config = pipeline.config
+    session.name_rank = name_stage
     keep_freed_memory()
     with explain_failures(
         run,

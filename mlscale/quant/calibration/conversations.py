@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.conversations import Completion, parse_record, remove_nulls
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.tasks.pretrained.chat.encoding import render_messages
 
 if TYPE_CHECKING:
@@ -60,8 +60,8 @@ def describe_rendering(columns: Mapping[str, str], opened: ColumnTable, tokenize
     )
     used = ", ".join(repr(name) for name in names if name in columns.values())
     if "text" in names and not opened.selection.text:  # 0.2.0 read that column
-        return (
-            f"{WARNING_PREFIX}reading records from {used}, not from 'text'; {method}; confirm or "
+        return WarningNote(
+            f"reading records from {used}, not from 'text'; {method}; confirm or "
             "change this with --text-column"
         )
     return f"reading records from {used}; {method}"

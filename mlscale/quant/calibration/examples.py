@@ -59,6 +59,12 @@ AUDIO_SAMPLES_PER_TOKEN = 320
 """Number of raw audio samples that cost about as much as one token."""
 
 
+class PaddingNote(str):
+    """A note that padding is measured like the other positions of a batch."""
+
+    __slots__ = ()
+
+
 class ShortfallNote(str):
     """A note that the data has fewer examples than were requested from its loader."""
 

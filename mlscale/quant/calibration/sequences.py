@@ -23,6 +23,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocations import Allocation
 from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.calibration.columns import DETECTED_COLUMNS, select_columns
 from mlscale.quant.calibration.dataset_reader import mark_sampling
 from mlscale.quant.calibration.examples import (
@@ -352,8 +353,8 @@ def _sample_random_tokens(
         sha256=hash_arrays([ids_BN.numpy()]),
         hashed="type, shape and bytes of the array",
     )
-    note = (
-        "WARNING: no tokenizer was found, so the model runs on RANDOM tokens and the layer "
+    note = WarningNote(
+        "no tokenizer was found, so the model runs on RANDOM tokens and the layer "
         "ranking is unreliable; pass --tokenizer HUB_ID_OR_DIR or --text ids.npy"
     )
     return CalibrationData(

@@ -20,7 +20,12 @@ from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.errors import UserError
 from mlscale.core.trees import list_tensors, map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
-from mlscale.quant.calibration.examples import BATCH_INDEX_KEY, CalibrationBatch, CalibrationData
+from mlscale.quant.calibration.examples import (
+    BATCH_INDEX_KEY,
+    CalibrationBatch,
+    CalibrationData,
+    PaddingNote,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,7 +35,7 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import ModelInputs
 
 MAX_GRADIENT_BATCHES = 2
-PADDING_NOTE = "the batches contain padding, which is measured like any other position"
+PADDING_NOTE = PaddingNote("the batches contain padding, which is measured like any other position")
 POSITIONAL_PARAMETER_KINDS = (
     inspect.Parameter.POSITIONAL_ONLY,
     inspect.Parameter.POSITIONAL_OR_KEYWORD,

@@ -14,6 +14,7 @@ from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.resources.allocator import get_peak_resident_memory, get_resident_memory
 from mlscale.core.resources.devices import resolve_device
 from mlscale.core.resources.limits import get_available_memory
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.checkpoints import read_checkpoint_pair
@@ -83,8 +84,9 @@ def _diff_checkpoints(config: DiffConfig, run: Run) -> Result:
     peak = get_peak_resident_memory()
     if config.max_memory and peak > max(parse_memory_size(config.max_memory), peak_at_start):
         run.note(
-            f"WARNING: the peak memory of {format_bytes(peak)} exceeded --max-memory "
-            f"{config.max_memory}"
+            WarningNote(
+                f"the peak memory of {format_bytes(peak)} exceeded --max-memory {config.max_memory}"
+            )
         )
     if config.dtype != "float32":
         run.note(f"both checkpoints were rounded to {config.dtype} before they were compared")

@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 from mlscale.core.errors import UserError
 from mlscale.core.trees import map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
+from mlscale.quant.calibration.examples import PaddingNote
 from mlscale.quant.custom.batches import (
     MAX_GRADIENT_BATCHES,
     PADDING_NOTE,
@@ -130,14 +131,18 @@ def build_calibration_data(
     if all(mask is None or mask.all() for mask in masks):
         if masks[0] is None and (names := _find_other_masks(calls[0], model)):
             notes.append(
-                f"any padding that {names[0]} marks is measured like other positions; to exclude "
-                f"it, pass a (batch, positions) {ATTENTION_MASK_KEY}"
+                PaddingNote(
+                    f"any padding that {names[0]} marks is measured like other positions; to "
+                    f"exclude it, pass a (batch, positions) {ATTENTION_MASK_KEY}"
+                )
             )
         return make_user_batches(calls, SOURCE_NAME, SOURCE_NAME, notes)
     parts = [_remove_padding(call, mask) for call, mask in zip(calls, masks, strict=True)]
     unpadded = list(itertools.chain(*parts))[:max_examples]
     if not all(parts) or not _accepts_shortest(model, unpadded):
-        notes.append(f"{PADDING_NOTE}, because the model cannot run on unpadded examples")
+        notes.append(
+            PaddingNote(f"{PADDING_NOTE}, because the model cannot run on unpadded examples")
+        )
         return make_user_batches(calls, SOURCE_NAME, SOURCE_NAME, notes)
     return replace(
         make_user_batches(unpadded, SOURCE_NAME, SOURCE_NAME, notes),

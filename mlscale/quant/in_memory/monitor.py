@@ -19,6 +19,7 @@ from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.runs.run import Run
 from mlscale.core.seeding import seed_global_rngs
 from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.calibration.examples import PaddingNote
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.forward import make_custom_forward
 from mlscale.quant.in_memory.batches import build_calibration_data, copy_batch, take_batches
@@ -180,7 +181,7 @@ class OutlierMonitor:
                 forward = make_custom_forward(model, examples, "features", run)
             tables = _build_tables(Prober(model, examples, forward=forward))
         for note in examples.notes:
-            if "padding" in note and note not in self._notes:
+            if isinstance(note, PaddingNote) and note not in self._notes:
                 self._notes.add(note)
                 warnings.warn(f"outlier monitor: {note}", stacklevel=4)
         return tables

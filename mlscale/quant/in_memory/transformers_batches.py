@@ -26,6 +26,7 @@ from mlscale.quant.calibration.examples import (
     IGNORE_INDEX,
     INPUT_IDS_KEY,
     CalibrationData,
+    PaddingNote,
 )
 from mlscale.quant.custom.batches import describe_tensors
 
@@ -163,7 +164,9 @@ def _describe_unmasked_padding(batch: Mapping[str, Tensor], model: nn.Module) ->
     if ATTENTION_MASK_KEY not in batch and INPUT_IDS_KEY in batch and isinstance(pad_id, int):
         is_pad_BN = batch[INPUT_IDS_KEY] == pad_id
         if (is_pad_BN[:, 1:] & is_pad_BN[:, :-1]).any():
-            yield f"the batches have no {ATTENTION_MASK_KEY}, so their padding tokens are measured"
+            yield PaddingNote(
+                f"the batches have no {ATTENTION_MASK_KEY}, so their padding tokens are measured"
+            )
 
 
 def _iter_examples(

@@ -18,7 +18,7 @@ from mlscale.core.tasks.pretrained.multimodal import find_class_names, find_whol
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.adapter_merge import BASE_MODEL_HINT, merge_adapter
 from mlscale.quant.loading.adapters import complete_base_weights, convert_to_whole_class
-from mlscale.quant.loading.checks import USE_UNQUANTIZED_HINT
+from mlscale.quant.loading.checks import AlreadyQuantizedError
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.contents import locate_checkpoint, read_weights, validate_weights
 from mlscale.quant.loading.identify.catalog import find_base_model_by_name
@@ -140,7 +140,7 @@ def _suggest_other_base_model() -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        if error.hint == USE_UNQUANTIZED_HINT:  # QLoRA names a bitsandbytes checkpoint
+        if isinstance(error, AlreadyQuantizedError):  # QLoRA names a bitsandbytes checkpoint
             error.hint = "pass the unquantized version of the adapter's base model to --base-model"
         elif error.hint and TRUST_PICKLE_HINT not in error.hint:
             error.hint += f"; or {BASE_MODEL_HINT}"

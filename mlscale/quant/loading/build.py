@@ -17,6 +17,7 @@ from transformers import PreTrainedConfig, PreTrainedModel
 from mlscale.core.data.transformers_models import quiet_transformers, select_eager_experts
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.report.numbers import format_count
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.streaming.tensor import LazyTensor, defer_operations, materialize
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
@@ -126,7 +127,7 @@ def _build_first_matching_class(architecture: Architecture) -> ModelBuildResult:
         expected = model.state_dict()
         used, *others = find_model_prefixes(architecture.tensors, expected, cls.base_model_prefix)
         if others:
-            notes.append(f"WARNING: {describe_copies([used], others)}")
+            notes.append(WarningNote(describe_copies([used], others)))
         unused = sorted({*unused, *_find_ignored_tensors(model, architecture.tensors)})
         if unused:
             notes.append(

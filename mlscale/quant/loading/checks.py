@@ -44,6 +44,10 @@ MAX_BROADCAST_ELEMENTS = 2**24
 """Size limit for a tensor with more elements than its storage, such as an expanded mask."""
 
 
+class AlreadyQuantizedError(UserError):
+    """A checkpoint has quantized weights, so it cannot be the reference for quantization error."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionedTensors:
     """A checkpoint's tensors, split into weights and buffers.
@@ -164,7 +168,7 @@ def _is_counter_or_index(tensor: Tensor) -> bool:
 def _reject_quantized(tensors: Mapping[str, Tensor], path: Path) -> None:
     for format_name, pattern in QUANTIZED_TENSOR_PATTERNS.items():
         if matches := [name for name in tensors if pattern.fullmatch(name)]:
-            raise UserError(
+            raise AlreadyQuantizedError(
                 f"{path} is already quantized ({format_name}: it contains "
                 f"{format_name_list(matches, 2)})",
                 USE_UNQUANTIZED_HINT,
@@ -174,14 +178,13 @@ def _reject_quantized(tensors: Mapping[str, Tensor], path: Path) -> None:
 def _check_dense(tensors: Mapping[str, Tensor], path: Path) -> None:
     for name, tensor in tensors.items():
         if tensor.layout is not torch.strided or tensor.is_quantized or tensor.is_nested:
-            raise UserError(
+            message = (
                 f"{path} stores {sanitize_for_display(name)} as a tensor that is not dense: "
-                f"{tensor.layout}, "
-                f"{tensor.dtype}",
-                USE_UNQUANTIZED_HINT
-                if tensor.is_quantized
-                else "convert it with tensor.to_dense() before saving",
+                f"{tensor.layout}, {tensor.dtype}"
             )
+            if tensor.is_quantized:
+                raise AlreadyQuantizedError(message, USE_UNQUANTIZED_HINT)
+            raise UserError(message, "convert it with tensor.to_dense() before saving")
         if tensor.is_meta:
             raise UserError(
                 f"{path} stores {sanitize_for_display(name)} on the meta device, without values",
@@ -206,9 +209,8 @@ def _check_types(weights: Mapping[str, Tensor], path: Path) -> None:
     for name, tensor in weights.items():
         if tensor.dtype in floats or _is_counter_or_index(tensor):
             continue
-        raise UserError(
+        raise AlreadyQuantizedError(
             f"{path} stores {sanitize_for_display(name)} as {_get_dtype_name(tensor)}, expected "
-            "floating "
-            "point with at least 16 bits; it may be already quantized",
+            "floating point with at least 16 bits; it may be already quantized",
             USE_UNQUANTIZED_HINT,
         )

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, WEIGHT_FILES, find_snapshot
 from mlscale.core.errors import UserError
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.file_formats import make_read_error
@@ -64,8 +65,10 @@ def select_weights_file(directory: Path) -> WeightsFileChoice:
         note = f"{directory} also contains {format_name_list(standard[1:])}; using {standard[0]}"
         notes = [note] if standard[1:] else []
         notes += [
-            f"WARNING: {directory} also contains an adapter, which is not applied; to merge it, "
-            f"pass {directory / name}"
+            WarningNote(
+                f"{directory} also contains an adapter, which is not applied; to merge it, "
+                f"pass {directory / name}"
+            )
             for name in ADAPTER_WEIGHT_FILES
             if name in names
         ]

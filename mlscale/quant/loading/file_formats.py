@@ -12,6 +12,7 @@ import stat
 import zipfile
 from typing import TYPE_CHECKING, BinaryIO, Literal
 
+from mlscale.core.data.failed_downloads import reject_failed_download
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.loading import unsupported_formats
@@ -68,6 +69,7 @@ def detect_file_format(path: Path) -> FileFormat:
                 return file_format
             if is_onnx(file, size_bytes):
                 raise unsupported_formats.ONNX_MODEL.error(path)
+        reject_failed_download(path)
     except OSError as error:
         raise make_read_error(path, error) from None
     if _is_safetensors(head):
@@ -147,10 +149,6 @@ def _header_end(head: bytes) -> int:
 def _detect_text_format(path: Path, head: bytes, size_bytes: int) -> FileFormat:
     """Return "index" for a shard index, the only supported text format; raise otherwise."""
     text = head.decode("utf-8", "replace").lstrip("\ufeff \n\r\t")
-    if text.startswith("version https://git-lfs"):
-        raise unsupported_formats.GIT_LFS_POINTER.error(path)
-    if text[:1] == "<":
-        raise unsupported_formats.HTML_FILE.error(path)
     if text[:1] not in ("{", "["):
         raise unsupported_formats.TEXT_FILE.error(path)
     if size_bytes <= MAX_SHARD_INDEX_BYTES and _has_weight_map(path):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.tokenizer_files import get_tokenizer_notes
 from mlscale.core.errors import UserError
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.loading.adapted_model import load_with_adapter
 from mlscale.quant.loading.adapters import find_adapter
 from mlscale.quant.loading.checkpoint import (
@@ -95,8 +96,11 @@ def read_checkpoint(
         run.note(f"weights were {checkpoint.weights_note}")
     if checkpoint.identification.heads_method == "assumed":
         run.note(
-            f"WARNING: the weights do not reveal the number of attention heads, so "
-            f"{checkpoint.identification.num_heads} is assumed; pass --num-heads N or --base-model"
+            WarningNote(
+                f"the weights do not reveal the number of attention heads, so "
+                f"{checkpoint.identification.num_heads} is assumed; pass --num-heads N or "
+                "--base-model"
+            )
         )
     if weights_only:
         return replace(checkpoint, model=None, why_no_model=WEIGHTS_ONLY_REASON)

@@ -48,14 +48,6 @@ EXPORTED_PROGRAM = UnsupportedFormat(
     USE_MODEL_FACTORY_HINT,
 )
 ONNX_MODEL = UnsupportedFormat("is an ONNX graph, not a PyTorch checkpoint", SAVE_STATE_DICT_HINT)
-GIT_LFS_POINTER = UnsupportedFormat(
-    "is a git-lfs pointer, not the file itself",
-    "run git lfs pull in its repository, or download the file itself",
-)
-HTML_FILE = UnsupportedFormat(
-    "is a web page, not a checkpoint: the download returned an error or login page",
-    "download the file from its direct link",
-)
 JSON_FILE = UnsupportedFormat(
     "is JSON, not weights", "pass the model directory or the weights file"
 )

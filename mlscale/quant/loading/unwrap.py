@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.checkpoint import RawWeights
 from mlscale.quant.loading.configs import extract_hyperparameters
@@ -124,8 +125,10 @@ def _find_state_dict_key(content: Mapping[Any, Any], notes: list[str]) -> Any | 
             if key not in known and _holds_weights(str(key), value)
         ]:
             notes.append(
-                f"WARNING: only {known[0]} is read, so an export lacks the tensors under "
-                f"{format_name_list(others)}"
+                WarningNote(
+                    f"only {known[0]} is read, so an export lacks the tensors under "
+                    f"{format_name_list(others)}"
+                )
             )
         return known[0]
     if any(_is_tensor(value) for value in content.values()):

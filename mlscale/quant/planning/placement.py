@@ -21,6 +21,7 @@ from mlscale.core.resources.allocator import (
 from mlscale.core.resources.devices import get_memory_bytes, resolve_device, set_torch_threads
 from mlscale.core.resources.limits import count_usable_cpus, get_available_memory
 from mlscale.core.resources.size_checks import are_size_checks_enabled
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.streaming.tensor import has_lazy_tensors, materialize
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.quant.options import parse_memory_size
@@ -100,8 +101,10 @@ class Placement:
             and peak > max(self._budget, self._peak_at_start)
         ):
             self._run.note(
-                f"WARNING: the peak memory of {format_bytes(peak)} exceeded --max-memory "
-                f"{self._flag_value}"
+                WarningNote(
+                    f"the peak memory of {format_bytes(peak)} exceeded --max-memory "
+                    f"{self._flag_value}"
+                )
             )
 
     def load_if_fits(self, model: nn.Module, workload: Workload) -> None:

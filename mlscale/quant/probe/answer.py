@@ -11,6 +11,7 @@ from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.probe.report.recommendation import (
     build_recommendation_table,
     describe_recommendation,
+    get_error,
 )
 from mlscale.quant.probe.terminal import summarize_export_commands, summarize_probe
 from mlscale.quant.terminal import describe_examples, summarize_identification
@@ -27,13 +28,17 @@ def answer_probe(document: Document) -> str:
     if "recommendation" not in tables:
         return "Only the weights were measured, so there is no verdict on int8."
     verdict = describe_recommendation(tables, document["protocol"])["recommendation"]
-    models = tables["recommendation"]["models"]
-    extra_bytes = models["recommended"]["bytes"] - models["w8a8"]["bytes"]
-    if extra_bytes and "in 16 bits" in verdict:
+    table = tables["recommendation"]
+    plain = table["models"]["w8a8"]
+    kept = table["models"]["recommended"]
+    status = table["verdict"]["status"]
+    extra_bytes = kept["bytes"] - plain["bytes"]
+    if extra_bytes and table["keep"] and status != "withheld":
         verdict += f"; the kept layers add {format_bytes(extra_bytes)}"
-        plain, kept = models["w8a8"]["ci95"], models["recommended"]["ci95"]
-        if "which removes" in verdict and not (plain and kept and kept[1] < plain[0]):
-            examples = format_count(tables["recommendation"]["examples"], "example")
+        claims_gain = status == "not good enough" and get_error(kept) < get_error(plain)
+        is_gain_clear = plain["ci95"] and kept["ci95"] and kept["ci95"][1] < plain["ci95"][0]
+        if claims_gain and not is_gain_clear:
+            examples = format_count(table["examples"], "example")
             verdict += f", and their gain is uncertain with {examples}"
     return join_sentences(f"{_describe_change(document)}{verdict[0].upper()}{verdict[1:]}")
 

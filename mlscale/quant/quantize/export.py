@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.config import to_dict
 from mlscale.core.errors import WorkFailed
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Result
 from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.core.user_code.trust import format_resume_command
@@ -64,13 +65,17 @@ def export_model(
     publish_export(run, run.path)
     if checkpoint.ignores_custom_code:
         run.note(
-            "WARNING: the export omits the checkpoint's custom code (auto_map), and computes what "
-            f"{type(checkpoint.model).__name__} from Transformers does"
+            WarningNote(
+                "the export omits the checkpoint's custom code (auto_map), and computes what "
+                f"{type(checkpoint.model).__name__} from Transformers does"
+            )
         )
     if checkpoint.unused_tensors and not export_format.copies_unused_tensors:
         run.note(
-            f"WARNING: the export lacks the tensors that {type(checkpoint.model).__name__} does "
-            f"not use: {format_name_list(checkpoint.unused_tensors)}"
+            WarningNote(
+                f"the export lacks the tensors that {type(checkpoint.model).__name__} does "
+                f"not use: {format_name_list(checkpoint.unused_tensors)}"
+            )
         )
     return verification
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.model_files import MODEL_CARD_FILE
 from mlscale.core.errors import summarize_error
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.contents import locate_weights
 from mlscale.quant.loading.gguf_header import read_gguf_header
@@ -69,7 +70,7 @@ def add_provenance(metadata: GgufMetadata, checkpoint: Checkpoint, run: Run) -> 
             combined[key] = data
     key = "general.license"
     if key in entries and combined.get(key) != entries[key]:
-        run.note(f"WARNING: the file keeps the template's {key}, which is not the checkpoint's")
+        run.note(WarningNote(f"the file keeps the template's {key}, which is not the checkpoint's"))
     if header is not None:
         note_dropped_keys("GGUF input", header.entries, combined, run)
     return combined
@@ -113,7 +114,7 @@ def _read_model_card(directory: Path | None, run: Run) -> dict[str, Any]:
         stored = metadata_load(path) or {}
     except Exception as error:  # noqa: BLE001 - the YAML parser has its own exceptions
         reason = sanitize_for_display(summarize_error(error))
-        run.note(f"WARNING: the export lacks the license in {path}, which is invalid: {reason}")
+        run.note(WarningNote(f"the export lacks the license in {path}, which is invalid: {reason}"))
         return {}
     return {key: _to_text(stored[key]) for key in CARD_KEYS if stored.get(key)}
 

@@ -6,6 +6,7 @@ import math
 from typing import TYPE_CHECKING, Literal, TypedDict, cast
 
 from mlscale.core.report.numbers import format_mean_with_ci
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import get_interval_sign, spearman_correlation
 
@@ -77,12 +78,12 @@ def build_survey_result(config: SurveyConfig, run: Run) -> Result:
     rows.sort(key=lambda row: row["parameters"])
     for row in rows:
         if row["warning"]:
-            run.note(f"WARNING: {row['model']}: {row['warning']}")
+            run.note(WarningNote(f"{row['model']}: {row['warning']}"))
         if row["kl"] is None:
             run.note(f"{row['model']} has no KL divergence, because it outputs no probabilities")
     data = sorted({row["data"] for row in rows})
     if len(data) > 1:
-        run.note(f"WARNING: the models ran on different data: {'; '.join(data)}")
+        run.note(WarningNote(f"the models ran on different data: {'; '.join(data)}"))
     correlations = [
         correlation for metric in METRIC_LABELS if (correlation := correlate_size(rows, metric))
     ]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
 from mlscale.core.resources.allocator import return_freed_memory
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober
 from mlscale.quant.calibration.dataset_reader import track_source
@@ -53,7 +53,7 @@ def run(config: SurveyConfig, run: Run) -> Result:
         reporter = _ModelReporter(run.reporter, str(ckpt), index, len(pending))
         model_run = Run("quant.probe", probe_config, reporter=reporter)
         try:
-            row = _measure_model(probe_config, model_run, run.path)
+            row = _measure_model(probe_config, model_run, reporter, run.path)
         except UserError as error:
             raise UserError(f"{ckpt}: {error.message}", error.hint) from error
         run.device = model_run.device
@@ -68,7 +68,9 @@ def run(config: SurveyConfig, run: Run) -> Result:
     return result
 
 
-def _measure_model(config: ProbeConfig, run: Run, scratch_dir: Path | None) -> ModelRow:
+def _measure_model(
+    config: ProbeConfig, run: Run, reporter: _ModelReporter, scratch_dir: Path | None
+) -> ModelRow:
     with Placement(config, run) as placement:
         checkpoint, examples = load_model_and_data(config, run, placement)
         if checkpoint.model is None or examples is None:
@@ -99,7 +101,6 @@ def _measure_model(config: ProbeConfig, run: Run, scratch_dir: Path | None) -> M
     inputs = calibration.inputs
     change = error["perplexity_change"]
     kl_low, kl_high = error["kl_ci95"] or (None, None)
-    warnings = [note for note in run.notes if note.startswith(WARNING_PREFIX)]
     return {
         "model": config.ckpt.as_posix(),
         "family": checkpoint.family or type(checkpoint.model).__name__,
@@ -111,21 +112,24 @@ def _measure_model(config: ProbeConfig, run: Run, scratch_dir: Path | None) -> M
         "kl_low": kl_low,
         "kl_high": kl_high,
         "perplexity_change": change["value"] if change else None,
-        "warning": "; ".join(note.removeprefix(WARNING_PREFIX) for note in warnings),
+        "warning": "; ".join(reporter.warnings),
     }
 
 
 class _ModelReporter:
-    """Reports one model's progress as a part of the survey's, and discards its notes."""
+    """Reports one model's progress as a part of the survey's, and collects its warnings."""
 
     def __init__(self, reporter: Reporter, name: str, index: int, num_models: int) -> None:
         self._reporter = reporter
         self._name = name
         self._index = index
         self._num_models = num_models
+        self.warnings: list[str] = []
 
     def note(self, text: str) -> None:
-        """Discard a note. Warnings are stored in the model's record."""
+        """Keep a warning for the model's record, and discard any other note."""
+        if isinstance(text, WarningNote) and text.text not in self.warnings:
+            self.warnings.append(text.text)
 
     def progress(self, done: float, total: float | None, text: str) -> None:
         """Forward the progress, in units of models."""

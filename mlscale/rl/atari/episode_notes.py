@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.report.labels import format_name_list
 
 if TYPE_CHECKING:
@@ -67,9 +67,11 @@ def build_episode_notes(rows: Sequence[GameScoreRow]) -> Iterator[str]:
         record = row["record"]
         if count_truncated_episodes(row) and record is not None and record <= min(row["score"], -1):
             yield (
-                f"{WARNING_PREFIX}{row['name']} is not a broken record, because its episodes were "
-                "truncated while losing points, which inflates its normalized scores; remove "
-                "--max-frames for a valid score"
+                WarningNote(
+                    f"{row['name']} is not a broken record, because its episodes were "
+                    "truncated while losing points, which inflates its normalized scores; remove "
+                    "--max-frames for a valid score"
+                )
             )
     inferred = {row["name"]: row["inferred_actions"] for row in rows if "inferred_actions" in row}
     if inferred:

@@ -11,7 +11,7 @@ from mlscale.core.data.hub import parse_dataset_spec, sample_hub_rows
 from mlscale.core.data.labeled.column_names import TEXT_COLUMNS, match_column
 from mlscale.core.data.labeled.column_tables import MAX_SAMPLE_BYTES, open_column_table
 from mlscale.core.errors import UserError
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -49,7 +49,7 @@ def detect_corpus_column(
                 opened.selection, table.name, table.names, opened.sample
             )
             return column, warnings + [
-                note for note in table.notes if note.startswith(WARNING_PREFIX)
+                note for note in table.notes if isinstance(note, WarningNote)
             ]
     for spec in hub:
         if parse_dataset_spec(spec).column is None:

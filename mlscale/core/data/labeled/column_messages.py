@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.header import is_blank_cell
 from mlscale.core.data.labeled.cells import MIN_INFORMATIVE_ROWS
 from mlscale.core.errors import format_truncated_list
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,8 +34,8 @@ def format_choice_warning(
 ) -> str:
     """Return the warning about a guess between several possible "text" or "label" columns."""
     pairs = ", which takes two names for a pair" if role == "text" else ""
-    return (
-        f"{WARNING_PREFIX}{where}: reading {role}s from {format_columns(cells, chosen)}, not from "
+    return WarningNote(
+        f"{where}: reading {role}s from {format_columns(cells, chosen)}, not from "
         f"{format_columns(cells, rivals)}; confirm or change this with --{role}-column{pairs}"
     )
 
@@ -45,6 +45,8 @@ def warn_about_unlikely_labels(where: str, cells: CellsByColumn, label: str) -> 
     if len(cells[label]) < MIN_INFORMATIVE_ROWS:
         return []
     return [
-        f"{WARNING_PREFIX}{where}: reading labels from {format_columns(cells, [label])}, although "
-        "its values do not look like classes; confirm or change this with --label-column"
+        WarningNote(
+            f"{where}: reading labels from {format_columns(cells, [label])}, although "
+            "its values do not look like classes; confirm or change this with --label-column"
+        )
     ]

@@ -34,7 +34,7 @@ from mlscale.core.data.labeled.column_rules import (
     find_text_by_length,
     is_main_text,
 )
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.system.shell import format_shell_command
 
 if TYPE_CHECKING:
@@ -105,9 +105,11 @@ def warn_about_answers(cells: CellsByColumn, where: str, texts: Sequence[str]) -
         prompt, answer = answer, prompt
     flags = ["--objective", "causal-lm", "--text-column", prompt, "--label-column", answer]
     return [
-        f"{WARNING_PREFIX}{where}: reading texts from {format_columns(cells, texts)}, not from "
-        f"{format_columns(cells, rivals)}; to train on {answer} as the answer to {prompt}, add "
-        f"{format_shell_command(flags)}; for plain text, name its column with --text-column"
+        WarningNote(
+            f"{where}: reading texts from {format_columns(cells, texts)}, not from "
+            f"{format_columns(cells, rivals)}; to train on {answer} as the answer to {prompt}, add "
+            f"{format_shell_command(flags)}; for plain text, name its column with --text-column"
+        )
     ]
 
 
@@ -162,8 +164,8 @@ def describe_questions(cells: CellsByColumn, where: str, roles: Mapping[str, str
     remedy = "to read plain text instead, choose its columns with --text-column"
     if not omitted:
         return f"reading prompts from {question} and their answers from {answer}; {remedy}"
-    return (
-        f"{WARNING_PREFIX}{where}: reading prompts from {format_columns(cells, [question])} and "
+    return WarningNote(
+        f"{where}: reading prompts from {format_columns(cells, [question])} and "
         f"their answers from {format_columns(cells, [answer])}, without "
         f"{format_columns(cells, omitted)}; {remedy}"
     )

@@ -38,7 +38,12 @@ from mlscale.core.tasks.pretrained.quantization import (
 )
 from mlscale.core.tasks.pretrained.saved_adapter import resize_embeddings
 from mlscale.core.tasks.pretrained.token_plan import plan_tokens
-from mlscale.core.tasks.validation import DIVISION, NUM_FORWARD_EXAMPLES, spread_indices
+from mlscale.core.tasks.validation import (
+    DIVISION,
+    NUM_FORWARD_EXAMPLES,
+    BatchDivisionNote,
+    spread_indices,
+)
 from mlscale.core.training.activation_checkpointing import enable_activation_checkpointing
 from mlscale.core.training.modes import evaluation_mode
 from mlscale.core.training.precision import autocast
@@ -311,7 +316,7 @@ def prepare_causal_task(
         listed = format_truncated_list(towers, MAX_LISTED_TOWERS)
         notes.insert(0, f"only the language model is trained; these stay unchanged: {listed}")
     if has_router_loss:
-        notes.append(f"the loss includes a router loss, so {DIVISION}")
+        notes.append(BatchDivisionNote(f"the loss includes a router loss, so {DIVISION}"))
     return TrainingTask(
         name=checkpoint.name,
         train=train,

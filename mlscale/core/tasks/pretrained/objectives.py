@@ -18,7 +18,7 @@ from mlscale.core.data.labeled.legacy_columns import had_labels_in_version_1
 from mlscale.core.data.model_files import CLASSIFIER_CONFIG_FILE
 from mlscale.core.data.resolve import read_column_names
 from mlscale.core.errors import UserError
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.system.shell import quote_argument
 
 if TYPE_CHECKING:
@@ -126,12 +126,14 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
         if is_identifier or (is_classifier and kind.columns and not was_classifier):
             is_classifier = True
             notes.append(
-                f"{WARNING_PREFIX}training a classifier on the column {labels}; confirm this with "
-                f"{label_flag}, or pass --objective {language_modeling} if it is metadata"
+                WarningNote(
+                    f"training a classifier on the column {labels}; confirm this with "
+                    f"{label_flag}, or pass --objective {language_modeling} if it is metadata"
+                )
             )
         elif not is_classifier:
             note = f"to train a classifier instead, pass {label_flag}"
-            warning = f"{WARNING_PREFIX}the column {labels} is taken for metadata; {note}"
+            warning = WarningNote(f"the column {labels} is taken for metadata; {note}")
             is_doubtful = was_classifier or (is_attribute(labels) and not is_generative)
             notes.append(warning if is_doubtful else note)
     if options.label_column and is_generative and "causal-lm" in model.objectives:

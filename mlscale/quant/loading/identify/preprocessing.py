@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.tokenizer_files import get_tokenizer_notes
 from mlscale.core.errors import UserError
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.loading.checkpoint import get_vocab_size, takes_text
 from mlscale.quant.loading.identify.catalog import (
     find_base_models_by_shapes,
@@ -187,8 +188,10 @@ def _with_tokenizer(
 ) -> Checkpoint:
     if evidence.is_contradicted:
         checkpoint = checkpoint.with_notes(
-            f"WARNING: the tokenizer from {source} does not appear to match these weights "
-            f"({evidence.describe()}); the results may be unreliable"
+            WarningNote(
+                f"the tokenizer from {source} does not appear to match these weights "
+                f"({evidence.describe()}); the results may be unreliable"
+            )
         )
     checkpoint = checkpoint.with_notes(*get_tokenizer_notes(tokenizer))
     checkpoint = _with_preprocessing_dir(

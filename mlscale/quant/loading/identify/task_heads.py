@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import transformers
 
 from mlscale.core.data.transformers_models import quiet_transformers
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import POOLER_PATTERN, load_model_as_class
@@ -79,9 +80,11 @@ def build_from_base_config(
     if not others:
         return checkpoint
     return checkpoint.with_notes(
-        f"WARNING: loaded as {model_class.__name__}, but the weights also fit "
-        f"{others[0].__name__}; to use that class, pass --model-config FILE with its name in "
-        "'architectures'"
+        WarningNote(
+            f"loaded as {model_class.__name__}, but the weights also fit "
+            f"{others[0].__name__}; to use that class, pass --model-config FILE with its name in "
+            "'architectures'"
+        )
     )
 
 

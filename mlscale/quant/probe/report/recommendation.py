@@ -41,10 +41,7 @@ def describe_recommendation(
 ) -> dict[str, str]:
     """Return the statements of the recommendation by label."""
     table: RecommendationTable = tables["recommendation"]
-    errors = {
-        name: math.inf if row["error"] is None else row["error"]
-        for name, row in table["models"].items()
-    }
+    errors = {name: get_error(row) for name, row in table["models"].items()}
     plain = errors.pop("w8a8")
     recommended = errors.pop("recommended")
     verdict = table.get("verdict") or {  # older results
@@ -70,6 +67,11 @@ def describe_recommendation(
     if not is_sufficient and tables["advice"]["target"] is None and has_predicted_ranking(protocol):
         facts |= _describe_dominant_layer(tables["layers"], {*table["keep"], *table["unsupported"]})
     return facts | _describe_omissions(tables, protocol)
+
+
+def get_error(row: Mapping[str, Any]) -> float:
+    """Return the error of a model of the recommendation. A non-finite one is stored as null."""
+    return math.inf if row["error"] is None else float(row["error"])
 
 
 def _describe_verdict(

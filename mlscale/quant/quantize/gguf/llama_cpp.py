@@ -34,6 +34,25 @@ ENVIRONMENT_EXIT_CODES = {-item for item in signal.Signals if item.name in ("SIG
 """A build that does not suit the CPU, or a lack of memory, says nothing about the file."""
 
 
+class LlamaCppLoadError(WorkFailed):
+    """llama.cpp runs, but rejects a GGUF file.
+
+    Attributes:
+        reason: The line of llama.cpp's log that gives the cause.
+    """
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"llama.cpp cannot load the GGUF file: {reason}",
+            "update llama.cpp, or remove it from PATH to skip its checks",
+        )
+        self.reason = reason
+
+    def __reduce__(self) -> tuple[type[WorkFailed], tuple[str, str | None]]:
+        """Pickle as a plain `WorkFailed` with the same message and hint."""
+        return WorkFailed, (self.message, self.hint)
+
+
 class LlamaCppUnavailableError(Exception):
     """A llama.cpp program is missing or broken, so the GGUF file could not be checked."""
 
@@ -43,7 +62,7 @@ def tokenize(path: Path, text: str) -> list[int]:
 
     Raises:
         LlamaCppUnavailableError: The program is missing or does not work.
-        WorkFailed: llama.cpp rejects the file.
+        LlamaCppLoadError: llama.cpp rejects the file.
     """
     with tempfile.TemporaryDirectory() as directory:
         # On Windows, --stdin is read in text mode, which turns CRLF into LF
@@ -69,14 +88,14 @@ def compute_prompt_logits(
 
     Raises:
         LlamaCppUnavailableError: The program is missing or does not work.
-        WorkFailed: llama.cpp rejects the file.
+        LlamaCppLoadError: llama.cpp rejects the file.
     """
     for _ in range(MAX_SHORTENED_PROMPTS):
         try:
             return _run_results(path, text, on_note)
-        except WorkFailed as error:
+        except LlamaCppLoadError as error:
             # The program's output buffer is too small at some lengths if the vocabulary is odd
-            if "GGML_ASSERT(obj_new)" not in error.message or " " not in text:
+            if "GGML_ASSERT(obj_new)" not in error.reason or " " not in text:
                 raise
             text = text.rpartition(" ")[0]
     return _run_results(path, text, on_note)
@@ -92,7 +111,7 @@ def compute_rank_scores(
 
     Raises:
         LlamaCppUnavailableError: The program is missing or does not work.
-        WorkFailed: llama.cpp rejects the file.
+        LlamaCppLoadError: llama.cpp rejects the file.
     """
     arguments = ["-p", "\n".join(prompts), "--pooling", "rank", "--embd-normalize", "-1"]
     arguments += ["--embd-output-format", "raw", "--batch-size", "512"]
@@ -157,10 +176,7 @@ def _read_output(program: str, process: subprocess.CompletedProcess[bytes]) -> s
     reason = sanitize_for_display(line, 200)
     if USAGE_ERROR_PATTERN.search(log) or _execute(program, ["--help"]).returncode != 0:
         raise LlamaCppUnavailableError(f"{program} does not run ({reason})")
-    raise WorkFailed(
-        f"llama.cpp cannot load the GGUF file: {reason}",
-        "update llama.cpp, or remove it from PATH to skip its checks",
-    )
+    raise LlamaCppLoadError(reason)
 
 
 def _execute(program: str, arguments: list[str]) -> subprocess.CompletedProcess[bytes]:

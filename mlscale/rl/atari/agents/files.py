@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.failed_downloads import reject_failed_download
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input
 from mlscale.rl.atari.agents.base import AgentEntry
@@ -55,6 +56,7 @@ def load_agent_file(
             f"{path}: no such file", COMPARE_POLICIES_HINT if "," in str(path) else None
         )
     track_input(path)
+    reject_failed_download(path)
     if path.suffix == TORCH_EXPORT_SUFFIX:
         return _make_exported_entry(path, observation, trust=trust)
     suffix = _find_format(path)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import is_number, parse_number
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.columns import (
@@ -163,7 +163,7 @@ def _choose_window(layout: TableLayout, cells: CellParser) -> EpisodeWindow:
         f"--last-episodes {TRAINING_WINDOW_EPISODES}"
     )
     if trend := next(filter(None, map(_describe_trend, runs)), None):
-        note = f"{WARNING_PREFIX}{trend}, but {note}"
+        note = WarningNote(f"{trend}, but {note}")
     return EpisodeWindow(0, note, is_training_log=False)
 
 

@@ -62,10 +62,10 @@ NOTES_BY_LOGGED_METRIC = {
         "wraps the environment before reward clipping and EpisodicLifeEnv, as in make_atari_env"
     ),
     normalize_column_name("charts/episodic_return"): (
-        "charts/episodic_return has single training episodes, so a run's score is its last episode"
+        "charts/episodic_return has single training episodes, so a run's score is {episodes}"
     ),
     normalize_column_name(DREAMER_SCORE_TAG): (
-        "episode/score has single training episodes, so a run's score is its last episode; its "
+        "episode/score has single training episodes, so a run's score is {episodes}; its "
         "steps are read as emulator frames, as DreamerV3 logs them, unless --frame-skip is given"
     ),
     **{
@@ -187,11 +187,12 @@ def read_scalar_log_layout(
     if metric in SINGLE_EPISODE_METRICS:
         cells.applicable_flags.add("--last-episodes")
         if cells.last_episodes is None:
+            notes[0] = notes[0].format(episodes="its last episode")
             notes[0] += f"; for a less noisy score, pass --last-episodes {TRAINING_WINDOW_EPISODES}"
         else:
             means = _compute_running_means([scores for *_, scores in points], cells.last_episodes)
             which = f"its last {cells.last_episodes:,}" if cells.last_episodes else "all its"
-            notes[0] = notes[0].replace("its last episode", f"the mean of {which} episodes")
+            notes[0] = notes[0].format(episodes=f"the mean of {which} episodes")
 
     def entries() -> Iterator[ScoreEntry]:
         for (line, frames, _), mean in zip(points, means, strict=True):

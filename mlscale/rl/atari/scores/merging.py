@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError, format_truncated_list
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores.names import SEED_PATTERN, ParsedRunPath, match_cleanrl_name
 from mlscale.rl.atari.scores.pooling import MERGE_HINT
@@ -168,8 +168,10 @@ def _assign_seeds(runs: Sequence[ScoredRun], notes: list[str]) -> dict[int, Scor
             )
         if is_same_policy and "policy_files" not in first.source.settings:
             notes.append(
-                f"{WARNING_PREFIX}{first.file} and {second.file} name the same policy, but count "
-                "as separate training runs"
+                WarningNote(
+                    f"{first.file} and {second.file} name the same policy, but count "
+                    "as separate training runs"
+                )
             )
     by_seed = {run.seed: run for run in runs if run.seed is not None}
     for run in runs:

@@ -17,7 +17,7 @@ import numpy as np
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import TextFile, detect_text_file
 from mlscale.core.errors import UserError, format_truncated_list
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.scores.accumulate import (
@@ -200,10 +200,11 @@ def _read_sources(
         if value is not None and flag not in used
     ]
     for note, noted_files in files_by_note.items():
-        prefix = WARNING_PREFIX if note.startswith(WARNING_PREFIX) else ""
-        notes.append(
-            f"{prefix}{format_truncated_list(noted_files, 1)}: {note.removeprefix(prefix)}"
-        )
+        files = format_truncated_list(noted_files, 1)
+        if isinstance(note, WarningNote):
+            notes.append(WarningNote(f"{files}: {note.text}"))
+        else:
+            notes.append(f"{files}: {note}")
     if skipped:
         notes.append(
             f"{name}: skipped, not among the 57 benchmark games: {_format_first_names([*skipped])}"

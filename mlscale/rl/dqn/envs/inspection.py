@@ -11,6 +11,7 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_magnitude
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.seeding import make_rng, seed_global_rngs
 from mlscale.rl.dqn.envs.checked import CheckedEnv, EnvError
 from mlscale.rl.dqn.envs.loading import EnvFactory
@@ -147,9 +148,11 @@ def note_missing_time_limit(run: Run, info: EnvInfo) -> bool:
         return False
     value = format_magnitude(returns.pop())
     run.note(
-        f"WARNING: every episode returned {value} and the environment has no time limit, so the "
-        "return does not measure the policy; set a limit with --env-kwargs "
-        "max_episode_steps=N for a registered ID, or with gymnasium.wrappers.TimeLimit"
+        WarningNote(
+            f"every episode returned {value} and the environment has no time limit, so the "
+            "return does not measure the policy; set a limit with --env-kwargs "
+            "max_episode_steps=N for a registered ID, or with gymnasium.wrappers.TimeLimit"
+        )
     )
     return True
 

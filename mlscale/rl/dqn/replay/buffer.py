@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import InsufficientMemoryError
 from mlscale.rl.dqn.replay.step_ring import StepRingBuffer
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def catch_buffer_allocation_error(
         bytes_per_transition: Bytes per transition.
     """
     num_bytes = num_transitions * bytes_per_transition
-    error = UserError(
+    error = InsufficientMemoryError(
         f"not enough memory for the {name} of {num_transitions:,} transitions: "
         f"{num_bytes / BYTES_PER_GB:,.1f} GB",
         "lower learn.replay_steps in a --config file; each transition takes "

@@ -11,7 +11,7 @@ import dataclasses
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.checkpoints import load_checkpoint
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.training.loop import CHECKPOINTS_DIR, CheckpointManager
 from mlscale.rl.dqn.config import LearnConfig
 from mlscale.rl.dqn.presets import STABLE_SETTINGS
@@ -120,8 +120,8 @@ def format_divergence_warning(value_range: ValueRange, learn: LearnConfig) -> st
     if reason is None:
         return None
     if learn == LearnConfig(**STABLE_SETTINGS):
-        return f"{WARNING_PREFIX}{reason}, even with the settings of --preset stable"
-    return (
-        f"{WARNING_PREFIX}{reason}; if the rewards are dense and positive, train again with "
+        return WarningNote(f"{reason}, even with the settings of --preset stable")
+    return WarningNote(
+        f"{reason}; if the rewards are dense and positive, train again with "
         "--preset stable and no other Q-learning options"
     )

@@ -171,5 +171,6 @@ def test_compare_with_baseline_warns_about_methods_within_margin():
 @pytest.mark.parametrize(("value", "warns"), [(-200.0, True), (-197.0, True), (-195.0, False)])
 def test_warn_if_not_better_handles_negative_returns(value, warns):
     run = Run("study", SeededConfig())
-    assert warn_if_not_better(run, {"dqn": value}, metric="return", baseline=("x", -200)) == warns
+    weak = warn_if_not_better(run, {"dqn": value}, metric="return", baseline=("x", -200))
+    assert weak == (["dqn"] if warns else [])
     assert len(run.notes) == warns

@@ -17,7 +17,7 @@ from torch.utils.data import Dataset
 from mlscale.core.data.conversation_files import list_record_files
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.resources.allocator import return_freed_memory
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data
@@ -111,9 +111,11 @@ def build_chat_task(
     notes += check_relabeling(summary["num_corrected"], relabel=options.relabel)
     if options.chat_template is not None and summary["has_completions"]:
         notes.append(
-            f"{WARNING_PREFIX}--chat-template is saved, but not applied to prompts and completions "
-            "of plain text; to apply it, add --objective causal-lm --text-column prompt "
-            "--label-column completion"
+            WarningNote(
+                "--chat-template is saved, but not applied to prompts and completions "
+                "of plain text; to apply it, add --objective causal-lm --text-column prompt "
+                "--label-column completion"
+            )
         )
     if "strftime_now" in str(tokenizer.chat_template):
         notes.append(f"the chat template's date is {settings.today} (--template-date)")

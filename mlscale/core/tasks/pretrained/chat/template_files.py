@@ -12,7 +12,7 @@ from mlscale.core.data.model_names import parse_hub_model
 from mlscale.core.data.source import hash_texts
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
 from mlscale.core.inputs import track_digest
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.tasks.base import PRETRAINED_DIR
 from mlscale.core.tasks.pretrained.chat.delimiters import ANSWER, TAG_PATTERN
 from mlscale.core.tasks.pretrained.chat.template import EXAMPLE_QUESTION, open_chat_template
@@ -39,8 +39,11 @@ def replace_chat_template(tokenizer: Any, source: str) -> list[str]:
     vocabulary = tokenizer.get_vocab()
     if missing := [tag for tag in tags if tag not in vocabulary]:
         notes.append(
-            f"{WARNING_PREFIX}the model has no token for the chat template's "
-            f"{format_truncated_list(missing, MAX_LISTED_TAGS)}, which it reads as ordinary text"
+            WarningNote(
+                f"the model has no token for the chat template's "
+                f"{format_truncated_list(missing, MAX_LISTED_TAGS)}, which it reads as "
+                "ordinary text"
+            )
         )
     return notes
 

@@ -6,6 +6,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.tokenizer_files import get_auto_tokenizer
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.loading.gguf_vocabulary import SPACE_MARKER, TokenType
 from mlscale.quant.quantize.gguf.source_tokenizer import get_tokenizer_spec
 from mlscale.quant.quantize.gguf.template.files import make_mismatch_error
@@ -47,7 +48,9 @@ def check_metadata(header: GgufHeader, model: Any, tokenizer: Any | None) -> lis
     differences = list(_iter_setting_differences(header, model.config.get_text_config().to_dict()))
     notes = []
     if "tokenizer.ggml.tokens" not in header.arrays:
-        notes.append("WARNING: the template has no tokenizer, so llama.cpp cannot run it on text")
+        notes.append(
+            WarningNote("the template has no tokenizer, so llama.cpp cannot run it on text")
+        )
     elif tokenizer is None:
         notes.append("the template's vocabulary is not verified: the checkpoint has no tokenizer")
     else:
@@ -57,8 +60,10 @@ def check_metadata(header: GgufHeader, model: Any, tokenizer: Any | None) -> lis
         differences += _iter_chat_differences(header, model, tokenizer)
     if differences:
         notes.append(
-            "WARNING: the file keeps these settings of the template, which differ from the "
-            f"checkpoint's: {'; '.join(differences)}"
+            WarningNote(
+                "the file keeps these settings of the template, which differ from the "
+                f"checkpoint's: {'; '.join(differences)}"
+            )
         )
     return notes
 

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.tokenizer_files import get_auto_tokenizer
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.gguf_header import GgufHeader
 from mlscale.quant.loading.gguf_vocabulary import (
@@ -132,7 +133,7 @@ def _match_checkpoint(
     try:
         tokenization = _correct_token_ids(header, tokenizer, is_generative=is_generative)
     except UserError as error:
-        note = f"WARNING: the file's token IDs are not verified: {error.message}"
+        note = WarningNote(f"the file's token IDs are not verified: {error.message}")
         tokenization = Tokenization(header, [note])
     changes, notes = _add_stop_tokens(tokenization.header, model, tokenizer)
     return replace(
@@ -167,11 +168,13 @@ def _correct_token_ids(header: GgufHeader, tokenizer: Any, *, is_generative: boo
         notes.append(OMITTED_EOS_NOTE)
     if comparison.difference:
         notes.append(
-            "WARNING: with the template's tokenizer, llama.cpp gets other token IDs than the "
-            f"checkpoint: on a test text, {comparison.difference}"
+            WarningNote(
+                "with the template's tokenizer, llama.cpp gets other token IDs than the "
+                f"checkpoint: on a test text, {comparison.difference}"
+            )
         )
     elif not comparison.check and _lacks_pre_tokenizer(header):
-        notes.append(f"WARNING: the template lacks {KEY_PREFIX}pre, so token IDs may be wrong")
+        notes.append(WarningNote(f"the template lacks {KEY_PREFIX}pre, so token IDs may be wrong"))
     elif not comparison.check:
         notes.append("token IDs not verified: only llama-tokenize can run the template's tokenizer")
     return Tokenization(header, notes, comparison.check if comparison.passed else "", test)
@@ -201,7 +204,9 @@ def _add_stop_tokens(
     free_keys = [key for key in STOP_KEYS if _get(header, key) is None]
     notes = []
     if ignored := [tokens[index] for index in missing[len(free_keys) :]]:
-        notes.append(f"WARNING: llama.cpp may not stop generating at {format_name_list(ignored)}")
+        notes.append(
+            WarningNote(f"llama.cpp may not stop generating at {format_name_list(ignored)}")
+        )
     return dict(zip(free_keys, missing, strict=False)), notes
 
 

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import UserError
 from mlscale.core.resources.allocator import get_resident_memory
 from mlscale.core.resources.limits import get_available_memory
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.streaming.files import WeightsReader
 from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.loading.gguf_tensors import open_gguf_tensor
@@ -103,11 +104,13 @@ class TemplateVerifier:
                 logits = self._run(output, self._template.paths, 1, notes.append)
             except llama_cpp.LlamaCppUnavailableError:
                 continue  # `verify` reports it
-            except WorkFailed as failure:
-                reason = failure.message.partition(": ")[2]
+            except llama_cpp.LlamaCppLoadError as failure:
+                reason = failure.reason
                 obstacle = f"the installed version cannot run the template either ({reason})"
                 self._obstacles[output] = obstacle
-                notes.append(f"WARNING: the installed llama.cpp cannot run the template: {reason}")
+                notes.append(
+                    WarningNote(f"the installed llama.cpp cannot run the template: {reason}")
+                )
             else:
                 notes += self._compare_template(output, logits)
         return notes
@@ -184,7 +187,7 @@ class TemplateVerifier:
             )
         tolerance = max(ACTIVATION_NOISE_MARGIN * error, APPROXIMATE_LOGIT_TOLERANCE)
         self._min_tolerances[output] = tolerance
-        warning = f"WARNING: {finding} before quantization; the reported error excludes that"
+        warning = WarningNote(f"{finding} before quantization; the reported error excludes that")
         return [warning] if error > EXPECTED_TEMPLATE_ERROR else []
 
     def _run(
