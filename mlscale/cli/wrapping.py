@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-
-from rich.cells import cell_len
+import textwrap
 
 from mlscale.commands.registry import GROUP_SUMMARIES
 
@@ -15,10 +14,11 @@ HANGING_INDENT = "  "
 _COMMAND_START = (
     rf"(?:mlscale (?:{'|'.join(GROUP_SUMMARIES)})\b|pip install\b|apt-get install\b|torchrun -)"
 )
-_QUOTED_ARGUMENT = r"""\$'(?:\\.|[^'\\])*'|'[^']*'|"[^"]*\""""
+_QUOTED_ARGUMENT = "'[^']*'|\"[^\"]*\""
 _END_OF_CLAUSE = r"[,;] (?!-)"
-_BARE_COMMAND = rf"{_COMMAND_START}(?:{_QUOTED_ARGUMENT}|(?!{_END_OF_CLAUSE}).)*"
-_UNBREAKABLE_UNIT = re.compile(rf"(?P<gap> *)(?P<unit>(?:`[^`]*`|{_BARE_COMMAND}|[^ ])+)")
+_COMMAND = re.compile(rf"`[^`]*`|{_COMMAND_START}(?:{_QUOTED_ARGUMENT}|(?!{_END_OF_CLAUSE}).)*")
+_PROTECTED_SPACE = "\0"
+"""Stands for a space within a command, so that `textwrap` treats the command as one word."""
 
 
 def wrap_text(text: str, width: int) -> str:
@@ -31,7 +31,7 @@ def wrap_text(text: str, width: int) -> str:
 
     Args:
         text: Text without control characters other than newlines and tabs.
-        width: Console width in cells. Wide characters occupy two cells.
+        width: Console width in characters.
     """
     if width >= PIPE_WIDTH:
         return text
@@ -39,11 +39,14 @@ def wrap_text(text: str, width: int) -> str:
 
 
 def _wrap_line(line: str, width: int) -> str:
-    indent = " " * (len(line) - len(line.lstrip(" "))) + HANGING_INDENT
-    lines = [""]
-    for match in _UNBREAKABLE_UNIT.finditer(line.rstrip(" ")):
-        if lines[-1] and cell_len(lines[-1] + match[0]) > width:
-            lines.append(indent + match["unit"])
-        else:
-            lines[-1] += match[0]
-    return "\n".join(lines)
+    content = line.lstrip(" ")
+    indent = line.removesuffix(content)
+    wrapped = textwrap.fill(
+        _COMMAND.sub(lambda command: command[0].replace(" ", _PROTECTED_SPACE), content),
+        width,
+        initial_indent=indent,
+        subsequent_indent=indent + HANGING_INDENT,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    return wrapped.replace(_PROTECTED_SPACE, " ")

@@ -24,7 +24,7 @@ from mlscale.core.statistics.intervals import ConfidenceInterval, mean_interval,
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from numpy.typing import ArrayLike, NDArray
+    from numpy.typing import ArrayLike
 
 INTERVAL_METHOD = "95% t-interval over seeds; differences are paired by seed"
 
@@ -195,30 +195,12 @@ def summarize_correlations(values: Sequence[float]) -> SeedSummary | None:
 def spearman_correlation(first_N: ArrayLike, second_N: ArrayLike) -> float | None:
     """Return Spearman's rank correlation of two (N,) arrays, with average ranks for ties.
 
-    Equivalent to `scipy.stats.spearmanr`, whose module takes about a second to import.
-
     Returns:
-        A value in [-1, 1], or None if either array is constant.
-
-    Raises:
-        ValueError: The arrays are not one-dimensional or differ in length.
+        A value in [-1, 1], or None if either array is constant or contains NaN.
     """
-    first_N, second_N = np.asarray(first_N), np.asarray(second_N)
-    if first_N.ndim != 1 or first_N.shape != second_N.shape:
-        raise ValueError(
-            f"expected two arrays of the same shape (N,), got {first_N.shape} and {second_N.shape}"
-        )
-    first_ranks_N, second_ranks_N = (
-        _compute_centered_ranks(first_N),
-        _compute_centered_ranks(second_N),
-    )
-    scale = np.sqrt((first_ranks_N @ first_ranks_N) * (second_ranks_N @ second_ranks_N))
-    return float(first_ranks_N @ second_ranks_N / scale) if scale > 0 else None
+    from scipy.stats import spearmanr  # The import takes more than a second.
 
-
-def _compute_centered_ranks(values_N: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the (N,) ranks minus their mean, with average ranks for ties."""
-    _, inverse_N, counts = np.unique(values_N, return_inverse=True, return_counts=True)
-    last = np.cumsum(counts)
-    ranks_N = (last - (counts - 1) / 2)[inverse_N]
-    return np.asarray(ranks_N - (len(values_N) + 1) / 2)
+    if len(np.unique(first_N)) < 2 or len(np.unique(second_N)) < 2:
+        return None
+    correlation = float(spearmanr(first_N, second_N).statistic)
+    return None if np.isnan(correlation) else correlation

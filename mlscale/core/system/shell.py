@@ -18,7 +18,7 @@ import sys
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
-from mlscale.core.system.safe_text import CONTROL_CHARS, escape_control_chars
+from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -52,11 +52,8 @@ def quote_argument(argument: str | PurePath) -> str:
 
 
 def quote_for_posix(text: str) -> str:
-    """Quote an argument for bash and zsh."""
-    if not CONTROL_CHARS.search(text):
-        return shlex.quote(text)
-    # Shells decode octal escapes within $'...', so no invisible character has to be pasted.
-    return "$'" + "".join(map(_escape_octal, text)) + "'"
+    r"""Quote an argument for bash and zsh. A control character is written as e.g. `\x1b`."""
+    return shlex.quote(escape_control_chars(text))
 
 
 def quote_for_windows(text: str) -> str:
@@ -96,13 +93,3 @@ def _add_double_quotes(text: str) -> str:
 
 def _escape_matches(pattern: re.Pattern[str], text: str) -> str:
     return pattern.sub(lambda match: f"\\x{ord(match[0]):x}", text)
-
-
-def _escape_octal(char: str) -> str:
-    if char in "\\'":
-        return f"\\{char}"
-    if not CONTROL_CHARS.match(char):
-        return char
-    is_byte = "\udc80" <= char <= "\udcff"  # A surrogate-escaped byte of a non-UTF-8 file name.
-    data = char.encode("utf-8", "surrogateescape" if is_byte else "surrogatepass")
-    return "".join(f"\\{byte:03o}" for byte in data)
