@@ -43,6 +43,7 @@ from mlscale.core.system.torchrun import (
 )
 from mlscale.core.tasks.options import restore_template_date
 from mlscale.core.trackers import check_trackers, track_run
+from mlscale.core.user_code.protection import ProtectionScope, protect_user_files
 from mlscale.core.user_code.trust import format_resume_command
 
 if TYPE_CHECKING:
@@ -202,6 +203,7 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
             _explain_out_of_memory(command, run.config),
             _unmask_keyboard_interrupt(),
             _reject_early_exit(),
+            protect_user_files(ProtectionScope.from_config(run.config), run.note),
         ):
             if invocation.gates and run.path is not None:
                 record_pending_gates(run.path, invocation.gates)
@@ -263,6 +265,7 @@ def _run_worker_rank(invocation: Invocation[Any]) -> FinishedRun:
         exit_on_interrupt(),
         record_inputs(),  # The input fingerprints are compared with those of rank 0.
         _explain_out_of_memory(command, config),
+        protect_user_files(ProtectionScope.from_config(config)),
     ):
         check_custom_task_names(command, config, invocation.gates)
         try:

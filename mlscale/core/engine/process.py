@@ -23,6 +23,11 @@ from mlscale.core.system.interrupts import (
     ignore_signals,
     shield_child_processes,
 )
+from mlscale.core.user_code.protection import (
+    ProtectionScope,
+    get_protection_scope,
+    protect_user_files,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -228,9 +233,8 @@ def start_worker_process(
         new_session: Whether the process leads its own process group, on Linux. It then receives no
             terminal signals, and the processes that it starts are killed with it.
     """
-    process = MULTIPROCESSING_CONTEXT.Process(
-        target=_main, args=(alive, dict(os.environ), new_session, target, args), name=name
-    )
+    main_args = (alive, dict(os.environ), get_protection_scope(), new_session, target, args)
+    process = MULTIPROCESSING_CONTEXT.Process(target=_main, args=main_args, name=name)
     with _hide_main_module(), _block_interrupts(not _uses_fork_server()):
         process.start()
     return process
@@ -239,6 +243,7 @@ def start_worker_process(
 def _main(
     alive: Connection,
     environment: Mapping[str, str],
+    scope: ProtectionScope | None,
     new_session: bool,
     target: Callable[..., None],
     args: tuple[Any, ...],
@@ -254,7 +259,8 @@ def _main(
     os.environ.update(environment)
     # A `DataLoader` in the job starts its workers as it would in a script, not by a fork server.
     multiprocessing.set_start_method(None, force=True)
-    target(*args)
+    with protect_user_files(scope):
+        target(*args)
 
 
 def _send_job_messages(

@@ -18,6 +18,11 @@ from mlscale.core.engine.work import make_failure_message, run_job
 from mlscale.core.errors import UserError
 from mlscale.core.system.installation import describe_installation, find_installation_mismatch
 from mlscale.core.system.shared_directory import is_token_file_visible, shared_directory_token
+from mlscale.core.user_code.protection import (
+    ProtectionScope,
+    get_protection_scope,
+    protect_user_files,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -35,12 +40,14 @@ class DriverContext:
         cwd: The driver's working directory.
         import_paths: The entries of the driver's `sys.path` outside its Python installation.
         token_file: A marker file in the common parent of the jobs' output directories, if any.
+        protection: The command whose files the user's code must not destroy, if any.
     """
 
     installation: Mapping[str, str]
     cwd: str
     import_paths: tuple[str, ...]
     token_file: str | None
+    protection: ProtectionScope | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,6 +100,7 @@ def create_driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
             cwd=str(Path.cwd()),
             import_paths=tuple(path for path in paths if not is_installed_path(Path(path))),
             token_file=token_file,
+            protection=get_protection_scope(),
         )
 
 
@@ -116,6 +124,7 @@ def run_job_in_context(
         # In an empty directory, a relative path cannot name an unrelated file of this machine.
         cwd = context.cwd if has_cwd else stack.enter_context(tempfile.TemporaryDirectory())
         stack.enter_context(contextlib.chdir(cwd))
+        stack.enter_context(protect_user_files(context.protection if has_cwd else None))
         worker_paths = sys.path[:]
         sys.path[:0] = context.import_paths
         try:

@@ -140,7 +140,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         is_write = flags & (os.O_WRONLY | os.O_RDWR)
         if path.suffix == ".pyc" and not is_write:  # an import that does not open its source
             path = Path(importlib.util.source_from_cache(str(path)))
-        if not _is_user_file(path):
+        if not is_user_file(path):
             return
         if is_write:
             recorder.observe_write(get_input_name(path))
@@ -148,7 +148,8 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
             _observe_read(recorder, path)
 
 
-def _is_user_file(path: Path) -> bool:
+def is_user_file(path: Path) -> bool:
+    """Return whether an absolute path is outside of installed libraries and their caches."""
     name = str(path)
     if "__pycache__" in path.parts or "torchinductor_" in name or ".triton" in path.parts:
         return False  # compiler caches

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import MlscaleError, UserError, summarize_error
 from mlscale.core.inputs.recorder import get_active_recorder
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
-from mlscale.core.user_code.loading import LIBRARY_PATH_PREFIXES, load_user_module
+from mlscale.core.user_code.loading import load_user_module
+from mlscale.core.user_code.sources import LIBRARY_PATH_PREFIXES
 from mlscale.core.user_code.trust import is_class_reference
 
 if TYPE_CHECKING:

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError, find_closest_match, summarize_error
 from mlscale.core.inputs import watch_user_code
 from mlscale.core.system.native_output import STDOUT_FD
+from mlscale.core.user_code.protection import protect_user_files
+from mlscale.core.user_code.sources import LIBRARY_PATH_PREFIXES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 STDERR_FD = 2
-LIBRARY_PATH_PREFIXES = (f"{Path(__file__).parents[2]}{os.sep}", sys.prefix, sys.base_prefix, "<")
-"""Prefixes of source files that are not the user's own, for locating an error."""
 
 
 def load_user_function(reference: str, flag: str) -> Callable[..., Any]:
@@ -100,7 +100,7 @@ def locate_user_error(error: BaseException) -> str | None:
         return None
     location = f"raised at {user_frames[-1].filename}:{user_frames[-1].lineno}"
     # The scripts of pytorch/examples parse their flags on import. Hiding our flags from them would
-    # let those without a main guard train, and overwrite their checkpoints.
+    # let those without a main guard train.
     if isinstance(error, SystemExit) and Path(frames[-1].filename).name == "argparse.py":
         return (
             f"{location}, which parses mlscale's command line; call parse_args([]) there, and keep "
@@ -138,7 +138,7 @@ def _flush_stdout() -> None:
 def import_user_module(name: str) -> ModuleType:
     """Import a user's module and record it, and the files that it reads, as inputs of the run."""
     _add_to_path(Path.cwd())  # console scripts do not search the working directory
-    with watch_user_code(name):
+    with protect_user_files(), watch_user_code(name):
         return importlib.import_module(name)
 
 
@@ -180,7 +180,7 @@ def _import_file(path: Path) -> ModuleType:
         raise ImportError(f"{path} is not a Python file")
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     # Compile the source directly: cached bytecode can be stale within a second of an edit.
-    with watch_user_code():
+    with protect_user_files(), watch_user_code():
         code = compile(path.read_bytes(), str(path), "exec", dont_inherit=True)
         exec(code, vars(module))  # noqa: S102
     return module

@@ -51,14 +51,7 @@ def load_custom_model(
         UserError: The factory fails or returns something else, or the weights do not fit.
     """
     source = locate_checkpoint(config.ckpt, run, config.revision, config.subfolder)
-    modified_ns = source.file.stat().st_mtime_ns
     factory = load_user_function(reference, MODEL_FACTORY_FLAG)
-    if source.file.stat().st_mtime_ns != modified_ns:  # PyTorch's Quickstart has no main guard.
-        raise UserError(
-            f"importing {reference} ran code that overwrote {source.file}",
-            "import the model's class from a file that does not train, or keep the training under "
-            "`if __name__ == '__main__':`",
-        )
     if source.format == "gguf":
         raise UserError(
             f"{MODEL_FACTORY_FLAG} cannot load the GGUF file {source.file}",

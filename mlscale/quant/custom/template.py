@@ -25,11 +25,7 @@ def format_factory_template(architecture: str) -> str:
     elif library == "torchvision":
         constructor = f"torchvision.models.{name}()"
     else:
-        imports = (
-            "# Copy the model's class into my_model.py. Importing a training script\n"
-            "# may run it, and overwrite the checkpoint.\n"
-            "from my_model import MyModel"
-        )
+        imports = "from my_model import MyModel"
         constructor = "MyModel()"
         comment = "mlscale loads the weights"
     return TEMPLATE.format(

@@ -27,6 +27,7 @@ from torch.serialization import get_unsafe_globals_in_checkpoint
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.streaming.files import attach_torch_file, wrap_state_dict
 from mlscale.core.user_code.loading import locate_user_error, search_for_modules
+from mlscale.core.user_code.protection import protect_user_files
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.file_formats import has_compressed_records, read_zip_directory
 from mlscale.quant.loading.placeholders import PicklePlaceholder, make_pickle_placeholders
@@ -121,7 +122,11 @@ def _load_with_placeholders(
 
 def _load_trusted(path: Path, file_format: FileFormat, device: str) -> Any:
     """Execute a pickle, whose classes may be in the working directory or next to the file."""
-    with search_for_modules(Path.cwd(), path.parent), contextlib.redirect_stdout(sys.stderr):
+    with (
+        protect_user_files(),
+        search_for_modules(Path.cwd(), path.parent),
+        contextlib.redirect_stdout(sys.stderr),
+    ):
         if file_format == "pickle":
             return _run_pickle(path)
         return _load(path, file_format, trust=True, device=device)

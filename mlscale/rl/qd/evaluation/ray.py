@@ -27,6 +27,7 @@ from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import get_current_fingerprints, pause_file_tracking
 from mlscale.core.resources.devices import list_job_devices
 from mlscale.core.resources.size_checks import override
+from mlscale.core.user_code.protection import protect_user_files
 from mlscale.rl.qd.evaluation.worker import (
     CLOSE_TIMEOUT_S,
     LOST_WORKER_HINT,
@@ -198,6 +199,7 @@ class _RayWorker:
 
     def __init__(self) -> None:
         self._worker = EvaluationWorker()
+        self._protection = contextlib.ExitStack()
         self._copy: tempfile.TemporaryDirectory[str] | None = None
 
     def get_host(self) -> str:
@@ -214,6 +216,8 @@ class _RayWorker:
             sys.path[:0] = context.import_paths
         except (UserError, OSError) as error:
             return WorkerReply(failure=make_failure_message(error))
+        scope = context.protection if self._copy is None else None
+        self._protection.enter_context(protect_user_files(scope))
         return self._drop_copied_inputs(self._worker.start(spec))
 
     def evaluate(self, genomes_BD: FloatArray, first_index: int) -> WorkerReply:
@@ -221,6 +225,7 @@ class _RayWorker:
 
     def close(self) -> None:
         self._worker.close()
+        self._protection.close()
         if self._copy is not None:
             self._copy.cleanup()
 

@@ -1,7 +1,6 @@
 """`quant probe --model-factory` on modules that do not come from Transformers."""
 
 import json
-import os
 import runpy
 import sys
 from pathlib import Path
@@ -226,7 +225,8 @@ def test_model_factory_in_stored_run_requires_trust(capsys):
     assert "on the command line" in capsys.readouterr().err
 
 
-def test_model_factory_reports_an_import_that_overwrites_the_checkpoint(capsys):
-    os.utime("model.pt", (0, 0))
+def test_model_factory_stops_an_import_that_would_overwrite_the_checkpoint(capsys):
+    trained = Path("model.pt").read_bytes()
     Path("nets.py").write_text(f"{SOURCE}\ntorch.save(ConvNet().state_dict(), 'model.pt')\n")
-    assert "overwrote model.pt" in run_probe(capsys, "conv")
+    assert "overwrite model.pt" in run_probe(capsys, "conv")
+    assert Path("model.pt").read_bytes() == trained
