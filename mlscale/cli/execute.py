@@ -130,11 +130,11 @@ def run_and_print(
 def _summarize(
     command: Command[Any], document: Mapping[str, Any], *, details: bool = True
 ) -> Iterator[SummaryBlock]:
-    """Yield the summary. Scripts search redirected output, so only a terminal gets the answer."""
-    has_answer = sys.stdout.isatty() and document.get("answer")
-    if has_answer:
-        yield from (StyledText(document["answer"], "bold"), "")
-    if has_answer and command.summarize_briefly and not details:
+    """Yield the answer and the summary. Only a terminal gets the brief summary."""
+    answer = document.get("answer")
+    if answer:
+        yield from (StyledText(answer, "bold"), "")
+    if answer and command.summarize_briefly and not details and sys.stdout.isatty():
         yield from import_reference(command.summarize_briefly)(document)
     else:
         yield from import_reference(command.summarize)(document)

@@ -48,8 +48,8 @@ def test_atari_eval_is_brief_only_in_a_terminal_without_details(run_cli):
     detailed, _ = run_cli("atari eval --agent rainbow --no-report --details")
     redirected, same = run_cli("atari eval --agent rainbow --no-report", is_terminal=False)
     assert "Alien" in detailed
-    assert redirected.startswith("game ")
-    assert detailed.split() == same.answer.split() + redirected.split()
+    assert redirected.startswith(f"{same.answer}\n\ngame ")
+    assert detailed.split() == redirected.split()
 
 
 @pytest.mark.parametrize(

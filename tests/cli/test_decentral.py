@@ -52,7 +52,7 @@ def get_table_row(text: str, name: str, occurrence: int = 0) -> list[str]:
 
 def test_decentral_plan_prints_cost_table_and_summary(run_decentral: Callable[..., str]) -> None:
     text = run_decentral(*PLAN_ARGS)
-    assert text.startswith("25,557,032 parameters, 102.2 MB; 25Gb/s, latency 10us\n")
+    assert text.splitlines()[2] == "25,557,032 parameters, 102.2 MB; 25Gb/s, latency 10us"
     assert get_table_row(text, "all-reduce") == ["-", "178.9", "100", "57.39", "-"]
     assert get_table_row(text, "onepeer", 1) == ["1.00", "102.2", "50", "32.72", "0"]
     assert get_table_row(text, "exp", 1) == ["10.0", "1,022", "500", "327.1", "130.0"]
@@ -88,7 +88,7 @@ def test_decentral_graphs_prints_topology_properties_and_families(
     assert get_table_row(text, "onepeer", 1) == ["1", "1.000", "6", "0.8906", "10.16", "no", "6"]
     assert "lattice-K  the K nearest ranks on a ring" in text
     only = run_decentral("graphs", "--n", "8", "--graph", "ring,exp")
-    assert [line.split()[0] for line in only.splitlines()[1:3]] == ["ring", "exp"]
+    assert [line.split()[0] for line in only.splitlines()[3:5]] == ["ring", "exp"]
     assert "lattice-K" not in only
 
 

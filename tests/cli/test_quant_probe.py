@@ -76,7 +76,7 @@ def test_probe_of_state_dict_prints_short_summary_and_writes_report(
 ) -> None:
     assert run_probe("--ckpt", "model.pt", "--num-heads", "4", *SMALL_ARGS, "--out", "run") == 0
     out, err = capsys.readouterr()
-    assert out.startswith("LlamaForCausalLM: 14 linear layers, 100")
+    assert out.splitlines()[2].startswith("LlamaForCausalLM: 14 linear layers, 100")
     assert len(out.splitlines()) < 50
     for text in ("top-1", "most sensitive layers", "recommendation: ", "sampled tokens"):
         assert text in out
@@ -164,7 +164,7 @@ def test_probe_summary_lists_ten_layers(capsys: Capture) -> None:
 
 def test_probe_weights_only_result_is_subset_of_full_result(capsys: Capture) -> None:
     assert run_probe("--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS) == 0
-    assert capsys.readouterr().out.splitlines()[1].startswith("weights only: 14 linear layers")
+    assert capsys.readouterr().out.splitlines()[3].startswith("weights only: 14 linear layers")
     quick = probe_json(capsys, "--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS)
     full = probe_json(capsys, "--ckpt", "model.pt", *SMALL_ARGS, *NO_REPORT_ARGS)
     assert len(quick["tables"]["weights"]) == 14

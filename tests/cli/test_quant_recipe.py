@@ -39,7 +39,8 @@ def test_recipe_plan_prints_cost_of_410m_preset(
         "decay 0.1, clip 1, dropout 0, bfloat16 dropout, dtype",
         "decay 0.001, no clipping, dropout 0, bfloat16 weight decay, gradient clipping",
     } <= lines
-    assert max(map(len, out.splitlines())) <= 80
+    _answer, *summary = out.splitlines()
+    assert max(map(len, summary)) <= 80
     assert list(work_dir.iterdir()) == []
 
 

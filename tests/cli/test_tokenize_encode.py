@@ -49,7 +49,7 @@ def run_encode(*arguments: str) -> int:
 def test_encode_writes_named_id_file_and_prints_summary(directory: Path, capsys: Capture) -> None:
     assert run_encode("text.txt", "--out", "ids.bin") == 0
     out, err = capsys.readouterr()
-    lines = out.splitlines()
+    _answer, _, *lines = out.splitlines()
     num_ids = len(open_ids("ids.bin"))
     num_bytes = sum(map(len, TEXT.strip().split("\n\n")))
     assert lines[0] == f"bpe, spaces removed, {num_bytes / num_ids:.2f} bytes per token"

@@ -69,7 +69,7 @@ def run_eval(*arguments: str) -> int:
 def test_eval_tables_fit_80_columns(capsys: Capture) -> None:
     assert run_eval(*ALL_ARGUMENTS) == 0
     out, err = capsys.readouterr()
-    lines = out.splitlines()
+    _answer, _, *lines = out.splitlines()
     assert lines[0] == "morpheme boundaries on 3 unimorph words (%)"
     # Two rows each: boundary metrics, classification, corpus metrics and parallel text.
     assert sum(line.startswith("bpe-prime") for line in lines) == 8
@@ -121,7 +121,7 @@ def test_eval_flota_adds_one_row_per_tokenizer(capsys: Capture) -> None:
 def test_eval_single_tokenizer_without_gold_sets(capsys: Capture) -> None:
     assert run_eval("bpe-prime", "--corpus", "text.txt", "--gold", "none") == 0
     out, err = capsys.readouterr()
-    assert out.startswith("56 words")
+    assert out.splitlines()[2].startswith("56 words")
     assert err == ""
 
 

@@ -108,8 +108,9 @@ def test_documented_probe_example_identifies_distilgpt2(flags: str, tmp_path: Pa
     assert saved.returncode == 0, saved.stderr
     done = run_mlscale(*probe, *flags.split(), cwd=tmp_path, fresh=True)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("GPT2LMHeadModel: 24 linear layers, 100")
-    assert "of 42.5M" in done.stdout.splitlines()[0]
+    _answer, _, model_line, *_ = done.stdout.splitlines()
+    assert model_line.startswith("GPT2LMHeadModel: 24 linear layers, 100")
+    assert "of 42.5M" in model_line
     assert "base model: distilbert/distilgpt2" in done.stdout
 
 

@@ -103,7 +103,7 @@ def test_probe_without_the_library_reports_the_weights_and_the_next_step(
     torch.save({name: torch.ones(shape).half() for name, shape in shapes.items()}, "model.pt")
     assert run_command(["quant", "probe", "--ckpt", "model.pt", "--out", "run", *flags]) == 0
     output = capsys.readouterr().out
-    assert output.startswith("not measured: activations and outputs")
+    assert output.splitlines()[2].startswith("not measured: activations and outputs")
     assert constructor in output
     protocol = json.loads((tmp_path / "run/result.json").read_bytes())["protocol"]
     assert step in protocol["weights_only"]
