@@ -15,7 +15,6 @@ from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.gates.report import format_change, format_ci, summarize_gates
 from mlscale.core.gates.thresholds import format_value, get_stored_gates
 from mlscale.core.report.summary import StyledText, named_table, plain_table
-from mlscale.core.report.units import format_unit
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.stored import DEFAULT_RUNS_DIR, list_runs, read_result, read_run
 from mlscale.core.system.safe_text import escape_control_chars
@@ -144,9 +143,7 @@ def summarize_run_markdown(document: Document) -> Iterator[SummaryBlock]:
         )
         for name, metric in document["metrics"].items():
             numbers = format_value(metric["value"]), format_ci(metric["ci95"]), str(metric["n"])
-            table.add_row(
-                format_setting(name), *numbers, format_setting(format_unit(metric["unit"]))
-            )
+            table.add_row(format_setting(name), *numbers, format_setting(metric["unit"]))
         yield table
     elif document["status"] == "complete":
         yield from import_reference(get_command(document["study"]).summarize)(document)

@@ -16,7 +16,6 @@ from mlscale.core.report.summary import (
     plain_table,
     short_table,
 )
-from mlscale.core.report.units import format_unit
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.pretrain.finetune.report import (
     build_baselines_table,
@@ -62,7 +61,7 @@ def summarize_run(document: Document) -> Iterator[SummaryBlock]:
             table.add_row(
                 PRETRAINING_METRIC_LABELS[name],
                 *(format_headline(metric.get("value")) for metric in (before, after)),
-                format_unit(before["unit"]),
+                before["unit"],
             )
         yield table
     others = {

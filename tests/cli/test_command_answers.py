@@ -160,7 +160,7 @@ def test_walk_study_names_no_winner_by_its_mean():
     rows = make_rows(
         "robots seeds exploring verdict against_best",
         (2, SEEDS, summary(0.5), "best mean", None),
-        (4, SEEDS, summary(0.4), "not told apart", summary(-0.1, 0.2)),
+        (4, SEEDS, summary(0.4), "not significant", summary(-0.1, 0.2)),
     )
     text = answer("walk.study", config={"split": [2, 4, 8], "seeds": 2}, splits=rows)
     assert "does not differ significantly for 4 environments" in text

@@ -69,7 +69,7 @@ def test_short_table_keeps_columns_with_short_headers() -> None:
 def test_metrics_table_shows_labels_and_intervals() -> None:
     metrics = {
         "test_loss": {"value": -1.5, "ci95": [-2.0, -1.0], "unit": "nats"},
-        "iod": {"value": None, "ci95": None, "unit": "share of cells"},
+        "iod": {"value": None, "ci95": None, "unit": "fraction of cells"},
     }
     table = metrics_table(metrics, str, show_intervals=True, labels={"iod": "dispersion"})
     assert table.rows == [

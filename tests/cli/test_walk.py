@@ -17,7 +17,7 @@ def test_walk_study_table_fits_80_columns() -> None:
         "final_tracking": {"mean": 0.951},
         "fell": {"mean": 0.004},
         "cpu_s": {"mean": 112.4},
-        "verdict": "not told apart",
+        "verdict": "not significant",
     }
     stream = io.StringIO()
     print_summary(summarize_study({"tables": {"splits": [row]}}), Console(file=stream, width=80))

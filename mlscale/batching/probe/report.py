@@ -23,7 +23,6 @@ from mlscale.core.report.numbers import (
     format_interval,
 )
 from mlscale.core.report.panels import format_metric_title
-from mlscale.core.report.units import format_unit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -94,7 +93,7 @@ def write_report(run: Run, result: Result) -> None:
         MetricCard(
             name=format_metric_title(key),
             value=format_headline(final.value),
-            unit=format_unit(final.unit),
+            unit=final.unit,
         )
         for key, final in result.metrics.items()
         if key not in NOISE_METRIC_LABELS

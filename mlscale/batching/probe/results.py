@@ -123,7 +123,7 @@ def build_probe_result(
                 "sum over the segments, scaled to this run's steps; unless this run's learning "
                 "rate is constant and tuned, only the ratios between batch sizes apply"
             ),
-            "interval": (
+            "confidence_interval": (
                 "95% Fieller interval over steps; for branches, a t-interval paired by data order"
             ),
         },

@@ -21,7 +21,6 @@ from mlscale.core.report.method_comparison import (
 )
 from mlscale.core.report.numbers import format_count, format_magnitude, format_mean_with_ci
 from mlscale.core.report.tables import Field, build_table, make_interval_field
-from mlscale.core.statistics.comparison import format_verdict
 from mlscale.core.sweeps.report import plot_mean_curve, use_compact_ticks
 
 if TYPE_CHECKING:
@@ -172,7 +171,7 @@ def build_methods_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
             (Column("samples to target", "number", 0), "samples_to_quality"),
             (
                 Column("loss vs. best fixed"),
-                lambda row: format_verdict(row.get("verdict", "")) or None,
+                lambda row: row.get("verdict", "") or None,
             ),
             *map(_make_time_field, rows[0]["rounds"]),
         ],
@@ -199,7 +198,7 @@ def build_nearest_fixed_table(rows: Sequence[MethodSummaryRow]) -> SortableTable
                 Column("loss reduction", short="loss reduction [95% CI]"),
                 lambda row: row["difference"] and format_mean_with_ci(row["difference"], show),
             ),
-            (Column("verdict"), lambda row: format_verdict(row["verdict"])),
+            (Column("verdict"), lambda row: row["verdict"]),
         ],
     )
 

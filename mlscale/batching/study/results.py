@@ -21,7 +21,7 @@ from mlscale.batching.training.metrics import TaskMetrics, make_loss_column
 from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS
 from mlscale.core.report.numbers import format_fixed
 from mlscale.core.runs.results import Result
-from mlscale.core.statistics.comparison import INTERVAL_METHOD, format_verdict, summarize_values
+from mlscale.core.statistics.comparison import INTERVAL_METHOD, summarize_values
 from mlscale.core.sweeps.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
 from mlscale.core.sweeps.seed_sweep import (
     SeedSweep,
@@ -104,7 +104,7 @@ def compare_methods(
             "seeds": config.seeds,
             "chosen": describe_lr_selection(config.seeds, config.tuning_seeds),
             "quality": f"final loss of the best fixed batch size plus {100 * config.tolerance:g}%",
-            "interval": INTERVAL_METHOD,
+            "confidence_interval": INTERVAL_METHOD,
         },
         tables={
             METHODS_TABLE: rows,
@@ -222,5 +222,5 @@ def describe_controller_findings(
                 f"{format_fixed(samples / baseline_samples)}x the samples of the best fixed batch "
                 "size"
             )
-        findings[row[METHOD_KEY]] = f"{cost}; final loss: {format_verdict(row['verdict'])}"
+        findings[row[METHOD_KEY]] = f"{cost}; final loss: {row['verdict']}"
     return {**findings, "workers": SINGLE_WORKER_CAVEAT}

@@ -42,7 +42,7 @@ class TaskMetrics:
         evaluations = [record for record in records if "test_loss" in record and "step" in record]
         if not evaluations:
             return {}
-        units = {"accuracy": "of the test's targets"} if self.has_accuracy else {}
+        units = {"accuracy": "fraction of test targets"} if self.has_accuracy else {}
         units |= {"test_loss": self.loss_unit, **dict.fromkeys(self.custom, "on the test set")}
         return {key: Metric(evaluations[-1].get(key), unit, 1) for key, unit in units.items()}
 

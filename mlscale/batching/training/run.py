@@ -104,7 +104,7 @@ def build_train_result(
         for name, value in task.derived(loss).items():
             metrics.setdefault(name, Metric(value, "on the test set", 1))
     if steps:
-        metrics["steps"] = Metric(steps, "of the optimizer", 1)
+        metrics["steps"] = Metric(steps, "optimizer steps", 1)
         metrics["mean_batch"] = Metric(trainer.batching.plan.samples / steps, "samples", steps)
         for workers, seconds in project_training_times(trainer).items():
             unit = f"seconds, projected for {workers} worker{'s' if workers > 1 else ''}"

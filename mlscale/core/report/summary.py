@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT, format_headline
-from mlscale.core.report.units import format_unit
 from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
@@ -144,5 +143,5 @@ def metrics_table(
         if show_intervals:
             cells.append(" to ".join(map(format_value, metric["ci95"] or ())))
         label = (labels or {}).get(key, key.replace("_", " "))
-        table.add_row(label, *map(to_plain_text, cells), format_unit(metric["unit"]))
+        table.add_row(label, *map(to_plain_text, cells), metric["unit"])
     return table

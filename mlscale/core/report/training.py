@@ -11,7 +11,6 @@ from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, choose_x_axis, extract_curves
 from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import format_metric_title
-from mlscale.core.report.units import format_unit
 from mlscale.core.system.shell import format_shell_command
 from mlscale.core.user_code.trust import format_resume_command
 
@@ -72,7 +71,7 @@ def write_training_report(
         MetricCard(
             name=format_metric_title(name),
             value=format_headline(metric.value),
-            unit=format_unit(metric.unit),
+            unit=metric.unit,
             lower_is_better=name in lower_is_better or metric.higher_is_better is False,
         )
         for name, metric in result.metrics.items()

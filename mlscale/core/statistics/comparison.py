@@ -30,12 +30,12 @@ INTERVAL_METHOD = "95% t-interval over seeds; differences are paired by seed"
 
 
 class Verdict(StrEnum):
-    """The outcome of a paired comparison. Values are stored in results and must not change."""
+    """The outcome of a paired comparison."""
 
     BETTER = "better"
     WORSE = "worse"
-    NOT_SIGNIFICANT = "not told apart"
-    TOO_FEW_SEEDS = "too few seeds to tell"
+    NOT_SIGNIFICANT = "not significant"
+    TOO_FEW_SEEDS = "too few seeds"
 
 
 VERDICT_BY_SIGN = {
@@ -45,15 +45,6 @@ VERDICT_BY_SIGN = {
     None: Verdict.TOO_FEW_SEEDS,
 }
 """The verdict for each value of `get_interval_sign`, for a metric where higher is better."""
-_VERDICT_LABELS: dict[str, str] = {
-    Verdict.NOT_SIGNIFICANT: "not significant",
-    Verdict.TOO_FEW_SEEDS: "too few seeds",
-}
-
-
-def format_verdict(verdict: str) -> str:
-    """Return the display label of a stored verdict; other strings are returned unchanged."""
-    return _VERDICT_LABELS.get(verdict, str(verdict))
 
 
 class SeedSummary(TypedDict):

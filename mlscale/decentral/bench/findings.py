@@ -17,7 +17,6 @@ from mlscale.core.report.numbers import (
 from mlscale.core.statistics.comparison import (
     VERDICT_BY_SIGN,
     MeanDifference,
-    format_verdict,
     get_interval_sign,
 )
 from mlscale.decentral.bench.config import ADA_GRAPH_NAME, BASELINE_ALGORITHM
@@ -231,7 +230,7 @@ def _describe_ada(
             parts.append(
                 f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
                 f"{nearest_ratio:.2f} times as much): "
-                f"{format_verdict(VERDICT_BY_SIGN[_get_improvement_sign(gap, quality)])}, "
+                f"{VERDICT_BY_SIGN[_get_improvement_sign(gap, quality)]}, "
                 f"{quality.format_difference(gap)}."
             )
     return " ".join(parts)

@@ -45,7 +45,7 @@ METRIC_DEFINITIONS = {
     ),
     "difference": "relative to all-reduce with the same seed, initial weights and batches",
     "correlation": "Spearman rank correlation across topologies per seed, averaged over seeds",
-    "interval": INTERVAL_METHOD,
+    "confidence_interval": INTERVAL_METHOD,
 }
 """Definitions of the reported metrics, for the result's protocol."""
 

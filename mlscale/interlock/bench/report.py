@@ -23,7 +23,6 @@ from mlscale.core.report.numbers import (
     format_significant,
 )
 from mlscale.core.report.tables import Field, build_table, make_interval_field
-from mlscale.core.statistics.comparison import format_verdict
 from mlscale.core.sweeps.report import plot_mean_curve
 
 if TYPE_CHECKING:
@@ -126,7 +125,7 @@ def build_strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
     fields += [
         (
             Column("vs. end-to-end", short="verdict"),
-            lambda row: row.get("noninferiority") or format_verdict(row.get("verdict", "")),
+            lambda row: row.get("noninferiority") or row.get("verdict", ""),
         ),
         (Column("speedup over 1F1B", "number", 2, short="speedup"), "speedup"),
     ]

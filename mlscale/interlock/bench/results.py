@@ -50,7 +50,7 @@ DEFAULT_TARGET_LOSS = (
     "each seed's final loss with local or end-to-end training, whichever is higher"
 )
 BASELINE_VERDICT = "reference"
-ACCURACY_UNIT = "of the test's targets"
+ACCURACY_UNIT = "fraction of test targets"
 
 
 class StrategyRow(LearningRateRow):
@@ -177,7 +177,7 @@ def compare_strategies_with_1f1b(
             "chosen": describe_lr_selection(config.seeds, config.tuning_seeds),
             "speed-up": f"predicted relative to 1F1B with {config.micro_batches} micro-batches and "
             f"one worker per stage; an auxiliary head costs {config.head:g} of a forward pass",
-            "interval": INTERVAL_METHOD,
+            "confidence_interval": INTERVAL_METHOD,
             "local_loss_weight": config.local_loss_weight,
             "target_loss": DEFAULT_TARGET_LOSS
             if config.target_loss is None

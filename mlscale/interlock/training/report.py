@@ -10,7 +10,6 @@ from mlscale.core.report.curves import build_curves_block, extract_curves
 from mlscale.core.report.figures import SERIES_COLORS, add_legend, render_figure
 from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import Panel
-from mlscale.core.report.units import format_unit
 from mlscale.interlock.training.traces import read_traces
 
 if TYPE_CHECKING:
@@ -79,7 +78,7 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
         MetricCard(
             name={"accuracy": "Accuracy", "test_loss": "Test loss"}.get(name, name),
             value=format_headline(metric.value),
-            unit=format_unit(metric.unit),
+            unit=metric.unit,
             lower_is_better=name == "test_loss" or run.higher_is_better.get(name) is False,
         )
         for name, metric in result.metrics.items()

@@ -106,7 +106,9 @@ def build_finetune_result(
         "tokenizer": trained.tokenizer.name,
         "parameters": sum(param.numel() for param in trained.model.parameters()),
         "number_format": config.number_format,
-        "interval": "95% t-interval over seeds, conditional on these evaluation examples",
+        "confidence_interval": (
+            "95% t-interval over seeds, conditional on these evaluation examples"
+        ),
         "differences": (
             "95% CI that combines the variance over seeds with a bootstrap over examples; "
             "p_texts is from a permutation test over examples"

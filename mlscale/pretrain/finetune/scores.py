@@ -38,17 +38,17 @@ METRICS_VERSION = 2
 METRICS_VERSION_KEY = "metrics_version"
 """Records without this key have a validation score that averages over the training classes."""
 METRIC_UNITS = {
-    "accuracy": "share of labels",
+    "accuracy": "fraction of labels",
     "macro_f1": "mean F1 of classes",
     "micro_f1": "F1 over all labels of all texts",
-    "exact_match": "share of texts with all labels right",
+    "exact_match": "fraction of texts with all labels correct",
     "f1": "F1 of the second class",
     "matthews": "Matthews correlation",
     "spearman": "rank correlation",
     "pearson": "correlation",
     "span_f1": "F1 of whole spans",
-    "span_precision": "share of spans predicted",
-    "span_recall": "share of spans there are",
+    "span_precision": "fraction of predicted spans",
+    "span_recall": "fraction of gold spans",
 }
 
 

@@ -69,9 +69,9 @@ def run(config: StudyConfig, run: Run) -> Result:
     return Result(
         study=run.study,
         metrics={
-            "chars": Metric(num_chars, "characters of text", 1),
-            "trainings": Metric(sum(row["trainings"] for row in rows), "cells times seeds", 1),
-            "hours": Metric(sum(row["hours"] for row in rows), "hours of one worker, about", 1),
+            "chars": Metric(num_chars, "characters", 1),
+            "trainings": Metric(sum(row["trainings"] for row in rows), "training runs", 1),
+            "hours": Metric(sum(row["hours"] for row in rows), "estimated hours on one worker", 1),
         },
         protocol={
             "hours": (

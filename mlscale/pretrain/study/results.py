@@ -67,7 +67,7 @@ PROTOCOL_DEFINITIONS = {
         "nats per character of masked whole words in held-out text; comparable between "
         "tokenizers, but not between word-boundary methods, whose prediction tasks differ"
     ),
-    "interval": (
+    "confidence_interval": (
         "95% CIs, not corrected for multiple comparisons: one in twenty is expected to exclude "
         "zero by chance"
     ),
@@ -271,9 +271,7 @@ def _collect_metrics(
     rows: list[GridCellScoresRow], pretrained: list[PretrainingRow]
 ) -> dict[str, Metric]:
     metrics = {
-        f"{format_cell_name(row)}/{VALIDATION_NLL_KEY}": make_metric(
-            nll, "nats a character of whole masked words"
-        )
+        f"{format_cell_name(row)}/{VALIDATION_NLL_KEY}": make_metric(nll, "nats per character")
         for row in pretrained
         if (nll := row[VALIDATION_NLL_KEY])
     }

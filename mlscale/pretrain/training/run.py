@@ -81,16 +81,16 @@ if TYPE_CHECKING:
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 MAX_UNREPORTED_UNKNOWN_FRACTION = 0.05
 REPORTED_METRIC_UNITS = {
-    "validation_loss": "nats a masked token",
+    "validation_loss": "nats per masked token",
     "validation_perplexity": "per masked token",
-    "validation_nll_per_char": "nats a character of whole masked words",
-    "validation_words_right": "share of whole masked words",
-    "loss": "nats a masked token",
-    "accuracy": "share of masked tokens",
-    "tokens": "tokens of text",
-    "chars": "characters of text",
-    "tokens_per_s": "tokens of text a second",
-    "flops_utilisation": "share of what plain matrix products reach here",
+    "validation_nll_per_char": "nats per character",
+    "validation_words_right": "fraction of masked words",
+    "loss": "nats per masked token",
+    "accuracy": "fraction of masked tokens",
+    "tokens": "tokens",
+    "chars": "characters",
+    "tokens_per_s": "tokens per second",
+    "flops_utilisation": "fraction of measured peak FLOP/s",
 }
 
 

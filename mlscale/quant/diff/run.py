@@ -100,7 +100,9 @@ def _diff_checkpoints(config: DiffConfig, run: Run) -> Result:
     return Result(
         study=run.study,
         metrics={
-            "relative_change": Metric(total_change, "of the norm of the first", len(rows)),
+            "relative_change": Metric(
+                total_change, "fraction of the first checkpoint's norm", len(rows)
+            ),
             **{
                 name: Metric(counts[name], "tensors", len(rows))
                 for name in ("same", "changed", "added", "removed", "reshaped")

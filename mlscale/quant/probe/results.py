@@ -245,7 +245,7 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
     if inexact:
         metrics["mean_sqnr"] = Metric(sum(inexact) / len(inexact), "dB", len(inexact))
         metrics["worst_sqnr"] = Metric(min(inexact), "dB", len(ratios))
-    metrics["coverage"] = Metric(tables["coverage"]["share"], "share of matrix weights", 1)
+    metrics["coverage"] = Metric(tables["coverage"]["share"], "fraction of matmul weights", 1)
     if experts := tables["coverage"].get("experts"):
         metrics["unreached_experts"] = Metric(
             len(experts["unreached"]), "experts", experts["num_experts"]
@@ -256,9 +256,9 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
 def _build_output_metrics(row: Mapping[str, Any], num_sequences: int) -> dict[str, Metric]:
     metrics = {}
     if row["kl"] is not None:
-        metrics["kl"] = Metric(row["kl"], "nats a position", num_sequences, row["kl_ci95"])
+        metrics["kl"] = Metric(row["kl"], "nats per position", num_sequences, row["kl_ci95"])
     if row["top1"] is not None:
-        metrics["top1"] = Metric(row["top1"], "share of positions", num_sequences)
+        metrics["top1"] = Metric(row["top1"], "fraction of positions", num_sequences)
     if row["perplexity_change"] is not None:
         change = row["perplexity_change"]
         metrics["perplexity_change"] = Metric(

@@ -33,11 +33,11 @@ EVAL_BATCH_TOKENS = 2048
 """Number of tokens per forward pass during task evaluation."""
 NUM_BOOTSTRAP_SAMPLES = 1000
 ERROR_METRIC_UNITS = {
-    "kl": "nats a position",
-    "top1": "share of positions",
+    "kl": "nats per position",
+    "top1": "fraction of positions",
     "hidden_sqnr_db": "dB",
     "score_error": "root mean square, in units of the score",
-    "box_error": "of an image's sides",
+    "box_error": "fraction of the image size",
     "variation_error": "fraction of the standard deviation between examples",
 }
 
@@ -165,7 +165,7 @@ def build_task_metrics(row: TaskMetricRow) -> dict[str, Metric]:
     """Convert a task evaluation row to result metrics."""
     name = row["measured"]
     num_examples = row["texts"]
-    unit = {"perplexity": "relative", "accuracy": "share of labels"}.get(name, "")
+    unit = {"perplexity": "relative", "accuracy": "fraction of labels"}.get(name, "")
     errors = build_error_metrics(row["output_error"], num_examples)
     return {f"task_{key}": metric for key, metric in errors.items()} | {
         f"task_{name}": Metric(row["after"], "" if name == "perplexity" else unit, num_examples),

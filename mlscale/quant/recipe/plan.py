@@ -30,20 +30,18 @@ def run(config: RecipeConfig, run: Run) -> Result:
     return Result(
         study=run.study,
         metrics={
-            "parameters": Metric(count_parameters(config), "of a model", 1),
-            "tokens": Metric(config.tokens, "seen by a training run", 1),
+            "parameters": Metric(count_parameters(config), "parameters", 1),
+            "tokens": Metric(config.tokens, "tokens per training run", 1),
             "tokens_per_parameter": Metric(config.tokens / count_parameters(config), "ratio", 1),
-            "trainings": Metric(num_runs, "conditions times seeds", 1),
-            "flops_per_training": Metric(estimate_training_flops(config), "operations", 1),
-            "flops": Metric(total, "operations of all training runs", 1),
+            "trainings": Metric(num_runs, "training runs", 1),
+            "flops_per_training": Metric(estimate_training_flops(config), "FLOPs", 1),
+            "flops": Metric(total, "FLOPs of all training runs", 1),
             "device_days": Metric(total / ASSUMED_FLOPS_PER_S / SECONDS_PER_DAY, "days", 1),
             **{
-                f"memory_{name}": Metric(estimate_memory_bytes(config, name), "bytes, about", 1)
+                f"memory_{name}": Metric(estimate_memory_bytes(config, name), "estimated bytes", 1)
                 for name in config.formats
             },
-            "sum_of_learning_rates": Metric(
-                sum_learning_rates(config), "times a weight decay: how far weights shrink", 1
-            ),
+            "sum_of_learning_rates": Metric(sum_learning_rates(config), "sum over steps", 1),
         },
         protocol={
             "flops": "forward and backward matmuls, counting a multiply-add as two FLOPs; "

@@ -28,7 +28,7 @@ class MetricSpec(NamedTuple):
 
 
 LOSS_METRICS = {
-    "loss": MetricSpec("validation loss", 4, "nats a token, validation, float32"),
+    "loss": MetricSpec("validation loss", 4, "nats per token, validation, float32"),
     "loss_format": MetricSpec("loss in training dtype", 4, "nats per token, in the training dtype"),
     "loss_w8a8": MetricSpec("W8A8 loss", 4, "nats per token"),
     "loss_w4": MetricSpec("W4 loss", 4, "nats per token"),
@@ -37,12 +37,12 @@ QUANTIZATION_ERROR_METRICS = {
     "w8a8_change": MetricSpec(
         "W8A8 loss change, %", 3, "relative change of the validation loss", 100.0
     ),
-    "w8a8_kl": MetricSpec("W8A8 KL, 1e-3 nats", 3, "nats a token", 1e3),
+    "w8a8_kl": MetricSpec("W8A8 KL, 1e-3 nats", 3, "nats per token", 1e3),
     "w8a8_top1": MetricSpec("W8A8 top-1 agreement, %", 2, "fraction of tokens", 100.0),
     "w4_change": MetricSpec(
         "W4 loss change, %", 2, "relative change of the validation loss", 100.0
     ),
-    "w4_kl": MetricSpec("W4 KL, 1e-3 nats", 2, "nats a token", 1e3),
+    "w4_kl": MetricSpec("W4 KL, 1e-3 nats", 2, "nats per token", 1e3),
     "w4_top1": MetricSpec("W4 top-1 agreement, %", 2, "fraction of tokens", 100.0),
     "format_change": MetricSpec(
         "loss change in training dtype, %", 4, "relative change of the validation loss", 100.0

@@ -67,7 +67,7 @@ METRIC_DEFINITIONS = {
     "effects": "mean over all pairs of recipes that differ in only one factor, then over seeds",
     "ratio": "geometric mean of the paired ratios, with a t-interval of their logarithms",
     "correlation": "Spearman correlation across recipes for each seed, then the mean over seeds",
-    "interval": f"{INTERVAL_METHOD}; not corrected for multiple comparisons",
+    "confidence_interval": f"{INTERVAL_METHOD}; not corrected for multiple comparisons",
 }
 """Definitions of the metrics and factors, stored in the result's protocol."""
 

@@ -39,7 +39,7 @@ METRIC_DEFINITIONS = {
     "max_activation": "largest magnitude in the input of any linear layer",
     "kl": "KL divergence of the W8A8 model from the unquantized model",
     "correlation": "Spearman rank correlation with the number of parameters, including embeddings",
-    "interval": (
+    "confidence_interval": (
         "95% CI from the Fisher transformation, which treats the models as independent although "
         "models of one family share their training recipe"
     ),

@@ -141,7 +141,7 @@ def _build_result(config: EvalConfig, run: Run, agent: StoredAgent, cap: int | N
         **agent.describe(run),
         "epsilon": config.epsilon,
         **({"max_episode_steps": cap} if cap else {}),
-        "interval": "95% t-interval over the evaluation episodes of one training run",
+        "confidence_interval": "95% t-interval over the evaluation episodes of one training run",
     }
     return Result(study=run.study, metrics=metrics, protocol=protocol)
 

@@ -101,7 +101,7 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     yield f"{protocol['env']}, {protocol['steps']:,} steps; success: {protocol['success']}"
     if is_success_known(tables["agents"]):
         yield "a seed that never succeeds counts as the full step budget"
-    yield f"intervals: {protocol['interval']}"
+    yield f"intervals: {protocol['confidence_interval']}"
 
 
 def _format_per_seed(values: list[float | None], missing: str) -> str:

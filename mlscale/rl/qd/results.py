@@ -42,7 +42,7 @@ def build_search_result(state: SearchState, study: str, status: RunStatus = "com
         status=status,
         metrics={
             "qd_score": Metric(metrics["qd_score"], f"fitness above {problem.offset:g}", 1),
-            "coverage": Metric(metrics["coverage"], "share of cells", 1),
+            "coverage": Metric(metrics["coverage"], "fraction of cells", 1),
             "max_fitness": Metric(metrics["max_fitness"], problem.fitness, 1),
         },
         protocol=protocol,

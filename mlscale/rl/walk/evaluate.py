@@ -78,8 +78,8 @@ def run(config: EvalConfig, run: Run) -> Result:
     stats = evaluate_tracking(robots, trained.policy, command)
     metrics = {
         "speed": Metric(finite_mean(stats.speed_N), "m/s", config.robots),
-        "tracking": Metric(float(stats.tracking_N.mean()), "of 1", config.robots),
-        "fell": Metric(float(stats.fell_N.mean()), "share of robots", config.robots),
+        "tracking": Metric(float(stats.tracking_N.mean()), "reward (max 1)", config.robots),
+        "fell": Metric(float(stats.fell_N.mean()), "fraction of robots", config.robots),
         **build_gait_metrics(stats.gait, int((~stats.fell_N).sum())),
     }
     clearances = stats.gait.foot_clearance_4 if stats.gait else [None] * len(trained.robot.feet)

@@ -10,7 +10,6 @@ from mlscale.core.report.blocks import CodeSnippet, KeyValueList, MetricCard, Se
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
 from mlscale.core.report.panels import Panel
-from mlscale.core.report.units import format_unit
 from mlscale.core.system.shell import format_shell_command
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.rl.robots.motion import build_motion_widget
@@ -79,7 +78,7 @@ def write_report(
         MetricCard(
             name=METRIC_TITLES[name],
             value=format_metric(metric.value),
-            unit=format_unit(metric.unit),
+            unit=metric.unit,
             lower_is_better=name == "fell",
         )
         for name, metric in result.metrics.items()

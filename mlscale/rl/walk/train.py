@@ -243,7 +243,11 @@ def build_train_result(
     """Build the run's result from its last log records and the final evaluation metrics."""
     last = run.records[-NUM_AVERAGED_UPDATES:]
     averages = {}
-    units = {"tracking": "of 1, exploring", "slope_level": "of 10", "terrain_level": "of 10"}
+    units = {
+        "tracking": "reward (max 1), with exploration noise",
+        "slope_level": "level (max 10)",
+        "terrain_level": "level (max 10)",
+    }
     for name, unit in units.items():
         values = [record[name] for record in last if record.get(name) is not None]
         if values:

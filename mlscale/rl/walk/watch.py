@@ -61,7 +61,7 @@ def run(config: WatchConfig, run: Run) -> Result:
         protocol |= {"terrain": ground.terrain, "step_height_m": ground.step_height}
     return Result(
         study=run.study,
-        metrics={"fell": Metric(float(demo.fall_time_s is not None), "of 1", 1)},
+        metrics={"fell": Metric(float(demo.fall_time_s is not None), "fraction of robots", 1)},
         protocol=protocol,
         tables={"film": video.to_result_dict(DEMO_FPS)},
     )

@@ -118,7 +118,7 @@ def _build_headline_metrics(changes: Sequence[MarkerChangeRow]) -> dict[str, Met
     return {
         f"{change['model']}.{change['size']}.{gold}.f1_change": Metric(
             rates["f1"]["value"],
-            "F1 without markers less F1 with them",
+            "F1 without markers minus F1 with them",
             rates["f1"]["n"],
             rates["f1"]["ci95"],
         )

@@ -193,5 +193,5 @@ def _build_headline_metrics(rows: Sequence[TokenizerRow]) -> dict[str, Metric]:
             metrics[f"{row['name']}.{gold}.f1"] = Metric(f1["value"], "F1", f1["n"], f1["ci95"])
         for stream, values in row["streams"].items():
             name = f"{row['name']}.{stream}.fertility"
-            metrics[name] = Metric(values["fertility"], "tokens a word", 1)
+            metrics[name] = Metric(values["fertility"], "tokens per word", 1)
     return metrics

@@ -77,7 +77,7 @@ def run(config: ExportConfig, run: Run) -> Result:
     )
     return Result(
         study=run.study,
-        metrics={"pieces": Metric(len(vocabulary.pieces), "pieces", 1)},
+        metrics={"pieces": Metric(len(vocabulary.pieces), "tokens", 1)},
         protocol={"file": config.file.as_posix(), "vocabulary_sha256": vocabulary.sha256()},
     )
 

@@ -110,9 +110,9 @@ def test_compare_strategies_recommends_only_noninferior_ones(
 
 def test_accuracy_margin_affects_noninferiority_but_not_significance() -> None:
     row, _ = compute_tables({"local": NOISY})["strategies"]
-    assert (row["verdict"], row["noninferiority"]) == ("not told apart", "inconclusive")
+    assert (row["verdict"], row["noninferiority"]) == ("not significant", "inconclusive")
     row, _ = compute_tables({"local": NOISY}, margin=0.3)["strategies"]
-    assert (row["verdict"], row["noninferiority"]) == ("not told apart", "non-inferior")
+    assert (row["verdict"], row["noninferiority"]) == ("not significant", "non-inferior")
 
 
 def test_summarize_bench_separates_tables_with_blank_lines() -> None:

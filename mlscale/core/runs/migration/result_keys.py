@@ -12,15 +12,30 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.migration.tables import StudyTable, select_entries
+from mlscale.core.runs.migration.units import RENAMED_UNITS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-RENAMED_RESULT_KEYS: StudyTable[str] = {}
+_VERDICTS = {"not told apart": "not significant", "too few seeds to tell": "too few seeds"}
+
+RENAMED_RESULT_KEYS: StudyTable[str] = {
+    ("*",): {"protocol.interval": "confidence_interval"},
+}
 """Today's name of the last key of each path in `result.json`."""
 
-RENAMED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {}
-"""Today's spelling of the strings at each path in `result.json`, e.g. at "metrics.*.unit"."""
+RENAMED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
+    ("atari.study",): {"tables.differences.found": _VERDICTS},
+    ("batch.study",): {
+        "tables.contenders.verdict": _VERDICTS,
+        "tables.contenders.nearest_fixed.verdict": _VERDICTS,
+    },
+    ("interlock.bench",): {"tables.strategies.verdict": _VERDICTS},
+    ("qd.run",): {"metrics.coverage.unit": {"share of cells": "fraction of cells"}},
+    ("walk.study",): {"tables.splits.verdict": _VERDICTS},
+    ("walk.watch",): {"metrics.fell.unit": {"of 1": "fraction of robots"}},
+}
+"""Today's spelling of the strings at each path in `result.json`."""
 
 RENAMED_RECORD_KEYS: StudyTable[str] = {}
 """Today's name of the last key of each path in a record of `metrics.jsonl`."""
@@ -31,7 +46,9 @@ RENAMED_RECORD_VALUES: StudyTable[Mapping[str, str]] = {}
 
 def rename_result(study: str, document: Mapping[str, Any]) -> dict[str, Any]:
     """Return a result with today's keys, values and units. `config_keys` renames its config."""
-    return _rename(study, document, RENAMED_RESULT_KEYS, RENAMED_RESULT_VALUES)
+    renamed = _rename(study, document, RENAMED_RESULT_KEYS, RENAMED_RESULT_VALUES)
+    units = select_entries(RENAMED_UNITS, study)
+    return dict(_rename_values(renamed, ["metrics", "*", "unit"], units))
 
 
 def rename_record(study: str, record: Mapping[str, Any]) -> dict[str, Any]:

@@ -59,12 +59,12 @@ LEARNING_EFFICIENCY_AGGREGATES = (
     "saber_mean",
 )
 METRIC_UNITS = {
-    "hns": "human-normalised",
-    "chns": "human-normalised, clipped to 0..1",
-    "hwrns": "record-normalised",
-    "saber": "record-normalised, clipped at 2",
+    "hns": "human-normalized",
+    "chns": "human-normalized, clipped to 0..1",
+    "hwrns": "record-normalized",
+    "saber": "record-normalized, clipped at 2",
     "records": "games",
-    "atari57": "human-normalised",
+    "atari57": "human-normalized",
 }
 HUMAN_NORMALIZED_PREFIXES = ("hns", "chns", "atari57")
 PROFILE_THRESHOLDS = {

@@ -45,10 +45,10 @@ if TYPE_CHECKING:
 
 StudyMetricName = Literal["first_success_step", "successes", "auc", "final_return"]
 METRIC_UNITS: dict[StudyMetricName, str] = {
-    "first_success_step": "environment steps; the whole budget where none came",
+    "first_success_step": "environment steps, or the full budget",
     "successes": "episodes",
     "auc": "return, mean over training steps",
-    "final_return": "return, last 100 episodes at most",
+    "final_return": "mean return of up to 100 final episodes",
 }
 
 
@@ -120,7 +120,7 @@ def compare_agents(
             "seeds": config.seeds,
             "success": success.describe(is_known=is_known),
             "returns": "training episodes, including exploratory actions",
-            "interval": INTERVAL_METHOD,
+            "confidence_interval": INTERVAL_METHOD,
             **describe_densities(finished),
         },
         tables={

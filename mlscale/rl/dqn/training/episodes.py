@@ -23,7 +23,7 @@ EPISODE_METRIC_UNITS = {
     "successes": "episodes",
     "first_success_step": "environment steps",
     "mean_return": "return",
-    "final_return": "return, last 100 episodes at most",
+    "final_return": "mean return of up to 100 final episodes",
     "best_return": "return",
 }
 CURVE_WINDOW_EPISODES = 20

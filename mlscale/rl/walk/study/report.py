@@ -15,7 +15,6 @@ from mlscale.core.report.blocks import (
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import format_fixed, format_summary_interval
-from mlscale.core.statistics.comparison import format_verdict
 from mlscale.core.sweeps.report import (
     make_estimate_cells,
     make_estimate_columns,
@@ -113,7 +112,7 @@ def build_env_counts_table(rows: Sequence[EnvCountRow]) -> SortableTable:
                 row["steps"],
                 len(row["seeds"]),
                 *make_estimate_cells(row["exploring"]["mean"], row["exploring"]["ci95"]),
-                format_verdict(row["verdict"]),
+                row["verdict"],
                 row["final_tracking"]["mean"],
                 row["fell"]["mean"],
                 row["cpu_s"]["mean"],

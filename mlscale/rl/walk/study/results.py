@@ -79,7 +79,9 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
     return Result(
         study=run.study,
         metrics={
-            f"{row['robots']}x{row['steps']}/tracking": make_metric(row["exploring"], "of 1")
+            f"{row['robots']}x{row['steps']}/tracking": make_metric(
+                row["exploring"], "reward (max 1)"
+            )
             for row in rows
         },
         protocol={
@@ -89,7 +91,7 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
             "tracking": f"with exploration noise, mean of the last {NUM_FINAL_UPDATES} updates",
             "without_noise": "tracking of a 0.5 m/s command; a robot that falls scores 0, which is "
             "common after such short training",
-            "interval": INTERVAL_METHOD,
+            "confidence_interval": INTERVAL_METHOD,
         },
         tables={"splits": rows},
         status=status,

@@ -33,8 +33,8 @@ def test_result_document_matches_schema_and_preserves_values() -> None:
     result = Result(
         study="atari.eval",
         metrics={
-            "iqm": Metric(np.float64(0.41), "record-normalised", 5, (0.33, 0.5)),
-            "median": Metric(None, "record-normalised", 0),
+            "iqm": Metric(np.float64(0.41), "record-normalized", 5, (0.33, 0.5)),
+            "median": Metric(None, "record-normalized", 0),
         },
         protocol={"frame_skip": 4},
         tables={"games": [{"game": "pong", "scores": np.array([1.0, np.nan])}]},
@@ -43,8 +43,8 @@ def test_result_document_matches_schema_and_preserves_values() -> None:
     doc = make_document(result, steps=3)
     jsonschema.validate(json.loads(to_json(doc)), SCHEMA)
     assert doc["metrics"] == {
-        "iqm": {"value": 0.41, "ci95": [0.33, 0.5], "n": 5, "unit": "record-normalised"},
-        "median": {"value": None, "ci95": None, "n": 0, "unit": "record-normalised"},
+        "iqm": {"value": 0.41, "ci95": [0.33, 0.5], "n": 5, "unit": "record-normalized"},
+        "median": {"value": None, "ci95": None, "n": 0, "unit": "record-normalized"},
     }
     assert doc["tables"] == {"games": [{"game": "pong", "scores": [1.0, None]}]}
     assert (doc["status"], doc["elapsed_s"], doc["config"]) == ("complete", 1.235, {"steps": 3})

@@ -9,7 +9,6 @@ from mlscale.core.statistics.comparison import (
     assess_noninferiority,
     compute_combined_interval,
     compute_paired_difference,
-    format_verdict,
     get_interval_sign,
     index_by_seed,
     spearman_correlation,
@@ -177,7 +176,5 @@ def test_spearman_is_none_with_nan() -> None:
     assert spearman_correlation([1, 2, 3], [1, float("nan"), 2]) is None
 
 
-def test_verdict_keeps_stored_values_and_has_separate_labels() -> None:
-    assert list(Verdict) == ["better", "worse", "not told apart", "too few seeds to tell"]
-    assert format_verdict("not told apart") == "not significant"
-    assert format_verdict("best fixed") == "best fixed"
+def test_verdict_values_are_the_displayed_words() -> None:
+    assert list(Verdict) == ["better", "worse", "not significant", "too few seeds"]

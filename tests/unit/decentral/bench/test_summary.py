@@ -255,10 +255,9 @@ def test_ada_is_compared_with_topology_of_closest_traffic() -> None:
     )
 
 
-def test_ada_finding_shows_display_label_for_insignificant_difference() -> None:
+def test_ada_finding_states_insignificant_difference() -> None:
     sentences = get_findings(ACCURACIES_BY_GRAPH | {"ada": (0.81, 0.82, 0.83)})
     assert "not significant" in sentences["ada"]
-    assert "not told apart" not in sentences["ada"]
 
 
 def render_summary(training_runs: list[TrainingRun]) -> list[str]:

@@ -8,7 +8,6 @@ from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Sectio
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.numbers import format_json_value
-from mlscale.core.statistics.comparison import format_verdict
 from mlscale.core.sweeps.report import (
     CI_BAND_CAPTION,
     make_estimate_cells,
@@ -180,7 +179,7 @@ def build_differences_table(rows: Sequence[AgentDifferenceRow]) -> SortableTable
                 row["second"],
                 len(row["seeds"]),
                 *make_estimate_cells(row["mean"], row["ci95"]),
-                format_verdict(row["found"]),
+                row["found"],
             )
             for row in rows
         ),

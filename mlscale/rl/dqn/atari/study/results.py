@@ -130,7 +130,7 @@ def compare_agents(
             "seeds": config.seeds,
             "conditions": config.protocol,
             "returns": "game score of training episodes, including exploratory actions",
-            "interval": INTERVAL_METHOD,
+            "confidence_interval": INTERVAL_METHOD,
         },
         tables={
             "games": rows,

@@ -111,7 +111,7 @@ def test_atari5_prediction_appears_in_metrics_notes_and_report() -> None:
     tables = score_agents([agent], config, reference)
     metric = collect_aggregate_metrics(tables)["atari57_median_predicted"]
     assert metric.value == pytest.approx(18.178, rel=3e-3)
-    assert (metric.unit, metric.n) == ("human-normalised", 5)
+    assert (metric.unit, metric.n) == ("human-normalized", 5)
     assert ATARI5_PREDICTION_NOTE in build_score_notes(tables, reference)
     rows = build_aggregates_table(tables["agents"]).rows
     assert rows[-1][0] == "predicted Atari-57 median HNS"

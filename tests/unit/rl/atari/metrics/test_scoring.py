@@ -253,15 +253,15 @@ def test_bootstrap_seed_changes_only_intervals() -> None:
 
 def test_aggregate_metrics_are_prefixed_only_for_several_agents() -> None:
     one = collect_aggregate_metrics(compute_tables(make_runs(alien=[20, 20, 20], pong=[5, 5, 5])))
-    assert one["hwrns_mean"] == Metric(0.2, "record-normalised", 1, (0.2, 0.2))
-    assert one["hns_mean"] == Metric(1.25, "human-normalised", 2, (1.25, 1.25))
-    assert one["chns_mean"] == Metric(0.75, "human-normalised, clipped to 0..1", 2, (0.75, 0.75))
-    assert one["saber_mean"].unit == "record-normalised, clipped at 2"
+    assert one["hwrns_mean"] == Metric(0.2, "record-normalized", 1, (0.2, 0.2))
+    assert one["hns_mean"] == Metric(1.25, "human-normalized", 2, (1.25, 1.25))
+    assert one["chns_mean"] == Metric(0.75, "human-normalized, clipped to 0..1", 2, (0.75, 0.75))
+    assert one["saber_mean"].unit == "record-normalized, clipped at 2"
     assert one["records_broken"] == Metric(0.0, "games", 1, (0.0, 0.0))
     two = collect_aggregate_metrics(
         compute_tables(make_runs("x", alien=[20]), make_runs("y", alien=[40]))
     )
-    assert two["x/hwrns_mean"] == Metric(0.2, "record-normalised", 1, None)
+    assert two["x/hwrns_mean"] == Metric(0.2, "record-normalized", 1, None)
     assert two["y/hwrns_mean"].value == 0.4
     assert len(two) == 2 * len(one)
 
