@@ -34,6 +34,7 @@ from mlscale.core.runs.reporter import use_reporter
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import read_run
+from mlscale.core.system.encodings import use_encoding
 from mlscale.core.system.interrupts import defer_interrupts, exit_on_interrupt, raise_on_interrupt
 from mlscale.core.system.torchrun import (
     AlreadyReportedError,
@@ -198,6 +199,7 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
     try:
         with (
             input_recording,
+            use_encoding(getattr(run.config, "encoding", None)),
             use_reporter(loader_reporter),
             report_unsupported_gpus(loader_reporter.note),
             _explain_out_of_memory(command, run.config),
@@ -263,6 +265,7 @@ def _run_worker_rank(invocation: Invocation[Any]) -> FinishedRun:
     run = Run(command.name, config)
     with (
         exit_on_interrupt(),
+        use_encoding(getattr(config, "encoding", None)),
         record_inputs(),  # The input fingerprints are compared with those of rank 0.
         _explain_out_of_memory(command, config),
         protect_user_files(ProtectionScope.from_config(config)),

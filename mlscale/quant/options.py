@@ -12,6 +12,7 @@ from mlscale.core.config import SeededConfig, get_display_name, opt
 from mlscale.core.config.options import (
     columns_version_option,
     device_option,
+    encoding_option,
     label_column_option,
     text_column_option,
 )
@@ -141,6 +142,7 @@ class TextCalibrationOptions:
         metavar="TEXT",
         section=DATA_HELP_SECTION,
     )
+    encoding: str | None = encoding_option(section=DATA_HELP_SECTION)
     sampling: Sampling = opt(
         "auto",
         help=(

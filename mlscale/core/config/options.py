@@ -19,6 +19,15 @@ report_option = partial(opt, default=True, help="Write report.html and its figur
 resamples_option = partial(
     opt, default=10_000, help="Number of bootstrap resamples for 95% confidence intervals.", ge=100
 )
+encoding_option = partial(
+    opt,
+    default=None,
+    help=(
+        "Encoding of the text files that are not UTF-8 and have no byte order mark, e.g. cp1252. "
+        "Default: such a file is an error."
+    ),
+    metavar="NAME",
+)
 text_column_option = partial(
     opt,
     default=None,

@@ -132,7 +132,7 @@ def _has_image_classes(path: Path) -> bool:
 
 def _read_first_lines(file: Path) -> list[str]:
     if file.is_file():  # a pipe can be read only once
-        with contextlib.suppress(UserError, UnicodeDecodeError):  # the reader reports these
+        with contextlib.suppress(UserError):  # the reader reports it
             return read_text_file(file, NUM_SAMPLED_CHARS)[0].split("\n")[:-1]
     return []
 

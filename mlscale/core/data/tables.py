@@ -1,6 +1,6 @@
 """A single reader for user-supplied tables: CSV, TSV, JSON, JSON Lines, Parquet, Arrow and Excel.
 
-The reader tolerates what editors and spreadsheets produce: any detectable encoding; comma,
+The reader tolerates what editors and spreadsheets produce: a byte order mark; comma,
 semicolon, tab or pipe delimiters; quoting; titles above the header; and trailing empty rows and
 columns. It either returns the rows that a clean file would give, or raises an error with the line
 number and the cause. Rows are streamed.
@@ -203,9 +203,9 @@ def open_table(
         names: Column names for a file that has no header.
         quotes: Pass False if quotes are literal text, as in GLUE's files.
         flatten: Converter from a non-tabular JSON object to records.
-        errors: Pass "replace" to decode invalid UTF-8 bytes as U+FFFD.
-        max_scanned_bytes: Detect the encoding and the keys of JSON records from this many leading
-            bytes, for callers that read only the first rows. Default: from the whole file.
+        errors: Pass "replace" to decode invalid bytes as U+FFFD.
+        max_scanned_bytes: Check the encoding and detect the keys of JSON records in this many
+            leading bytes, for callers that read only the first rows. Default: the whole file.
 
     Raises:
         UserError: The file cannot be read or is not a table.

@@ -1,8 +1,8 @@
-"""Reading of text files with automatic decompression and encoding detection.
+"""Reading of text files, with automatic decompression.
 
-The encoding comes from the byte order mark (BOM) if there is one. Otherwise it is UTF-8 if the
-whole file is valid UTF-8, and Windows-1252 (with a note) if not. If neither fits, the error names
-the first offending line.
+A file is in the encoding that its byte order mark (BOM) names, or else UTF-8. Only a file that is
+neither is read with `--encoding`, so that a directory may mix both. The encoding is never guessed:
+Windows-1250, 1251 and 1252 accept the same bytes, and a wrong guess silently garbles the text.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TextIO, cast
 from mlscale.core.data.compression import COMPRESSED_SUFFIXES as COMPRESSED_SUFFIXES
 from mlscale.core.data.compression import check_not_binary, open_decompressed
 from mlscale.core.errors import UserError, find_closest_match, summarize_error
+from mlscale.core.system.encodings import get_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -34,7 +35,7 @@ DECODE_CHUNK_BYTES = 1 << 20
 READ_BUFFER_BYTES = 1 << 17
 MAX_CHAR_BYTES = 4
 HEAD_BYTES = 4096
-"""Length of the beginning of a file from which binary content and UTF-16 are detected."""
+"""Length of the beginning of a file from which binary content is detected."""
 BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # Before UTF-16, whose BOM is a prefix of this one.
@@ -43,10 +44,22 @@ BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 DECOMPRESSION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile)
-CP1252_UNDEFINED_BYTES = b"\x81\x8d\x8f\x90\x9d"
-"""Bytes that are undefined in Windows-1252."""
 DecodeErrorMode = Literal["strict", "replace"]
-_ENCODING_HINT = "save the file as UTF-8 (in a spreadsheet, choose CSV UTF-8)"
+ENCODING_HINT = (
+    "pass the file's encoding with --encoding, e.g. cp1252 (Western European), cp1250 (Central "
+    "European) or cp1251 (Cyrillic), or save it as UTF-8"
+)
+NUL_HINT = (
+    "expected a text file; for UTF-16 without a byte order mark, pass --encoding utf-16-le or "
+    "utf-16-be"
+)
+NUL_ERROR_HANDLER = "mlscale.nul"
+"""Marks invalid bytes with NUL, because valid text can contain the U+FFFD of "replace"."""
+codecs.register_error(NUL_ERROR_HANDLER, lambda error: ("\0", cast("Any", error).end))
+
+
+class DecodeError(UserError):
+    """A text file is not valid in its encoding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +70,7 @@ class TextFile:
         path: Path to the file.
         name: File name to use in error messages.
         encoding: Python codec name.
-        notes: Assumptions made during detection, to be shown to the user.
+        notes: The use of `--encoding`, to be shown to the user.
         errors: "replace" to decode invalid bytes as U+FFFD.
         begin: Byte offset at which the range starts.
         end: Byte offset at which the range ends (exclusive), or None for the end of the file.
@@ -86,12 +99,38 @@ class TextFile:
             )
             try:
                 yield text
-            except UnicodeDecodeError as error:  # The BOM is wrong or the file is truncated.
-                raise UserError(
-                    f"{self.name} is not valid {self.encoding.removesuffix('-sig').upper()}: "
-                    f"{error.reason}",
-                    _ENCODING_HINT,
-                ) from None
+            except UnicodeError:
+                raise self.make_decode_error() from None
+
+    def read(self, max_chars: int | None = None) -> str:
+        """Return the text, or its beginning, with normalized newlines. See `open` for errors."""
+        with self.open() as stream:
+            cast("io.TextIOWrapper", stream).reconfigure(newline=None)
+            return stream.read(max_chars or -1)
+
+    def make_decode_error(self) -> UserError:
+        """Read the file again, and return an error that gives its first invalid line."""
+        with open_bytes(self.path, self.name) as stream:
+            head = stream.read(HEAD_BYTES)
+        has_bom = any(head.startswith(bom) for bom, _ in BYTE_ORDER_MARKS)
+        is_utf16_or_32 = self.encoding.startswith(("utf-16", "utf-32"))
+        if b"\0" in head and not is_utf16_or_32:
+            return UserError(
+                f"{self.name} is a binary file: byte {head.index(0):,} is NUL", NUL_HINT
+            )
+        location = f"{self.name}, line {_find_invalid_line(self):,}"
+        if has_bom:
+            return DecodeError(
+                f"{location}: invalid {self.encoding.removesuffix('-sig').upper()}, which is the "
+                "encoding that the file's byte order mark names",
+                "correct that line, or check that the file is complete",
+            )
+        if self.encoding == "utf-8":
+            return DecodeError(f"{location}: invalid UTF-8", ENCODING_HINT)
+        return DecodeError(
+            f"{location}: invalid in --encoding {self.encoding}, and the file is not UTF-8",
+            NUL_HINT if is_utf16_or_32 else ENCODING_HINT,
+        )
 
     def open_bytes(
         self, on_progress: Callable[[int], None] | None = None
@@ -226,86 +265,68 @@ def suggest_file_name(path: Path) -> str | None:
 def detect_text_file(
     path: Path, name: str = "", errors: DecodeErrorMode = "strict", max_bytes: int | None = None
 ) -> TextFile:
-    """Detect the encoding of a text file by reading it once.
+    """Check that a file is text in UTF-8 or in `--encoding`, unless it has a byte order mark.
 
     Args:
         path: Path to the file.
         name: File name to use in error messages. Default: the path.
-        errors: Pass "replace" to assume UTF-8 unless there is a byte order mark, and to decode
-            invalid bytes as U+FFFD.
-        max_bytes: Accept UTF-8 once this many leading bytes are valid. Default: check all.
+        errors: Pass "replace" to decode invalid bytes as U+FFFD.
+        max_bytes: Check only this many leading bytes, and leave later errors to the reader.
+            Whether `--encoding` applies always depends on the whole file. Default: check all.
 
     Raises:
-        UserError: The file is unreadable or binary, or its encoding cannot be detected.
+        UserError: The file is unreadable or binary.
+        DecodeError: The file is not valid in its encoding.
     """
     name = name or str(path)
-    decoder = codecs.getincrementaldecoder("utf-8")()
     with open_bytes(path, name) as stream:
-        chunk = stream.read(HEAD_BYTES)
-        for bom, encoding in BYTE_ORDER_MARKS:
-            if chunk.startswith(bom):
-                return TextFile(path, name, encoding, errors=errors)
-        check_not_binary(chunk, name)
-        if errors == "replace":
-            return TextFile(path, name, "utf-8", errors=errors)
-        if b"\0" in chunk:
-            return _detect_utf16_without_bom(path, name, chunk)
+        head = stream.read(HEAD_BYTES)
+    for bom, bom_encoding in BYTE_ORDER_MARKS:
+        if head.startswith(bom):
+            return TextFile(path, name, bom_encoding, errors=errors)
+    check_not_binary(head, name)
+    file = TextFile(path, name, "utf-8", errors=errors)
+    encoding = get_encoding()
+    if encoding is not None:
+        if _is_valid_text(file):
+            return file
+        note = f"{name} is not UTF-8 and was read as {encoding}"
+        file = TextFile(path, name, encoding, (note,), errors)
+    if errors == "strict" and not _is_valid_text(file, max_bytes):
+        raise file.make_decode_error()
+    return file
+
+
+def _is_valid_text(file: TextFile, max_bytes: int | None = None) -> bool:
+    """Return whether a file can be decoded and has no NUL, as UTF-16 that is read as UTF-8 has."""
+    decoder = codecs.getincrementaldecoder(file.encoding)()
+    num_bytes = 0
+    with file.open_bytes() as stream:
         try:
-            num_bytes = 0
-            while chunk:
-                if max_bytes is not None and num_bytes >= max_bytes:
-                    return TextFile(path, name, "utf-8")
+            while chunk := stream.read(DECODE_CHUNK_BYTES if num_bytes else HEAD_BYTES):
+                if "\0" in decoder.decode(chunk):
+                    return False
                 num_bytes += len(chunk)
-                _reject_nul_bytes(chunk, name)
-                decoder.decode(chunk)
-                chunk = stream.read(DECODE_CHUNK_BYTES)
+                if max_bytes is not None and num_bytes >= max_bytes:
+                    return True
             decoder.decode(b"", final=True)
-        except UnicodeDecodeError:
-            return _detect_legacy_encoding(path, name)
-    return TextFile(path, name, "utf-8")
+        except UnicodeError:
+            return False
+    return True
 
 
-def _reject_nul_bytes(chunk: bytes, name: str) -> None:
-    if b"\0" in chunk:
-        raise UserError(f"{name} is a binary file: it contains NUL bytes", "expected a text file")
-
-
-def _detect_legacy_encoding(path: Path, name: str) -> TextFile:
-    """Fall back to Windows-1252 for a non-UTF-8 file, unless much of it is valid UTF-8."""
-    decoder = codecs.getincrementaldecoder("utf-8")("replace")
-    num_invalid = num_valid = num_lines = first_invalid_line = 0
-    is_cp1252 = True
-    with open_bytes(path, name) as stream:
-        while chunk := stream.read(DECODE_CHUNK_BYTES):
-            _reject_nul_bytes(chunk, name)
-            text = decoder.decode(chunk)
-            invalid = text.count("\ufffd")
-            if invalid and not first_invalid_line:
-                first_invalid_line = 1 + num_lines + text.count("\n", 0, text.index("\ufffd"))
-            num_lines += text.count("\n")
-            num_invalid += invalid
-            num_valid += len(text) - len(text.encode("ascii", "ignore")) - invalid
-            is_cp1252 &= len(chunk.translate(None, CP1252_UNDEFINED_BYTES)) == len(chunk)
-    if is_cp1252 and num_valid <= num_invalid // 10:  # Byte pairs can be valid UTF-8 by chance.
-        note = f"{name} is not UTF-8 and was read as Windows-1252; check accented characters"
-        return TextFile(path, name, "cp1252", (note,))
-    location = (
-        f"{name}, line {first_invalid_line:,}" if first_invalid_line else f"{name}, end of file"
-    )
-    raise UserError(f"{location}: invalid UTF-8 in a file that is otherwise UTF-8", _ENCODING_HINT)
-
-
-def _detect_utf16_without_bom(path: Path, name: str, head: bytes) -> TextFile:
-    """Detect UTF-16 without a byte order mark: in ASCII text, every second byte is zero."""
-    for encoding, zeros, letters in (
-        ("utf-16-le", head[1::2], head[::2]),
-        ("utf-16-be", head[::2], head[1::2]),
-    ):
-        if zeros.count(0) > 0.7 * len(zeros) and 0 not in letters:
-            return TextFile(path, name, encoding, (f"{name} was read as UTF-16",))
-    raise UserError(
-        f"{name} is a binary file: byte {head.index(0):,} is NUL", "expected a text file"
-    )
+def _find_invalid_line(file: TextFile) -> int:
+    """Return the number of the first line that has invalid bytes or a NUL."""
+    line_number = 1
+    # Python's UTF-16 codec raises without calling the handler if the byte order mark is missing.
+    with open_bytes(file.path, file.name) as stream, contextlib.suppress(UnicodeError):
+        text = io.TextIOWrapper(cast("Any", stream), file.encoding, NUL_ERROR_HANDLER)
+        while chunk := text.read(DECODE_CHUNK_BYTES):
+            valid, nul, _ = chunk.partition("\0")
+            line_number += valid.count("\n")
+            if nul:
+                break
+    return line_number
 
 
 def read_text_file(path: Path, max_chars: int | None = None) -> tuple[str, tuple[str, ...]]:
@@ -314,10 +335,8 @@ def read_text_file(path: Path, max_chars: int | None = None) -> tuple[str, tuple
     The path `-` reads standard input. With `max_chars`, only the beginning of the file is read.
 
     Raises:
-        UserError: The file is unreadable or binary, or its encoding cannot be detected.
+        UserError: The file is unreadable or binary, or is not valid in its encoding.
     """
     with ensure_regular_file(path) as (file, name):
         text_file = detect_text_file(file, name, max_bytes=max_chars and MAX_CHAR_BYTES * max_chars)
-        with text_file.open() as stream:
-            cast("io.TextIOWrapper", stream).reconfigure(newline=None)
-            return stream.read(max_chars or -1), text_file.notes
+        return text_file.read(max_chars), text_file.notes

@@ -19,12 +19,14 @@ from numpy.typing import NDArray
 from mlscale.core.data.hub import get_split_version, load_hub_split
 from mlscale.core.data.source import DataSource
 from mlscale.core.data.splits import describe_files
+from mlscale.core.data.text_files import detect_text_file
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input, track_inputs
+from mlscale.core.system.encodings import UTF8_ENCODINGS
 from mlscale.core.system.environment import get_package_version
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
 TEXT_SUFFIXES = frozenset({".txt", ".md"})
 TEST_SPLIT_DIVISOR = 10
@@ -61,16 +63,17 @@ class TextDataset:
     notes: tuple[str, ...] = ()
 
 
-def load_text_dataset(data_dir: Path | None) -> TextDataset:
+def load_text_dataset(data_dir: Path | None, *, to_utf8: bool = False) -> TextDataset:
     """Load all .txt and .md files under a directory or, by default, NumPy's docstrings.
 
-    The test split is the directory's own, or else the last tenth of every file.
+    The test split is the directory's own, or else the last tenth of every file. A byte-level model
+    reads the files as they are. For a tokenizer, `to_utf8` converts those in other encodings.
 
     Raises:
-        UserError: The directory contains no text files.
+        UserError: The directory contains no text files, or a file cannot be converted.
     """
     if data_dir is not None:
-        return _load_directory(data_dir)
+        return _load_directory(data_dir, _read_as_utf8 if to_utf8 else _read)
     return _split_off_test_tails(
         collect_numpy_docstrings(),
         name="documentation strings of NumPy",
@@ -80,7 +83,7 @@ def load_text_dataset(data_dir: Path | None) -> TextDataset:
     )
 
 
-def _load_directory(root: Path) -> TextDataset:
+def _load_directory(root: Path, read: Callable[[Path], bytes]) -> TextDataset:
     from mlscale.core.data.corpus.directories import select_split_files
 
     track_input(root, TEXT_SUFFIXES)
@@ -90,7 +93,7 @@ def _load_directory(root: Path) -> TextDataset:
     if not names:
         raise UserError(f"no text files found in {root}", f"supported extensions: {suffixes}")
     train, notes = select_split_files(root, names, "train")
-    texts = [_read(root / name) for name in train]
+    texts = [read(root / name) for name in train]
     provenance = {
         "name": "text",
         "origin": f"folder {root.as_posix()}",
@@ -101,7 +104,7 @@ def _load_directory(root: Path) -> TextDataset:
         dataset = _split_off_test_tails(texts, **provenance)
     else:
         test, _ = select_split_files(root, names, "held_out")
-        dataset = _make_text_dataset(texts, [_read(root / name) for name in test], **provenance)
+        dataset = _make_text_dataset(texts, [read(root / name) for name in test], **provenance)
     if skipped := sorted({*files} - {*names}):
         notes.append(f"{root}: skipped {describe_files(skipped)}; only {suffixes} files are read")
     return dataclasses.replace(dataset, notes=tuple(notes))
@@ -209,6 +212,14 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}") from error
+
+
+def _read_as_utf8(path: Path) -> bytes:
+    file = detect_text_file(path)
+    if file.encoding in UTF8_ENCODINGS:
+        return _read(path)
+    with file.open() as stream:
+        return stream.read().encode()
 
 
 def _split_off_test_tails(

@@ -16,6 +16,7 @@ from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.engine.ray_staging import StoredFiles, WorkspaceNeeded, run_in_copied_workspace
 from mlscale.core.engine.work import make_failure_message, run_job
 from mlscale.core.errors import UserError
+from mlscale.core.system.encodings import get_encoding, use_encoding
 from mlscale.core.system.installation import describe_installation, find_installation_mismatch
 from mlscale.core.system.shared_directory import is_token_file_visible, shared_directory_token
 from mlscale.core.user_code.protection import (
@@ -40,6 +41,7 @@ class DriverContext:
         cwd: The driver's working directory.
         import_paths: The entries of the driver's `sys.path` outside its Python installation.
         token_file: A marker file in the common parent of the jobs' output directories, if any.
+        encoding: The driver's `--encoding`.
         protection: The command whose files the user's code must not destroy, if any.
     """
 
@@ -47,6 +49,7 @@ class DriverContext:
     cwd: str
     import_paths: tuple[str, ...]
     token_file: str | None
+    encoding: str | None = None
     protection: ProtectionScope | None
 
 
@@ -100,6 +103,7 @@ def create_driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
             cwd=str(Path.cwd()),
             import_paths=tuple(path for path in paths if not is_installed_path(Path(path))),
             token_file=token_file,
+            encoding=get_encoding(),
             protection=get_protection_scope(),
         )
 
@@ -124,6 +128,7 @@ def run_job_in_context(
         # In an empty directory, a relative path cannot name an unrelated file of this machine.
         cwd = context.cwd if has_cwd else stack.enter_context(tempfile.TemporaryDirectory())
         stack.enter_context(contextlib.chdir(cwd))
+        stack.enter_context(use_encoding(context.encoding))
         stack.enter_context(protect_user_files(context.protection if has_cwd else None))
         worker_paths = sys.path[:]
         sys.path[:0] = context.import_paths

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from mlscale.core.config import get_display_name, opt
 from mlscale.core.config.options import (
     columns_version_option,
+    encoding_option,
     label_column_option,
     text_column_option,
 )
@@ -204,6 +205,7 @@ class TaskOptions:
     data_dir: Path | None = opt(
         None, help="Directory that contains a built-in task's dataset.", section=DATA_SECTION
     )
+    encoding: str | None = encoding_option(section=DATA_SECTION)
     imagenet_version: int = opt(
         2,
         help=(

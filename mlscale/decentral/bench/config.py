@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.config.options import report_option, seeds_option
+from mlscale.core.config.options import encoding_option, report_option, seeds_option
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
@@ -264,6 +264,7 @@ class ReportConfig(SeededConfig):
         argument=True,
         metavar="RUN...",
     )
+    encoding: str | None = encoding_option()
 
     def __post_init__(self) -> None:
         """Validate the fields and the list of runs."""

@@ -29,6 +29,7 @@ BENCH_STUDY = "decentral.bench"
 TRAIN_STUDY = "decentral.train"
 IGNORED_OPTIONS = {"seed", "data_dir", "device", "silence_limit_s"} | {
     "checkpoint_every_s",
+    "encoding",
     "gradient_checkpointing",
     "loader_workers",
     "use_task_lr",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import encoding_option
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.options import mixing_weights_option
 from mlscale.decentral.plan.config import check_graph_names, check_world_sizes
@@ -32,6 +33,7 @@ class GraphsConfig(SeededConfig):
         ),
         metavar="NAMES",
     )
+    encoding: str | None = encoding_option()
     weights: WeightingRuleName = mixing_weights_option()
     form: MixingFormName = opt(
         "plain",

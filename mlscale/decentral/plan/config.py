@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import encoding_option
 from mlscale.core.errors import UserError
 from mlscale.decentral.graphs.names import parse_graph_name
 
@@ -83,6 +84,7 @@ class PlanConfig(SeededConfig):
         help="Comma-separated topologies to compare with all-reduce. Default: one of each family.",
         metavar="NAMES",
     )
+    encoding: str | None = encoding_option()
 
     def __post_init__(self) -> None:
         """Validate the fields, the topology names and the quantities with units."""

@@ -10,6 +10,7 @@ from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_
 from mlscale.core.config.options import (
     checkpoint_interval_option,
     columns_version_option,
+    encoding_option,
     label_column_option,
     report_option,
     text_column_option,
@@ -49,6 +50,7 @@ class FinetuneConfig(SeededConfig, JobSettings):
         metavar="PATH",
         section="Task",
     )
+    encoding: str | None = encoding_option(section="Task")
     text: str | None = text_column_option(section="Task")
     pair: str | None = opt(
         None,

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.config.options import device_option, text_column_option
+from mlscale.core.config.options import device_option, encoding_option, text_column_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 
@@ -36,6 +36,7 @@ class PredictConfig(SeededConfig):
         argument=True,
         metavar="FILE|TEXT",
     )
+    encoding: str | None = encoding_option()
     pair: str | None = opt(
         None,
         help="Second text of a pair, or the name of the column that contains the second texts.",

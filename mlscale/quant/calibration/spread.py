@@ -7,6 +7,7 @@ files, such as CSV and compressed ones, are a single part.
 
 from __future__ import annotations
 
+import codecs
 import itertools
 import math
 from dataclasses import replace
@@ -19,6 +20,7 @@ from mlscale.core.data.saved_datasets import list_saved_shards, select_saved_spl
 from mlscale.core.data.text_files import MAX_CHAR_BYTES, detect_text_file, read_text_file
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.report.numbers import format_count
+from mlscale.core.system.encodings import UTF8_ENCODINGS, is_seekable_encoding
 from mlscale.quant.formatting import format_name_list
 
 if TYPE_CHECKING:
@@ -36,7 +38,7 @@ MAX_OPENED_SHARDS = 256
 MIN_PART_BYTES = 1 << 14
 MIN_PARTS = 64
 """With fewer parts, a note says that most of the corpus could not be reached."""
-SEEKABLE_ENCODINGS = ("utf-8", "utf-8-sig", "cp1252")
+UTF8_CONTINUATION_BYTES = bytes(range(0x80, 0xC0))
 SPREAD_BATCH_ROWS = 32
 """Rows of a columnar file that are converted at a time. Most parts contribute only a few."""
 
@@ -103,8 +105,8 @@ class SpreadReader:
         with shard.open("rb") as stream:
             for number in range(num_parts):
                 stream.seek(shard.stat().st_size * number // num_parts)
-                # A part may start or end inside a character or a word
-                text = stream.read(part_bytes).decode(file.encoding, "ignore").replace("\r\n", "\n")
+                # A part may start or end inside a word
+                text = _decode_part(file, stream.read(part_bytes)).replace("\r\n", "\n")
                 start = _find_word_boundary(text, 0) if number else 0
                 stop = len(text) - _find_word_boundary(text[::-1], 0)
                 passages += _split_passages(text[start:stop], passage_chars)
@@ -161,7 +163,17 @@ class SpreadReader:
 
 
 def _is_seekable(file: TextFile) -> bool:
-    return file.encoding in SEEKABLE_ENCODINGS and not is_compressed(file.path)
+    return is_seekable_encoding(file.encoding) and not is_compressed(file.path)
+
+
+def _decode_part(file: TextFile, part: bytes) -> str:
+    """Decode bytes from the middle of a file, without the incomplete characters at their ends."""
+    if file.encoding in UTF8_ENCODINGS:
+        part = part.lstrip(UTF8_CONTINUATION_BYTES)
+    try:
+        return codecs.getincrementaldecoder(file.encoding)().decode(part)
+    except UnicodeDecodeError:
+        raise file.make_decode_error() from None
 
 
 def _find_word_boundary(text: str, start: int, max_word_chars: int = 64) -> int:

@@ -101,8 +101,6 @@ def read_calibration_text(
         characters, passages = files.read()
     except UserError as error:
         raise UserError(error.message, error.hint or TEXT_OPTION_HINT) from error
-    except UnicodeDecodeError:
-        raise UserError(f"{path} is not text (invalid encoding)", TEXT_OPTION_HINT) from None
     if not characters.strip():
         raise UserError(f"{path} is empty", "provide a text file with a few thousand words")
     notes = [*files.reader.list_notes(), *files.notes]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
-from mlscale.core.config.options import report_option, seeds_option
+from mlscale.core.config.options import encoding_option, report_option, seeds_option
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
@@ -98,6 +98,7 @@ class RecipeConfig(SeededConfig, JobSettings):
         metavar="PATH",
         section="Model",
     )
+    encoding: str | None = encoding_option(section="Training")
     plan: bool = opt(
         False, help="Print the recipes and the estimated compute and memory without training."
     )

@@ -84,7 +84,7 @@ def load_tokens(
         UserError: The text or tokenizer is unreadable, the text is too short, or the tokenizer's
             vocabulary is too large.
     """
-    loaded = load_text_dataset(config.data_dir)
+    loaded = load_text_dataset(config.data_dir, to_utf8=config.tokenizer is not None)
     for note in loaded.notes:
         on_note(note)
     track_digest("the training text", loaded.source.sha256)

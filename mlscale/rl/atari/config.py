@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.config.options import device_option, resamples_option
+from mlscale.core.config.options import device_option, encoding_option, resamples_option
 from mlscale.core.engine.config import (
     EngineName,
     engine_option,
@@ -69,6 +69,7 @@ class ScoringOptions(SeededConfig):
         metavar="NAME|FILE",
         may_change=True,
     )
+    encoding: str | None = encoding_option()
     saber_clip: SaberClipChoice = opt(
         "upper",
         help="SABER score clipping: upper caps it at 200%; both also clips negative scores to 0.",
@@ -100,6 +101,7 @@ class GamesConfig(SeededConfig):
         metavar="GAMES",
     )
     records: str = opt(DEFAULT_RECORD_LIST, help=RECORDS_HELP, metavar="NAME|FILE")
+    encoding: str | None = encoding_option()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt
-from mlscale.core.config.options import checkpoint_interval_option, device_option, report_option
+from mlscale.core.config.options import (
+    checkpoint_interval_option,
+    device_option,
+    encoding_option,
+    report_option,
+)
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
@@ -45,6 +50,7 @@ class RunConfig(EvaluationSettings, SearchSettings, TaskSettings, SeededConfig):
         ),
         metavar="RUN",
     )
+    encoding: str | None = encoding_option()
     device: str = device_option()
     report: bool = report_option(may_change=True)
     checkpoint_every_s: float = checkpoint_interval_option(30.0, gt=0, flag=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from mlscale.core.data.corpus.read import SPLITTABLE_ENCODINGS
+from mlscale.core.system.encodings import is_seekable_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -138,7 +138,7 @@ def _get_document_separator(
     file_format: CorpusFileFormat, documents: DocumentBoundary
 ) -> re.Pattern[bytes] | None:
     """Return the pattern that ends a document, or None if the file cannot be split."""
-    if file_format.is_compressed or file_format.encoding not in SPLITTABLE_ENCODINGS:
+    if file_format.is_compressed or not is_seekable_encoding(file_format.encoding):
         return None
     if file_format.kind == "records":
         return NEWLINE_PATTERN

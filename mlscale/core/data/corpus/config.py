@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt
-from mlscale.core.config.options import columns_version_option, text_column_option
+from mlscale.core.config.options import columns_version_option, encoding_option, text_column_option
 
 DecodeErrorMode = Literal["strict", "replace"]
 LongLineMode = Literal["refuse", "cut"]
@@ -42,11 +42,12 @@ class CorpusConfig(SeededConfig):
         metavar="CORPUS",
     )
     column: str = text_column_option(default="", section="Corpus reading")
+    encoding: str | None = encoding_option(section="Corpus reading")
     # Before version 2, the column of a corpus was not detected.
     columns_version: int = columns_version_option()
     errors: DecodeErrorMode = opt(
         "strict",
-        help="Handling of invalid UTF-8: strict raises an error, replace substitutes U+FFFD.",
+        help="Handling of invalid bytes: strict raises an error, replace substitutes U+FFFD.",
         section="Corpus reading",
     )
     long_lines: LongLineMode = opt(

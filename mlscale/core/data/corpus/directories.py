@@ -37,10 +37,11 @@ from mlscale.core.data.splits import (
     is_hidden,
 )
 from mlscale.core.data.tables import open_table
-from mlscale.core.data.text_files import open_bytes
+from mlscale.core.data.text_files import DecodeError, open_bytes
 from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.inputs import track_input, track_inputs
 from mlscale.core.inputs.patterns import expand_pattern, is_pattern
+from mlscale.core.system.encodings import get_encoding
 from mlscale.core.system.shell import quote_argument
 
 if TYPE_CHECKING:
@@ -156,6 +157,8 @@ def _describe_unreadable_source(path: Path, errors: DecodeErrorMode) -> str:
     try:
         detect_file_format(path, errors)
     except UserError as error:
+        if isinstance(error, DecodeError) and get_encoding() is None:
+            raise  # With `--encoding`, a repository's files in yet other encodings are skipped.
         return error.message
     return ""
 

@@ -103,10 +103,10 @@ def has_records(path: Path) -> bool:
 def detect_file_format(path: Path, errors: DecodeErrorMode = "strict") -> CorpusFileFormat:
     """Detect a corpus file's format and encoding, which may require one pass over its text.
 
-    With `errors="replace"`, invalid UTF-8 becomes U+FFFD instead of suggesting another encoding.
+    With `errors="replace"`, invalid bytes become U+FFFD.
 
     Raises:
-        UserError: The file is unreadable or binary, or its encoding cannot be detected.
+        UserError: The file is unreadable or binary, or is not valid in its encoding.
     """
     suffix = get_content_suffix(path)
     has_text_name = suffix not in JSON_SUFFIXES | DELIMITED_SUFFIXES | BINARY_SUFFIXES

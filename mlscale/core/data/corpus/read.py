@@ -22,7 +22,6 @@ from mlscale.core.data.corpus.formats import CorpusFileFormat as CorpusFileForma
 from mlscale.core.data.corpus.formats import detect_file_format, has_records
 from mlscale.core.data.corpus.records import (
     DEFAULT_TEXT_COLUMN,
-    UTF8_ENCODINGS,
     iter_hub_texts,
     iter_jsonl_texts,
     iter_line_blocks,
@@ -46,8 +45,6 @@ if TYPE_CHECKING:
     from mlscale.core.data.corpus.directories import CorpusListing, CorpusSplit
     from mlscale.core.runs.run import Run
 
-SPLITTABLE_ENCODINGS = (*UTF8_ENCODINGS, "cp1252")
-"""Encodings in which byte 0x0A is always a newline, so that files can be split at lines."""
 TEXT_BLOCK_CHARS = 1 << 20
 
 
@@ -162,7 +159,7 @@ class Corpus:
         """Return a file's format, detecting it on first use.
 
         Raises:
-            UserError: The file is unreadable or binary, or its encoding cannot be detected.
+            UserError: The file is unreadable or binary, or is not valid in its encoding.
         """
         if path not in self._formats:
             self._formats[path] = detect_file_format(path, self.rules.errors)

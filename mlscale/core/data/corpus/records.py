@@ -22,6 +22,7 @@ from mlscale.core.data.numbers import is_nan
 from mlscale.core.data.saved_datasets import check_not_tokenized
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError, find_closest_match
+from mlscale.core.system.encodings import UTF8_ENCODINGS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from mlscale.core.data.tables import InputTable
     from mlscale.core.data.text_files import DecodeErrorMode, TextFile
 
-UTF8_ENCODINGS = ("utf-8", "utf-8-sig")
 READ_CHUNK_BYTES = 1 << 20
 DEFAULT_TEXT_COLUMN = "text"
 PAIR_SEPARATOR = "\n\n"
@@ -88,12 +88,12 @@ def iter_line_blocks(chunks: Iterable[bytes], rules: TextReadOptions, name: str)
         buffer = buffer[split:]
         if block:
             _check_line_lengths(block, rules, name, num_lines)
-            yield _decode_block(block, rules, name, position)
+            yield _decode_block(block, rules, name, num_lines)
             position += len(block)
             num_lines += block.count(b"\n")
     if buffer:
         _check_line_lengths(buffer, rules, name, num_lines)
-        yield _decode_block(buffer, rules, name, position)
+        yield _decode_block(buffer, rules, name, num_lines)
 
 
 def _check_line_lengths(block: bytes, rules: TextReadOptions, name: str, num_lines: int) -> None:
@@ -138,14 +138,14 @@ def _check_binary(chunk: bytes, position: int, name: str) -> None:
         )
 
 
-def _decode_block(block: bytes, rules: TextReadOptions, name: str, position: int) -> str:
+def _decode_block(block: bytes, rules: TextReadOptions, name: str, num_lines: int) -> str:
     try:
         return block.decode(errors=rules.errors)
     except UnicodeDecodeError as error:
-        byte = block[error.start]
+        line_number = num_lines + block.count(b"\n", 0, error.start) + 1
         raise UserError(
-            f"{name} is not UTF-8: byte {position + error.start:,} is 0x{byte:02x}",
-            "use --errors replace to substitute U+FFFD, or convert the file with iconv",
+            f"{name}, line {line_number:,}: invalid UTF-8",
+            "correct that line, or use --errors replace to substitute U+FFFD",
         ) from None
 
 

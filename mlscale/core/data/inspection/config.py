@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.config.options import label_column_option, text_column_option
+from mlscale.core.config.options import encoding_option, label_column_option, text_column_option
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.options import ObjectiveName
 
@@ -20,6 +20,7 @@ class InspectConfig(SeededConfig):
         "auto",
         help="Read the data as a corpus, labeled texts, conversations or labeled images.",
     )
+    encoding: str | None = encoding_option()
     text_column: str | None = text_column_option()
     label_column: str | None = label_column_option()
     model: str | None = opt(

@@ -11,6 +11,7 @@ from mlscale.core.data.labeled.labels import RawExample, resolve_labels
 from mlscale.core.data.splits import describe_files
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
+from mlscale.core.system.encodings import get_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -112,7 +113,7 @@ def load_class_directories(
         raise UserError(f"{split_dirs['train']} has no text files in its class directories")
     notes = []
     if num_non_utf8:
-        notes.append(f"{num_non_utf8:,} files are not valid UTF-8 and were read as Windows-1252")
+        notes.append(f"{num_non_utf8:,} files are not UTF-8 and were read as {get_encoding()}")
     if skipped:
         names = sorted(Path(os.path.relpath(file, path)).as_posix() for file in skipped)
         notes.append(f"{path}: skipped {describe_files(names)}; expected CLASS/FILE")

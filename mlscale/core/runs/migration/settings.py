@@ -29,8 +29,18 @@ CORPUS_STUDIES = (
     *("pretrain.run", "pretrain.study", "pretrain.study_plan"),
 )
 CALIBRATED_STUDIES = ("quant.probe", "quant.quantize", "quant.survey")
+TEXT_STUDIES = (
+    *TASK_STUDIES,
+    *CORPUS_STUDIES,
+    *CALIBRATED_STUDIES,
+    *("atari.games", "atari.score", "atari.compare", "atari.eval", "qd.run"),
+    *("decentral.graphs", "decentral.drawings", "decentral.plan", "decentral.report"),
+    *("quant.recipe", "quant.recipe_plan", "pretrain.finetune", "pretrain.predict", "data.inspect"),
+)
+"""Studies that have `--encoding`."""
 
 EARLIER_DEFAULTS: StudyTable[Any] = {
+    TEXT_STUDIES: {"encoding": "cp1252"},
     ("atari.train", "atari.study"): {"rollout.discount": 0.99},
     ("rl.train",): {"restart_on_divergence": False},
     ("rl.train", "rl.study"): {"learn.scale_inputs": False},
@@ -76,6 +86,8 @@ The entries pass through `rename_config`, so renaming a setting requires no chan
 def fill_earlier_defaults(study: str, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored config with the values that its run used for the settings it lacks."""
     filled = dict(stored)
+    if stored.get("errors") == "replace":  # Such a run read every file as UTF-8.
+        filled.setdefault("encoding", None)
     for key, value in _get_earlier_defaults(study).items():
         name, *nested_names = key.split(".")
         default = to_json_value(value)

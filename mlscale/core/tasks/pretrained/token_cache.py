@@ -20,6 +20,7 @@ import numpy as np
 from mlscale.core.data.source import hash_texts
 from mlscale.core.errors import MlscaleError, summarize_error
 from mlscale.core.runs.reporter import get_active_reporter
+from mlscale.core.system.encodings import get_encoding
 from mlscale.core.system.environment import get_cache_dir
 from mlscale.core.system.files import replace_atomically, try_lock, write_atomic
 
@@ -44,7 +45,7 @@ def find_cache_file(
         return None
     key = [
         CACHE_FORMAT_VERSION,
-        repr([*settings, tokenizer.split_special_tokens]),
+        repr([*settings, tokenizer.split_special_tokens, get_encoding()]),
         backend.to_str(),
     ]
     for path in paths:

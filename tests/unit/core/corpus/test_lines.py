@@ -45,12 +45,12 @@ def test_iter_utf8_chunks_converts_bare_carriage_returns(encoding: str, tmp_path
 
 def test_iter_line_blocks_strips_bom_but_counts_its_bytes() -> None:
     assert read_blocks(b"\xef\xbb\xbfa\n") == ["a\n"]
-    with pytest.raises(UserError, match="byte 5 is 0xff"):
-        read_blocks(b"\xef\xbb\xbfa\n\xff\n")
+    with pytest.raises(UserError, match="byte 5 is NUL"):
+        read_blocks(b"\xef\xbb\xbfa\n\0\n")
 
 
-def test_iter_line_blocks_reports_file_offset_of_invalid_byte() -> None:
-    with pytest.raises(UserError, match=r"a\.txt is not UTF-8: byte 9 is 0xe9") as caught:
+def test_iter_line_blocks_reports_line_of_invalid_byte() -> None:
+    with pytest.raises(UserError, match=r"a\.txt, line 3: invalid UTF-8") as caught:
         read_blocks("ab\ncd\nef\xe9\n".encode("latin-1").replace(b"ef", b"efg"))
     assert "--errors replace" in str(caught.value.hint)
     assert read_blocks(b"caf\xe9\n", rules=TextReadOptions(errors="replace")) == ["caf\ufffd\n"]

@@ -9,6 +9,7 @@ from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import compute_fingerprint, describe_change
 from mlscale.core.inputs.patterns import expand_pattern
+from mlscale.core.system.encodings import use_encoding
 
 
 @pytest.fixture(autouse=True)
@@ -42,17 +43,21 @@ def test_open_corpus_reads_sources_of_a_pattern_and_names_the_rest():
     skipped = {
         "repo[1]/__init__.py": b"",
         "repo[1]/binary.py": b"\0\1\2",
+        "repo[1]/japanese.py": "# あ、\n".encode("shift_jis"),
         "repo[1]/.git/hook.py": b"x",
         "repo[1]/env/pyvenv.cfg": b"x",
         "repo[1]/env/lib/b.py": b"x",
         "repo[1]/web/node_modules/c.py": b"x",
     }
     write_files(read | skipped)
-    corpus = open_corpus(["repo[1]/**/*.py"])
+    with pytest.raises(UserError, match=r"japanese\.py, line 1: invalid UTF-8"):
+        open_corpus(["repo[1]/**/*.py"])
+    with use_encoding("cp1252"):
+        corpus = open_corpus(["repo[1]/**/*.py"])
+        texts = [text for text, _ in corpus.iter_texts()]
     assert corpus.paths == tuple(map(Path, read))
-    texts = [text for text, _ in corpus.iter_texts()]
     assert texts == ["# caf\xe9\n", read["repo[1]/table.py"].decode(), "a = 1\r\n"]
-    for name in ("__init__.py", "binary.py", ".git", "env", "web/node_modules"):
+    for name in ("__init__.py", "binary.py", "japanese.py", ".git", "env", "web/node_modules"):
         assert name in " ".join(corpus.notes)
     assert open_corpus(["repo[1]/env/**/*.py"]).paths == (Path("repo[1]/env/lib/b.py"),)
 

@@ -15,6 +15,7 @@ from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.docstrings import find_packages
 from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.errors import UserError
+from mlscale.core.system.encodings import use_encoding
 
 TEXTS = ["one fine day", "caf\xe9 \u4e2d\u6587\nsecond line", "the end"]
 FULL_TEXT = "".join(f"{text}\n" for text in TEXTS)
@@ -203,7 +204,12 @@ def test_decode_error_mode_applies_to_text_csv_and_jsonl(tmp_path: Path) -> None
         assert (
             read_corpus(tmp_path / name, rules=TextReadOptions(errors="replace")) == "caf\ufffd\n"
         )
-        assert read_corpus(tmp_path / name) == "caf\xe9\n"
+        with pytest.raises(UserError, match=r"line \d: invalid UTF-8"):
+            read_corpus(tmp_path / name)
+        with use_encoding("cp1252"):
+            assert read_corpus(tmp_path / name) == "caf\xe9\n"
+            replacing = TextReadOptions(errors="replace")
+            assert read_corpus(tmp_path / name, rules=replacing) == "caf\xe9\n"
 
 
 def test_open_corpus_rejects_missing_file_and_unknown_package() -> None:

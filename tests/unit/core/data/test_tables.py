@@ -15,6 +15,7 @@ from mlscale.core.data.json_records import iter_json_lines
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import TextFile
 from mlscale.core.errors import UserError
+from mlscale.core.system.encodings import use_encoding
 
 KNOWN = "text", "label", "score"
 CLEAN = 'text,label,score\n"so, ""it"" is",good,1234.5\ncafé,bad,-20.5\n'
@@ -48,8 +49,6 @@ TABLE_VARIANTS = {
     "clean": CLEAN.encode(),
     "UTF-8 with BOM": CLEAN.encode("utf-8-sig"),
     "utf-16": CLEAN.encode("utf-16"),
-    "utf-16 without BOM": CLEAN.replace("é", "e").encode("utf-16-le"),
-    "windows-1252": CLEAN.encode("cp1252"),
     "carriage returns": CLEAN.replace("\n", "\r\n").encode(),
     "old Mac": CLEAN.replace("\n", "\r").encode(),
     "semicolons": PLAIN.format(";").encode(),
@@ -94,8 +93,7 @@ def test_open_table_gives_same_rows_for_all_formats_and_encodings(
 ) -> None:
     path = tmp_path / "table"
     path.write_bytes(TABLE_VARIANTS[form])
-    expected = ROWS if form != "utf-16 without BOM" else [ROWS[0], ["cafe", "bad", -20.5]]
-    assert read_rows(path) == expected
+    assert read_rows(path) == ROWS
 
 
 def test_open_table_reads_parquet_and_excel(tmp_path: Path) -> None:
@@ -172,7 +170,7 @@ def test_open_table_does_not_mistake_data_cell_for_header(first: str, tmp_path: 
 def test_open_table_rejects_file_truncated_mid_character(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_bytes("text,label\na,b\n".encode("utf-16")[:-1])
-    with pytest.raises(UserError, match="is not valid UTF-16"):
+    with pytest.raises(UserError, match="line 2: invalid UTF-16"):
         read_rows(path)
 
 
@@ -189,9 +187,9 @@ def test_open_table_keeps_literal_quotes_in_tsv(tmp_path: Path) -> None:
 def test_open_table_reports_encoding_note_and_preamble(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_bytes('#{"env": "a"}\ntext\nöl\n'.encode("cp1252"))
-    with open_table(path, known=KNOWN) as table:
+    with use_encoding("windows-1252"), open_table(path, known=KNOWN) as table:
         assert table.preamble == ('#{"env": "a"}',)
-        assert "Windows-1252" in table.notes[0]
+        assert "cp1252" in table.notes[0]
         assert [cells for _, cells in table.rows()] == [["öl"]]
 
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.errors import UserError
+from mlscale.core.system.encodings import use_encoding
 from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
 from mlscale.tokenize.encoding.shards import (
     CorpusShard,
@@ -101,11 +102,18 @@ def test_split_into_shards_never_splits_documents(
     assert (len(split_into_shards(corpus, documents, 50)) == 1) == (documents == "files")
 
 
-def test_windows_1252_files_are_split_into_shards(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("encoding", "is_split"), [("cp1251", True), ("shift_jis", False), ("utf-16-le", False)]
+)
+def test_split_into_shards_splits_only_single_byte_encodings(
+    tmp_path: Path, encoding: str, is_split: bool
+) -> None:
     file = tmp_path / "a.txt"
-    file.write_bytes(b"good\n" * 20 + b"b\xe9d\n")
-    shards = split_into_shards(open_corpus([str(file)]), "lines", 50)
-    assert read_documents(shards[-1], "lines")[-1] == "b\xe9d"
+    file.write_bytes(("good\n" * 20 + "да\n").encode(encoding))
+    with use_encoding(encoding):
+        shards = split_into_shards(open_corpus([str(file)]), "lines", 50)
+    assert (len(shards) > 1) == is_split
+    assert read_documents(shards[-1], "lines")[-1] == "да"
 
 
 def test_split_into_shards_merges_small_files(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import pytest
 from platforms import native, shell_quotes
 
 from mlscale.core.errors import UserError
+from mlscale.core.system.encodings import use_encoding
 from mlscale.tokenize.gold.registry import detect_gold_format, load_gold_set
 
 if TYPE_CHECKING:
@@ -186,6 +187,7 @@ def test_gold_reader_accepts_spreadsheet_encodings_and_delimiters(
 ) -> None:
     path = tmp_path / "words.tsv"
     path.write_bytes(content)
-    gold = load_gold_set(str(path))
+    with use_encoding("cp1252"):
+        gold = load_gold_set(str(path))
     assert [word.parts for word in gold.words] == [("Größ", "e"), ("light", "ed")]
-    assert any("Windows-1252" in note for note in gold.notes) == (b"\xf6" in content[:4])
+    assert any("cp1252" in note for note in gold.notes) == (b"\xf6" in content[:4])
