@@ -5,8 +5,8 @@
     1 2 0.25     undirected, with a weight
     2 > 3        directed: 2 sends to 3
 
-Exports from other programs are also accepted; see `edge_text`. An edge without an explicit
-direction is undirected, unless the file shows otherwise: a leading comment says "directed", both
+Exports from other programs are also accepted; see `edge_text` and `edge_table`. An edge without an
+arrow is undirected, unless the file shows otherwise: a leading comment says "directed", both
 directions are listed, the self-weights sum to 1 only if edges are directed, or the edge order is
 one that networkx writes only for directed graphs. In a matrix from NumPy, pandas or networkx, row i
 contains rank i's mixing weights, or 0/1 adjacency entries of an undirected graph.
@@ -19,9 +19,10 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.text_files import read_text_file
+from mlscale.core.data.text_files import detect_text_file, ensure_regular_file
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input
+from mlscale.decentral.graphs.edge_table import is_edge_table, read_edge_table
 from mlscale.decentral.graphs.edge_text import RawEdge, tokenize_edge_list
 from mlscale.decentral.graphs.links import EdgeSet
 from mlscale.decentral.graphs.mixing import (
@@ -77,8 +78,7 @@ def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default
         UserError: The file is unreadable or malformed, or the graph is not strongly connected.
     """
     track_input(path)
-    text, _ = read_text_file(path)
-    edges = parse_edges(text, num_ranks, str(path))
+    edges = parse_edges(_tokenize_file(path), num_ranks)
     name = f"file:{path}"
     has_weight = [edge.weight is not None for edge in edges]
     if any(has_weight):
@@ -100,6 +100,13 @@ def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default
     graph = PeriodicGraph(name, (mixing,))
     check_connected(graph)
     return graph
+
+
+def _tokenize_file(path: Path) -> TokenizedEdgeList:
+    with ensure_regular_file(path) as (regular_path, name):
+        file = detect_text_file(regular_path, name)
+        text = file.read()
+        return read_edge_table(file) if is_edge_table(text) else tokenize_edge_list(text, name)
 
 
 def parse_adjacency_matrix(parsed: TokenizedEdgeList, num_ranks: int) -> list[RawEdge] | None:
@@ -172,19 +179,17 @@ def _parse_matrix_cell(parsed: TokenizedEdgeList, line: TokenizedLine, cell: str
     return value
 
 
-def parse_edges(text: str, num_ranks: int, file: str) -> list[Edge]:
+def parse_edges(parsed: TokenizedEdgeList, num_ranks: int) -> list[Edge]:
     """Parse and validate the edges of an edge list or matrix, in file order.
 
     Args:
-        text: One edge per line, or a matrix. `#` starts a comment.
+        parsed: One edge per line, or a matrix.
         num_ranks: The world size. Ranks are zero-based.
-        file: The file name for error messages.
 
     Raises:
         UserError: A line is malformed, a rank is out of range, an edge is duplicated, or a weight
             is invalid, missing or inconsistent with a row sum of 1.
     """
-    parsed = tokenize_edge_list(text, file)
     raw_edges = parse_adjacency_matrix(parsed, num_ranks)
     if raw_edges is None:
         raw_edges = parsed.parse_raw_edges(num_ranks)

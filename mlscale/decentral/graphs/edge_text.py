@@ -1,4 +1,4 @@
-"""Tokenize edge lists written by networkx, by spreadsheets or by hand."""
+"""Tokenize edge lists with spaces, arrows or networkx attributes, and parse the cells of any."""
 
 from __future__ import annotations
 
@@ -7,11 +7,15 @@ import contextlib
 import re
 from dataclasses import dataclass
 from fractions import Fraction
+from typing import TYPE_CHECKING
 
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import DecimalSeparator, detect_decimal_separator, parse_number
 from mlscale.core.errors import UserError
 from mlscale.core.system.safe_text import escape_control_chars
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 EDGE_FORMAT_HINT = (
     'write "0 1", "0 1 0.25" with a weight, or "0 > 1" for a directed edge from 0 to 1'
@@ -32,6 +36,7 @@ HEADER_COLUMN_NAMES = {
     "weight": {"weight", "w", "value"},
     "kind": {"type"},  # Gephi: Directed or Undirected
 }
+FIELD_SEPARATORS = " \t,;|"
 MAX_QUOTED_CHARS = 40
 """Maximum number of characters of a line that an error message quotes."""
 
@@ -186,7 +191,7 @@ class TokenizedEdgeList:
 
 
 def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
-    """Split an edge list into cells, detecting its delimiter, header and decimal separator.
+    """Split an edge list that is not a table into cells, and detect its header.
 
     Raises:
         UserError: The networkx attributes of an edge are malformed.
@@ -200,40 +205,29 @@ def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
             contents.append((number, content))
         elif not contents:
             is_directed = is_directed or DIRECTED_HEADER_PATTERN.search(line) is not None
-    if contents and re.fullmatch(r'"?sep=.?"?', contents[0][1]):  # Excel's delimiter declaration
-        del contents[0]
-    delimiter = _detect_delimiter(
-        [NETWORKX_ATTRIBUTES_PATTERN.sub("", content) for _, content in contents]
-    )
     lines = [
-        _tokenize_line(f"{name}, line {number}", number, content, delimiter)
-        for number, content in contents
+        _tokenize_line(f"{name}, line {number}", number, content) for number, content in contents
     ]
-    columns = _parse_header(lines[0]) if lines else {}
+    columns = parse_header(lines[0].cells) if lines else {}
     if columns:
         del lines[0]
+    return TokenizedEdgeList(lines, columns, detect_weight_separator(lines), is_directed)
+
+
+def detect_weight_separator(
+    lines: Iterable[TokenizedLine], *, semicolons: bool = False
+) -> DecimalSeparator:
+    """Return the decimal separator of a file's weights. A weight has no thousands separator."""
     cells = (cell for line in lines for cell in line.cells if "." in cell or "," in cell)
-    decimal = detect_decimal_separator(cells, semicolons=delimiter == ";")
-    return TokenizedEdgeList(lines, columns, "." if decimal == "?" else decimal, is_directed)
+    decimal = detect_decimal_separator(cells, semicolons=semicolons)
+    return "." if decimal == "?" else decimal
 
 
-def _detect_delimiter(contents: list[str]) -> str | None:
-    """Return the delimiter that all lines use, or None for whitespace."""
-    for delimiter in "\t;|,":
-        splits = [content.partition(delimiter) for content in contents]
-        if splits and all(
-            separator and not re.search(r"\S\s+\S", first_cell)
-            for first_cell, separator, _ in splits
-        ):
-            return delimiter
-    return None
-
-
-def _tokenize_line(where: str, line: int, content: str, delimiter: str | None) -> TokenizedLine:
+def _tokenize_line(where: str, line: int, content: str) -> TokenizedLine:
     attributes = None
     rest = content
     if match := NETWORKX_ATTRIBUTES_PATTERN.search(content):
-        rest = content[: match.start()].rstrip(f" \t{delimiter or ''}")
+        rest = content[: match.start()].rstrip(FIELD_SEPARATORS)
         try:
             attributes = ast.literal_eval(match[0].strip())
         except (ValueError, SyntaxError):
@@ -245,7 +239,7 @@ def _tokenize_line(where: str, line: int, content: str, delimiter: str | None) -
         one, arrow, other, weight = arrow_match.groups()
         if REVERSED_ARROW_PATTERN.fullmatch(arrow):
             one, other = other, one
-        weight = weight.strip(f" \t{delimiter or ''}")
+        weight = weight.strip(FIELD_SEPARATORS)
         cells = (one, other, weight) if weight else (one, other)
         return TokenizedLine(
             where,
@@ -255,15 +249,22 @@ def _tokenize_line(where: str, line: int, content: str, delimiter: str | None) -
             UNDIRECTED_ARROW_PATTERN.fullmatch(arrow) is None,
             attributes,
         )
-    parts = [part.strip().strip("\"'").strip() for part in rest.split(delimiter)]
-    while parts and not parts[-1]:  # spreadsheets write trailing delimiters
-        parts.pop()
-    return TokenizedLine(where, line, content, tuple(parts), None, attributes)
+    # networkx can write a delimiter, but does not quote the commas in its attributes.
+    parts = rest.split() if attributes is None else re.split(f"[{FIELD_SEPARATORS}]+", rest)
+    return TokenizedLine(where, line, content, clean_cells(parts), None, attributes)
 
 
-def _parse_header(first: TokenizedLine) -> dict[str, int]:
-    """Return the column index of each field, or {} if the first line is not a header."""
-    names = [normalize_column_name(cell) for cell in first.cells]
+def clean_cells(cells: Iterable[str]) -> tuple[str, ...]:
+    """Strip spaces and quotes, and drop the trailing empty cells that spreadsheets write."""
+    stripped = [cell.strip().strip("\"'").strip() for cell in cells]
+    while stripped and not stripped[-1]:
+        stripped.pop()
+    return tuple(stripped)
+
+
+def parse_header(cells: Iterable[str]) -> dict[str, int]:
+    """Return the column index of each field, or {} if the cells are not a header."""
+    names = [normalize_column_name(cell) for cell in cells]
     indices = {
         field: next(index for index, name in enumerate(names) if name in aliases)
         for field, aliases in HEADER_COLUMN_NAMES.items()

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.graphs.edge_list import Edge, parse_edges
+from mlscale.decentral.graphs.edge_text import tokenize_edge_list
 from mlscale.decentral.graphs.registry import make_graph
 
 FORMAT_HINT = 'write "0 1"'
@@ -35,6 +36,10 @@ def catch_load_error(
     for prefix in (f"{directory}{os.sep}", repr(f"{directory}{os.sep}")[1:-1]):
         message = message.replace(prefix, "")
     return message, caught.value.hint
+
+
+def parse_text(text: str, num_ranks: int) -> list[Edge]:
+    return parse_edges(tokenize_edge_list(text, "g.txt"), num_ranks)
 
 
 def format_edges(edges: list[Edge]) -> str:
@@ -123,6 +128,7 @@ def test_invalid_edge_line_is_reported_with_line_number(
 
 RING_EDGES = "0 1\n1 2\n2 3\n3 4\n4 0\n"
 WEIGHTED_RING_EDGES = RING_EDGES.replace("\n", " 0.25\n")
+WEIGHTED_CSV = WEIGHTED_RING_EDGES.replace(" ", ",")
 DIRECTED_RING_EDGES = RING_EDGES.replace(" ", " > ")
 WEIGHTED_DIRECTED_RING_EDGES = "0 > 1 0.5\n1 > 2 0.5\n2 > 3 0.5\n3 > 4 0.5\n4 > 0 0.5\n"
 
@@ -150,6 +156,24 @@ def format_ring_matrix(self_weight: str, after: str, before: str, delimiter: str
             DIRECTED_RING_EDGES,
         ),
         (WEIGHTED_RING_EDGES.replace(" ", ";").replace(".", ","), WEIGHTED_RING_EDGES),
+        ("Ring,,\n,,\nsource,target,weight\n" + WEIGHTED_CSV + ",,\n", WEIGHTED_RING_EDGES),
+        ("Author,Ann\n\nsource,target,weight\n" + WEIGHTED_CSV, WEIGHTED_RING_EDGES),
+        ("A ring\n5 ranks\n" + WEIGHTED_CSV.replace("\n", "\n,,\n"), WEIGHTED_RING_EDGES),
+        (
+            "Ring, 5 ranks\n" + WEIGHTED_CSV.replace(",", ";").replace(".", ","),
+            WEIGHTED_RING_EDGES,
+        ),
+        ("sep=,\n" + WEIGHTED_CSV.replace("0.25", '"0,25"'), WEIGHTED_RING_EDGES),
+        (WEIGHTED_CSV.replace("\n", "  # a, b\n% c, d, e, f\n"), WEIGHTED_RING_EDGES),
+        ('"# directed, a ring",\n' + RING_EDGES.replace(" ", ","), DIRECTED_RING_EDGES),
+        ("Directed ring\n" + RING_EDGES.replace(" ", "\t"), DIRECTED_RING_EDGES),
+        (RING_EDGES.replace(" ", ",") + "# not directed\n", RING_EDGES),
+        (
+            WEIGHTED_CSV.replace("0.25", "{'weight': 0.25, 'x': 'a'}").replace("4,0", "0,4"),
+            WEIGHTED_RING_EDGES,
+        ),
+        (WEIGHTED_DIRECTED_RING_EDGES.replace(" 0.5", ",0.5"), WEIGHTED_DIRECTED_RING_EDGES),
+        ("Weights\n" + format_ring_matrix("0.5", "0.25", "0.25", ","), WEIGHTED_RING_EDGES),
         (RING_EDGES + "1 0\n2 1\n3 2\n4 3\n0 4\n", RING_EDGES),
         ("0.0 1.0\n1.0 2.0\n2.0 3.0\n3.0 4.0\n4.0 0.0\n", RING_EDGES),
         (RING_EDGES.replace(" ", " -> "), DIRECTED_RING_EDGES),
@@ -210,6 +234,10 @@ def test_networkx_edge_list_exports_round_trip(kind: type[nx.Graph], tmp_path: P
 @pytest.mark.parametrize(
     ("text", "message"),
     [
+        ("0;1\n1,2\n2,3\n3,0\n", "line 1: invalid edge: '0;1'"),
+        ("0,1\nsource,target\n1,2\n2,3\n3,0\n", "line 2: invalid edge"),
+        ("head,tail\n0,1\n1,2\n2,3\n", "line 1: invalid edge"),
+        ("Ring\n\nsource,target\n0,1\n,\n1,x\n", "line 6: invalid edge: '1,x'"),
         ("1 2\n2 3\n3 4\n4 1\n", "line 3: rank 4 is out of range"),
         (
             "0 0 0.9\n0 1 0.5\n1 2 .5\n2 3 .5\n",
@@ -253,7 +281,7 @@ def test_disconnected_edge_list_error_lists_components(tmp_path: Path) -> None:
 
 
 def test_unreadable_edge_list_file_is_rejected(tmp_path: Path) -> None:
-    assert catch_load_error(tmp_path, b"0 1\xff")[0] == "g.txt, line 1: invalid edge: '0 1ÿ'"
+    assert catch_load_error(tmp_path, b"0 1\xff")[0] == "g.txt, line 1: invalid UTF-8"
     with pytest.raises(UserError) as caught:
         make_graph(f"file:{tmp_path / 'none.txt'}", 4)
     assert str(tmp_path / "none.txt") in caught.value.message
@@ -283,15 +311,15 @@ def edge_lists(draw: st.DrawFn) -> list[Edge]:
 @given(edges=edge_lists(), comment=st.text(st.characters(exclude_categories=["Cc", "Cs"])))
 def test_parse_edges_round_trips_formatted_edges(edges: list[Edge], comment: str) -> None:
     text = format_edges(edges)
-    assert parse_edges(text, 12, "g.txt") == edges
-    assert parse_edges(text.replace("\n", f"  # {comment}\n\n"), 12, "g.txt") == edges
+    assert parse_text(text, 12) == edges
+    assert parse_text(text.replace("\n", f"  # {comment}\n\n"), 12) == edges
 
 
 @given(text=st.text(st.sampled_from("0123 >#.e-\n\tx"), max_size=60))
 def test_parse_edges_parses_or_raises_user_error_on_any_text(text: str) -> None:
     try:
-        edges = parse_edges(text, 4, "g.txt")
+        edges = parse_text(text, 4)
     except UserError as caught:
         assert caught.message.startswith("g.txt, line ")  # noqa: PT017 - either is fine
     else:
-        assert parse_edges(format_edges(edges), 4, "g.txt") == edges
+        assert parse_text(format_edges(edges), 4) == edges
