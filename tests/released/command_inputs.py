@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 import itertools
 import json
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -90,6 +90,29 @@ class Patient(Controller):
         return 2 * state.batch if self.num_steps % 9 == 0 else state.batch
 """
 
+MODULE_SOURCE = """\
+import torch
+from torch import nn
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding = nn.Embedding(16, 32)
+        self.convolution = nn.Conv1d(32, 32, 3, padding=1)
+        self.recurrent = nn.GRU(32, 32, batch_first=True)
+        self.hidden = nn.Linear(32, 32)
+        self.classifier = nn.Linear(32, 4)
+
+    def forward(self, ids):
+        x = self.convolution(self.embedding(ids).transpose(1, 2)).transpose(1, 2)
+        return self.classifier(self.hidden(self.recurrent(x)[0][:, -1]).relu())
+
+
+def build():
+    return Net(), list((torch.arange(8 * 4 * 6).reshape(8, 4, 6) ** 2 // 7 % 16).unbind())
+"""
+
 
 def write_inputs(folder: Path) -> None:
     """Write all inputs except the models: corpus, labels, segmentations, scores, task, configs."""
@@ -126,6 +149,8 @@ def write_inputs(folder: Path) -> None:
     ]
     (folder / "chats.jsonl").write_text("".join(json.dumps(chat) + "\n" for chat in chats))
     (folder / "methods.py").write_text(METHODS_SOURCE)
+    (folder / "net.py").write_text(MODULE_SOURCE)
+    (folder / "chat.jinja").write_text(CHAT_TEMPLATE.replace(":{{", "={{").replace("t:", "t="))
     (folder / "outer_lr.json").write_text('{"outer_lr": 0.7}')  # mlscale's default, not the class's
     questions = [{"question": line.strip(), "answer": line.split()[2]} for line in lines[:60]]
     (folder / "questions.jsonl").write_text("".join(json.dumps(row) + "\n" for row in questions))
@@ -189,6 +214,7 @@ def write_models(folder: Path) -> None:
     )
     tokenizer.save_pretrained(folder / "chat-model")
     write_base_models(folder, sizes)
+    write_module_weights(folder)
     write_images(folder / "images")
     if importlib.util.find_spec("gguf"):
         from gguf_templates import make_moe, save_checkpoint, write_template
@@ -214,6 +240,17 @@ def write_base_models(folder: Path, sizes: dict[str, int]) -> None:
         model.lm_head.weight.data[tokenizer.convert_tokens_to_ids(END_OF_TURN)] = 0
         model.save_pretrained(folder / name)
         tokenizer.save_pretrained(folder / name)
+
+
+def write_module_weights(folder: Path) -> None:
+    """Write a state dict for the module in net.py."""
+    import torch
+    from safetensors.torch import save_file
+
+    namespace: dict[str, Any] = {}
+    exec(MODULE_SOURCE, namespace)
+    torch.manual_seed(0)
+    save_file(namespace["Net"]().state_dict(), folder / "net.safetensors")
 
 
 def write_images(folder: Path) -> None:

@@ -316,6 +316,43 @@ ADDED_IN_0A5C0AE1 = (
     ),
 )
 
+QUANTIZE_MODULE = "quant quantize --ckpt net.safetensors --model-factory net.py:build --device cpu"
+QUANTIZE_FP8 = "quant quantize --preset tiny --scheme fp8"
+ADDED_IN_AFD388E5 = (
+    Command(f"{QUANTIZE_FP8} --ckpt decoder --format compressed-tensors", "ct-fp8"),
+    Command(f"{QUANTIZE_FP8} --ckpt decoder --format mlscale", "mlscale-fp8"),
+    Command(f"{QUANTIZE_FP8} --ckpt mixtral --format compressed-tensors", "ct-experts-fp8"),
+    Command(QUANTIZE_MODULE, "module-int8"),
+    Command(f"{QUANTIZE_MODULE} --scheme fp8", "module-fp8"),
+    Command(f"{QUANTIZE_MODULE} --scheme w4-group", "module-4bit"),
+    Command("tokenize train task.py methods.py --spaces code --vocab-size 400", "code-tokenizer"),
+    Command(
+        "tokenize encode task.py methods.py --tokenizer code-tokenizer --workers 1",
+        "code-encoded",
+        ("code-tokenizer",),
+    ),
+    Command(
+        f"{TUNE_REPLICAS} --model ./language-model --data labels.csv --lora-rank 2"
+        " --objective text-classification",
+        "classifier-adapter",
+    ),
+    Command(
+        f"{TUNE_REPLICAS} --model ./base-model --data chats.jsonl --chat-template chat.jinja"
+        " --schedule cosine",
+        "chat-template",
+    ),
+    Command(
+        f"interlock train {CUSTOM_TASK} --stages 2 --batch-size 16 --micro-batches 2 --engine one"
+        " --max-grad-norm 0.1",
+        "custom-clipped",
+    ),
+    Command(
+        "decentral bench --preset tiny --graphs ring --seeds 2 --epochs 1 --max-train-samples 64"
+        " --lrs 0.01,0.1 --workers 1",
+        "bench-tuned",
+    ),
+)
+
 ADDED = {
     "9b14b53": COMMANDS_9B14B53,  # 0.1.0
     "9c5f501": ADDED_IN_9C5F501,  # 0.1.0
@@ -323,6 +360,7 @@ ADDED = {
     "6fd205aa": ADDED_IN_6FD205AA,  # 0.2.0
     "8b5d5ca3": ADDED_IN_8B5D5CA3,  # 0.3.0
     "0a5c0ae1": ADDED_IN_0A5C0AE1,  # 0.4.0
+    "afd388e5": ADDED_IN_AFD388E5,  # 0.5.0
 }
 """The commands that each released commit introduced, oldest first, with its version."""
 COMMANDS = dict(zip(ADDED, itertools.accumulate(ADDED.values()), strict=True))
@@ -398,6 +436,14 @@ INTERRUPTED["0a5c0ae1"] = (
     "gguf-target",
     *(command.out for command in ADDED_IN_0A5C0AE1),
 )
+INTERRUPTED["afd388e5"] = (
+    *INTERRUPTED["8b5d5ca3"],
+    *(command.out for command in ADDED_IN_0A5C0AE1),
+    "classifier-adapter",
+    "chat-template",
+    "custom-clipped",
+    "bench-tuned",
+)
 
 ONLY_RESUMED = (
     "atari-replay",
@@ -413,8 +459,12 @@ ONLY_RESUMED = (
     "answers-chat",
     "answers-plain",
     "gguf-blocks",
+    "classifier-adapter",
+    "chat-template",
+    "custom-clipped",
+    "bench-tuned",
 )
-"""Slow commands whose result keys are checked after resuming, not in a run of their own."""
+"""Slow commands that the tests resume from a stored run, but do not run from the start."""
 
 
 def get_arguments(command: Command) -> list[str]:

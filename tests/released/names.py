@@ -1,13 +1,48 @@
-"""Resolve dotted names by parsing the sources, which is ten times faster than importing them."""
+"""Find dotted names in the manual, and resolve them by parsing, which is faster than importing."""
 
 import ast
 import functools
 import re
+import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 DOTTED = re.compile(r"\bmlscale(?:\.\w+)+(?![\w/])")  # Excludes schemas: mlscale.result/1.
 IMPORTED = re.compile(r"\bfrom (mlscale[\w.]*) import (\w+(?:, \w+)*)")
+CLASS_TABLE = re.compile(
+    r"^These classes are in `(mlscale[\w.]+)`.*\n\n((?:\|.*\n)+)", re.MULTILINE
+)
+IMPORT_THEM = re.compile(r"^(.*) Import them from `(mlscale[\w.]+)`", re.MULTILINE)
+
+
+def find_documented_imports(root: Path) -> list[str]:
+    """Return the dotted names that the README, the manual and the examples of a checkout use."""
+    project = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    pages = [page for page in (root / "docs").rglob("*.md") if page.name != "architecture.md"]
+    names = set()
+    for file in [root / "README.md", *pages, *(root / "examples").rglob("*.py")]:
+        text = file.read_text(encoding="utf-8")
+        names |= set(DOTTED.findall(text)) - project["entry-points"].keys()
+        for module, imported in IMPORTED.findall(text):
+            names |= {f"{module}.{name}" for name in imported.split(", ")}
+        for paragraph, module in IMPORT_THEM.findall(text):
+            names |= {f"{module}.{name}" for name in re.findall(r"`(\w+Error)`", paragraph)}
+        for package, table in CLASS_TABLE.findall(text):
+            names |= {f"{package}.{name}" for name in read_class_table(table)}
+    return sorted(names)
+
+
+def read_class_table(table: str) -> list[str]:
+    """Return "module.Class" for a table whose rows list one module, or one for each class."""
+    names = []
+    for row in table.splitlines()[2:]:
+        _, module_cell, class_cell, _ = row.split("|")
+        modules = re.findall(r"`(\w+)`", module_cell)
+        classes = re.findall(r"`([A-Z]\w+)`", class_cell)
+        if len(modules) == 1:
+            modules *= len(classes)
+        names += [f"{module}.{name}" for module, name in zip(modules, classes, strict=True)]
+    return names
 
 
 @functools.cache

@@ -11,6 +11,8 @@ if TYPE_CHECKING:
 
 QUANTIZED = ("ct-int8", "ct-gptq", "mlscale-int8")
 QUANTIZED_EXPERTS = ("ct-experts-int8", "ct-experts-gptq", "mlscale-experts")
+QUANTIZED_FP8 = ("ct-fp8", "mlscale-fp8", "ct-experts-fp8")
+QUANTIZED_MODULES = ("module-int8", "module-fp8", "module-4bit")
 QD_ALGORITHMS = ("map-elites", "cma-me", "cma-mae", "sep-cma-mae")
 
 
@@ -18,9 +20,9 @@ def call_documented(folder: Path) -> dict[str, Any]:
     """Load the stored runs with the documented functions and return their outputs."""
     import torch
 
-    from mlscale.pretrain.trained import load_trained
-    from mlscale.quant.int8.restore import load_quantized
-    from mlscale.tokenize.encoding.reader import open_ids
+    from mlscale.pretrain import load_trained
+    from mlscale.quant import load_quantized
+    from mlscale.tokenize import open_ids
 
     ids = open_ids(folder / "encoded" / "ids.bin")
     window = ids.window(100, 130)
@@ -41,7 +43,7 @@ def call_documented(folder: Path) -> dict[str, Any]:
 
 def compute_quantized_logits(folder: Path, names: tuple[str, ...] = QUANTIZED) -> dict[str, Any]:
     """Return the logits of each quantized decoder, loaded by mlscale."""
-    from mlscale.quant.int8.restore import load_quantized
+    from mlscale.quant import load_quantized
 
     return {name: compute_logits(load_quantized(folder / name)) for name in names}
 
@@ -65,6 +67,56 @@ def compute_expert_logits(folder: Path) -> dict[str, Any]:
     }
 
 
+def compute_fp8_logits(folder: Path) -> dict[str, Any]:
+    """Return the logits of each FP8 decoder, loaded by mlscale and by Transformers."""
+    return {
+        "mlscale": compute_quantized_logits(folder, QUANTIZED_FP8),
+        "transformers": compute_transformers_logits(folder, ("ct-fp8",)),
+    }
+
+
+def compute_module_logits(folder: Path) -> dict[str, Any]:
+    """Return the logits of each quantized module, loaded by mlscale and by its own script."""
+    import runpy
+
+    import torch
+
+    from mlscale.quant import load_quantized
+
+    build_module = runpy.run_path(str(folder / "net.py"))["Net"]
+    ids = torch.tensor([[5, 1, 14]])
+    outputs = {}
+    for name in QUANTIZED_MODULES:
+        export = folder / name / "model"
+        dequantize = runpy.run_path(str(export / "dequantize.py"))["dequantize_state_dict"]
+        dequantized = build_module()
+        dequantized.load_state_dict(dequantize(export))
+        with torch.no_grad():
+            outputs[name] = {
+                "mlscale": load_quantized(folder / name, build_module())(ids),
+                "dequantized": dequantized(ids),
+            }
+    return outputs
+
+
+def compute_code_token_ids(folder: Path) -> dict[str, Any]:
+    """Return the IDs that the code tokenizer gives with both loaders, and those that it stored."""
+    from transformers import AutoTokenizer
+
+    from mlscale.tokenize import load_tokenizer, open_ids
+
+    code = "def build_model(ids):\n\tif ids[MASK]:\r\n        return  'é'\n"
+    directory = folder / "code-tokenizer"
+    tokenizer = load_tokenizer(str(directory))
+    stored_ids = open_ids(folder / "code-encoded" / "ids.bin").document(0).ids_W
+    assert tokenizer.decode(stored_ids.tolist()) == (folder / "task.py").read_text()
+    return {
+        "mlscale": tokenizer.encode(code).ids,
+        "transformers": AutoTokenizer.from_pretrained(directory)(code)["input_ids"],
+        "stored": stored_ids[:60],
+    }
+
+
 def compute_logits(decoder: Any) -> Any:
     """Return some logits after a short prompt, in which few activations can round differently."""
     import torch
@@ -77,8 +129,8 @@ def compute_classifier_outputs(folder: Path) -> dict[str, Any]:
     """Return the logits, predictions and logged predictions of the fine-tuned model."""
     import torch
 
-    from mlscale.pretrain.trained import load_tuned
-    from mlscale.pretrain.tuning.told import unpack
+    from mlscale.pretrain import load_tuned
+    from mlscale.pretrain.finetune.predictions import unpack
 
     tuned = load_tuned(folder / "tuned")
     with torch.no_grad():
@@ -157,6 +209,21 @@ def compute_token_row_logits(folder: Path) -> dict[str, Any]:
     return outputs
 
 
+def compute_classifier_adapter_logits(folder: Path) -> Any:
+    """Return the logits of a classifier whose head is stored in its adapter, loaded by PEFT."""
+    import torch
+    from peft import PeftModel
+    from transformers import AutoConfig, AutoModelForSequenceClassification
+
+    adapter = folder / "classifier-adapter" / "model"
+    config = AutoConfig.from_pretrained(adapter / "classifier_config.json")
+    base = AutoModelForSequenceClassification.from_pretrained(
+        folder / "language-model", config=config, ignore_mismatched_sizes=True
+    )
+    with torch.no_grad():
+        return PeftModel.from_pretrained(base, adapter)(torch.tensor([[5, 17, 40]])).logits
+
+
 def make_qd_search(algorithm: str) -> Any:
     from mlscale.rl.qd import QdProblem, QdSearch
 
@@ -224,6 +291,21 @@ LOADERS["6b53bf4d"] = (
 LOADERS["6fd205aa"] = (*LOADERS["6b53bf4d"], compute_adapter_logits)
 LOADERS["8b5d5ca3"] = LOADERS["6fd205aa"]
 LOADERS["0a5c0ae1"] = (*LOADERS["8b5d5ca3"], compute_token_row_logits)
+LOADERS["afd388e5"] = (
+    *LOADERS["0a5c0ae1"],
+    compute_fp8_logits,
+    compute_module_logits,
+    compute_code_token_ids,
+    compute_classifier_adapter_logits,
+)
+QUANTIZED_LOADERS = (
+    compute_quantized_logits,
+    compute_transformers_logits,
+    compute_expert_logits,
+    compute_fp8_logits,
+    compute_module_logits,
+)
+"""Loaders of models that round their activations."""
 
 
 def to_lists(value: Any) -> Any:

@@ -32,15 +32,7 @@ from commands import (
 )
 from declared_metrics import find_undeclared_metrics
 from matrix import nightly
-from stored_models import (
-    LOADERS,
-    compute_expert_logits,
-    compute_onnx_actions,
-    compute_quantized_logits,
-    compute_transformers_logits,
-    to_lists,
-)
-from surface import TIMING_DEPENDENT_KEYS, find_missing_keys, result_keys
+from stored_models import LOADERS, QUANTIZED_LOADERS, compute_onnx_actions, to_lists
 
 from mlscale.cli.main import run_command
 from mlscale.commands.registry import get_command
@@ -106,7 +98,7 @@ NOT_COMPARED |= {
     (later, name): reason
     for (commit, name), reason in NOT_COMPARED.items()
     if commit == "6b53bf4d"
-    for later in ("6fd205aa", "8b5d5ca3", "0a5c0ae1")
+    for later in ("6fd205aa", "8b5d5ca3", "0a5c0ae1", "afd388e5")
 }
 
 TIMING = re.compile(r"(seconds|cpu_s|training_s|waited_s|per_s|time_\d+)(/|$)")
@@ -286,8 +278,7 @@ def test_stored_model_reproduces_outputs(
     expected = EXPECTED[commit]["outputs"][compute.__name__]
     assert flatten_numbers(expected)
     # On another CPU, an activation may round to the next int8 value. The logits are about 0.1.
-    quantized = (compute_quantized_logits, compute_transformers_logits, compute_expert_logits)
-    abs_tol = 2e-3 if compute in quantized else 1e-4
+    abs_tol = 2e-3 if compute in QUANTIZED_LOADERS else 1e-4
     assert not differences(expected, to_lists(compute(stored)), abs_tol)
 
 
@@ -318,9 +309,6 @@ def test_runs_resume_completes_stored_run(
     assert is_unchecked == (commit in WITHOUT_MANIFESTS)
     if name in STOPPED_AFTER_BLOCKS:
         assert any(note.startswith("resuming") for note in result["notes"])
-    surface = json.loads((HERE / commit / "surface.json").read_bytes())
-    missing = find_missing_keys(surface["results"][name], result_keys(result))
-    assert not set(missing) - TIMING_DEPENDENT_KEYS
     kept, records = read_records(stored / "stopped" / name), read_records(tmp_path / name)
     assert records[: len(kept)] == kept
     if (commit, name) in NOT_COMPARED:

@@ -1,11 +1,13 @@
 """Write COMMIT/runs.tar.xz, the runs and models of a released commit, with that commit's code.
 
+git worktree add /tmp/released COMMIT
 export PYTHONPATH=/tmp/released:$PWD/tests/support
 python tests/released/write_stored.py COMMIT /tmp/released /tmp/runs
 
-The last directory may already hold the runs of write_surface.py. COMMIT/expected.json gets the
-outputs of the stored models and the results of resuming the interrupted runs. Keep llama.cpp off
-PATH for both scripts, because the tests also run without it.
+The last directory keeps the runs of all commands, so that a second attempt can reuse them.
+COMMIT/expected.json gets the outputs of the stored models, the results of resuming the interrupted
+runs, and the imports in the commit's manual. Keep llama.cpp off PATH, because the tests also run
+without it.
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ from commands import (
     resume,
     run_all,
 )
+from names import find_documented_imports
 from stored_models import LOADERS, continue_qd_searches, to_lists, write_qd_states
-from write_surface import format_json
 
 import mlscale
 
@@ -62,6 +64,7 @@ UNUSED = {
 }
 """Large files and directories that no test reads."""
 UNUSED["0a5c0ae1"] = UNUSED["8b5d5ca3"]
+UNUSED["afd388e5"] = UNUSED["8b5d5ca3"]
 LARGE_BYTES = 100_000
 PLACEHOLDER_DIR = "/data/study"
 """Replaces the working directory recorded in the stored runs."""
@@ -183,12 +186,24 @@ def write_expected(commit: str, folder: Path) -> None:
     expected = {
         "outputs": {load.__name__: to_lists(load(folder)) for load in LOADERS[commit]},
         "resumed": {},
+        "imports": find_documented_imports(Path(mlscale.__file__).parents[1]),
     }
     for name in INTERRUPTED[commit]:
         path = Path("stopped", name)
         metrics = resume(path)["metrics"]
         expected["resumed"][name] = {"metrics": metrics, "records": read_records(path)}
     (HERE / commit / "expected.json").write_text(format_json(expected) + "\n", encoding="utf-8")
+
+
+def format_json(value: Any, depth: int = 3, indent: str = "") -> str:
+    """Format JSON with one line per value of the outer objects, for readable diffs."""
+    if not depth or not isinstance(value, dict) or not value:
+        return json.dumps(value, ensure_ascii=False)
+    lines = [
+        f"{indent} {json.dumps(key)}: {format_json(item, depth - 1, indent + ' ')}"
+        for key, item in value.items()
+    ]
+    return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
 
 
 def remove(path: Path) -> None:

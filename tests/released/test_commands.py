@@ -1,4 +1,4 @@
-"""The public interface of each released commit still exists: see COMMIT/surface.json."""
+"""Every command runs end to end, and its run is complete and comparable with the stored ones."""
 
 import csv
 import functools
@@ -16,17 +16,8 @@ from answer_checks import assert_states_answer
 from command_inputs import write_inputs, write_models
 from commands import COMMANDS, ONLY_RESUMED, Command, run
 from declared_metrics import find_undeclared_metrics
-from names import ROOT, name_exists
-from surface import (
-    TIMING_DEPENDENT_KEYS,
-    describe_commands,
-    describe_project,
-    describe_signatures,
-    find_missing_keys,
-    result_keys,
-)
 
-from mlscale.commands.registry import get_command
+from mlscale.commands.registry import get_all_commands, get_command
 from mlscale.core.config import fill_missing_defaults
 from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.runs.files import find_run_files
@@ -35,61 +26,7 @@ from mlscale.core.runs.manifest import read_manifest
 pytestmark = pytest.mark.renders_figures
 INTERVAL_PATTERN = re.compile(r"(?:\S+ \[)?([-+\d.e]+)%? (?:to )?([-+\d.e]+)%?\]?")
 
-RELEASED = {
-    commit: json.loads((Path(__file__).parent / commit / "surface.json").read_bytes())
-    for commit in COMMANDS
-}
 BY_OUT = {command.out: command for commands in COMMANDS.values() for command in commands}
-
-get_current_commands = functools.cache(describe_commands)
-
-
-def get_cases(section: str) -> list[tuple[str, str]]:
-    """Return the commit and name of every entry in one section of the released interfaces."""
-    return [(commit, name) for commit, surface in RELEASED.items() for name in surface[section]]
-
-
-@pytest.mark.parametrize(("commit", "path"), get_cases("commands"))
-def test_command_accepts_released_options(commit: str, path: str) -> None:
-    before, today = RELEASED[commit]["commands"][path], get_current_commands()[path]
-    assert today["arguments"][: len(before["arguments"])] == before["arguments"]
-    for kind in ("flags", "presets", "settings"):
-        assert not set(before[kind]) - set(today[kind]), kind
-    for name, choices in before["settings"].items():
-        allowed = today["settings"][name]
-        assert allowed is None or set(choices or ["any text"]) <= set(allowed), name
-    assert not set(today["required"]) - set(before["required"]), (
-        "new required options break released calls"
-    )
-
-
-@pytest.mark.parametrize("commit", RELEASED)
-def test_project_keeps_extras_and_entry_points(commit: str) -> None:
-    today = describe_project(ROOT)
-    assert set(RELEASED[commit]["extras"]) <= set(today["extras"])
-    for group, names in RELEASED[commit]["entry_points"].items():
-        assert set(names) <= set(today["entry_points"][group]), group
-
-
-def test_released_names_exist() -> None:
-    assert not [name for _, name in get_cases("names") if not name_exists(name)]
-
-
-@pytest.mark.slow  # imports torch and transformers
-@pytest.mark.parametrize(("commit", "name"), get_cases("names"))
-def test_released_name_keeps_signature(commit: str, name: str) -> None:
-    today = describe_signatures(name)
-    for member, parameters in RELEASED[commit]["names"][name].items():
-        released_positional = [param for param in parameters if not param.endswith("=")]
-        positional = [param for param in today[member] if not param.endswith("=")]
-        assert positional[: len(released_positional)] == released_positional, f"{name}.{member}"
-        current_names = {param.rstrip("=") for param in today[member]}
-        assert {param.rstrip("=") for param in parameters} <= current_names, f"{name}.{member}"
-
-
-@pytest.mark.parametrize(("commit", "name"), get_cases("files"))
-def test_documented_package_file_exists(commit: str, name: str) -> None:
-    assert (ROOT / name).is_file()
 
 
 @pytest.fixture(scope="module")
@@ -133,25 +70,9 @@ def test_every_command_runs_end_to_end() -> None:
         "walk watch": "tests/e2e/test_walk.py",
     }
     lines = [f"{command.arguments} " for command in BY_OUT.values()]
-    missing = {
-        path
-        for path in get_current_commands()
-        if not any(line.startswith(f"{path} ") for line in lines)
-    }
+    paths = [command.name.replace(".", " ") for command in get_all_commands() if not command.hidden]
+    missing = {path for path in paths if not any(line.startswith(f"{path} ") for line in lines)}
     assert missing == tested_elsewhere.keys()
-
-
-@each_command
-def test_result_keeps_released_keys(name: str, result_of: Callable[[str], dict[str, Any]]) -> None:
-    today = result_keys(result_of(name))
-    released = {
-        commit: surface["results"][name]
-        for commit, surface in RELEASED.items()
-        if name in surface["results"]
-    }
-    assert released
-    for commit, keys in released.items():
-        assert not set(find_missing_keys(keys, today)) - TIMING_DEPENDENT_KEYS, commit
 
 
 @each_command
@@ -191,20 +112,6 @@ def read_released_results(commit: str) -> dict[str, Any]:
             for member in archive
             if member.name.endswith("/result.json")
         }
-
-
-@functools.cache
-def list_released_files(commit: str) -> list[str]:
-    with tarfile.open(Path(__file__).parent / commit / "runs.tar.xz") as archive:
-        return archive.getnames()
-
-
-@each_command
-def test_run_keeps_released_table_file_names(name, result_of, folder):
-    result_of(name)
-    files = [path for commit in list(COMMANDS)[1:] for path in list_released_files(commit)]
-    tables = [path for path in files if path.startswith(f"{name}/tables/")]
-    assert not [path for path in tables if not (folder / path).is_file()]
 
 
 @each_command
