@@ -141,9 +141,7 @@ def run_simigrad(run: RunStudy) -> None:
     result = run("batch.study", preset, tiny=tiny | {"controllers": ["simigrad:0.9"]})
     config = from_dict(StudyConfig, result.config, where="result.json")
     seeds = get_seeds(config)[config.tuning_seeds :]
-    (simigrad,) = (
-        row for row in result.tables["contenders"] if row["contender"] in config.controllers
-    )
+    (simigrad,) = (row for row in result.tables["methods"] if row["method"] in config.controllers)
     batch_size = round(simigrad["mean_batch"] / config.micro_batch) * config.micro_batch
     baselines = run(
         "batch.study",
@@ -155,7 +153,7 @@ def run_simigrad(run: RunStudy) -> None:
         max_batch_size=batch_size,
         lr_rule="adascale",  # It leaves the fixed sizes unscaled.
     )
-    rows = {row["contender"]: row for row in baselines.tables["contenders"]}
+    rows = {row["method"]: row for row in baselines.tables["methods"]}
     names = {"a fixed size": f"fixed {batch_size}", "AdaScale": LARGEST_BATCH_CONTROLLER}
     for label, name in names.items():
         gains = subtract(*(get_values(row, "accuracy", seeds) for row in (simigrad, rows[name])))

@@ -8,8 +8,6 @@ from mlscale.batching.probe.results import MAX_RELATIVE_LOSS_INCREASE, BranchVer
 from mlscale.batching.study.rows import (
     BASELINE_VERDICT,
     FIXED_BATCH_NAME_PREFIX,
-    METHOD_KEY,
-    METHODS_TABLE,
 )
 from mlscale.core.report.answers import (
     Difference,
@@ -57,7 +55,7 @@ def answer_probe(document: Document) -> str:
     noise = document["metrics"]["median_noise_scale"]
     branches = _describe_branches(tables["branches"])
     if noise["value"] is None:
-        batch = document["protocol"]["batch"]
+        batch = document["protocol"]["batch_size"]
         return join_sentences(
             branches, f"The gradient noise scale could not be measured at batch size {batch:,}"
         )
@@ -77,8 +75,9 @@ def _describe_forecast(rows: Sequence[BatchSizeForecastRow]) -> str:
     steps = format_fixed(larger["steps"] / current["steps"])
     samples = format_fixed(larger["samples"] / current["samples"])
     return (
-        f"With tuned learning rates, batch size {larger['batch']:,} is predicted to need {steps} "
-        f"times the steps and {samples} times the samples of batch size {current['batch']:,}"
+        f"With tuned learning rates, batch size {larger['batch_size']:,} is predicted to need "
+        f"{steps} times the steps and {samples} times the samples of batch size "
+        f"{current['batch_size']:,}"
     )
 
 
@@ -90,9 +89,9 @@ def _describe_branches(rows: Sequence[BatchSizeBranchRow]) -> str:
         (BranchVerdict.DEGRADATION, "worse"),
         (BranchVerdict.INCONCLUSIVE, "inconclusive"),
     ):
-        if sizes := [f"{row['batch']:,}" for row in finite if row["verdict"] == verdict]:
+        if sizes := [f"{row['batch_size']:,}" for row in finite if row["verdict"] == verdict]:
             clauses.append(f"{outcome} at batch size {format_names(sizes)}")
-    if sizes := [f"{row['batch']:,}" for row in rows if row["test_loss"] is None]:
+    if sizes := [f"{row['batch_size']:,}" for row in rows if row["test_loss"] is None]:
         clauses.append(f"not finite at batch size {format_names(sizes)}")
     return f"The test loss of the branches is {format_names(clauses)}" if clauses else ""
 
@@ -100,7 +99,7 @@ def _describe_branches(rows: Sequence[BatchSizeBranchRow]) -> str:
 def answer_study(document: Document) -> str:
     """Compare the controllers with the best fixed batch size, and say which method saves steps."""
     config = document["config"]
-    rows = {row[METHOD_KEY]: row for row in document["tables"][METHODS_TABLE]}
+    rows = {row["method"]: row for row in document["tables"]["methods"]}
     methods = [f"{FIXED_BATCH_NAME_PREFIX}{size}" for size in config["fixed"]]
     methods += config["controllers"]
     incomplete = [

@@ -45,11 +45,13 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
         yield short_table(build_noise_table(tables["noise"]))
     if tables["forecast"]:
         yield ""
-        yield short_table(build_forecast_table(tables["forecast"], document["protocol"]["batch"]))
+        yield short_table(
+            build_forecast_table(tables["forecast"], document["protocol"]["batch_size"])
+        )
     if tables["branches"]:
         yield ""
         yield short_table(build_branches_table(tables["branches"]))
-    yield from summarize_findings(tables["found"])
+    yield from summarize_findings(tables["findings"])
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
@@ -62,13 +64,13 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     from mlscale.batching.study.tradeoff import describe_recommendation
 
     tables = document["tables"]
-    if rows := tables.get("contenders"):
+    if rows := tables.get("methods"):
         yield from summarize_tables(
             build_methods_table(rows),
             build_custom_metrics_table(rows),
             build_nearest_fixed_table(rows),
         )
-        yield from summarize_findings(tables["found"])
+        yield from summarize_findings(tables["findings"])
         if "recommendation" in tables:  # missing in older results
             choice = tables["recommendation"]
             yield to_plain_text(f"recommendation: {describe_recommendation(choice)}")

@@ -132,7 +132,7 @@ DECENTRAL_TRAIN_COMMAND = Command(
             Panel("Learning rate", {"lr": "learning rate"}),
             Panel(
                 "Replicas and graph degree",
-                {"replicas": "active replicas", "neighbours": "maximum in-degree"},
+                {"replicas": "active replicas", "neighbors": "maximum in-degree"},
             ),
             Panel("Bytes sent per replica and step", {"sent_bytes_per_step": "bytes"}),
             Panel("Time per epoch (s)", {"seconds": "training", "waited_s": "waiting for peers"}),

@@ -88,7 +88,7 @@ def summarize_checks(document: Document) -> Iterator[SummaryBlock]:
     for check in checks:
         table.add_row(STATUS_SYMBOLS[check["state"]], check["name"], check["found"])
     yield table
-    fixes = [f"  {check['name']}: {check['mend']}" for check in checks if check["mend"]]
+    fixes = [f"  {check['name']}: {check['fix']}" for check in checks if check["fix"]]
     if fixes:
         yield "\nto install missing components:"
     for fix in fixes:

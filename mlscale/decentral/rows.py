@@ -25,8 +25,8 @@ class GraphPropertiesRow(TypedDict):
     rounds: int | None
     lambda_min: float | None
     disagreement: float | None
-    effective_neighbours: float | None
-    effective_neighbours_99: float | None
+    effective_neighbors: float | None
+    effective_neighbors_99: float | None
     symmetric: bool
     keeps_mean: bool
     exact_after: int | None
@@ -36,7 +36,7 @@ class CommunicationCostRow(TypedDict):
     """The predicted cost per step of one topology, or of all-reduce, in `decentral plan`.
 
     Attributes:
-        share: The bytes sent relative to all-reduce, or None for a single rank.
+        bytes_ratio: The bytes sent relative to all-reduce, or None for a single rank.
         faster_from_us: The break-even latency against all-reduce, or None if it does not apply.
         ms: The communication time of the busiest rank.
     """
@@ -44,9 +44,9 @@ class CommunicationCostRow(TypedDict):
     n: int
     graph: str
     sends: float | None
-    most_sends: int | None
+    max_sends: int | None
     bytes: float
-    share: float | None
+    bytes_ratio: float | None
     faster_from_us: float | None
     ms: float
     step_ms: float | None
@@ -90,7 +90,7 @@ class BenchCellRow(BenchCellKeys):
     cv: SeedSummary | None
     iod: SeedSummary | None
     qcd: SeedSummary | None
-    neighbours: SeedSummary | None
+    neighbors: SeedSummary | None
     sent_bytes_per_step: SeedSummary | None
     seconds: SeedSummary | None
     curves: dict[str, Any] | None
@@ -137,7 +137,7 @@ class CorrelationRow(TypedDict):
     variant: str
     n: int
     algorithm: str
-    measure: str
+    metric: str
     graphs: int
     seeds: list[int]
     tied_seeds: list[int]

@@ -61,7 +61,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
         f"{protocol['task']}, {method}, "
         f"{protocol['replicas']} replicas; {format_count(epochs, 'epoch')} of "
         f"{format_count(protocol['steps_per_epoch'], 'step')}, "
-        f"batch size {protocol['batch_per_replica']} per replica"
+        f"batch size {protocol['batch_size_per_replica']} per replica"
     )
     yield from _summarize_label_skew(protocol)
     if protocol["algorithm"] in OUTER_SYNC_ALGORITHMS and protocol["engine"] == "processes":

@@ -45,7 +45,7 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
             build_metrics_table(rows),
             build_costs_table(tables.get("costs", [])),  # missing in older results
         )
-        yield from summarize_findings(tables["found"])
+        yield from summarize_findings(tables["findings"])
         if tables.get("answer"):
             yield to_plain_text(f"recommendation (vs. 1F1B): {tables['answer']}")
 

@@ -168,11 +168,15 @@ def test_walk_study_names_no_winner_by_its_mean():
 
 
 def test_batch_probe_prefers_branches_to_the_forecast():
-    forecast = make_rows("batch steps samples", (8, 100, 800), (16, 75, 1200))
+    forecast = make_rows("batch_size steps samples", (8, 100, 800), (16, 75, 1200))
     text = answer("batch.probe", {"median_noise_scale": 8}, forecast=forecast, branches=[])
     assert "16 is predicted to need 0.75 times the steps and 1.50 times the samples" in text
-    branches = make_rows("batch test_loss verdict", (16, 1, "no harm"), (32, None, "harm"))
-    assert answer("batch.probe", {"median_noise_scale": None}, {"batch": 8}, branches=branches) == (
+    branches = make_rows(
+        "batch_size test_loss verdict", (16, 1, "no degradation"), (32, None, "degradation")
+    )
+    assert answer(
+        "batch.probe", {"median_noise_scale": None}, {"batch_size": 8}, branches=branches
+    ) == (
         "The test loss of the branches is at most 1% worse at batch size 16 and not finite at "
         "batch size 32. The gradient noise scale could not be measured at batch size 8."
     )
@@ -180,13 +184,13 @@ def test_batch_probe_prefers_branches_to_the_forecast():
 
 def test_batch_study_turns_a_loss_reduction_into_a_change():
     rows = make_rows(
-        "contender seeds test_loss steps verdict difference",
+        "method seeds test_loss steps verdict difference",
         ("fixed 8", SEEDS, summary(2), 90, "best fixed", None),
         ("cabs", SEEDS, summary(2.03), 40, "worse", summary(-0.03, 0.02)),
     )
     config = {"fixed": [8], "controllers": ["cabs"], "seeds": 2}
     choice = {"method": "cabs", "best": "fixed 8", "margin": 0.02, "noninferiority": "inconclusive"}
-    text = answer("batch.study", config=config, contenders=rows, recommendation=choice)
+    text = answer("batch.study", config=config, methods=rows, recommendation=choice)
     assert "significantly higher for cabs (+0.030," in text
     assert text.endswith("fewest steps (40), but a larger increase in loss is not ruled out.")
 

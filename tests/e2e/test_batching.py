@@ -49,9 +49,9 @@ def test_batch_commands_run_tiny_presets_and_write_reports(tmp_path: Path) -> No
     probed = run_batch_command(
         "probe", "--preset", "tiny", "--branches", "2", "--out", "probe", cwd=tmp_path
     )
-    assert [row["batch"] for row in probed["tables"]["branches"]] == [64, 128]
+    assert [row["batch_size"] for row in probed["tables"]["branches"]] == [64, 128]
     studied = run_batch_command("study", "--preset", "tiny", "--out", "study", cwd=tmp_path)
-    names = [row["contender"] for row in studied["tables"]["contenders"]]
+    names = [row["method"] for row in studied["tables"]["methods"]]
     assert names == ["fixed 16", "fixed 64", "noise-scale", "seesaw"]
     for name, word in (
         ("train", "noise scale"),

@@ -98,9 +98,7 @@ def test_decentral_report_does_not_import_custom_algorithm(run_cli, source):
 def test_sweeps_compare_custom_methods(run_cli, source):
     options = ["--preset", "tiny", "--seeds", "2", "--json"]
     study = run_cli("batch", "study", *options, "--controllers", f"{source}:Patient,noise-scale:2")
-    rows = {
-        row["contender"]: row for row in json.loads(assert_success(study))["tables"]["contenders"]
-    }
+    rows = {row["method"]: row for row in json.loads(assert_success(study))["tables"]["methods"]}
     assert rows[f"{source}:Patient"]["mean_batch"] > 16
     options += ["--graphs", "ring", "--algorithms", "mine.py:Irregular,mine:SavedOuterAdam"]
     bench = json.loads(assert_success(run_cli("decentral", "bench", *options)))

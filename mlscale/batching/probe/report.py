@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.batching.probe.results import BranchVerdict
 from mlscale.batching.training.metrics import make_loss_column
 from mlscale.core.report.blocks import (
     Column,
@@ -64,10 +63,10 @@ def write_report(run: Run, result: Result) -> None:
         Section(
             "Gradient noise scale", (block, build_noise_table(tables["noise"])), export_name="noise"
         ),
-        Section("Findings", (KeyValueList(tables["found"]),)),
+        Section("Findings", (KeyValueList(tables["findings"]),)),
         Section(
             "Predicted cost of other batch sizes",
-            (build_forecast_table(tables["forecast"], result.protocol["batch"]),),
+            (build_forecast_table(tables["forecast"], result.protocol["batch_size"]),),
             export_name="other_batches",
         ),
     ]
@@ -144,7 +143,7 @@ def build_noise_table(rows: Sequence[NoiseScaleRow]) -> SortableTable:
 
 def build_forecast_table(rows: Sequence[BatchSizeForecastRow], batch: int) -> SortableTable:
     """Build the table of the steps and samples that batch sizes need, relative to `batch`."""
-    measured = next((row for row in rows if row["batch"] == batch), None)
+    measured = next((row for row in rows if row["batch_size"] == batch), None)
     return SortableTable(
         caption=(
             "Steps and samples needed to reach the same loss, predicted from the noise scale (not "
@@ -160,7 +159,7 @@ def build_forecast_table(rows: Sequence[BatchSizeForecastRow], batch: int) -> So
         ),
         rows=tuple(
             (
-                row["batch"],
+                row["batch_size"],
                 row["steps"],
                 row["samples"],
                 row["steps"] / measured["steps"],
@@ -192,10 +191,10 @@ def build_branches_table(rows: Sequence[BatchSizeBranchRow]) -> SortableTable:
         ),
         rows=tuple(
             (
-                row["batch"],
+                row["batch_size"],
                 row["test_loss"],
                 *(row["difference"] or (None, None)),
-                BranchVerdict(row["verdict"]).label,
+                row["verdict"],
                 *row.get("metrics", {}).values(),
             )
             for row in rows

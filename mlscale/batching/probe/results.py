@@ -36,17 +36,12 @@ FORECAST_CAVEAT = (
 
 
 class BranchVerdict(StrEnum):
-    """Effect of a branch's batch size on the test loss. The values are stored in results."""
+    """Effect of a branch's batch size on the test loss."""
 
-    BASELINE = "as before"
-    NO_DEGRADATION = "no harm"
-    DEGRADATION = "harm"
-    INCONCLUSIVE = "not told"
-
-    @property
-    def label(self) -> str:
-        """Human-readable label of the branch verdict."""
-        return self.name.lower().replace("_", " ")
+    BASELINE = "baseline"
+    NO_DEGRADATION = "no degradation"
+    DEGRADATION = "degradation"
+    INCONCLUSIVE = "inconclusive"
 
 
 class NoiseScaleInterval(TypedDict):
@@ -70,7 +65,7 @@ class BatchSizeForecastRow(TypedDict):
     are too high unless its learning rate was tuned.
     """
 
-    batch: int
+    batch_size: int
     steps: float
     samples: float
 
@@ -81,7 +76,7 @@ class BatchSizeBranchRow(TypedDict):
     `metrics` holds the means of the user's metrics, if the task has any.
     """
 
-    batch: int
+    batch_size: int
     test_loss: float | None
     difference: list[float] | None
     verdict: str
@@ -108,7 +103,7 @@ def build_probe_result(
             **metrics.collect_final(run.records),
         },
         protocol={
-            "batch": config.batch,
+            "batch_size": config.batch,
             "data": data_name,
             "learning_rate": config.lr,
             "median_noise_scale": (
@@ -131,7 +126,7 @@ def build_probe_result(
             "noise": noise,
             "forecast": rows,
             "branches": branches,
-            "found": describe_probe_findings(noise, branches),
+            "findings": describe_probe_findings(noise, branches),
         },
     )
 
@@ -226,7 +221,7 @@ def forecast_batch_sizes(
     for factor in FORECAST_BATCH_FACTORS:
         size = batch * factor
         needed = steps * predict_step_ratio(batch, size, scales)
-        rows.append({"batch": size, "steps": needed, "samples": needed * size})
+        rows.append({"batch_size": size, "steps": needed, "samples": needed * size})
     return rows
 
 
@@ -251,7 +246,7 @@ def compare_branches(
                 relative_ci = [end / abs(baseline) for end in comparison["ci95"]]
         verdict = BranchVerdict.DEGRADATION if loss is None else _classify_branch(relative_ci)
         row: BatchSizeBranchRow = {
-            "batch": size,
+            "batch_size": size,
             "test_loss": loss,
             "difference": relative_ci,
             "verdict": (BranchVerdict.BASELINE if size == batch else verdict).value,
@@ -296,7 +291,7 @@ def describe_probe_findings(
         findings["trend"] = describe_noise_trend(segments)
     if branches:
         safe_sizes = [
-            row["batch"] for row in branches if row["verdict"] == BranchVerdict.NO_DEGRADATION
+            row["batch_size"] for row in branches if row["verdict"] == BranchVerdict.NO_DEGRADATION
         ]
         sizes = " and ".join(f"{size:,}" for size in safe_sizes)
         summary = (

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from mlscale.batching.study.results import make_study_loss_column
-from mlscale.batching.study.rows import FIXED_BATCH_NAME_PREFIX, METHOD_KEY, METHODS_TABLE
+from mlscale.batching.study.rows import FIXED_BATCH_NAME_PREFIX
 from mlscale.batching.study.tradeoff import describe_recommendation
 from mlscale.core.report.blocks import CodeSnippet, Column, KeyValueList, Section, SortableTable
 from mlscale.core.report.figures import add_legend
@@ -46,13 +46,13 @@ AXIS_LABELS = {
 }
 LOG_AXIS_LOSS_RATIO = 100
 """Ratio of the highest to the lowest test loss from which losses are plotted on a log scale."""
-METHOD_FIELD: Field = (Column("method", short="method"), METHOD_KEY)
+METHOD_FIELD: Field = (Column("method", short="method"), "method")
 
 
 def write_report(run: Run, result: Result, loss_unit: str) -> None:
     """Plot the training curves and write `report.html` to the run directory."""
     tables = result.tables
-    rows = result.tables[METHODS_TABLE]
+    rows = result.tables["methods"]
     loss_label = "test loss (nats)" if loss_unit == "nats" else "test loss"
     loss = make_study_loss_column(rows)
     tradeoff = build_figure_block(
@@ -71,7 +71,7 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         caption="Means over seeds, with each method at its best learning rate. The last batch "
         "contains only the remaining samples.",
         alt="Test loss and batch size during training",
-        released_name=METHODS_TABLE,
+        released_name="contenders",
     )
     nearest = build_nearest_fixed_table(rows)
     write_comparison_report(
@@ -80,18 +80,18 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         title=f"Adaptive and fixed batch sizes on {result.protocol['task']}",
         cards=[
             make_mean_card(
-                row[METHOD_KEY], row["test_loss"], loss, unit=loss_label, lower_is_better=True
+                row["method"], row["test_loss"], loss, unit=loss_label, lower_is_better=True
             )
             for row in rows
         ],
         findings=[
             _build_recommendation_section(tables["recommendation"]),
-            Section("Findings", (KeyValueList(tables["found"]),)),
+            Section("Findings", (KeyValueList(tables["findings"]),)),
         ],
         evidence=[
             Section("Loss against optimizer steps", (tradeoff, nearest), "nearest_fixed"),
             Section("Training curves", (curves,)),
-            Section("Loss and cost by method", (build_methods_table(rows),), METHODS_TABLE),
+            Section("Loss and cost by method", (build_methods_table(rows),), "methods"),
             Section("Custom test metrics", (build_custom_metrics_table(rows),), "metrics"),
         ],
     )
@@ -113,11 +113,11 @@ def plot_tradeoff(figure: Figure, rows: Sequence[MethodSummaryRow], loss_label: 
     fixed = sorted(
         (row["steps"], row["test_loss"]["mean"])
         for row in rows
-        if row[METHOD_KEY].startswith(FIXED_BATCH_NAME_PREFIX)
+        if row["method"].startswith(FIXED_BATCH_NAME_PREFIX)
     )
     axes.plot([steps for steps, _ in fixed], [loss for _, loss in fixed], color="gray", linewidth=1)
     handles = [
-        plot_mean_with_ci(axes, series, row[METHOD_KEY], row["steps"], row["test_loss"])
+        plot_mean_with_ci(axes, series, row["method"], row["steps"], row["test_loss"])
         for series, row in enumerate(rows)
     ]
     axes.set(xscale="log", xlabel=AXIS_LABELS["steps"], ylabel=f"final {loss_label}")
@@ -130,7 +130,7 @@ def plot_training_curves(figure: Figure, rows: Sequence[MethodSummaryRow], loss_
     losses = [loss for row in rows for loss in row["curve"]["test_loss"]]
     for axes, (x, y) in zip(figure.subplots(1, len(PANEL_AXES)), PANEL_AXES, strict=True):
         lines = [
-            plot_mean_curve(axes, series, row[METHOD_KEY], row["curve"][x], row["curve"][y])
+            plot_mean_curve(axes, series, row["method"], row["curve"][x], row["curve"][y])
             for series, row in enumerate(rows)
         ]
         axes.set(xlabel=AXIS_LABELS[x], ylabel=AXIS_LABELS.get(y, loss_label))
@@ -191,7 +191,7 @@ def build_nearest_fixed_table(rows: Sequence[MethodSummaryRow]) -> SortableTable
         "of steps. The reduction in final test loss is paired by seed, with its 95% CI.",
         [{**row, **nearest} for row in rows if (nearest := row.get("nearest_fixed"))],
         [
-            (Column("controller", short="controller"), METHOD_KEY),
+            (Column("controller", short="controller"), "method"),
             (Column("nearest fixed batch size", short="nearest"), "method"),
             (Column("ratio of steps", "number", 2, short="steps (x)"), "steps_ratio"),
             (
@@ -209,7 +209,7 @@ def build_custom_metrics_table(rows: Sequence[MethodSummaryRow]) -> SortableTabl
     return build_table(
         "Final test metrics as means over seeds, at the learning rates above.",
         [
-            {METHOD_KEY: row[METHOD_KEY], "metric": name, "summary": row["metrics"][name]}
+            {"method": row["method"], "metric": name, "summary": row["metrics"][name]}
             for name in rows[0].get("metrics", {})
             for row in rows
         ],

@@ -9,8 +9,6 @@ import numpy as np
 from mlscale.batching.study.rows import (
     BASELINE_VERDICT,
     FIXED_BATCH_NAME_PREFIX,
-    METHOD_KEY,
-    METHODS_TABLE,
 )
 from mlscale.batching.study.tradeoff import (
     compare_losses,
@@ -54,9 +52,9 @@ def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
         *config.controllers,
     ]
     return SeedSweep(
-        axes={"lr": config.lrs, METHOD_KEY: methods},
+        axes={"lr": config.lrs, "method": methods},
         seeds=get_seeds(config),
-        format_key="{contender}, lr {lr:g}/{seed}".format,
+        format_key="{method}, lr {lr:g}/{seed}".format,
     )
 
 
@@ -66,11 +64,11 @@ def compare_methods(
     """Compare fixed batch sizes and controllers over the completed runs in `run.records`."""
     sweep = make_batch_size_sweep(config)
     rows = []
-    for method in sweep.axes[METHOD_KEY]:
+    for method in sweep.axes["method"]:
         row = select_best_lr(
             _build_row(method, lr, runs, metrics)
             for lr in config.lrs
-            if (runs := sweep.group_by_seed(run.records, is_job_complete, contender=method, lr=lr))
+            if (runs := sweep.group_by_seed(run.records, is_job_complete, method=method, lr=lr))
         )
         if row is None:
             continue
@@ -80,8 +78,8 @@ def compare_methods(
                 f"{method}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
                 "excluding diverged seeds biases its mean"
             )
-    warn_if_lr_at_edge(run, {row[METHOD_KEY]: row["lr"] for row in rows}, config.lrs)
-    fixed_rows = [row for row in rows if row[METHOD_KEY].startswith(FIXED_BATCH_NAME_PREFIX)]
+    warn_if_lr_at_edge(run, {row["method"]: row["lr"] for row in rows}, config.lrs)
+    fixed_rows = [row for row in rows if row["method"].startswith(FIXED_BATCH_NAME_PREFIX)]
     findings: dict[str, str] = {}
     if fixed_rows:
         baseline = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
@@ -93,7 +91,7 @@ def compare_methods(
     return Result(
         study=run.study,
         metrics={
-            f"{row[METHOD_KEY]}/{name}": metric
+            f"{row['method']}/{name}": metric
             for row in rows
             for name, metric in _make_metrics(row, metrics.loss_unit).items()
         },
@@ -107,8 +105,8 @@ def compare_methods(
             "confidence_interval": INTERVAL_METHOD,
         },
         tables={
-            METHODS_TABLE: rows,
-            "found": findings,
+            "methods": rows,
+            "findings": findings,
             "recommendation": recommend_method(rows, config.tolerance, config.seeds),
         },
         status=status,
@@ -132,7 +130,7 @@ def _build_row(
     outcomes = [runs[seed][-1] for seed in seeds]
     final_points = [curve[-1] for curve in curves]
     row: MethodSummaryRow = {
-        METHOD_KEY: method,
+        "method": method,
         "lr": lr,
         "seeds": seeds,
         "test_loss": summarize_values(point["test_loss"] for point in final_points),
@@ -206,11 +204,11 @@ def describe_controller_findings(
 ) -> dict[str, str]:
     """Describe each controller's cost and final loss relative to the best fixed batch size."""
     loss = make_study_loss_column(rows).show(baseline["test_loss"]["mean"])
-    findings = {BASELINE_VERDICT: f"{baseline[METHOD_KEY]}, test loss {loss}"}
+    findings = {BASELINE_VERDICT: f"{baseline['method']}, test loss {loss}"}
     baseline_steps = baseline["steps_to_quality"]
     baseline_samples = baseline["samples_to_quality"]
     for row in rows:
-        if row[METHOD_KEY].startswith(FIXED_BATCH_NAME_PREFIX):
+        if row["method"].startswith(FIXED_BATCH_NAME_PREFIX):
             continue
         steps = row["steps_to_quality"]
         samples = row["samples_to_quality"]
@@ -222,5 +220,5 @@ def describe_controller_findings(
                 f"{format_fixed(samples / baseline_samples)}x the samples of the best fixed batch "
                 "size"
             )
-        findings[row[METHOD_KEY]] = f"{cost}; final loss: {row['verdict']}"
+        findings[row["method"]] = f"{cost}; final loss: {row['verdict']}"
     return {**findings, "workers": SINGLE_WORKER_CAVEAT}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NotRequired, TypedDict
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from mlscale.core.sweeps.seed_sweep import LearningRateRow
 
@@ -12,10 +12,6 @@ if TYPE_CHECKING:
 
 FIXED_BATCH_NAME_PREFIX = "fixed "
 BASELINE_VERDICT = "best fixed"
-METHOD_KEY: Final = "contender"
-"""The stored key of a method's name, in records and rows."""
-METHODS_TABLE: Final = "contenders"
-"""The stored name of the table of `MethodSummaryRow`."""
 
 
 class TrainingCurve(TypedDict):
@@ -40,13 +36,13 @@ class NearestFixedComparison(TypedDict):
 
 
 class MethodSummaryRow(LearningRateRow):
-    """A row of the `contenders` table: a fixed batch size or controller at its best learning rate.
+    """A row of the `methods` table: a fixed batch size or controller at its best learning rate.
 
     `metrics` holds the user's metrics, if the task has any. The other optional fields are present
     if any fixed batch size completed, and `nearest_fixed` only for controllers.
     """
 
-    contender: str
+    method: str
     steps: float
     mean_batch: float
     rounds: dict[str, float]

@@ -19,7 +19,7 @@ from mlscale.batching.study.results import (
     compare_methods,
     make_batch_size_sweep,
 )
-from mlscale.batching.study.rows import FIXED_BATCH_NAME_PREFIX, METHOD_KEY, METHODS_TABLE
+from mlscale.batching.study.rows import FIXED_BATCH_NAME_PREFIX
 from mlscale.batching.training.batch_sizes import count_training_samples, fit_batch_sizes
 from mlscale.batching.training.metrics import TaskMetrics
 from mlscale.batching.training.run import prepare_task
@@ -75,20 +75,20 @@ def run(config: StudyConfig, run: Run) -> Result:
     sweep = make_batch_size_sweep(config)
     metrics = TaskMetrics.from_task(task)
     estimate = make_training_estimator(config, task, engine.device or "cpu")
-    jobs_per_seed = len(sweep.axes[METHOD_KEY]) * len(config.lrs)
+    jobs_per_seed = len(sweep.axes["method"]) * len(config.lrs)
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
-    methods = {name: _configure_method(config, name, task, run) for name in sweep.axes[METHOD_KEY]}
+    methods = {name: _configure_method(config, name, task, run) for name in sweep.axes["method"]}
     num_samples = count_training_samples(config, task)
     baseline = compute_trivial_baseline(task)
     del task  # each job loads its own
     grid = sweep.make_grid(TRAINING_JOB_FUNCTION, sweep.make_jobs(partial(_make_payload, methods)))
-    models = ModelSelection(config.save_models, method_fields=(METHOD_KEY,))
+    models = ModelSelection(config.save_models, method_fields=("method",))
     run_jobs = partial(
         run_sweep, run, engine=engine, unit="samples", job_size=num_samples, models=models
     )
     outcome = run_tuned_sweep(run, sweep, grid, run_jobs, num_tuning_seeds=config.tuning_seeds)
     result = compare_methods(config, run, metrics, status=outcome.status)
-    rows = {row[METHOD_KEY]: row for row in result.tables[METHODS_TABLE]}
+    rows = {row["method"]: row for row in result.tables["methods"]}
     result = compare_with_baseline(run, result, baseline, rows)
     if run.path is not None and (choice := result.tables["recommendation"]):
         settings = replace(methods[choice["method"]], lr=choice["lr"], seed=config.seed)
@@ -133,16 +133,16 @@ def _configure_method(
 
 
 def _make_payload(
-    methods: Mapping[str, TrainConfig], *, contender: str, lr: float, seed: int
+    methods: Mapping[str, TrainConfig], *, method: str, lr: float, seed: int
 ) -> dict[str, Any]:
-    return {"name": contender, "settings": to_dict(replace(methods[contender], lr=lr, seed=seed))}
+    return {"name": method, "settings": to_dict(replace(methods[method], lr=lr, seed=seed))}
 
 
 def run_training_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Train one model and yield the test evaluations that are not yet logged; see `Work`."""
     set_torch_threads()
     config = from_dict(TrainConfig, payload["settings"], where="job settings")
-    job_fields: Record = {METHOD_KEY: payload["name"], "lr": config.lr, "seed": config.seed}
+    job_fields: Record = {"method": payload["name"], "lr": config.lr, "seed": config.seed}
     task = load_task(config)
     yield None
     logged_keys = ("step", "steps", "batch", *task.metric_names)

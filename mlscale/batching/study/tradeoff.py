@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 
-from mlscale.batching.study.rows import METHOD_KEY
 from mlscale.core.statistics.comparison import assess_noninferiority
 from mlscale.core.sweeps.seed_sweep import SeedValues, compare_paired
 
@@ -45,7 +44,7 @@ def compare_with_nearest_fixed(
     nearest = min(fixed_rows, key=lambda fixed: abs(math.log(row["steps"] / fixed["steps"])))
     difference, verdict = compare_losses(row, nearest)
     return {
-        "method": nearest[METHOD_KEY],
+        "method": nearest["method"],
         "steps_ratio": row["steps"] / nearest["steps"],
         "difference": difference,
         "verdict": verdict,
@@ -79,9 +78,9 @@ def recommend_method(
     if chosen is not best and (difference := compare_losses(chosen, best).difference):
         noninferiority = assess_noninferiority(difference["ci95"], allowance)
     return {
-        "method": chosen[METHOD_KEY],
+        "method": chosen["method"],
         "lr": chosen["lr"],
-        "best": best[METHOD_KEY],
+        "best": best["method"],
         "margin": margin,
         "steps_ratio": chosen["steps"] / best["steps"],
         "noninferiority": noninferiority,

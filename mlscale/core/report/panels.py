@@ -38,7 +38,7 @@ METRIC_TITLES = {
     "local_accuracy_min": "Minimum replica accuracy",
     "lr": "Learning rate",
     "mean_batch": "Mean batch size",
-    "neighbours": "Neighbors per replica",
+    "neighbors": "Neighbors per replica",
     "noise_scale": "Gradient noise scale",
     "qcd": "Quartile coefficient of dispersion",
     "qd_score": "QD-score",

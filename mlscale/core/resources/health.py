@@ -72,13 +72,13 @@ class HealthCheck:
         name: Name of the checked component.
         state: "ok", "absent" (optional and missing) or "broken" (required and not working).
         found: Short description of what was detected.
-        mend: Command that fixes the problem, or "".
+        fix: Command that fixes the problem, or "".
     """
 
     name: str
     state: HealthCheckState
     found: str
-    mend: str = ""
+    fix: str = ""
 
 
 def run_health_checks(int8_kernel: Callable[[], str] | None = None) -> list[HealthCheck]:

@@ -19,12 +19,12 @@ RESERVED_METRIC_NAMES = frozenset(
     """
     activation_blowup activation_rms batch branch branch_samples busy bytes_sent contender cosine
     disagreement epoch gini local_accuracy local_accuracy_max local_accuracy_min loss lr lr_factor
-    mean_batch median_noise_scale megabytes_sent method neighbours noise_scale order outcome parts
-    rank replicas samples seconds seed sent_bytes_per_step squared_gradient status step steps
-    strategy test_loss time_1 time_64 time_8 trace train_loss waited_s why
+    mean_batch median_noise_scale megabytes_sent method neighbors neighbours noise_scale order
+    outcome parts rank replicas samples seconds seed sent_bytes_per_step squared_gradient
+    status step steps strategy test_loss time_1 time_64 time_8 trace train_loss waited_s why
     """.split()  # noqa: SIM905
 )
-"""Keys of the studies' own records."""
+"""Keys of the studies' own records, and those that the migration of stored records renames."""
 
 
 def check_metric_names(names: Iterable[object]) -> None:

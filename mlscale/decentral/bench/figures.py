@@ -61,7 +61,7 @@ def plot_quality_vs_metric(
         axes.set_ylabel(f"Test {quality.label.removeprefix('test ')} of the mean model")
         if quality.is_accuracy:
             axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))
-        if metric == "neighbours":
+        if metric == "neighbors":
             axes.set_xscale("log", base=2)
             axes.xaxis.set_major_formatter(lambda value, _: f"{value:g}")
         else:

@@ -49,13 +49,13 @@ def build_findings(
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
         names = {"variant": variant, "n": n, "algorithm": algorithm}
         rhos = {
-            row["measure"]: row
+            row["metric"]: row
             for row in correlated
             if all(get_row_value(row, name) == value for name, value in names.items())
         }
         baseline = find_baseline_row(variant, n, rows)
         sentences = {
-            "connections": _describe_degree_effect(group_rows, rhos.get("neighbours"), quality),
+            "connections": _describe_degree_effect(group_rows, rhos.get("neighbors"), quality),
             "dispersion": _describe_dispersion_effect(group_rows, rhos.get("gini"), quality),
             "all-reduce": _describe_baseline_differences(group_rows, quality),
             ADA_GRAPH_NAME: _describe_ada(group_rows, baseline, quality),
@@ -129,7 +129,7 @@ def _describe_degree_effect(
     }
     sentence = f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: {_format_correlation(rho)}."
     ordered = sorted(
-        group_rows, key=lambda row: float(get_metric_summary(row, "neighbours")["mean"])
+        group_rows, key=lambda row: float(get_metric_summary(row, "neighbors")["mean"])
     )
     sparsest = ordered[0]
     densest = ordered[-1]
@@ -143,7 +143,7 @@ def _describe_degree_effect(
 
 
 def _format_label_with_degree(row: BenchCellRow) -> str:
-    return f"{row['label']} (degree {get_metric_summary(row, 'neighbours')['mean']:.3g})"
+    return f"{row['label']} (degree {get_metric_summary(row, 'neighbors')['mean']:.3g})"
 
 
 def _explain_missing_correlation(

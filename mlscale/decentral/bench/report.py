@@ -156,7 +156,7 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
         (
             "accuracy_connections",
             plot_quality_vs_metric,
-            "neighbours",
+            "neighbors",
             "Degree (neighbors per step)",
             f"{label} versus degree. The degree is the maximum number of replicas that one "
             f"replica receives from in a step. {legend_note}",
@@ -189,7 +189,7 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
             released_name=name,
         )
         for name, plot, metric, title, caption in figures
-        if metric != "neighbours" or any(row["neighbours"] for row in rows)
+        if metric != "neighbors" or any(row["neighbors"] for row in rows)
     )
     return [Section(f"{label} and consensus", blocks)]
 
@@ -212,7 +212,7 @@ def _build_cards(
     )
     correlation_cards = (
         make_mean_card(
-            f"{get_metric_label(row['measure'])} vs. {quality.label}, n = {row['n']}, "
+            f"{get_metric_label(row['metric'])} vs. {quality.label}, n = {row['n']}, "
             f"{row['algorithm']}",
             row,
             CORRELATION_COLUMN,
@@ -220,7 +220,7 @@ def _build_cards(
             unit="rank correlation",
         )
         for row in correlated
-        if row["measure"] in ("gini", "neighbours")
+        if row["metric"] in ("gini", "neighbors")
     )
     return (*baselines, *correlation_cards)
 

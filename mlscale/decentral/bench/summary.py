@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 CURVE_METRICS = ("disagreement", "gini")
 """The metrics whose curves are stored in addition to those of the test metrics."""
-CORRELATED_METRICS = (*DISPERSION_METRICS, "disagreement", "neighbours", "sent_bytes_per_step")
+CORRELATED_METRICS = (*DISPERSION_METRICS, "disagreement", "neighbors", "sent_bytes_per_step")
 """The metrics that are correlated with the quality metric."""
 MIN_GRAPHS_FOR_CORRELATION = 3
 """With two topologies, the rank correlation is always +1 or -1 and carries no information."""
@@ -64,7 +64,7 @@ def build_bench_cell_rows(training_runs: Sequence[TrainingRun]) -> list[BenchCel
             for name in list_task_metrics(trained[0].epochs[-1] if trained else {})
         }
         if cell.graph is None:
-            row["neighbours"] = None  # global averaging has no degree
+            row["neighbors"] = None  # global averaging has no degree
         first_records = (training.epochs[0] for training in cell_runs if training.epochs)
         row["lr"] = next((record.get("grid_lr") for record in first_records), None)
         row["curves"] = _average_curves(trained)
@@ -137,7 +137,7 @@ def compute_correlations(
             defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
             rho = summarize_correlations(list(defined.values()))
             if rho is not None:
-                names = {"variant": variant, "n": n, "algorithm": algorithm, "measure": name}
+                names = {"variant": variant, "n": n, "algorithm": algorithm, "metric": name}
                 tied = [seed for seed, entry in rho_by_seed.items() if entry is None]
                 counts = {"graphs": len(group_rows), "seeds": list(defined), "tied_seeds": tied}
                 results.append(cast("CorrelationRow", {**names, **counts, **rho}))

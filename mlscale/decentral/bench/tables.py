@@ -54,7 +54,7 @@ QUALITY_COLUMNS = {
 """The columns of each quality metric: the mean model, its difference, and the replicas."""
 CORRELATION_COLUMN = Column("correlation", "number", 2)
 METRIC_LABELS = {
-    "neighbours": "degree",
+    "neighbors": "degree",
     "disagreement": "consensus distance",
     "gini": "Gini coefficient",
     "cv": "coefficient of variation",
@@ -81,7 +81,7 @@ def build_quality_table(rows: Sequence[BenchCellRow], quality: QualityMetric) ->
             *ROW_ID_FIELDS,
             (
                 Column("degree", "number", 1, "Maximum in-degree of any replica", "degree"),
-                "neighbours",
+                "neighbors",
             ),
             (value, quality.key),
             make_interval_field(difference, quality.key),
@@ -202,7 +202,7 @@ def build_correlations_table(
     """Build the table of rank correlations between each metric and the quality metric."""
 
     def format_metric(row: CorrelationRow) -> str:
-        return get_metric_label(row["measure"]) + (f", {row['variant']}" if row["variant"] else "")
+        return get_metric_label(row["metric"]) + (f", {row['variant']}" if row["variant"] else "")
 
     return build_table(
         f"Spearman rank correlation with {quality.label} across topologies, averaged over seeds.",
@@ -237,7 +237,7 @@ def build_training_length_table(rows: Sequence[Mapping[str, int]]) -> SortableTa
     """Build the table of batch size, steps, epochs and examples at each world size."""
     names = {
         "n": "n",
-        "batch": "batch size per replica",
+        "batch_size": "batch size per replica",
         "steps_per_epoch": "steps per epoch",
         "epochs": "epochs",
         "examples": "examples seen",

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 FINAL_EPOCH_METRICS = ("accuracy", "local_accuracy", "test_loss", "local_test_loss")
 """Metrics that are taken from the last epoch."""
-EPOCH_AVERAGED_METRICS = ("disagreement", *DISPERSION_METRICS, "neighbours", "sent_bytes_per_step")
+EPOCH_AVERAGED_METRICS = ("disagreement", *DISPERSION_METRICS, "neighbors", "sent_bytes_per_step")
 """Metrics that are averaged over epochs, since learning rate decay makes the last one atypical."""
 BENCH_METRIC_UNITS = {
     "accuracy": "fraction of test targets, mean model",
@@ -44,7 +44,7 @@ BENCH_METRIC_UNITS = {
     "cv": "coefficient of variation of tensor norms",
     "iod": "index of dispersion of tensor norms",
     "qcd": "quartile coefficient of dispersion of tensor norms",
-    "neighbours": "maximum in-degree per step, mean over epochs",
+    "neighbors": "maximum in-degree per step, mean over epochs",
     "sent_bytes_per_step": "bytes per replica",
     "seconds": "training time on this machine, excluding evaluation",
 }
@@ -77,17 +77,17 @@ class BenchCell(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TrainingLength:
-    """The training length at a world size of `n`. `batch` is the batch size per replica."""
+    """The training length at a world size of `n`. `batch_size` is the batch size per replica."""
 
     n: int
-    batch: int
+    batch_size: int
     steps_per_epoch: int
     epochs: int
 
     @property
     def examples(self) -> int:
         """The total number of training examples seen by all replicas."""
-        return self.n * self.batch * self.steps_per_epoch * self.epochs
+        return self.n * self.batch_size * self.steps_per_epoch * self.epochs
 
 
 def compute_training_length(config: BenchConfig, task: TrainingTask, n: int) -> TrainingLength:

@@ -22,7 +22,7 @@ PROPERTY_COLUMNS = {
     "disagreement": Column(
         "consensus distance (disagreement)", "magnitude", 4, short="disagreement"
     ),
-    "effective_neighbours": Column("effective neighbors", "magnitude", 4, short="effective"),
+    "effective_neighbors": Column("effective neighbors", "magnitude", 4, short="effective"),
     "symmetric": Column("symmetric", "yes_no", short="symmetric"),
     "exact_after": Column("exact after", "number", 0, short="exact"),
 }

@@ -20,7 +20,7 @@ COST_COLUMNS = {
         "model copies", "magnitude", 3, "Mean model copies sent per rank and step", "copies"
     ),
     "megabytes": Column("MB per step", "magnitude", 4, "Mean data sent per rank and step", "MB"),
-    "share": Column(
+    "bytes_ratio": Column(
         "% of all-reduce", "percent", 0, "Bytes sent, relative to all-reduce", "% all-reduce"
     ),
     "ms": Column(

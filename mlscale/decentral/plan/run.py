@@ -139,7 +139,7 @@ def _build_gossip_row(
     seconds = estimate_gossip_s(size, sends.busiest, latency_s=config.latency_s, **network)
     row = _build_row(config, num_ranks, name, sends.mean * size, seconds)
     row["sends"] = sends.mean
-    row["most_sends"] = sends.maximum
+    row["max_sends"] = sends.maximum
     if num_ranks > 1:
         row["faster_from_us"] = 1e6 * compute_break_even_latency_s(
             size, num_ranks, sends.busiest, **network
@@ -158,9 +158,9 @@ def _build_row(
         "n": num_ranks,
         "graph": name,
         "sends": None,
-        "most_sends": None,
+        "max_sends": None,
         "bytes": num_bytes,
-        "share": num_bytes / baseline_bytes
+        "bytes_ratio": num_bytes / baseline_bytes
         if baseline_bytes
         else None,  # a single rank sends nothing
         "faster_from_us": None,
@@ -200,7 +200,7 @@ def format_latency(us: float) -> str:
 
 
 def _get_traffic_ratio(row: CommunicationCostRow) -> float:
-    return row["share"] or 0.0  # None only for a single rank, which has no comparison
+    return row["bytes_ratio"] or 0.0  # None only for a single rank, which has no comparison
 
 
 def _describe_ring(row: CommunicationCostRow) -> str:

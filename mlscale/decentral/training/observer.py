@@ -152,7 +152,7 @@ class EpochEvaluator:
             f"local_{key}_max": max(scores, default=None),
             "disagreement": distance,
             **self._compute_dispersion(norms_NK.astype(np.float64)),
-            "neighbours": float(np.mean(degrees)),
+            "neighbors": float(np.mean(degrees)),
             "replicas": len(reports),
             "sent_bytes_per_step": float(np.mean([r.sent_bytes for r in reports])) / steps,
             "waited_s": float(np.mean([report.waited_s for report in reports])),

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 RESERVED_KEYS = frozenset(
     {"epoch", "step", "lr", "train_loss", "test_loss", "accuracy", "seconds", "waited_s"}
     | {f"local_{key}{end}" for key in ("accuracy", "test_loss") for end in ("", "_min", "_max")}
-    | {"disagreement", "gini", "cv", "iod", "qcd", "neighbours", "replicas", "sent_bytes_per_step"}
+    | {"disagreement", "gini", "cv", "iod", "qcd", "neighbors", "replicas", "sent_bytes_per_step"}
     | {"algorithm", "graph", "n", "seed", "grid_lr", "outcome", "why"}
 )
 """The keys that `decentral train` and `decentral bench` log for any task."""

@@ -55,7 +55,7 @@ def write_report(run: Run, result: Result) -> None:
         alt=f"{metric} vs. speedup, and test loss per epoch",
         released_name="strategies",
     )
-    findings = KeyValueList({"summary": tables["answer"], **tables["found"]})
+    findings = KeyValueList({"summary": tables["answer"], **tables["findings"]})
     costs = build_costs_table(tables["costs"])
     title = f"Interlocking backpropagation with {protocol['stages']} stages on {protocol['task']}"
     write_comparison_report(

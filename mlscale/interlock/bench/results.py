@@ -189,7 +189,7 @@ def compare_strategies_with_1f1b(
         tables={
             "strategies": list(rows.values()),
             "answer": recommendation,
-            "found": findings,
+            "findings": findings,
             "costs": costs,
         },
         status=status,

@@ -64,8 +64,8 @@ def run(config: PlanConfig, run: Run) -> Result:
         study=run.study,
         protocol={
             "unit": "one stage's forward pass of a full batch",
-            "head": config.head,
-            "hop": config.hop,
+            "head_time": config.head,
+            "transfer_time": config.hop,
             "speed-up": "relative to end-to-end training on one worker, without pipelining",
         },
         tables={"strategies": rows},

@@ -231,7 +231,7 @@ def build_result(pipeline: PipelineSetup, run: Run, status: RunStatus) -> Result
             "task": config.task_label,
             "data": task.source.name,
             "strategy": config.strategy,
-            "finish": config.finish,
+            "final_strategy": config.finish,
             "local_loss_weight": config.local_loss_weight,
             "layers_in_stages": list(map(len, pipeline.layer_ranges)),
             "micro_batches": config.micro_batches,

@@ -272,8 +272,8 @@ def run_study(monkeypatch, loss, lrs=(0.05,)):
 
 def test_study_handles_tiny_negative_losses(monkeypatch: pytest.MonkeyPatch) -> None:
     result = run_study(monkeypatch, lambda x, y: 1e-7 * (F.mse_loss(x, y) - 100), lrs=(1e5,))
-    rows = result.tables["contenders"]
-    assert [row["contender"] for row in rows] == ["fixed 16", "fixed 64"]
+    rows = result.tables["methods"]
+    assert [row["method"] for row in rows] == ["fixed 16", "fixed 64"]
     assert rows[0]["verdict"] == "best fixed"
     assert rows[0]["steps_to_quality"] is not None
     assert rows[0]["metrics"]["mae"]["mean"] > 0

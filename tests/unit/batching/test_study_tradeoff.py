@@ -21,7 +21,7 @@ from mlscale.core.statistics.comparison import summarize_values
 
 def make_row(name, steps, losses):
     seeds, summary = list(range(len(losses))), summarize_values(losses)
-    return {"contender": name, "lr": 0.1, "steps": steps, "seeds": seeds, "test_loss": summary}
+    return {"method": name, "lr": 0.1, "steps": steps, "seeds": seeds, "test_loss": summary}
 
 
 ROWS = [

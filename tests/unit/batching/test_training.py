@@ -68,9 +68,9 @@ def test_adaptive_batch_trainer_suggests_lower_lr_on_divergence() -> None:
 
 def test_forecast_batch_sizes_matches_closed_form() -> None:
     """100 steps of 64 at a noise scale of 64 imply minimums of 50 steps and 3,200 samples."""
-    rows = {row["batch"]: row for row in forecast_batch_sizes(64, 100, [64.0])}
-    assert rows[64] == {"batch": 64, "steps": 100, "samples": 6400}
-    assert rows[128] == {"batch": 128, "steps": 75, "samples": 9600}
+    rows = {row["batch_size"]: row for row in forecast_batch_sizes(64, 100, [64.0])}
+    assert rows[64] == {"batch_size": 64, "steps": 100, "samples": 6400}
+    assert rows[128] == {"batch_size": 128, "steps": 75, "samples": 9600}
     assert list(rows) == [64, 128, 256, 512, 1024]
 
 
@@ -88,8 +88,8 @@ def test_compare_branches_classifies_by_confidence_interval() -> None:
         for batch, branch_losses in losses.items()
         for order, loss in enumerate(branch_losses)
     ]
-    verdicts = {row["batch"]: row["verdict"] for row in compare_branches(records, 64)}
-    assert verdicts == {64: "as before", 128: "no harm", 256: "harm"}
+    verdicts = {row["batch_size"]: row["verdict"] for row in compare_branches(records, 64)}
+    assert verdicts == {64: "baseline", 128: "no degradation", 256: "degradation"}
 
 
 def test_compare_methods_excludes_learning_rates_with_diverged_seeds() -> None:
@@ -98,10 +98,10 @@ def test_compare_methods_excludes_learning_rates_with_diverged_seeds() -> None:
     rounds = {"rounds_1": 1, "rounds_8": 1, "rounds_64": 1}
     for lr, losses in {0.05: (2.1, 2.3), 0.1: (2.0, 2.2), 0.2: (1.0,)}.items():
         for seed, loss in enumerate(losses):
-            job = {"contender": "seesaw", "lr": lr, "seed": seed}
+            job = {"method": "seesaw", "lr": lr, "seed": seed}
             run.log({**job, "step": 8, "steps": 1, "batch": 8, "test_loss": loss, "accuracy": 0.5})
             run.log({**job, "outcome": "complete", "seconds": 1.0, **rounds})
-    (row,) = compare_methods(config, run, TaskMetrics(), status="complete").tables["contenders"]
+    (row,) = compare_methods(config, run, TaskMetrics(), status="complete").tables["methods"]
     assert (row["lr"], row["test_loss"]["mean"]) == (0.1, pytest.approx(2.1))
 
 

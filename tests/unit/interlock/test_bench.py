@@ -49,7 +49,7 @@ def test_compare_strategies_reports_accuracy_loss_and_speedup() -> None:
     assert local["verdict"] == "worse"
     # 3 (4 + 4 - 1) / 4 over 3.3
     assert local["speedup"] == pytest.approx(5.25 / 3.3, rel=1e-3)
-    assert result.tables["found"]["local"].startswith("1.59 times as fast as 1F1B")
+    assert result.tables["findings"]["local"].startswith("1.59 times as fast as 1F1B")
     assert result.tables["answer"].startswith("only at a loss of accuracy")
 
 
@@ -174,7 +174,7 @@ def test_compare_strategies_uses_relative_test_loss_without_accuracy(
     row, _ = result.tables["strategies"]
     assert (row["verdict"], row["noninferiority"]) == ("worse", noninferiority)
     assert result.tables["answer"].startswith(answer)
-    assert change in result.tables["found"]["local"]
+    assert change in result.tables["findings"]["local"]
     assert list(result.metrics) == ["local/test_loss", "end-to-end/test_loss"]
 
 

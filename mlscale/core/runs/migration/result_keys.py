@@ -21,6 +21,37 @@ _VERDICTS = {"not told apart": "not significant", "too few seeds to tell": "too 
 
 RENAMED_RESULT_KEYS: StudyTable[str] = {
     ("*",): {"protocol.interval": "confidence_interval"},
+    ("batch.probe", "batch.study", "interlock.bench"): {"tables.found": "findings"},
+    ("batch.probe",): {
+        "protocol.batch": "batch_size",
+        "tables.branches.batch": "batch_size",
+        "tables.forecast.batch": "batch_size",
+    },
+    ("batch.study",): {"tables.contenders": "methods", "tables.contenders.contender": "method"},
+    ("decentral.bench",): {
+        "protocol.replicas": "replica_engine",
+        "tables.scales.batch": "batch_size",
+    },
+    ("decentral.bench", "decentral.report"): {
+        "tables.cells.neighbours": "neighbors",
+        "tables.correlations.measure": "metric",
+    },
+    ("decentral.graphs",): {
+        "tables.graphs.effective_neighbours": "effective_neighbors",
+        "tables.graphs.effective_neighbours_99": "effective_neighbors_99",
+    },
+    ("decentral.plan",): {
+        "tables.plan.most_sends": "max_sends",
+        "tables.plan.share": "bytes_ratio",
+    },
+    ("decentral.train",): {
+        "protocol.batch_per_replica": "batch_size_per_replica",
+        "protocol.replicas_judged": "evaluated_replicas",
+        "tables.epochs.neighbours": "neighbors",
+    },
+    ("doctor",): {"tables.checks.mend": "fix"},
+    ("interlock.plan",): {"protocol.head": "head_time", "protocol.hop": "transfer_time"},
+    ("interlock.train",): {"protocol.finish": "final_strategy"},
 }
 """Today's name of the last key of each path in `result.json`."""
 
@@ -34,10 +65,24 @@ RENAMED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
     ("qd.run",): {"metrics.coverage.unit": {"share of cells": "fraction of cells"}},
     ("walk.study",): {"tables.splits.verdict": _VERDICTS},
     ("walk.watch",): {"metrics.fell.unit": {"of 1": "fraction of robots"}},
+    ("batch.probe",): {
+        "tables.branches.verdict": {
+            "as before": "baseline",
+            "no harm": "no degradation",
+            "harm": "degradation",
+            "not told": "inconclusive",
+        },
+    },
+    ("decentral.bench", "decentral.report"): {
+        "tables.correlations.measure": {"neighbours": "neighbors"},
+    },
 }
 """Today's spelling of the strings at each path in `result.json`."""
 
-RENAMED_RECORD_KEYS: StudyTable[str] = {}
+RENAMED_RECORD_KEYS: StudyTable[str] = {
+    ("batch.study",): {"contender": "method"},
+    ("decentral.train", "decentral.bench"): {"neighbours": "neighbors"},
+}
 """Today's name of the last key of each path in a record of `metrics.jsonl`."""
 
 RENAMED_RECORD_VALUES: StudyTable[Mapping[str, str]] = {}
@@ -91,6 +136,8 @@ def _rename_key(value: Any, path: list[str], new_name: str) -> Any:
     if not isinstance(value, dict):
         return value
     if len(path) == 1:
+        if new_name in value:  # a user's metric may already have the new name
+            return value
         return {new_name if key == path[0] else key: item for key, item in value.items()}
     return {
         key: _rename_key(item, path[1:], new_name) if path[0] in (key, "*") else item

@@ -137,7 +137,7 @@ def test_install_command_names_build_for_all_gpus(
 def test_doctor_names_unsupported_gpu_and_build(install_gpus):
     install_gpus(V100)
     checks = {check.name: check for check in run_health_checks()}
-    assert (checks["devices"].state, checks["devices"].mend) == ("absent", CUDA_12_COMMAND)
+    assert (checks["devices"].state, checks["devices"].fix) == ("absent", CUDA_12_COMMAND)
     assert "Card 0" in checks["devices"].found
     assert " on cpu" in checks["chosen"].found
 

@@ -35,7 +35,7 @@ def test_health_checks_cover_all_packages_extras_and_components() -> None:
     assert all(checks[name].state == "ok" for name in REQUIRED_PACKAGES)
     for check in checks.values():
         assert check.found
-        assert check.mend == "" or check.state != "ok"
+        assert check.fix == "" or check.state != "ok"
 
 
 def test_health_check_reports_missing_package_as_broken_with_pip_fix(
@@ -69,7 +69,7 @@ def test_failing_health_check_does_not_stop_the_others(
     checks = index_by_name(run_health_checks())
     assert checks["torch build"].state == "broken"
     assert checks["torch build"].found == f"{type(error).__name__}: {error}"
-    assert checks["torch build"].mend
+    assert checks["torch build"].fix
     assert checks["Atari ROMs"].state == "ok"
 
 

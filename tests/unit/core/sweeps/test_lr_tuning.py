@@ -102,7 +102,7 @@ def test_batch_study_warns_until_lr_grid_is_extended(tmp_path, monkeypatch):
 
     def run_study(lrs, out):
         result = mlscale.run("batch.study", lrs=lrs, out=tmp_path / out, quiet=True, **options)
-        (row,) = result.tables["contenders"]
+        (row,) = result.tables["methods"]
         return row, [note for note in result.notes if note.startswith("WARNING")]
 
     _, warnings = run_study((1e-6, 1e-5), "resumed")

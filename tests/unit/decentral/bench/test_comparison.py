@@ -25,7 +25,7 @@ DILOCO = BenchCell("diloco", None, 4)
 def make_run(cell, seed, losses, bytes_per_step=(100, 100, 100), **metrics):
     epochs = [
         {"epoch": epoch, "step": 10 * epoch, "test_loss": loss, "sent_bytes_per_step": sent}
-        | {"disagreement": 0.1, "gini": 0.1, "neighbours": 2}
+        | {"disagreement": 0.1, "gini": 0.1, "neighbors": 2}
         | metrics
         for epoch, (loss, sent) in enumerate(zip(losses, bytes_per_step, strict=True), start=1)
     ]

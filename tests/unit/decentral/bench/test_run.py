@@ -182,7 +182,7 @@ def make_epoch_record(epoch: int, accuracy: float, k: int) -> dict[str, Any]:
         "accuracy": accuracy,
         "local_accuracy": accuracy,
         "test_loss": 1.0,
-        "neighbours": 5 - k,
+        "neighbors": 5 - k,
         "sent_bytes_per_step": 1e4 * (5 - k),
         "seconds": 1.0,
         **metrics,

@@ -49,7 +49,7 @@ def make_records(
             "cv/bias": 1.0,
             "iod/bias": 2.0,
             "qcd/bias": 3.0,
-            "neighbours": DEGREES.get(graph or "", 7),
+            "neighbors": DEGREES.get(graph or "", 7),
             "sent_bytes_per_step": 100 * DEGREES.get(graph or "", 2),
             "seconds": 1.5,
         }
@@ -107,7 +107,7 @@ def test_training_run_metrics_match_manual_computation() -> None:
     assert measured["local_accuracy"] == pytest.approx(0.79)
     assert measured["gini"] == pytest.approx((0.2 + 0.1) / 2)
     assert measured["disagreement"] == pytest.approx((0.8 + 0.4) / 2)
-    assert (measured["neighbours"], measured["seconds"]) == (2, 3.0)
+    assert (measured["neighbors"], measured["seconds"]) == (2, 3.0)
     assert training.compute_tensor_dispersions() == {
         "bias": {"gini": pytest.approx(0.15), "cv": 1.0, "iod": 2.0, "qcd": 3.0}
     }
@@ -139,7 +139,7 @@ def test_accuracy_differences_are_paired_by_seed() -> None:
         row["label"]: row for row in build_bench_cell_rows(make_training_runs(ACCURACIES_BY_GRAPH))
     }
     assert rows["all-reduce"]["difference"] is None
-    assert rows["all-reduce"]["neighbours"] is None
+    assert rows["all-reduce"]["neighbors"] is None
     assert rows["complete"]["difference"]["values"] == pytest.approx([0.01] * 3)
     assert rows["complete"]["difference"]["ci95"] is None  # three identical differences
     assert rows["complete"]["accuracy"]["ci95"][0] < 0.92 < rows["complete"]["accuracy"]["ci95"][1]
@@ -158,20 +158,20 @@ def test_paired_difference_skips_missing_seeds() -> None:
 
 def test_rank_correlations_match_manual_computation() -> None:
     rows = build_bench_cell_rows(make_training_runs(ACCURACIES_BY_GRAPH))
-    rhos = {row["measure"]: row for row in compute_correlations(rows)}
+    rhos = {row["metric"]: row for row in compute_correlations(rows)}
     assert rhos["gini"]["values"] == [-1, -1, -1]
     assert rhos["gini"]["ci95"] is None
-    assert rhos["neighbours"]["mean"] == 1
-    assert rhos["neighbours"]["graphs"] == 3
+    assert rhos["neighbors"]["mean"] == 1
+    assert rhos["neighbors"]["graphs"] == 3
     # In one of the three seeds, the two best topologies swap ranks: 1 - 6 (1 + 1 + 0) / 24 = 1/2.
     changed = ACCURACIES_BY_GRAPH | {"torus": (0.80, 0.82, 0.94)}
     rhos = {
-        row["measure"]: row
+        row["metric"]: row
         for row in compute_correlations(build_bench_cell_rows(make_training_runs(changed)))
     }
-    assert rhos["neighbours"]["values"] == pytest.approx([1, 1, 0.5])
+    assert rhos["neighbors"]["values"] == pytest.approx([1, 1, 0.5])
     # The t-interval is 5/6 +- 4.303 / 6, but a correlation cannot exceed 1.
-    assert rhos["neighbours"]["ci95"] == pytest.approx((0.1162, 1.0), abs=1e-4)
+    assert rhos["neighbors"]["ci95"] == pytest.approx((0.1162, 1.0), abs=1e-4)
     two_graphs = {graph: ACCURACIES_BY_GRAPH[graph] for graph in (None, "complete", "ring")}
     assert compute_correlations(build_bench_cell_rows(make_training_runs(two_graphs))) == []
 
@@ -192,7 +192,7 @@ def test_bench_summary_excludes_only_diverged_seed() -> None:
     rows = build_bench_cell_rows(training_runs)
     assert (rows[2]["seeds"], rows[2]["diverged"]) == ([0, 2], [1])
     assert rows[2]["accuracy"]["mean"] == pytest.approx(0.7)
-    (rho,) = [row for row in compute_correlations(rows) if row["measure"] == "neighbours"]
+    (rho,) = [row for row in compute_correlations(rows) if row["metric"] == "neighbors"]
     assert rho["seeds"] == [0, 2]
     (entry,) = build_findings(rows, [])
     assert entry["sentences"]["diverged"].startswith("ring in 1 of 3 seeds. Diverged seeds")

@@ -134,7 +134,7 @@ def test_ada_traffic_decreases_as_graph_shrinks() -> None:
     )
     run = Run("decentral.train", config, None)
     result = train.run(config, run)
-    assert [record["neighbours"] for record in run.records] == [7, 4, 2, 2]
+    assert [record["neighbors"] for record in run.records] == [7, 4, 2, 2]
     num_bytes = 4 * train.build_training_setup(config).task.make_model(0)[1].weight.numel()
     assert run.records[0]["sent_bytes_per_step"] > 3 * num_bytes  # by doubling
     ratio = run.records[0]["sent_bytes_per_step"] / run.records[-1]["sent_bytes_per_step"]

@@ -40,7 +40,7 @@ def test_graphs_command_table_matches_reference_at_eight_ranks() -> None:
         "exp_sym": (5, 0.6666666667, 7, 0.04503676, 7.7240, True, None),
         "star": (7, 0.125, 52, 2.45, 3.2292, True, None),
     }
-    names = ("degree", "gap", "rounds", "disagreement", "effective_neighbours", "symmetric")
+    names = ("degree", "gap", "rounds", "disagreement", "effective_neighbors", "symmetric")
     for graph, expected in known.items():
         actual = [rows[graph][name] for name in (*names, "exact_after")]
         assert actual[-1] == expected[-1], graph
@@ -48,7 +48,7 @@ def test_graphs_command_table_matches_reference_at_eight_ranks() -> None:
     assert rows["onepeer"]["exact_after"] == 3
     assert rows["onepeer"]["disagreement"] == pytest.approx(0.5)
     assert rows["ring"]["lambda_min"] == pytest.approx(-1 / 3)
-    assert rows["ring"]["effective_neighbours_99"] == pytest.approx(7.6906, abs=5e-5)
+    assert rows["ring"]["effective_neighbors_99"] == pytest.approx(7.6906, abs=5e-5)
     assert {"hypercube", "lattice-4", "base-3", "equi-4", "matching"} < set(rows)
 
 

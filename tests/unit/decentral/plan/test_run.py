@@ -32,8 +32,8 @@ def test_plan_traffic_matches_reference_for_resnet50(size_index: int) -> None:
     actual = {name: round(rows[name]["bytes"] / 1e6, 1) for name in RESNET50_MEGABYTES}
     assert actual == {name: megabytes[size_index] for name, megabytes in RESNET50_MEGABYTES.items()}
     assert rows["lattice-4"]["bytes"] == pytest.approx(4 * 4 * 25557032)
-    assert rows["complete"]["sends"] == rows["star"]["most_sends"] == rows["exp"]["n"] - 1
-    assert rows["base-3"]["sends"] <= rows["base-3"]["most_sends"] <= 2
+    assert rows["complete"]["sends"] == rows["star"]["max_sends"] == rows["exp"]["n"] - 1
+    assert rows["base-3"]["sends"] <= rows["base-3"]["max_sends"] <= 2
 
 
 def test_plan_complete_graph_traffic_formula_matches_counted_sends() -> None:

@@ -115,7 +115,7 @@ def test_epoch_evaluator_record_matches_manual_computation(
     assert (record["local_accuracy_min"], record["local_accuracy_max"]) == (0.1, (gpus - 1) / 10)
     assert record["sent_bytes_per_step"] == pytest.approx(50 / steps)
     assert (record["waited_s"], record["seconds"]) == (gpus - 1, gpus)
-    assert record["neighbours"] == degree
+    assert record["neighbors"] == degree
     assert record["disagreement"] == pytest.approx(((gpus - 1) ** 2 + (gpus - 1)) / gpus)
     assert record["gini"] == 0
     assert record["train_loss"] == pytest.approx((gpus - 1) / 2)
