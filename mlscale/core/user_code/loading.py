@@ -24,6 +24,10 @@ if TYPE_CHECKING:
 STDERR_FD = 2
 
 
+class MissingCodeFileError(UserError):
+    """The Python file that an option names does not exist."""
+
+
 def load_user_function(reference: str, flag: str) -> Callable[..., Any]:
     """Import and return the function that a flag names.
 
@@ -51,7 +55,7 @@ def load_user_module(location: str, flag: str) -> ModuleType:
     """
     is_file = location.endswith(".py")
     if is_file and not Path(location).is_file():
-        raise UserError(f"{flag}: {location} does not exist")
+        raise MissingCodeFileError(f"{flag}: {location} does not exist")
     with translate_user_errors(f"{flag}: importing {location}"):
         return _import_file(Path(location)) if is_file else import_user_module(location)
 

@@ -33,7 +33,7 @@ from mlscale.quant.loading.model_classes import (
     list_candidate_classes,
     make_config,
 )
-from mlscale.quant.loading.pickled import TRUST_PICKLE_HINT
+from mlscale.quant.loading.pickled import UntrustedPickleError
 from mlscale.quant.loading.tokenizers import has_tokenizer
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def _suggest_other_base_model() -> Iterator[None]:
     except UserError as error:
         if isinstance(error, AlreadyQuantizedError):  # QLoRA names a bitsandbytes checkpoint
             error.hint = "pass the unquantized version of the adapter's base model to --base-model"
-        elif error.hint and TRUST_PICKLE_HINT not in error.hint:
+        elif error.hint and not isinstance(error, UntrustedPickleError):
             error.hint += f"; or {BASE_MODEL_HINT}"
         else:  # --trust does not extend to a file that the adapter's config names
             error.hint = BASE_MODEL_HINT

@@ -45,6 +45,10 @@ MAX_PLACEHOLDER_CLASSES = 200
 TRUST_PICKLE_HINT = "save a state dict with torch.save, or pass --trust to execute the file's code"
 
 
+class UntrustedPickleError(UserError):
+    """A pickle cannot be read as plain tensors, and `--trust` might load it."""
+
+
 def read_pickled_weights(
     path: Path, file_format: FileFormat, *, trust: bool, lazy: bool = False
 ) -> RawWeights:
@@ -98,7 +102,9 @@ def read_pickled(
     if file_format == "pickle":
         if names:
             raise _make_unsafe_pickle_error(path, names)
-        raise UserError(f"{path} is a plain pickle, not a torch.save file", TRUST_PICKLE_HINT)
+        raise UntrustedPickleError(
+            f"{path} is a plain pickle, not a torch.save file", TRUST_PICKLE_HINT
+        )
     if not names or not is_complete:
         return _load(path, file_format, trust=False, device=device), ()
     return _load_with_placeholders(path, file_format, names, device)
@@ -206,13 +212,15 @@ def _make_unsafe_pickle_error(path: Path, names: list[str]) -> UserError:
             "this file looks like training arguments; pass the weights file instead. Otherwise, "
             f"{hint}"
         )
-    return UserError(f"loading {path} would run code: it refers to {format_name_list(names)}", hint)
+    return UntrustedPickleError(
+        f"loading {path} would run code: it refers to {format_name_list(names)}", hint
+    )
 
 
 def _make_unpickling_error(path: Path, error: pickle.UnpicklingError) -> UserError:
     match = UNPICKLER_ERROR_PATTERN.search(str(error))
     reason = match[1] if match else summarize_error(error)
-    return UserError(
+    return UntrustedPickleError(
         f"{path} is corrupt or is not a torch.save weights file: "
         f"{sanitize_for_display(reason, 200)}",
         TRUST_PICKLE_HINT,

@@ -27,6 +27,7 @@ from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import get_current_fingerprints, pause_file_tracking
 from mlscale.core.resources.devices import list_job_devices
 from mlscale.core.resources.size_checks import override
+from mlscale.core.user_code.loading import MissingCodeFileError
 from mlscale.core.user_code.protection import protect_user_files
 from mlscale.rl.qd.evaluation.worker import (
     CLOSE_TIMEOUT_S,
@@ -154,7 +155,8 @@ class RayPool:
         if reply.failure is not None and host not in (None, socket.gethostname()):
             failure = reply.failure.error
             hint = failure.hint
-            if any(name in failure.message for name in ("NotFoundError", "does not exist")):
+            # The message quotes the task's own FileNotFoundError or ModuleNotFoundError.
+            if isinstance(failure, MissingCodeFileError) or "NotFoundError" in failure.message:
                 hint = MISSING_INPUT_HINT
             located = type(failure)(f"on {host}: {failure.message}", hint)
             reply = replace(reply, failure=replace(reply.failure, error=located))
