@@ -15,6 +15,8 @@ from mlscale.core.config.validation import SHORT_REPR, InvalidOptionError
 from mlscale.core.errors import UserError, find_closest_match
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from _typeshed import DataclassInstance
 
 T = TypeVar("T", bound="DataclassInstance")
@@ -39,6 +41,15 @@ def to_json_value(value: Any) -> Any:
     if isinstance(value, tuple | list):
         return [to_json_value(item) for item in value]
     return value
+
+
+def iter_strings(value: Any) -> Iterator[str]:
+    """Yield the strings among JSON values, such as the names and paths in a config."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from iter_strings(item)
 
 
 def from_dict(config_type: type[T], values: typing.Mapping[str, Any], *, where: str) -> T:

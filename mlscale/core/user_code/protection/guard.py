@@ -234,7 +234,9 @@ class _Guard:
             protection = Protection.BACKUP
         elif protection is Protection.BACKUP and is_recent:
             protection = Protection.NONE
-        if protection is Protection.BACKUP and action in ("modify", "move"):
+        if protection is Protection.BACKUP and (
+            action in ("modify", "move") or not _involves_user_code(frames)
+        ):
             return Protection.NONE
         return protection
 
@@ -293,6 +295,14 @@ def _is_library_frame(frame: FrameType) -> bool:
 
 def _is_import(frames: list[FrameType]) -> bool:
     return any(map(_is_module_frame, frames))
+
+
+def _involves_user_code(frames: list[FrameType]) -> bool:
+    """Return False for the imports of mlscale's own dependencies, which maintain their files."""
+    return any(
+        not _is_library_frame(frame) or frame.f_code.co_name == "import_user_module"
+        for frame in frames
+    )
 
 
 def _is_called_by_user(frames: list[FrameType]) -> bool:

@@ -21,15 +21,14 @@ import time
 import zipfile
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mlscale.core.config import to_dict
+from mlscale.core.config.serialization import iter_strings
 from mlscale.core.inputs.patterns import expand_pattern, is_pattern
 from mlscale.core.inputs.user_files import is_user_file
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from _typeshed import DataclassInstance
 
 WEIGHT_SUFFIXES = frozenset({
@@ -81,7 +80,7 @@ class ProtectionScope:
     @classmethod
     def from_config(cls, config: DataclassInstance) -> ProtectionScope:
         """Create the scope of a command that starts now."""
-        return cls(tuple(_iter_strings(to_dict(config))))
+        return cls(tuple(iter_strings(to_dict(config))))
 
     def find_inputs(self) -> frozenset[Path]:
         """Return the resolved files and directories that the settings name."""
@@ -109,17 +108,11 @@ class ProtectionScope:
 
 def choose_protection(path: Path, scope: ProtectionScope, inputs: frozenset[Path]) -> Protection:
     """Return the protection of an existing file, given as an absolute path."""
+    if path.suffix == ".pyc":  # With PYTHONPYCACHEPREFIX, it can be anywhere.
+        return Protection.NONE
     resolved = path.resolve()
-    if is_among(resolved, inputs):
+    if is_among(resolved, inputs) or _is_in_input_directory(path, inputs):
         return Protection.INPUT
-    # Without resolving it, a link such as those of a Hub snapshot is found in its directory.
-    for candidate in (resolved, path.parent.resolve() / path.name):
-        for directory in candidate.parents:
-            if is_among(directory, inputs):
-                is_cache = CACHE_WORDS & _split_words(candidate.relative_to(directory))
-                if not is_cache and path.suffix != ".log":
-                    return Protection.INPUT
-
     if not resolved.is_relative_to(scope.directory) and not is_user_file(path):
         return Protection.NONE
     has_checkpoint_format = is_checkpoint(path)
@@ -153,6 +146,16 @@ def is_checkpoint(path: Path) -> bool:
     return False
 
 
+def _is_in_input_directory(path: Path, inputs: frozenset[Path]) -> bool:
+    """Return whether a file is below an input, and is neither a log nor a cache."""
+    # Without resolving it, a link such as those of a Hub snapshot is found in its directory.
+    return path.suffix != ".log" and any(
+        is_among(directory, inputs) and not CACHE_WORDS & _split_words(file.relative_to(directory))
+        for file in (path.resolve(), path.parent.resolve() / path.name)
+        for directory in file.parents
+    )
+
+
 def _is_same_file(first: Path, second: Path) -> bool:
     try:
         return first.samefile(second)
@@ -162,11 +165,3 @@ def _is_same_file(first: Path, second: Path) -> bool:
 
 def _split_words(path: Path) -> set[str]:
     return set(re.findall("[a-z]+", str(path).lower()))
-
-
-def _iter_strings(value: Any) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict | list | tuple):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _iter_strings(item)

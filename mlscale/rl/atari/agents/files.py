@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.failed_downloads import reject_failed_download
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input
+from mlscale.core.user_code.protection import protect_user_files
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, SCREEN_SHAPE, resolve_observation
 
@@ -60,7 +61,8 @@ def load_agent_file(
     if path.suffix == TORCH_EXPORT_SUFFIX:
         return _make_exported_entry(path, observation, trust=trust)
     suffix = _find_format(path)
-    policy = _read_policy(path, suffix, observation, trust=trust)
+    with protect_user_files():  # A trusted pickle imports the modules of its classes.
+        policy = _read_policy(path, suffix, observation, trust=trust)
     notes = ["" if observation else _describe_inference(path, policy.observation)]
     if suffix != path.suffix:
         notes.append(f"reading {path.name} as a CleanRL model, because of its parameter names")

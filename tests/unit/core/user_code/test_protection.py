@@ -184,6 +184,7 @@ def test_import_may_log_cache_download_and_save_new_files():
     for name in ("images/train.log", "cache/tokens.pkl", "images/cache.pt", "mnist.npz", "x.bin"):
         write_file(name)
     write_file("server/mnist.npz")
+    write_file("compiled/net.pyc")
     with zipfile.ZipFile("server/rows.zip", "w") as archive:
         archive.write("x.bin")
     source = """
@@ -193,6 +194,7 @@ torch.save(1, 'cache/tokens.pkl'); torch.save(1, 'images/cache.pt')
 urllib.request.urlretrieve(Path('server/mnist.npz').absolute().as_uri(), 'mnist.npz')
 with zipfile.ZipFile('server/rows.zip') as archive: archive.extractall()
 np.memmap('x.bin')
+Path('compiled/net.pyc').write_bytes(b'new')
 for epoch in range(2): torch.save(epoch, 'model.pt')
 with tempfile.TemporaryDirectory() as directory: torch.save(1, f'{directory}/model.pt')
 """
