@@ -50,5 +50,5 @@ def test_study_command_extends_grid_and_writes_report(tmp_path: Path) -> None:
     assert (none["to_none"] is None, marker["to_none"] is None) == (True, False)
     html = (tmp_path / "grid" / "report.html").read_text()
     assert "Do encoders need word boundaries?" in html
-    assert (tmp_path / "grid" / "figures" / "curves-very-low.svg").is_file()
+    assert (tmp_path / "grid" / "figures" / "learning_curves_very-low.svg").is_file()
     assert not list(tmp_path.rglob("checkpoints"))

@@ -50,7 +50,6 @@ def write_report(run: Run, result: Result) -> None:
         "noise_scale_vs_samples",
         lambda figure: plot_noise_scale(figure, tables["noise"]),
         height_in=3.0,
-        released_name="noise",
     )
     caption = (
         "Gradient noise scale in each segment of training, with 95% Fieller confidence intervals "

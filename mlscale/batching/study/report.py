@@ -62,7 +62,6 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         caption="Means with 95% t-intervals over seeds. The line joins the fixed batch sizes. A "
         "controller below it reaches a lower loss than a fixed batch size with as many steps.",
         alt="Final test loss against optimizer steps",
-        released_name="tradeoff",
     )
     curves = build_figure_block(
         run,
@@ -71,7 +70,6 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         caption="Means over seeds, with each method at its best learning rate. The last batch "
         "contains only the remaining samples.",
         alt="Test loss and batch size during training",
-        released_name="contenders",
     )
     nearest = build_nearest_fixed_table(rows)
     write_comparison_report(

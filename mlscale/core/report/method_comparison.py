@@ -107,10 +107,9 @@ def build_figure_block(
     caption: str,
     alt: str,
     height_in: float = 3.4,
-    released_name: str = "",
 ) -> FigureBlock:
     """Render a figure, save it as `figures/NAME.*` and return its report block."""
-    svg = render_figure(run, name, plot, height_in=height_in, released_name=released_name)
+    svg = render_figure(run, name, plot, height_in=height_in)
     return FigureBlock(svg=svg, caption=caption, alt=alt)
 
 

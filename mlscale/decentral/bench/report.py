@@ -53,14 +53,6 @@ if TYPE_CHECKING:
     from mlscale.decentral.rows import BenchCellRow, CorrelationRow, TargetRow
     from mlscale.decentral.training.config import TrainConfig
 
-FIGURE_NAMES = {
-    "accuracy_gini": "{quality}_vs_gini",
-    "accuracy_connections": "{quality}_vs_degree",
-    "disagreement": "consensus_distance_vs_epoch",
-    "gini": "gini_vs_epoch",
-}
-"""The descriptive name of each figure, by the name under which it is also saved."""
-
 
 def write_report(
     run: Run, result: Result, plotted_configs: Sequence[TrainConfig], *, title: str
@@ -140,21 +132,22 @@ def _build_target_section(tables: Mapping[str, Any]) -> Section:
 def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Section]:
     if not group_comparable_rows(rows):
         return []
-    label = choose_quality_metric(rows).label.capitalize()
+    quality = choose_quality_metric(rows)
+    label = quality.label.capitalize()
     legend_note = (
         "Large markers: means over seeds with 95% CIs. Small markers: individual seeds. Dotted "
         "line: all-reduce."
     )
     figures = (
         (
-            "accuracy_gini",
+            f"{quality.key}_vs_gini",
             plot_quality_vs_metric,
             "gini",
             "Gini coefficient of tensor norms",
             f"{label} versus parameter dispersion across replicas. {legend_note}",
         ),
         (
-            "accuracy_connections",
+            f"{quality.key}_vs_degree",
             plot_quality_vs_metric,
             "neighbors",
             "Degree (neighbors per step)",
@@ -162,7 +155,7 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
             f"replica receives from in a step. {legend_note}",
         ),
         (
-            "disagreement",
+            "consensus_distance_vs_epoch",
             plot_metric_curves,
             "disagreement",
             "Consensus distance",
@@ -170,7 +163,7 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
             "their average, averaged over seeds. Topologies with identical replicas have no line.",
         ),
         (
-            "gini",
+            "gini_vs_epoch",
             plot_metric_curves,
             "gini",
             "Gini coefficient",
@@ -181,12 +174,11 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
     blocks = tuple(
         build_figure_block(
             run,
-            FIGURE_NAMES[name].format(quality=choose_quality_metric(rows).key),
+            name,
             functools.partial(plot, rows=rows, metric=metric, title=title),
             caption=caption,
             alt=caption.split(".")[0],
             height_in=compute_figure_height(rows),
-            released_name=name,
         )
         for name, plot, metric, title, caption in figures
         if metric != "neighbors" or any(row["neighbors"] for row in rows)
@@ -247,7 +239,7 @@ def _build_topology_section(run: Run, graphs: Mapping[str, Graph]) -> Section:
         "Lines connect replicas that exchange parameters. Arrows point from sender to receiver."
     )
     block = FigureBlock(
-        svg=plot_first_gossip_rounds(graphs, run, "topologies", "graphs"),
+        svg=plot_first_gossip_rounds(graphs, run, "topologies"),
         caption=caption,
         alt=", ".join(graphs),
     )

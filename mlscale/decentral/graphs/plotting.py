@@ -66,20 +66,16 @@ def plot_graph(graph: Graph, run: Run) -> str:
     )
 
 
-def plot_first_gossip_rounds(
-    graphs: Mapping[str, Graph], run: Run, name: str, released_name: str = ""
-) -> str:
+def plot_first_gossip_rounds(graphs: Mapping[str, Graph], run: Run, name: str) -> str:
     """Plot the first gossip round of each graph in one figure, save it, and return it as SVG."""
     panels = [
         (f"{truncate_label(title)}{_format_round_label(graph, 0)}", graph.at(0))
         for title, graph in graphs.items()
     ]
-    return plot_mixing_panels(panels, run, name, released_name)
+    return plot_mixing_panels(panels, run, name)
 
 
-def plot_mixing_panels(
-    panels: Sequence[tuple[str, MixingMatrix]], run: Run, name: str, released_name: str = ""
-) -> str:
+def plot_mixing_panels(panels: Sequence[tuple[str, MixingMatrix]], run: Run, name: str) -> str:
     """Plot titled mixing matrices in a grid, save the figure, and return it as SVG."""
     num_rows = -(-len(panels) // PANELS_PER_ROW)
 
@@ -95,7 +91,6 @@ def plot_mixing_panels(
         name,
         paint,
         height_in=num_rows * (FIGURE_WIDTH_IN / PANELS_PER_ROW + 0.3),
-        released_name=released_name,
     )
 
 

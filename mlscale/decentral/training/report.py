@@ -51,7 +51,6 @@ def _build_time_section(run: Run) -> Section:
         "loss_and_waiting_vs_time",
         lambda figure: plot_time(figure, run.records),
         height_in=2.8,
-        released_name="time",
     )
     caption = f"{describe_waiting(run.records)}. The time excludes evaluation and checkpoints."
     alt = "Loss against wall time, and the fraction of each epoch spent waiting"

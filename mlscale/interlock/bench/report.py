@@ -53,7 +53,6 @@ def write_report(run: Run, result: Result) -> None:
         caption=f"Left: final {metric.lower()} with 95% t-intervals over seeds, against the "
         "predicted speedup. Right: test loss, averaged over seeds.",
         alt=f"{metric} vs. speedup, and test loss per epoch",
-        released_name="strategies",
     )
     findings = KeyValueList({"summary": tables["answer"], **tables["findings"]})
     costs = build_costs_table(tables["costs"])

@@ -64,7 +64,6 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
             "stage_timeline",
             lambda figure: plot_timeline(figure, stages),
             height_in=0.9 + 0.35 * len(stages),
-            released_name="timeline",
         )
         caption = "Measured task times of each stage in the last batches of the last epoch."
         block = FigureBlock(

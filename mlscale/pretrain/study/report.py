@@ -200,7 +200,6 @@ def _build_pretraining_section(run: Run, scale: str, rows: Sequence[PretrainingR
             f"learning_curves_{scale}",
             functools.partial(plot_learning_curves, rows=trained),
             height_in=3.8,
-            released_name=f"curves-{scale}",
         )
         curves.append(
             FigureBlock(
@@ -233,7 +232,6 @@ def _build_forest_figure(
         f"difference_from_no_boundaries_{slug}",
         functools.partial(plot_difference_forest, rows=compared, xlabel=xlabel),
         height_in=compute_forest_height_in(len(compared)),
-        released_name=f"to-none-{slug}",
     )
     return (
         FigureBlock(

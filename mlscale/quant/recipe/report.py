@@ -142,7 +142,6 @@ def _build_figures_section(run: Run, rows: Sequence[ConditionRow]) -> Section:
                 "kl_by_recipe",
                 functools.partial(plot_kl_by_recipe, rows=rows),
                 height_in=compute_forest_height_in(len(rows)),
-                released_name="damage",
             ),
             caption=(
                 "KL divergence from the unquantized model. Large markers are means with 95% "
@@ -157,7 +156,6 @@ def _build_figures_section(run: Run, rows: Sequence[ConditionRow]) -> Section:
                 "kl_vs_predictors",
                 functools.partial(plot_kl_predictors, rows=rows),
                 height_in=6.4,
-                released_name="predictors",
             ),
             caption=(
                 "W8A8 KL divergence against four activation and weight statistics. Each marker "
@@ -179,7 +177,6 @@ def _build_figures_section(run: Run, rows: Sequence[ConditionRow]) -> Section:
                     "training_loss_by_recipe",
                     functools.partial(plot_training_losses, rows=with_curves),
                     height_in=4.6,
-                    released_name="losses",
                 ),
                 caption="Training loss with dropout enabled, averaged over seeds.",
                 alt="Training loss over steps",

@@ -50,7 +50,6 @@ def write_report(run: Run, result: Result) -> None:
             "outliers_vs_model_size",
             lambda fig: plot_against_size(fig, rows),
             height_in=3.0,
-            released_name="size",
         ),
         caption="Each marker is one model. Lines connect the models of one architecture.",
         alt="Outlier features, largest activation and W8A8 KL divergence against parameter count",

@@ -130,7 +130,6 @@ def build_ranking_section(
         "measured_vs_predicted_error",
         functools.partial(plot_predicted_vs_measured, rows=points, title=metric_name),
         height_in=3.8,
-        released_name="predictions",
     )
     figure = FigureBlock(
         svg=svg,

@@ -167,7 +167,6 @@ def build_end_to_end_section(
             "end_to_end_error_by_scheme",
             functools.partial(plot_end_to_end_error, rows=rows),
             height_in=get_scheme_figure_height(len(rows)),
-            released_name="whole_model",
         )
         caption = (
             "Error of the fully quantized model under each scheme, relative to the unquantized "
@@ -273,7 +272,6 @@ def build_sqnr_distribution_section(
             plot_sqnr_by_scheme, rows=rows, schemes=schemes, key=key, floor_db=floor_db
         ),
         height_in=get_scheme_figure_height(len(schemes)),
-        released_name="schemes",
     )
     caption = (
         "SQNR of each layer under each scheme. Each point is a layer, and ticks mark the medians."

@@ -44,7 +44,6 @@ def build_activations_section(run: Run, sites: Sequence[ActivationHeatmapRow]) -
         "activation_heatmaps",
         functools.partial(plot_activation_heatmaps, sites=shown),
         height_in=get_activation_figure_height(len(shown)),
-        released_name="activations",
     )
     caption = (
         "Input magnitudes of the layers with the lowest SQNR on the first sequence. Layers that "
@@ -159,7 +158,6 @@ def build_massive_activations_section(
             "max_activation_by_block",
             functools.partial(plot_residual_maxima, rows=measured),
             height_in=2.8,
-            released_name="residual",
         )
         blocks.append(
             FigureBlock(

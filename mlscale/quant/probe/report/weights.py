@@ -114,7 +114,6 @@ def _build_heatmap_section(run: Run, rows: Sequence[WeightStatsRow]) -> Section:
             collect_sqnr_values(rows, WEIGHT_SQNR_KEY, scheme), SQNR_COLOR_SCALE, format_db, details
         )
         caption = f"Weight SQNR under {scheme}, in dB. Darker cells have more quantization error."
-        file_name = f"{scheme.replace('-', '_')}_map"
         blocks.append(
             render_heatmap(
                 run,
@@ -122,7 +121,6 @@ def _build_heatmap_section(run: Run, rows: Sequence[WeightStatsRow]) -> Section:
                 sorted(details, key=natural_sort_key),
                 values,
                 caption=caption,
-                released_name=file_name,
             )
         )
     return Section("Weight SQNR by layer", tuple(blocks))

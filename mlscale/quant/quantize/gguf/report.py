@@ -33,7 +33,6 @@ def write_report(run: Run, result: Result) -> None:
                 "predicted_kl_vs_size",
                 lambda fig: plot_curve(fig, result),
                 height_in=3.2,
-                released_name="size",
             ),
             caption=(
                 "The line is the prediction for the best mix of types at each size, on the "

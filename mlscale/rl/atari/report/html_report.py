@@ -202,11 +202,6 @@ def _build_card(title: str, agent: AgentScoreRow, name: str) -> MetricCard:
     )
 
 
-def _get_figure_name(name: str, scale: ScoreScale, scales: Sequence[ScoreScale]) -> str:
-    """Return a figure's file stem, appending the scale's name unless it is the primary scale."""
-    return name if scale is scales[0] else f"{name}_{scale.name}"
-
-
 def _build_aggregate_figures(
     run: Run, agents: Sequence[AgentScoreRow], scales: Sequence[ScoreScale]
 ) -> tuple[FigureBlock, ...]:
@@ -222,7 +217,6 @@ def _build_aggregate_figures(
             f"aggregate_scores_{scale.name}",
             partial(figures_overall.plot_aggregate_intervals, agents=agents, scale=scale),
             height_in=figures_overall.get_aggregates_figure_height(len(agents)),
-            released_name=_get_figure_name("aggregates", scale, scales),
         )
         caption = (
             f"{scale.title} aggregated over games, with a separate axis per panel. 100% is the "
@@ -302,7 +296,6 @@ def _build_profile_figure(
         f"performance_profiles_{scale.name}",
         lambda figure: figures_overall.plot_performance_profiles(figure, profiles, agents),
         height_in=3.6 + get_extra_legend_height(agents),
-        released_name=_get_figure_name("profiles", scale, scales),
     )
     caption = (
         f"Performance profiles: the fraction of runs (games x seeds) above each {scale.title} "
@@ -326,7 +319,6 @@ def _build_efficiency_figure(
         f"learning_efficiency_{scale.name}",
         lambda figure: figures_overall.plot_learning_efficiency(figure, agents, scale),
         height_in=3.4,
-        released_name=_get_figure_name("efficiency", scale, scales),
     )
     caption = (
         f"Learning efficiency: {scale.title} against training frames per game. 100% is the "
@@ -350,7 +342,6 @@ def _build_improvement_figure(
         "probability_of_improvement",
         lambda figure: figures_overall.plot_improvement_heatmap(figure, pairs, agents, against),
         height_in=figures_overall.get_improvement_figure_height(len(agents)),
-        released_name="improvement",
     )
     caption = (
         "Probability of improvement, P(X > Y): the probability that a run of X outscores a run "

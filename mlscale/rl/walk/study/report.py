@@ -40,7 +40,6 @@ def write_report(run: Run, result: Result) -> None:
         "tracking_reward_by_num_envs",
         lambda figure: plot_tracking_rewards(figure, rows),
         height_in=3.4,
-        released_name="splits",
     )
     caption = (
         "Velocity tracking reward during training, with exploration noise. Left: mean over seeds "

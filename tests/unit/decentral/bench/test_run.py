@@ -198,7 +198,7 @@ def test_bench_report_contains_findings_figures_and_topology_plots(tmp_path: Pat
     html = (tmp_path / "run" / "report.html").read_text(encoding="utf-8")
     assert "rank correlation 1.00 (no " in html  # a few identical values
     assert html.count("<img") == 6
-    assert {"accuracy_gini.svg", "disagreement.png", "graphs.svg"} <= {
+    assert {"accuracy_vs_gini.svg", "consensus_distance_vs_epoch.png", "topologies.svg"} <= {
         path.name for path in (tmp_path / "run" / "figures").iterdir()
     }
     assert result.metrics["atc/ring/n4/accuracy"].value == pytest.approx(0.61)

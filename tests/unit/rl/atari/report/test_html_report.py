@@ -116,11 +116,7 @@ def plot_figure(paint: Any, *arguments: Any) -> Figure:
 @pytest.mark.renders_figures
 def test_report_writes_all_figures_and_exports(run: Run) -> None:
     stems = (
-        "aggregates",
         "hwrns_by_game",
-        "profiles",
-        "efficiency",
-        "improvement",
         "learning_hwrns",
         "learning_by_game",
         "aggregate_scores_hwrns",
