@@ -276,10 +276,6 @@ class OverlappedGossip(Gossip):
                 self._step_bucket(index)
                 self._send_ready()
 
-    def take(self, number: int) -> None:
-        """Call `mark_gradient_ready`. This alias is kept for backward compatibility."""
-        self.mark_gradient_ready(number)
-
     def _step_bucket(self, index: int) -> None:
         """Run the optimizer step on the parameters of one bucket only."""
         params = [

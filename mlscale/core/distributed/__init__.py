@@ -9,15 +9,12 @@ from mlscale.core.distributed.monitor import (
 )
 from mlscale.core.distributed.session import RankSession
 
-backend_for = get_backend  # the released name
-
 __all__ = [
     "LateRankError",
     "LostRankError",
     "MissingRankError",
     "RankMonitor",
     "RankSession",
-    "backend_for",
     "get_backend",
     "join_world",
 ]

@@ -55,7 +55,6 @@ class MissingRankError(WorkFailed):
 
     Attributes:
         rank: The missing rank, or None if it is unknown.
-        original_message: The original error message.
 
     Example:
         >>> from mlscale.core.distributed import LostRankError, MissingRankError
@@ -68,13 +67,7 @@ class MissingRankError(WorkFailed):
 
     def __init__(self, rank: int | None) -> None:
         self.rank = rank
-        self.original_message = self.describe("another rank" if rank is None else f"rank {rank}")
-        super().__init__(self.original_message)
-
-    @property
-    def said(self) -> str:
-        """Released alias of `original_message`."""
-        return self.original_message
+        super().__init__(self.describe("another rank" if rank is None else f"rank {rank}"))
 
     def describe(self, rank_name: str) -> str:
         """Return the error message, given the name of the missing rank."""

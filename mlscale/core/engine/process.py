@@ -74,11 +74,6 @@ class WorkerProcess:
             alive.close()
 
     @property
-    def tries(self) -> JobAttempts:
-        """Released alias of `attempts`."""
-        return self.attempts
-
-    @property
     def sentinel(self) -> int:
         """A handle that becomes ready when the worker process exits."""
         return self._process.sentinel

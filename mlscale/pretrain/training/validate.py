@@ -185,7 +185,7 @@ def mask_validation_tokens(
     Returns:
         The micro-batches, or none if no token is selected.
     """
-    documents = _concatenate(tokenizer.encode_all(texts, stream=boundary.stream))
+    documents = _concatenate(tokenizer.encode_batch(texts, stream=boundary.stream))
     ids_N = documents.ids_N
     rng = make_rng(0, "validation tokens")
     units = count_as_words(documents.words, ids_N, maskable_space_ids)
@@ -231,7 +231,7 @@ def _mask_texts(
     config: RunConfig,
 ) -> _MaskedTexts:
     # Select the words to mask and find their tokens.
-    encoded = tokenizer.encode_all(texts, stream=boundary.stream)
+    encoded = tokenizer.encode_batch(texts, stream=boundary.stream)
     word_indices = []
     num_words = 0
     num_chars = 0

@@ -53,8 +53,6 @@ class SentencePieceTokenizer(Tokenizer):
         resolved_stream = stream or self.default_stream
         return [self.convert_encoding(text, self._encode(text), resolved_stream) for text in texts]
 
-    encode_all = encode_batch
-
     @cached_property
     def _processor(self) -> Any:
         from sentencepiece import SentencePieceProcessor

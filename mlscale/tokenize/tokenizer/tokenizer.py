@@ -273,8 +273,6 @@ class Tokenizer:
             for text, encoding in zip(texts, encodings, strict=True)
         ]
 
-    encode_all = encode_batch  # Former name.
-
     def convert_encoding(self, text: str, encoding: Encoding, stream: TokenStream) -> EncodedText:
         """Add word indices to the backend's encoding of a text."""
         ids_T = np.array(encoding.ids, np.int64)

@@ -53,7 +53,7 @@ def test_loaded_encoder_hidden_states_match_packed_training_inputs(
     with torch.no_grad():
         hidden = trained.model(**inputs, output_hidden_states=True).hidden_states[-1]
 
-    one, other = trained.tokenizer.encode_all([" ".join(text.split()) for text in TEXTS])
+    one, other = trained.tokenizer.encode_batch([" ".join(text.split()) for text in TEXTS])
     sizes = np.array([len(one.ids_T), len(other.ids_T)])
     words = WordAlignment(
         *(np.concatenate([getattr(x, n) for x in (one, other)]) for n in ("word_T", "in_word_T"))

@@ -26,7 +26,7 @@ from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari import shipped
 from mlscale.rl.dqn.atari.command_line import build_command_line
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
-from mlscale.rl.dqn.atari.evaluations import GameEvaluation, compute_mean_score, read_evaluations
+from mlscale.rl.dqn.atari.evaluations import GameEvaluation, read_evaluations
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
 from mlscale.rl.dqn.atari.trained import read_trained_checkpoint
 
@@ -260,13 +260,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     sys.stdout.write(format_score_table(manifest))
     return 0
 
-
-# Released names.
-ship = bundle_weights
-table = format_score_table
-mean_score = compute_mean_score
-command_line = build_command_line
-Evaluation = GameEvaluation
 
 if __name__ == "__main__":
     sys.exit(main())

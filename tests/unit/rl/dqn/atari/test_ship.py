@@ -17,8 +17,9 @@ from mlscale.rl.atari.agents.base import AgentEntry, Task
 from mlscale.rl.atari.agents.registry import find_agent
 from mlscale.rl.dqn.atari import shipped
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
+from mlscale.rl.dqn.atari.evaluations import compute_mean_score
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS
-from mlscale.rl.dqn.atari.ship import bundle_weights, compute_mean_score, format_score_table, main
+from mlscale.rl.dqn.atari.ship import bundle_weights, format_score_table, main
 from mlscale.rl.dqn.atari.trained import read_trained_checkpoint
 
 MakeRun = Callable[..., Path]

@@ -1,1 +1,0 @@
-"""Backward-compatible import paths for `mlscale.tokenize.tokenizer`."""
