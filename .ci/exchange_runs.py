@@ -29,8 +29,8 @@ from mlscale.core.runs import Run  # noqa: E402
 
 TASK = "--task in/task.py:make_task --epochs 4 --device cpu"
 COMMANDS = {
-    "atari": "atari eval --agent dqn_mbe --games breakout --episodes 3 --max-frames 2000 --lanes 1"
-    " --workers 1 --no-report",
+    "atari": "atari eval --agent dqn_mbe --games breakout --episodes 3 --max-frames 2000"
+    " --num-envs 1 --workers 1 --no-report",
     "decentral": f"decentral train {TASK} --gpus 2 --batch-size 8",
     "language-model": "batch train --model in/language-model --data in/texts/all.txt --seq-len 16"
     " --epochs 4 --max-train-samples 32 --batch-size 8 --micro-batch-size 4 --controller fixed"

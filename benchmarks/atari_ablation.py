@@ -33,7 +33,7 @@ from mlscale.rl.atari.games import find_game
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "defaults": {},
-    "discount_0.99": {"rollout": {"discount": 0.99}},
+    "discount_0.99": {"rollout": {"gamma": 0.99}},
     # Frequent rewards raise all Q-values, but a plain head raises only those of the actions taken.
     "dueling_head": {"rollout": {"head": "linear_dueling"}},
     "no_terminal_life_loss": {"rollout": {"terminal_on_life_loss": False}},

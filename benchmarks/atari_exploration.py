@@ -59,7 +59,7 @@ POLICIES = (
     ExplorationPolicy("random", 1),
     ExplorationPolicy("random", 4),
     ExplorationPolicy("low_rank", 4),
-    ExplorationPolicy("neighbours", 4),
+    ExplorationPolicy("neighbors", 4),
 )
 
 

@@ -86,7 +86,7 @@ def make_mlscale_mountaincar_trainer(agent: str) -> TrainFn:
     learn = LearnConfig(
         hidden=(64, 64),
         lr=1e-3,
-        batch=MOUNTAINCAR_BATCH_SIZE,
+        batch_size=MOUNTAINCAR_BATCH_SIZE,
         target_every_steps=1_000,
         max_grad_norm=10.0,
     )

@@ -37,7 +37,9 @@ START_STEPS = REPLAY_STEPS + NUM_ENVS  # no updates until the replay buffer is f
 PQN_CONFIG = make_parallel_preset()
 if IS_TINY:
     PQN_CONFIG = dataclasses.replace(
-        PQN_CONFIG, lanes=4, rollout=dataclasses.replace(PQN_CONFIG.rollout, steps=8, batch=16)
+        PQN_CONFIG,
+        num_envs=4,
+        rollout=dataclasses.replace(PQN_CONFIG.rollout, steps=8, batch_size=16),
     )
 
 
@@ -91,7 +93,7 @@ class PqnProcess:
             RuntimeError: The number of updates differs from CleanRL's.
         """
         updates = self._process.submit(_train, steps).result()
-        expected = steps * PQN_CONFIG.rollout.epochs // PQN_CONFIG.rollout.batch
+        expected = steps * PQN_CONFIG.rollout.epochs // PQN_CONFIG.rollout.batch_size
         if updates != expected:
             raise RuntimeError(f"expected {expected} updates in {steps} steps, got {updates}")
 
@@ -107,10 +109,10 @@ class CleanRlProcess:
         rollout, epsilon = PQN_CONFIG.rollout, PQN_CONFIG.explore.epsilon_final
         settings = {
             "env-id": "Pong-v5",
-            "num-envs": PQN_CONFIG.lanes,
+            "num-envs": PQN_CONFIG.num_envs,
             "num-steps": rollout.steps,
             "update-epochs": rollout.epochs,
-            "num-minibatches": PQN_CONFIG.steps_at_once // rollout.batch,
+            "num-minibatches": PQN_CONFIG.steps_at_once // rollout.batch_size,
             "learning-rate": rollout.lr,
             "max-grad-norm": rollout.max_grad_norm,
             "q-lambda": rollout.trace,
@@ -156,9 +158,7 @@ def make_implementations(
         report_omitted_peer("CleanRL", "pass its script with --cleanrl")
     if variants:
         others |= {
-            "mlscale dqn, default dtype": ReplayDqnProcess(
-                make_mlscale_dqn, "dqn", number_format="auto"
-            ),
+            "mlscale dqn, default dtype": ReplayDqnProcess(make_mlscale_dqn, "dqn", dtype="auto"),
             "mlscale dqn_mbe": ReplayDqnProcess(make_mlscale_dqn, "dqn_mbe"),
             "mlscale dqn_rnd": ReplayDqnProcess(make_mlscale_dqn, "dqn_rnd"),
             "SB3, SubprocVecEnv": ReplayDqnProcess(make_sb3_dqn, subprocesses=True),
@@ -169,7 +169,7 @@ def make_implementations(
         "mlscale PQN, CleanRL's network": PqnProcess(
             agent="dqn",
             network="nature_norm",
-            number_format="float32",
+            dtype="float32",
             rollout=dataclasses.replace(PQN_CONFIG.rollout, head="plain"),
         ),
         "mlscale dqn": ReplayDqnProcess(make_mlscale_dqn, "dqn"),
@@ -195,7 +195,7 @@ def _train(steps: int) -> int:
     return training.num_updates() - before
 
 
-def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingHandle:
+def make_mlscale_dqn(agent: str, *, dtype: str = "float32") -> TrainingHandle:
     """Create mlscale's replay DQN training for an agent on Pong."""
     from mlscale.core.resources.allocator import keep_freed_memory
     from mlscale.rl.dqn.atari.components import make_replay_components
@@ -207,8 +207,8 @@ def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingH
     keep_freed_memory()  # as `mlscale atari train` does
     learn = LearnerConfig(
         lr=LR,
-        batch=BATCH,
-        discount=DISCOUNT,
+        batch_size=BATCH,
+        gamma=DISCOUNT,
         max_grad_norm=MAX_GRAD_NORM,
         target="plain",
         n_step=1,
@@ -225,8 +225,8 @@ def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingH
         game="pong",
         protocol="nature",
         network="nature",
-        number_format=number_format,
-        lanes=NUM_ENVS,
+        dtype=dtype,
+        num_envs=NUM_ENVS,
         learn=learn,
         explore=explore,
         mbe=LatentMbeConfig(fit_from_steps=START_STEPS),  # keeps the prefill fast

@@ -361,7 +361,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=4)
     parser.add_argument("--step-tokens", type=int, help="default: 4096, or 2048 with --init-from")
-    parser.add_argument("--dtype", "--number-format", dest="number_format", default="auto")
+    parser.add_argument("--dtype", "--dtype", dest="number_format", default="auto")
     parser.add_argument("--reading", action="store_true")
     options = parse_arguments(
         parser,

@@ -41,7 +41,7 @@ WORKLOADS = {
     "sphere, sep-CMA-MAE": replace(SPHERE, search="sep-cma-mae"),
     "sphere, MAP-Elites": SPHERE,
     **{
-        f"arm, MAP-Elites, batch {batch:,}": RunConfig(batch=batch, evaluations=2**21)
+        f"arm, MAP-Elites, batch {batch:,}": RunConfig(batch_size=batch, evaluations=2**21)
         for batch in (1024, 4096, 131_072)
     },
 }
@@ -85,13 +85,13 @@ def search_with_pyribs(config: RunConfig) -> float:
         archive, start = make_archive(), {"x0": origin}
         if task.gene_bounds is not None:
             start = {
-                "initial_solutions": task.sample(config.batch, torch.Generator()).numpy(),
+                "initial_solutions": task.sample(config.batch_size, torch.Generator()).numpy(),
                 "lower_bounds": origin + task.gene_bounds[0],
                 "upper_bounds": origin + task.gene_bounds[1],
             }
         sigmas = {"iso_sigma": config.iso_sigma, "line_sigma": config.line_sigma}
         emitter = IsoLineEmitter(
-            archive, **sigmas, **start, batch_size=config.batch, seed=config.seed
+            archive, **sigmas, **start, batch_size=config.batch_size, seed=config.seed
         )
         scheduler = Scheduler(archive, [emitter])
     else:
@@ -108,10 +108,10 @@ def search_with_pyribs(config: RunConfig) -> float:
                 batch_size=config.emitter_batch_size,
                 seed=1000 * config.seed + index,
             )
-            for index in range(config.batch // config.emitter_batch_size)
+            for index in range(config.batch_size // config.emitter_batch_size)
         ]
         scheduler = Scheduler(archive, emitters, make_archive())
-    for _ in range(config.evaluations // config.batch):
+    for _ in range(config.evaluations // config.batch_size):
         fitness, descriptors = task.evaluate(torch.from_numpy(scheduler.ask()))
         scheduler.tell(fitness.numpy(), descriptors.numpy())
     return float(scheduler.result_archive.stats.qd_score)
@@ -134,9 +134,9 @@ def measure_here(library: str, workload: str, seed: int) -> dict[str, float]:
     search = search_with_mlscale if library == "mlscale" else search_with_pyribs
     config = replace(WORKLOADS[workload], seed=seed)
     if IS_TINY:
-        config = replace(config, evaluations=2 * config.batch)
+        config = replace(config, evaluations=2 * config.batch_size)
     imported_mb = read_memory_mb("VmRSS")
-    search(replace(config, cells="4,4", batch=36, evaluations=10 * 36))
+    search(replace(config, cells="4,4", batch_size=36, evaluations=10 * 36))
     warm_mb, start_s = read_memory_mb("VmRSS"), time.process_time()
     score = search(config)
     return {
@@ -187,7 +187,7 @@ def profile_quadruped_physics(generations: int) -> None:
 
     config = make_quadruped_preset()
     if IS_TINY:
-        config = replace(config, batch=8)
+        config = replace(config, batch_size=8)
     loop = make_search_loop(config, "cpu")
     loop.advance()
     CpuPhysics.step = time_calls(CpuPhysics.step)
@@ -195,7 +195,7 @@ def profile_quadruped_physics(generations: int) -> None:
     for _ in range(generations):
         loop.advance()
     total_s = time.process_time() - start_s
-    rate, fraction = generations * config.batch / total_s, physics_s / total_s
+    rate, fraction = generations * config.batch_size / total_s, physics_s / total_s
     print(f"\nquadruped: {rate:,.0f} evaluations per CPU second, {fraction:.0%} in physics")
 
 

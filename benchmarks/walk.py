@@ -31,7 +31,7 @@ from mlscale.rl.walk.environment import EPISODE_STEPS, LocomotionEnv
 from mlscale.rl.walk.trained import TrainedPolicy, load_trained_policy
 from mlscale.rl.walk.trainer import PpoTrainer
 
-CONFIG = TrainConfig(robots=8, steps=4) if IS_TINY else TrainConfig()
+CONFIG = TrainConfig(num_envs=8, num_steps_per_env=4) if IS_TINY else TrainConfig()
 WARMUP_ROUNDS = 4
 """Rollouts during which the robots walk from the start platform onto the terrain."""
 ACTION_NOISE = 0.4
@@ -44,7 +44,7 @@ def benchmark_env_overhead(rounds: int) -> None:
     """
     environment = LocomotionEnv(CONFIG, load_default_robot(), threads=1)
     physics, substeps = environment.robots.physics, load_default_robot().substeps
-    actions = [torch.randn(CONFIG.robots, 12) for _ in range(CONFIG.steps)]
+    actions = [torch.randn(CONFIG.num_envs, 12) for _ in range(CONFIG.num_steps_per_env)]
     ratios = []
     for _ in range(rounds + 1):
         whole_s = bare_s = 0.0
@@ -72,13 +72,15 @@ def benchmark_terrain_cost(rounds: int, run: Path | None) -> None:
     for _ in range(WARMUP_ROUNDS + rounds):
         spent_s = [0.0, 0.0]
         for _, (index, environment) in itertools.product(
-            range(CONFIG.steps), enumerate(environments)
+            range(CONFIG.num_steps_per_env), enumerate(environments)
         ):
-            actions = ACTION_NOISE * torch.randn(CONFIG.robots, 12)
+            actions = ACTION_NOISE * torch.randn(CONFIG.num_envs, 12)
             if trained is not None:
                 actions += compute_actions(trained, environment)
             spent_s[index] += measure_cpu_seconds(functools.partial(environment.step, actions))
-        times_us.append([1e6 * seconds / (CONFIG.robots * CONFIG.steps) for seconds in spent_s])
+        times_us.append(
+            [1e6 * seconds / (CONFIG.num_envs * CONFIG.num_steps_per_env) for seconds in spent_s]
+        )
     times_us = times_us[WARMUP_ROUNDS:]
     _print("flat step, CPU microseconds per robot", [flat for flat, _ in times_us])
     _print("terrain step, CPU microseconds per robot", [terrain for _, terrain in times_us])
@@ -99,7 +101,7 @@ def compute_actions(trained: TrainedPolicy, environment: LocomotionEnv) -> torch
 class VecEnv:
     """Adapter from the locomotion environment to rsl-rl-lib's `VecEnv` interface."""
 
-    num_envs, num_actions, max_episode_length = CONFIG.robots, 12, EPISODE_STEPS
+    num_envs, num_actions, max_episode_length = CONFIG.num_envs, 12, EPISODE_STEPS
     device, cfg = "cpu", {}
 
     def __init__(self) -> None:
@@ -132,7 +134,7 @@ def make_rsl_rl_runner() -> Any:
     }
     noise = {"class_name": "GaussianDistribution", "init_std": learn.first_noise, "std_type": "log"}
     settings = {
-        "num_steps_per_env": CONFIG.steps,
+        "num_steps_per_env": CONFIG.num_steps_per_env,
         "save_interval": 1_000_000,
         "obs_groups": {"actor": ["policy"], "critic": ["policy"]},
         "actor": {**network, "distribution_cfg": noise},
@@ -144,7 +146,7 @@ def make_rsl_rl_runner() -> Any:
             "num_mini_batches": learn.minibatches,
             "learning_rate": learn.lr,
             "desired_kl": learn.kl,
-            "gamma": learn.discount,
+            "gamma": learn.gamma,
             "lam": learn.trace,
             "clip_param": learn.clip,
             "max_grad_norm": learn.max_grad_norm,
@@ -157,7 +159,7 @@ def make_rsl_rl_runner() -> Any:
 def benchmark_training_throughput(rounds: int) -> None:
     """Print the samples per CPU second of mlscale and rsl-rl-lib, and their ratio."""
     trainer = PpoTrainer(CONFIG, load_default_robot(), lambda _: None, threads=1)
-    num = CONFIG.robots * CONFIG.steps
+    num = CONFIG.num_envs * CONFIG.num_steps_per_env
     methods = {"mlscale": lambda: num / measure_cpu_seconds(trainer.advance)}
     if should_run_peer("rsl_rl"):
         peer = make_rsl_rl_runner()

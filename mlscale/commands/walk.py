@@ -118,7 +118,7 @@ WALK_STUDY_COMMAND = Command(
     answer="mlscale.rl.walk.answer:answer_study",
     metrics=STUDY_METRICS,
     presets=STUDY_PRESETS,
-    label=lambda config: f"batch{config.batch}",
+    label=lambda config: f"batch{config.batch_size}",
 )
 
 GROUP_COMMANDS = (

@@ -108,9 +108,9 @@ def test_run_selects_command_variant():
 @pytest.mark.parametrize(
     ("name", "keywords", "key", "expected"),
     [
-        ("qd.run", {"evaluations": "2k", "batch": 8}, "evaluations", 2000),
+        ("qd.run", {"evaluations": "2k", "batch_size": 8}, "evaluations", 2000),
         ("qd.run", {"evaluations": 1e5}, "evaluations", 100_000),
-        ("qd.run", {"batch": np.int64(8)}, "batch", 8),
+        ("qd.run", {"batch_size": np.int64(8)}, "batch_size", 8),
         ("decentral.graphs", {"n": 8}, "n", [8]),
         ("decentral.graphs", {"n": "4,8"}, "n", [4, 8]),
         ("decentral.graphs", {"n": np.array([4, 8])}, "n", [4, 8]),
@@ -143,10 +143,10 @@ def test_nested_option_has_equivalent_spellings():
     [
         ("qd.rnu", {}, "'qd.rnu'", "'qd.run'"),
         ("qd.run", {"batch_sise": 1}, "'batch_sise'", "'batch_size'"),
-        ("qd.run", {"batch": 8, "batch_size": 8}, "batch and batch_size", ""),
-        ("qd.run", {"batch": 0}, "--batch-size", ""),
-        ("qd.run", {"batch": 1.5}, "'1.5'", ""),
-        ("qd.run", {"batch": True}, "True", ""),
+        ("rl.train", {"lr": 0.1, "learn": {"lr": 0.1}}, "lr and learn.lr", ""),
+        ("qd.run", {"batch_size": 0}, "--batch-size", ""),
+        ("qd.run", {"batch_size": 1.5}, "'1.5'", ""),
+        ("qd.run", {"batch_size": True}, "True", ""),
         ("qd.run", {"task": len}, "task", ""),
         ("qd.run", {"preset": "tinny"}, "'tinny'", "'tiny'"),
         ("rl.train", {"learn": {"lrr": 1}}, "'learn.lrr'", "'learn.lr'"),

@@ -106,7 +106,7 @@ def test_config_file_accepts_the_name_of_every_flag(tmp_path: Path) -> None:
             )
 
 
-@pytest.mark.parametrize("text", ["lanes: 2\nnum_envs: 4", "learn.lr: 1\nlearn: {lr: 2}"])
+@pytest.mark.parametrize("text", ["lr: 2\nlearn.lr: 4", "learn.lr: 1\nlearn: {lr: 2}"])
 def test_config_file_rejects_two_names_of_one_option(text: str, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="set the same option"):
         load(tmp_path / "c.yaml", text)

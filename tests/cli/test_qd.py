@@ -79,7 +79,17 @@ def test_qd_study_table_fits_80_columns() -> None:
 
 
 def test_qd_quadruped_task_selects_its_own_preset(capsys: pytest.CaptureFixture[str]) -> None:
-    command = ["qd", "run", "--task", "quadruped", "--evaluations", "8", "--batch", "8", "--json"]
+    command = [
+        "qd",
+        "run",
+        "--task",
+        "quadruped",
+        "--evaluations",
+        "8",
+        "--batch-size",
+        "8",
+        "--json",
+    ]
     assert run_command([*command, "--descriptor", "gait", "--out", "run"]) == 0
     config = json.loads(capsys.readouterr().out)["config"]
     assert (config["cells"], config["iso_sigma"]) == ("5,5,5,5", 0.02)

@@ -73,7 +73,7 @@ def test_runs_compare_rejects_single_run_and_unknown_axis(tmp_path: Path, capsys
     assert main.run_command(["runs", "compare", names[0]]) == 2
     assert "at least two" in capsys.readouterr().err
     out = ["--out", str(tmp_path / "c")]
-    assert main.run_command(["runs", "compare", *names, "--over", "chars", *out]) == 2
+    assert main.run_command(["runs", "compare", *names, "--x-axis", "chars", *out]) == 2
     assert "'chars'" in capsys.readouterr().err
     assert not (tmp_path / "c").exists()
 

@@ -13,7 +13,7 @@ from safetensors.numpy import save_file
 from mlscale.cli.main import run_command
 from mlscale.core.runs.metrics_log import MetricsLog
 
-SEARCH = "qd run --task stale_fit:f --genes 2 --evaluations 64 --batch 32 --cells 4,4"
+SEARCH = "qd run --task stale_fit:f --genes 2 --evaluations 64 --batch-size 32 --cells 4,4"
 FITNESS = """
 from pathlib import Path
 import numpy as np

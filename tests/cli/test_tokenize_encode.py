@@ -163,7 +163,7 @@ def test_encode_turns_off_bpe_dropout_and_detects_the_column(
 ) -> None:
     (directory / "rows.jsonl").write_text(f"{json.dumps({'title': 'a', 'body': TEXT})}\n" * 5)
     backend = Tokenizer.from_file("bpe/tokenizer.json")
-    for name, dropout, flags in (("plain", None, ["--column", "body"]), ("random", 0.5, [])):
+    for name, dropout, flags in (("plain", None, ["--text-column", "body"]), ("random", 0.5, [])):
         backend.model.dropout = dropout
         backend.save(f"{name}.json")
         assert run_encode("rows.jsonl", "--tokenizer", f"{name}.json", "--out", name, *flags) == 0

@@ -143,11 +143,11 @@ import numpy as np
 
 class NoopAgent:
     def __init__(self, task): self.task = task; self.steps = 0
-    def reset(self, num_lanes): self.num_lanes = num_lanes
+    def reset(self, num_envs): self.num_envs = num_envs
     def act(self, observations):
         self.steps += 1
         if self.task.game == "breakout" and self.steps > 100: self.fail()
-        return np.zeros(self.num_lanes, dtype=int)
+        return np.zeros(self.num_envs, dtype=int)
 
 class RaisingAgent(NoopAgent):
     def fail(self): raise KeyError("left")
@@ -160,7 +160,7 @@ class ExitingAgent(NoopAgent):
 
 class OutOfRangeAgent(NoopAgent):
     def act(self, observations):
-        if self.task.game == "breakout": return np.full(self.num_lanes, 18)
+        if self.task.game == "breakout": return np.full(self.num_envs, 18)
         return super().act(observations)
 """
 
@@ -289,7 +289,7 @@ import numpy as np
 class Agent:
     observation = os.environ["AGENT_OBSERVATION"]
 
-    def reset(self, num_lanes):
+    def reset(self, num_envs):
         pass
 
     def act(self, observations):

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "ci.md").read_text(encoding="utf-8")
 TINY_FLAGS = {
-    "probe": "--sequences 2 --length 32",
+    "probe": "--num-sequences 2 --seq-len 32",
     "eval": "--episodes 1 --max-frames 400 --workers 1 --no-report",
 }
 TINY_TRAINING = "--task digits --max-train-samples 256 --epochs 40"

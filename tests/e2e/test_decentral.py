@@ -43,7 +43,7 @@ pytestmark = pytest.mark.slow
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 TIMING_KEYS = ("seconds", "waited_s")
-LONG_RUN_ARGS = ["--epochs", "200", "--batch", "32"]
+LONG_RUN_ARGS = ["--epochs", "200", "--batch-size", "32"]
 Capture = pytest.CaptureFixture[str]
 
 
@@ -123,7 +123,16 @@ def test_gossip_on_complete_graph_equals_large_batch_training(engine: str, tmp_p
 
 
 EPOCHS = 16  # enough that a signal sent after epoch 2 arrives before the end
-SHORT_RUN_ARGS = ["--gpus", "2", "--epochs", str(EPOCHS), "--batch", "32", "--max-train", "512"]
+SHORT_RUN_ARGS = [
+    "--gpus",
+    "2",
+    "--epochs",
+    str(EPOCHS),
+    "--batch-size",
+    "32",
+    "--max-train-samples",
+    "512",
+]
 
 
 @pytest.fixture(scope="module")
@@ -239,7 +248,7 @@ def test_surviving_replicas_reach_consensus_after_rank_is_killed(tmp_path: Path)
         "4",
         "--epochs",
         "40",
-        "--batch",
+        "--batch-size",
         "32",
         "--on-failure",
         "continue",
@@ -261,8 +270,8 @@ def test_surviving_replicas_reach_consensus_after_rank_is_killed(tmp_path: Path)
 @needs_posix("signals")
 @pytest.mark.nightly
 def test_lost_rank_rejoins_when_run_is_resumed(tmp_path: Path, run_cli) -> None:
-    arguments = ["--gpus", "3", "--epochs", "20", "--batch", "32", "--on-failure", "continue"]
-    arguments += ["--max-train", "512"]
+    arguments = ["--gpus", "3", "--epochs", "20", "--batch-size", "32", "--on-failure", "continue"]
+    arguments += ["--max-train-samples", "512"]
     process = start_training(*arguments, "--out", "run", cwd=tmp_path)
     wait_for_records(2, process, tmp_path / "run")
     os.kill(rank_pids(process)[1], SIGKILL)

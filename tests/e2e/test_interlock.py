@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 from mlscale.interlock.training.observer import PipelineEvaluator
 
 pytestmark = pytest.mark.slow
-TINY_TRAIN_ARGS = ("train", "--preset", "tiny", "--max-train", "128")
+TINY_TRAIN_ARGS = ("train", "--preset", "tiny", "--max-train-samples", "128")
 
 
 def run_interlock(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
@@ -102,7 +102,16 @@ def test_pipeline_stages_wait_for_slow_evaluation(
     monkeypatch.setattr(PipelineEvaluator, "log_epoch", log_slowly)
     (tmp_path / "text").mkdir()
     (tmp_path / "text" / "fox.txt").write_text("the quick brown fox jumps over the dog\n" * 200)
-    task = ("--task", "text-gpt", "--data-dir", "text", "--max-train", "4", "--batch", "4")
+    task = (
+        "--task",
+        "text-gpt",
+        "--data-dir",
+        "text",
+        "--max-train-samples",
+        "4",
+        "--batch-size",
+        "4",
+    )
     completed = run_cli(
         "interlock", *TINY_TRAIN_ARGS, *task, "--epochs", "4", "--stages", "2", "--out", "run"
     )
@@ -174,7 +183,15 @@ def test_interlock_plan_reports_time_per_batch(tmp_path: Path) -> None:
 @pytest.mark.nightly
 def test_interlock_bench_writes_report_with_1f1b_comparison(tmp_path: Path) -> None:
     completed = run_interlock(
-        "bench", "--preset", "tiny", "--max-train", "64", "--json", "--out", "bench", cwd=tmp_path
+        "bench",
+        "--preset",
+        "tiny",
+        "--max-train-samples",
+        "64",
+        "--json",
+        "--out",
+        "bench",
+        cwd=tmp_path,
     )
     rows = json.loads(completed.stdout)["tables"]["strategies"]
     assert [row["strategy"] for row in rows] == ["local", "end-to-end"]

@@ -13,7 +13,7 @@ from runner import TIMEOUT_S, child_pids, run_mlscale, start_python, wait_until
 from safetensors.numpy import load_file
 
 pytestmark = pytest.mark.nightly
-TRAIN_ARGS = ("interlock", "train", "--preset", "tiny", "--max-train", "128")
+TRAIN_ARGS = ("interlock", "train", "--preset", "tiny", "--max-train-samples", "128")
 
 
 def start_torchrun(cwd: Path, *launch: str, training: tuple[str, ...]) -> subprocess.Popen[str]:

@@ -74,7 +74,7 @@ def test_signals_to_all_ranks_and_loaders_checkpoint_and_resume_exactly(tmp_path
         "--epochs",
         "8",
     ]
-    train += ["--loader-workers", "1", "--max-train", "512"]
+    train += ["--loader-workers", "1", "--max-train-samples", "512"]
     run = tmp_path / "run"
     for signum in (signal.SIGUSR1, signal.SIGTERM):
         num_records = len(read_records(run / "metrics.jsonl"))

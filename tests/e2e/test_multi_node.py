@@ -15,8 +15,8 @@ from runner import TIMEOUT_S, start_mlscale, wait_until
 
 pytestmark = pytest.mark.slow
 
-DECENTRAL_ARGS = ("decentral", "train", "--preset", "tiny", "--max-train", "256")
-INTERLOCK_ARGS = ("interlock", "train", "--preset", "tiny", "--max-train", "128")
+DECENTRAL_ARGS = ("decentral", "train", "--preset", "tiny", "--max-train-samples", "256")
+INTERLOCK_ARGS = ("interlock", "train", "--preset", "tiny", "--max-train-samples", "128")
 PRETRAIN_ARGS = ("pretrain", "run", "--preset", "tiny", "--corpus", "text.txt")
 CORPUS_TEXT = Path(_pydecimal.__file__).read_text()[:60_000]
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.nightly
 
 COMMANDS = {
     "atari": "atari eval --agent dqn_mbe --games breakout --episodes 8 --max-frames 3000"
-    " --lanes 1 --workers 1 --no-report",
+    " --num-envs 1 --workers 1 --no-report",
     "decentral": "decentral train --preset tiny --gpus 2 --epochs 10 --device cpu",
     "interlock": "interlock train --preset tiny --task digits-cnn --stages 2 --epochs 8"
     " --device cpu",

@@ -37,7 +37,7 @@ NUM_CHECKS = {
 """Calls of `check_sizes` before a command starts to work, if not one. None runs it to the end."""
 BOUNDED_BY_INPUT = {
     "seq_len",
-    "learn.batch",
+    "learn.batch_size",
     "mbe.gate_samples",
     "rl.train:mbe.batch",
     "rl.study:mbe.batch",

@@ -17,7 +17,7 @@ from mlscale.core.runs.checkpoints import list_checkpoint_steps
 
 pytestmark = pytest.mark.slow
 
-TRAIN_ARGS = ["decentral", "train", "--max-train", "256", "--batch", "16"]
+TRAIN_ARGS = ["decentral", "train", "--max-train-samples", "256", "--batch-size", "16"]
 MODULE_ARGS = ["-m", "mlscale", *TRAIN_ARGS]
 TIMING_KEYS = ("seconds", "waited_s")
 

@@ -10,7 +10,7 @@ from two_hosts import two_hosts
 
 pytestmark = pytest.mark.slow
 
-TRAIN_ARGS = ("decentral", "train", "--max-train", "256", "--out", "run")
+TRAIN_ARGS = ("decentral", "train", "--max-train-samples", "256", "--out", "run")
 
 
 @pytest.fixture

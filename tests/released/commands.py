@@ -37,7 +37,7 @@ COMMANDS_9B14B53 = (
     Command("atari agents", "agents", is_quick=True),
     Command("atari score scores.csv --metric all --no-report", "score", is_quick=True),
     Command("atari compare scores.csv agent57 --no-report", "compare", is_quick=True),
-    Command("atari eval --preset tiny --lanes 1 --workers 1 --no-report", "played"),
+    Command("atari eval --preset tiny --num-envs 1 --workers 1 --no-report", "played"),
     Command(
         "atari train --preset tiny --agent dqn --game pong --frames 2400 --config every_step.json",
         "player",
@@ -53,7 +53,7 @@ COMMANDS_9B14B53 = (
     ),
     Command("decentral train --preset tiny --engine simulate", "replicas"),
     Command(
-        "decentral bench --preset tiny --graphs ring --seeds 2 --epochs 1 --max-train 64"
+        "decentral bench --preset tiny --graphs ring --seeds 2 --epochs 1 --max-train-samples 64"
         " --workers 1",
         "bench",
     ),
@@ -64,8 +64,9 @@ COMMANDS_9B14B53 = (
     Command("quant quantize --preset tiny --ckpt decoder", "int8"),
     Command("quant diff decoder int8", "changes", ("int8",)),
     Command(
-        "quant recipe --preset tiny --device cpu --data-dir texts --weight-decays 0.1 --clips 1"
-        " --dropouts 0,0.1 --formats float32 --seeds 1 --steps 20 --workers 1",
+        "quant recipe --preset tiny --device cpu --data-dir texts --weight-decays 0.1"
+        " --max-grad-norms 1"
+        " --dropouts 0,0.1 --dtypes float32 --seeds 1 --steps 20 --workers 1",
         "recipe",
     ),
     Command("quant recipe --preset tiny --plan", "recipe-plan"),
@@ -100,7 +101,7 @@ COMMANDS_9B14B53 = (
     ),
     Command(
         "pretrain study --config encoder.json --corpus text.txt --tasks labels.csv"
-        " --tokenizers bpe --boundaries none,marker --seeds 1 --tune-epochs 1 --workers 1",
+        " --tokenizers bpe --boundaries none,marker --seeds 1 --finetune-epochs 1 --workers 1",
         "encoders-study",
     ),
     Command("pretrain study --corpus text.txt --tasks labels.csv --plan", "encoders-plan"),
@@ -110,58 +111,69 @@ COMMANDS_9B14B53 = (
 
 ADDED_IN_9C5F501 = (
     Command(
-        "atari train --agent dqn --game breakout --learner parallel --frames 3072 --lanes 2"
-        " --network compact --number-format float32 --config rollout.json",
+        "atari train --agent dqn --game breakout --learner parallel --frames 3072 --num-envs 2"
+        " --network compact --dtype float32 --config rollout.json",
         "atari-parallel",
     ),
     Command(
         "atari train --preset tiny --agent dqn_mbe --game breakout --frames 3072"
-        " --network compact --number-format float32 --config replay.json",
+        " --network compact --dtype float32 --config replay.json",
         "atari-replay",
     ),
     Command(
-        "atari eval --ckpt atari-parallel --episodes 1 --max-frames 400 --lanes 1 --workers 1"
+        "atari eval --ckpt atari-parallel --episodes 1 --max-frames 400 --num-envs 1 --workers 1"
         " --no-report",
         "atari-parallel-eval",
         ("atari-parallel",),
     ),
     Command(
         "atari study --games breakout --agents dqn --seeds 1 --learner parallel --frames 1024"
-        " --lanes 1 --network compact --number-format float32 --config rollout.json --workers 1",
+        " --num-envs 1 --network compact --dtype float32 --config rollout.json --workers 1",
         "atari-study",
     ),
     Command("rl watch agent --episodes 1 --max-steps 5 --format gif", "rl-watch", ("agent",)),
-    Command("qd run --evaluations 512 --batch 64 --cells 8,8 --device cpu", "qd-map-elites"),
+    Command("qd run --evaluations 512 --batch-size 64 --cells 8,8 --device cpu", "qd-map-elites"),
     Command(
-        "qd run --search cma-me --evaluations 512 --batch 64 --cells cvt:16 --device cpu",
+        "qd run --search cma-me --evaluations 512 --batch-size 64 --cells cvt:16 --device cpu",
         "qd-cma-me",
     ),
     Command(
-        "qd study --batches 32,64 --seeds 2 --evaluations 256 --cells 8,8 --device cpu --workers 1",
+        "qd study --batch-sizes 32,64 --seeds 2 --evaluations 256 --cells 8,8 --device cpu"
+        " --workers 1",
         "qd-study",
     ),
     Command(
-        "walk train --robots 4 --steps 8 --samples 128 --learn.hidden 16,8 --device cpu"
+        "walk train --num-envs 4 --num-steps-per-env 8 --samples 128 --learn.hidden 16,8"
+        " --device cpu"
         " --threads 1",
         "walk-train",
     ),
-    Command("walk eval walk-train --robots 2 --no-slopes", "walk-eval", ("walk-train",)),
+    Command("walk eval walk-train --num-envs 2 --no-slopes", "walk-eval", ("walk-train",)),
     Command("walk export walk-train", "walk-export", ("walk-train",)),
-    Command("walk study --batch 32 --split 2,4 --samples 32 --seeds 1 --workers 1", "walk-study"),
-    Command("batch train --preset tiny --epochs 4 --max-train 128 --device cpu", "batch-train"),
-    Command("batch probe --preset tiny --max-train 128 --branches 2 --device cpu", "batch-probe"),
     Command(
-        "batch study --preset tiny --max-train 128 --fixed 16 --controllers noise-scale"
+        "walk study --batch-size 32 --num-envs 2,4 --samples 32 --seeds 1 --workers 1", "walk-study"
+    ),
+    Command(
+        "batch train --preset tiny --epochs 4 --max-train-samples 128 --device cpu", "batch-train"
+    ),
+    Command(
+        "batch probe --preset tiny --max-train-samples 128 --branches 2 --device cpu", "batch-probe"
+    ),
+    Command(
+        "batch study --preset tiny --max-train-samples 128 --fixed-batch-sizes 16"
+        " --controllers noise-scale"
         " --device cpu --workers 1",
         "batch-study",
     ),
     Command(
-        "interlock train --preset tiny --task digits-cnn --stages 2 --epochs 4 --max-train 64"
+        "interlock train --preset tiny --task digits-cnn --stages 2 --epochs 4"
+        " --max-train-samples 64"
         " --config one_process.json",
         "interlock-train",
     ),
     Command(
-        "interlock bench --preset tiny --task digits-cnn --stages 2 --epochs 1 --max-train 64"
+        "interlock bench --preset tiny --task digits-cnn --stages 2 --epochs 1"
+        " --max-train-samples 64"
         " --device cpu --workers 1",
         "interlock-bench",
     ),
@@ -206,13 +218,14 @@ ADDED_IN_6B53BF4D = (
         has_run_dir=False,
     ),
     Command(
-        "walk train --robots 8 --steps 4 --samples 128 --learn.hidden 16,8 --terrain mixed"
+        "walk train --num-envs 8 --num-steps-per-env 4 --samples 128 --learn.hidden 16,8"
+        " --terrain mixed"
         " --device cpu --threads 1",
         "terrain-train",
     ),
     Command("walk export terrain-train", "terrain-export", ("terrain-train",)),
     Command(
-        "qd run --search cma-mae --evaluations 512 --batch 64 --cells 8,8 --device cpu",
+        "qd run --search cma-mae --evaluations 512 --batch-size 64 --cells 8,8 --device cpu",
         "qd-cma-mae",
     ),
     Command(f"{QUANTIZE_EXPERTS} --format compressed-tensors", "ct-experts-int8"),

@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 ALL_DEVICES = ("mps", "cuda")
-QD = "qd run --evaluations 256 --batch 64"
-ATARI = "--network compact --number-format float32 --lanes 2"
+QD = "qd run --evaluations 256 --batch-size 64"
+ATARI = "--network compact --dtype float32 --num-envs 2"
 ATARI_REPLAY = f"atari train --preset tiny --game breakout --frames 512 {ATARI}"
-ATARI_EVAL = "atari eval --episodes 1 --max-frames 200 --lanes 1 --workers 1 --no-report"
+ATARI_EVAL = "atari eval --episodes 1 --max-frames 200 --num-envs 1 --workers 1 --no-report"
 
 RL_CASES = (
     Case("qd-map-elites", f"{QD} --cells 8,8 --start point", dtype=None),
@@ -49,26 +49,26 @@ RL_CASES = (
     ),
     Case(
         "qd-quadruped",
-        "qd run --task quadruped --evaluations 7 --batch 2",
+        "qd run --task quadruped --evaluations 7 --batch-size 2",
         dtype=None,
         nightly_on=("mps",),
     ),
     Case(
         "qd-study-quadruped",
-        "qd study --task quadruped --batches 2,4 --seeds 1 --evaluations 4 --workers 1",
+        "qd study --task quadruped --batch-sizes 2,4 --seeds 1 --evaluations 4 --workers 1",
         has_checkpoint=False,
         devices=("cuda",),
         nightly_on=ALL_DEVICES,
     ),
     Case(
         "qd-study",
-        "qd study --batches 32,64 --seeds 1 --evaluations 128 --cells 8,8 --workers 1",
+        "qd study --batch-sizes 32,64 --seeds 1 --evaluations 128 --cells 8,8 --workers 1",
         has_checkpoint=False,
         dtype=None,
     ),
     Case(
         "walk",
-        "walk train --robots 4 --steps 4 --samples 32 --learn.hidden 16,8 --threads 1"
+        "walk train --num-envs 4 --num-steps-per-env 4 --samples 32 --learn.hidden 16,8 --threads 1"
         " --commands any --slopes --randomize friction,mass,pushes,noise",
         moves=True,
         has_generator=True,
@@ -77,7 +77,7 @@ RL_CASES = (
     ),
     Case(
         "walk-terrain",
-        "walk train --robots 8 --steps 4 --samples 64 --learn.hidden 16,8 --threads 1"
+        "walk train --num-envs 8 --num-steps-per-env 4 --samples 64 --learn.hidden 16,8 --threads 1"
         " --terrain mixed --no-curriculum --asymmetric --randomize friction,noise",
         moves=True,
         has_generator=True,
@@ -110,7 +110,7 @@ RL_CASES = (
     Case(
         "atari-study",
         "atari study --games breakout --agents dqn --seeds 1 --learner parallel --frames 512"
-        " --network small --number-format float32 --lanes 2 --config rollout.json --workers 1",
+        " --network small --dtype float32 --num-envs 2 --config rollout.json --workers 1",
         interrupt="checkpoint",
     ),
 )
@@ -118,7 +118,8 @@ RL_CASES = (
 PRETRAIN = "pretrain run --corpus text.txt --threads 1"
 FINETUNE = "pretrain finetune cpu/pretrain --seeds 1 --workers 1 --config finetune.json"
 RECIPE = (
-    "quant recipe --preset tiny --data-dir texts --weight-decays 0.1 --clips 1 --dropouts 0.1"
+    "quant recipe --preset tiny --data-dir texts --weight-decays 0.1 --max-grad-norms 1"
+    " --dropouts 0.1"
     " --seeds 1 --steps 4 --workers 1"
 )
 LORA = (
@@ -178,7 +179,7 @@ LANGUAGE_CASES = (
     Case(
         "pretrain-study",
         "pretrain study --config study.json --corpus text.txt --tasks labels.csv --tokenizers bpe"
-        " --boundaries none --seeds 1 --tune-epochs 1 --workers 1",
+        " --boundaries none --seeds 1 --finetune-epochs 1 --workers 1",
         interrupt="checkpoint",
     ),
     Case(
@@ -232,7 +233,7 @@ LANGUAGE_CASES = (
     ),
     Case(
         "recipe",
-        f"{RECIPE} --formats float16",
+        f"{RECIPE} --dtypes float16",
         interrupt="checkpoint",
         dtype="float16",
         tolerance=0.02,

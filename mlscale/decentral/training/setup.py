@@ -313,7 +313,7 @@ def describe_label_skew(task: TrainingTask, configs: Sequence[TrainConfig]) -> d
     Args:
         task: The task whose training examples are partitioned.
         configs: One training run per world size, with the same split options and the seed that
-            the task was loaded with, because `--max-train` selects its examples by seed.
+            the task was loaded with, because `--max-train-samples` selects its examples by seed.
     """
     first = configs[0]
     if first.split == "iid" or (labels := task.train.labels) is None:

@@ -284,13 +284,12 @@ class EvalConfig(ScoringOptions):
         metavar="MULTIPLE",
         section="Episodes",
     )
-    lanes: int = opt(
+    num_envs: int = opt(
         16,
         help="Number of parallel environments per evaluation job.",
         ge=1,
         le=1024,
         may_change=True,
-        cli_name="num-envs",
         section="Execution",
     )
     engine: EngineName = engine_option(section="Execution")

@@ -81,7 +81,7 @@ class AgentConfig(EnvConfig):
     steps: int = opt(
         80_000, help="Total environment steps per training run.", ge=1, may_change=True
     )
-    lanes: int = opt(1, help="Number of parallel environments.", ge=1, le=256, cli_name="num-envs")
+    num_envs: int = opt(1, help="Number of parallel environments.", ge=1, le=256)
     learn: LearnConfig = opt(LearnConfig(), help="Q-learning settings.", section="Q-learning")
     explore: ExploreConfig = opt(
         ExploreConfig(), help="Epsilon-greedy schedule.", section="Exploration"

@@ -122,7 +122,7 @@ def run_exploration_policy(
     try:
         explorer = _make_policy(config, policy, envs, make_rng(seed, "explore"))
         capacity = min(REPLAY_BUFFER_SIZE, MAX_REPLAY_BYTES // get_transition_bytes(envs.obs_dim))
-        buffer = ReplayBuffer(max(capacity, config.mbe.batch), 1, envs.obs_dim)
+        buffer = ReplayBuffer(max(capacity, config.mbe.batch_size), 1, envs.obs_dim)
         experience = VectorObsCollector(envs, buffer)
         cells = StateCoverage(*envs.bounds)
         outcomes: list[bool | None] = []

@@ -21,13 +21,13 @@ class LearnerConfig:
     )
     adam_eps: float = opt(1e-8, help="Epsilon of the Q-network's Adam optimizer.", gt=0, flag=False)
     max_grad_norm: float | None = max_grad_norm_option(None)
-    batch: int = opt(
+    batch_size: int = opt(
         64,
         help="Transitions sampled from the replay buffer per update.",
         ge=1,
         cli_name="batch-size",
     )
-    discount: float = opt(
+    gamma: float = opt(
         0.99,
         help="Discount factor for Q-learning from the replay buffer.",
         ge=0,
@@ -39,7 +39,7 @@ class LearnerConfig:
     target: Literal["plain", "double"] = opt(
         "plain", help="TD target: standard DQN (plain) or Double DQN (double)."
     )
-    head: Literal["plain", "duelling"] = opt(
+    head: Literal["plain", "dueling"] = opt(
         "plain", help="Q-network head: a linear layer, or the dueling architecture.", flag=False
     )
     time_limits: Literal["bootstrap", "terminal"] = opt(
@@ -59,7 +59,7 @@ class LearnerConfig:
         ge=0,
         flag=False,
     )
-    replay: Literal["uniform", "prioritised"] = opt(
+    replay: Literal["uniform", "prioritized"] = opt(
         "uniform", help="Replay sampling: uniform, or prioritized by TD error.", flag=False
     )
     priority_alpha: float = opt(
@@ -93,8 +93,8 @@ class LearnerConfig:
     def __post_init__(self) -> None:
         """Validate the config fields."""
         validate_fields(self)
-        if self.replay_steps < self.batch:
-            problem = f"is {self.replay_steps}, less than the batch size of {self.batch}"
+        if self.replay_steps < self.batch_size:
+            problem = f"is {self.replay_steps}, less than the batch size of {self.batch_size}"
             hint = "lower --batch-size, or raise learn.replay_steps in a --config file"
             raise InvalidOptionError(("replay_steps",), problem, hint, has_flag=False)
 
@@ -107,7 +107,7 @@ class RolloutConfig:
         32, help="Rollout length: steps per environment between learning phases.", ge=1
     )
     epochs: int = opt(2, help="Number of epochs over each rollout.", ge=1)
-    batch: int = opt(128, help="Minibatch size of the PQN updates.", ge=1)
+    batch_size: int = opt(128, help="Minibatch size of the PQN updates.", ge=1)
     lr: float = opt(5e-4, help="Initial RAdam learning rate.", gt=0)
     lr_last: float = opt(
         0.1,
@@ -125,7 +125,7 @@ class RolloutConfig:
     max_grad_norm: float | None = opt(
         10.0, help="Maximum global L2 norm for gradient clipping.", gt=0
     )
-    discount: float = opt(0.997, help="Discount factor (gamma) of the PQN returns.", ge=0, le=1)
+    gamma: float = opt(0.997, help="Discount factor (gamma) of the PQN returns.", ge=0, le=1)
     trace: float = opt(
         0.8, help="Lambda of the Q(lambda) returns; 0 gives one-step targets.", ge=0, le=1
     )
@@ -179,7 +179,7 @@ class LearnConfig(LearnerConfig):
     def __post_init__(self) -> None:
         """Validate the config fields."""
         LearnerConfig.__post_init__(self)
-        if self.head == "duelling" and not self.hidden:
+        if self.head == "dueling" and not self.hidden:
             raise UserError("a dueling head needs a hidden layer", "set one with --learn.hidden")
         for name in ("lives_end", "shift_pixels", "brightness_spread"):
             if getattr(self, name):
@@ -242,7 +242,7 @@ class MbeConfig:
     window: int = opt(
         50, help="Number of recent states to which the novelty Gaussian is fitted.", ge=2
     )
-    density: Literal["auto", "counts", "gaussian", "regularised"] = opt(
+    density: Literal["auto", "counts", "gaussian", "regularized"] = opt(
         "auto",
         help=(
             "Novelty score: visit counts, Mahalanobis distance (gaussian), or negative log density "
@@ -279,7 +279,7 @@ class MbeConfig:
         (24, 24), help="Hidden layer sizes of the dynamics model.", ge=1, flag=False
     )
     lr: float = opt(3e-3, help="Adam learning rate of the dynamics model.", gt=0, flag=False)
-    batch: int = opt(64, help="Batch size of the dynamics model updates.", ge=1, flag=False)
+    batch_size: int = opt(64, help="Batch size of the dynamics model updates.", ge=1, flag=False)
     fit_every_steps: int = opt(
         1, help="Environment steps between dynamics model updates.", ge=1, flag=False
     )

@@ -38,12 +38,14 @@ def estimate_training(
     learn = config.learn
     transition_bytes = get_transition_bytes(obs_dim)
     num_stored = min(config.steps, learn.replay_steps)
-    batch_size = learn.batch if learn.batch <= config.steps else 0  # Otherwise, it never learns.
-    yield from estimate_replay(learn, config.steps, config.lanes, transition_bytes)
+    batch_size = (
+        learn.batch_size if learn.batch_size <= config.steps else 0
+    )  # Otherwise, it never learns.
+    yield from estimate_replay(learn, config.steps, config.num_envs, transition_bytes)
     num_params = count_mlp_parameters(obs_dim, *learn.hidden, 1)
     yield Allocation("the Q-networks", num_params * ADAM_BYTES_PER_PARAM, ("learn.hidden",))
     sample_bytes = transition_bytes + FLOAT32_BYTES * sum(learn.hidden)
-    yield Allocation("a batch", batch_size * sample_bytes, ("learn.batch", "learn.hidden"))
+    yield Allocation("a batch", batch_size * sample_bytes, ("learn.batch_size", "learn.hidden"))
     explorers: list[list[Allocation]] = [[]]
     if "dqn_mbe" in agents:
         explorers.append(_estimate_mbe(config.mbe, obs_dim, config.steps, num_stored))
@@ -64,8 +66,8 @@ def estimate_exploration(config: ExplorationConfig, obs_dim: int) -> Iterator[Al
     num_records = len(config.policies) * config.seeds
     yield Allocation("the records", num_records * EPISODE_RECORD_BYTES, ("seeds",))
     yield Allocation("the episode outcomes", 8 * config.episodes, ("episodes",))
-    buffer_bytes = config.mbe.batch * get_transition_bytes(obs_dim)
-    yield Allocation("the replay buffer", 0, ("mbe.batch",), reserved_bytes=buffer_bytes)
+    buffer_bytes = config.mbe.batch_size * get_transition_bytes(obs_dim)
+    yield Allocation("the replay buffer", 0, ("mbe.batch_size",), reserved_bytes=buffer_bytes)
     if "mbe" in config.policies:
         yield from _estimate_mbe(config.mbe, obs_dim, config.episodes, config.episodes)
 
@@ -82,9 +84,9 @@ def estimate_replay(
         ("learn.replay_steps", "learn.n_step"),
         reserved_bytes=capacity * transition_bytes,
     )
-    if learn.n_step > 1 and learn.batch + num_pending <= num_steps:
-        num_bytes = learn.batch * learn.n_step * N_STEP_BYTES
-        yield Allocation("the n-step returns", num_bytes, ("learn.n_step", "learn.batch"))
+    if learn.n_step > 1 and learn.batch_size + num_pending <= num_steps:
+        num_bytes = learn.batch_size * learn.n_step * N_STEP_BYTES
+        yield Allocation("the n-step returns", num_bytes, ("learn.n_step", "learn.batch_size"))
 
 
 def estimate_rnd(rnd: RndConfig, num_inputs: int, batch_size: int) -> list[Allocation]:
@@ -95,7 +97,7 @@ def estimate_rnd(rnd: RndConfig, num_inputs: int, batch_size: int) -> list[Alloc
     activation_bytes = batch_size * FLOAT32_BYTES * sum(widths)
     return [
         Allocation("the RND networks", num_bytes, settings),
-        Allocation("the RND activations", activation_bytes, (*settings, "learn.batch")),
+        Allocation("the RND activations", activation_bytes, (*settings, "learn.batch_size")),
     ]
 
 
@@ -119,7 +121,7 @@ def _estimate_mbe(
         allocations.append(Allocation("the visit counts", num_bytes, ()))
     sample_bytes = get_transition_bytes(obs_dim) + FLOAT32_BYTES * max(mbe.hidden, default=0)
     gate_samples = 0 if mbe.gate_mse is None else mbe.gate_samples
-    for key, size in (("mbe.batch", mbe.batch), ("mbe.gate_samples", gate_samples)):
+    for key, size in (("mbe.batch_size", mbe.batch_size), ("mbe.gate_samples", gate_samples)):
         if size <= num_stored:  # A larger batch is never sampled.
             name = "a batch of the dynamics model"
             allocations.append(Allocation(name, size * sample_bytes, (key, "mbe.hidden")))

@@ -49,7 +49,7 @@ def make_faithful_preset() -> PresetOverrides:
     return PresetOverrides(
         learn=LearnConfig(
             lr=0.05,
-            batch=16,
+            batch_size=16,
             loss="mse",
             time_limits="terminal",
             start_steps=16,
@@ -88,7 +88,7 @@ def make_tuned_preset() -> PresetOverrides:
             hidden=(128, 128),
             lr=5e-4,
             max_grad_norm=10.0,
-            batch=128,
+            batch_size=128,
             n_step=3,
             target="double",
             replay_steps=100_000,
@@ -114,7 +114,7 @@ def make_tuned_lunar_preset() -> PresetOverrides:
             hidden=(256, 256),
             lr=6.3e-4,
             max_grad_norm=10.0,
-            batch=128,
+            batch_size=128,
             n_step=3,
             target="double",
             replay_steps=100_000,

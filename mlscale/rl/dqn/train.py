@@ -81,7 +81,7 @@ def _train(config: TrainConfig, run: Run, info: EnvInfo, restart: Restart | None
     budget = TrainingBudget(
         steps=config.steps,
         checkpoint_every_steps=config.checkpoint_every_steps,
-        steps_at_once=config.lanes,
+        steps_at_once=config.num_envs,
     )
 
     def make_result(status: RunStatus) -> Result:

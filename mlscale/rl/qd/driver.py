@@ -42,7 +42,7 @@ def run_search(config: RunConfig, run: Run) -> Result:
     """Run or resume the search, and write its archive and report."""
     run.device = resolve_task_device(config.task, config.device, run.note)
     initial_genomes = _read_initial_genomes(config, run)
-    log_every = max(1, math.ceil(config.evaluations / config.batch) // NUM_LOG_RECORDS)
+    log_every = max(1, math.ceil(config.evaluations / config.batch_size) // NUM_LOG_RECORDS)
 
     status = ""
 

@@ -38,7 +38,7 @@ def make_search(
         task,
         algorithm=settings.pop("search"),
         cells=config.cells,
-        batch_size=config.batch,
+        batch_size=config.batch_size,
         initial_genomes=initial_genomes,
         seed=config.seed,
         device=device,
@@ -87,7 +87,7 @@ class QdSearchLoop:
         """
         search = self.search
         step = self.step
-        num = min(self._config.batch, self._config.evaluations - step)
+        num = min(self._config.batch_size, self._config.evaluations - step)
         genomes_BD = search.ask(num, copy=False)
         try:
             evaluation = self._evaluator.evaluate(genomes_BD, step)

@@ -53,8 +53,8 @@ def estimate_search(
         ),
         Allocation(
             "a batch",
-            config.batch * solution_bytes,
-            ("batch", "batches", "genes", "hidden"),
+            config.batch_size * solution_bytes,
+            ("batch_size", "batch_sizes", "genes", "hidden"),
             device,
         ),
     ]

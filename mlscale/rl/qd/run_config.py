@@ -28,9 +28,7 @@ if TYPE_CHECKING:
 class RunConfig(EvaluationSettings, SearchSettings, TaskSettings, SeededConfig):
     """Configuration of a single quality-diversity search (`mlscale qd run`)."""
 
-    batch: int = opt(
-        4096, help="Number of solutions evaluated per generation.", ge=1, cli_name="batch-size"
-    )
+    batch_size: int = opt(4096, help="Number of solutions evaluated per generation.", ge=1)
     evaluations: int = opt(
         1_000_000, help="Total number of solutions to evaluate.", ge=1, may_change=True
     )
@@ -60,16 +58,16 @@ class RunConfig(EvaluationSettings, SearchSettings, TaskSettings, SeededConfig):
         """Validate the device, batch size, initialization and bounds."""
         SeededConfig.__post_init__(self)
         check_device_name(self.device)
-        check_batch_size("--batch-size", self.batch, self.evaluations)
-        self.check_search_settings(self.batch)
+        check_batch_size("--batch-size", self.batch_size, self.evaluations)
+        self.check_search_settings(self.batch_size)
         self.check_task_settings()
 
 
-def check_batch_size(flag: str, batch: int, evaluations: int) -> None:
+def check_batch_size(flag: str, batch_size: int, evaluations: int) -> None:
     """Raise `UserError` if the batch size exceeds the evaluation budget."""
-    if batch > evaluations:
+    if batch_size > evaluations:
         raise UserError(
-            f"{flag} {batch:,} exceeds the budget of {evaluations:,} evaluations",
+            f"{flag} {batch_size:,} exceeds the budget of {evaluations:,} evaluations",
             f"use at most {evaluations}, or less to run several generations",
         )
 
@@ -81,7 +79,7 @@ def make_arm_preset() -> RunConfig:
 
 def make_tiny_preset() -> RunConfig:
     """Return a small planar arm preset for smoke tests."""
-    return RunConfig(evaluations=50_000, batch=1024, cells="32,32")
+    return RunConfig(evaluations=50_000, batch_size=1024, cells="32,32")
 
 
 def make_sphere_preset() -> RunConfig:
@@ -89,7 +87,7 @@ def make_sphere_preset() -> RunConfig:
     return RunConfig(
         task="sphere",
         evaluations=10_000 * 540,
-        batch=540,
+        batch_size=540,
         cells="100,100",
         start="point",
         iso_sigma=0.5,
@@ -108,7 +106,7 @@ def make_quadruped_preset() -> RunConfig:
     return RunConfig(
         task="quadruped",
         evaluations=20_000,
-        batch=512,
+        batch_size=512,
         cells="24,24",
         iso_sigma=0.02,
         line_sigma=0.1,
@@ -125,7 +123,7 @@ def make_gymnasium_preset() -> RunConfig:
     return RunConfig(
         task="Pendulum-v1",
         evaluations=6400,
-        batch=128,
+        batch_size=128,
         cells="16,16",
         iso_sigma=0.05,
         cma_sigma=0.2,

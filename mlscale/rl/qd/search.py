@@ -140,7 +140,7 @@ class QdSearch:
             problem,
             cells,
             search=algorithm,
-            batch=batch_size,
+            batch_size=batch_size,
             start=start,
             iso_sigma=iso_sigma,
             line_sigma=line_sigma,
@@ -175,7 +175,7 @@ class QdSearch:
                 config,
                 problem,
                 self._space,
-                batch_size=config.batch,
+                batch_size=config.batch_size,
                 num_cells=partition.num_cells,
                 device=self.device,
             ),
@@ -199,7 +199,7 @@ class QdSearch:
             copy: If False, the caller must not modify the result.
         """
         state = self.state
-        batch_size = self.config.batch
+        batch_size = self.config.batch_size
         if num is None:
             num = batch_size
         elif not isinstance(num, int | np.integer) or not 1 <= num <= batch_size:
@@ -358,7 +358,7 @@ class QdSearch:
             "descriptor_bounds": self._bounds_2K.T.tolist(),
             "dtype": str(self.state.archive.genomes_CD.dtype),
             "cells": self.config.cells,
-            "batch_size": self.config.batch,
+            "batch_size": self.config.batch_size,
             "emitter_batch_size": self.config.emitter_batch_size,
         }
 

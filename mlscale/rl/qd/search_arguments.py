@@ -26,9 +26,7 @@ MAX_DEFAULT_CELLS_PER_AXIS = 256
 class SearchConfig(SearchSettings, SeededConfig):
     """The arguments of a `QdSearch`, under the names that `mlscale qd run` stores."""
 
-    batch: int = opt(
-        DEFAULT_BATCH_SIZE, help="Number of solutions per generation.", ge=1, cli_name="batch-size"
-    )
+    batch_size: int = opt(DEFAULT_BATCH_SIZE, help="Number of solutions per generation.", ge=1)
     cells: str = opt("64,64", help="Comma-separated cell counts, or cvt:N.")
 
 
@@ -45,7 +43,7 @@ def parse_search_arguments(
     with use_keyword_names():
         values["cells"] = _format_cells(cells, len(problem.descriptors))
         config = from_dict(SearchConfig, values, where="QdSearch")
-        config.check_search_settings(config.batch)
+        config.check_search_settings(config.batch_size)
         check_cells(config.cells, len(problem.descriptors))
     return config
 
@@ -56,7 +54,7 @@ def use_keyword_names() -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        message = re.sub(r"^batch\b", "batch_size", error.message.removeprefix("QdSearch: "))
+        message = error.message.removeprefix("QdSearch: ")
         hint = error.hint and flags_to_keywords(error.hint)
         raise UserError(flags_to_keywords(message), hint) from None
 

@@ -85,7 +85,7 @@ def answer_study(document: Document) -> str:
     """Compare each number of parallel environments with the one that has the highest mean."""
     config = document["config"]
     rows = {row["robots"]: row for row in document["tables"]["splits"]}
-    names = {count: format_count(count, "environment") for count in config["split"]}
+    names = {count: format_count(count, "environment") for count in config["num_envs"]}
     exclusions = describe_exclusions(
         name
         for count, name in names.items()

@@ -38,14 +38,11 @@ _run_argument = partial(
 class LocomotionConfig(SeededConfig):
     """Environment, reward and PPO settings shared by `walk train` and `walk study`."""
 
-    robots: int = opt(
-        512, help="Number of parallel environments (robots).", ge=1, le=65_536, cli_name="num-envs"
-    )
-    steps: int = opt(
+    num_envs: int = opt(512, help="Number of parallel environments (robots).", ge=1, le=65_536)
+    num_steps_per_env: int = opt(
         24,
         help="Rollout length: control steps per environment between PPO updates.",
         ge=1,
-        cli_name="num-steps-per-env",
     )
     samples: int = opt(
         2_211_840,
@@ -71,10 +68,9 @@ class LocomotionConfig(SeededConfig):
     asymmetric: bool = opt(
         False, help="Hide the base linear velocity from the actor; only the critic observes it."
     )
-    randomise: tuple[RandomizationName, ...] = opt(
+    randomize: tuple[RandomizationName, ...] = opt(
         (),
         help="Comma-separated domain randomizations: friction, mass, pushes, noise.",
-        cli_name="randomize",
     )
     robot_size: float | None = opt(
         None,
@@ -190,12 +186,11 @@ class EvalConfig(SeededConfig):
     """Configuration of `mlscale walk eval`."""
 
     run: Path = _run_argument()
-    robots: int = opt(
+    num_envs: int = opt(
         512,
         help="Number of robots to evaluate on flat ground.",
         ge=1,
         le=65_536,
-        cli_name="num-envs",
     )
     speed: float = opt(0.5, help="Commanded forward speed, in m/s.", gt=0, le=3)
     slopes: bool = opt(
@@ -283,17 +278,15 @@ class ExportConfig(SeededConfig):
 class StudyConfig(SeededConfig):
     """Configuration of `mlscale walk study`."""
 
-    batch: int = opt(
+    batch_size: int = opt(
         12_288,
         help="Samples per PPO update (environments x rollout length), fixed across runs.",
         ge=2,
-        cli_name="batch-size",
     )
-    split: tuple[int, ...] = opt(
+    num_envs: tuple[int, ...] = opt(
         (128, 512, 2_048, 6_144),
         help="Comma-separated numbers of parallel environments to compare.",
         ge=1,
-        cli_name="num-envs",
     )
     samples: int = opt(
         1_241_088, help="Control steps per training run, summed over all environments.", ge=1
@@ -309,11 +302,12 @@ class StudyConfig(SeededConfig):
     def __post_init__(self) -> None:
         """Validate that the environment counts are unique and divide the batch size."""
         validate_fields(self)
-        if len(set(self.split)) != len(self.split) or not self.split:
+        if len(set(self.num_envs)) != len(self.num_envs) or not self.num_envs:
             raise UserError("--num-envs requires at least one value, without duplicates")
-        uneven = [num for num in self.split if self.batch % num]
+        uneven = [num for num in self.num_envs if self.batch_size % num]
         if uneven:
+            divisible = self.batch_size - self.batch_size % uneven[0] or uneven[0]
             raise UserError(
-                f"--batch-size {self.batch} is not divisible by {uneven[0]} environments",
-                f"use e.g. --batch-size {self.batch - self.batch % uneven[0] or uneven[0]}",
+                f"--batch-size {self.batch_size} is not divisible by {uneven[0]} environments",
+                f"use e.g. --batch-size {divisible}",
             )

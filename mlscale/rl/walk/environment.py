@@ -76,9 +76,9 @@ class LocomotionEnv:
         threads: int | None = None,
         device: str = "cpu",
     ) -> None:
-        num = config.robots
+        num = config.num_envs
         self._config = config
-        self._randomized = set(config.randomise)
+        self._randomized = set(config.randomize)
         self._speed_scale = get_speed_scale(config)
         terrain = make_training_terrain(config, robot, device)
         layout = ObservationLayout.from_config(config)
@@ -248,7 +248,7 @@ class LocomotionEnv:
 
     def _randomize_dynamics(self) -> None:
         """Randomize each robot's friction and base mass, if enabled."""
-        num = self._config.robots
+        num = self._config.num_envs
         friction_N = None
         added_mass_N = None
         if "friction" in self._randomized:

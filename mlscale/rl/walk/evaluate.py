@@ -74,12 +74,12 @@ def run(config: EvalConfig, run: Run) -> Result:
 
     # On flat ground
     run.reporter.progress(0, None, "flat ground")
-    robots = spawn_robots(trained.robot, config.robots, [0.0], config.seed, layout=trained.layout)
+    robots = spawn_robots(trained.robot, config.num_envs, [0.0], config.seed, layout=trained.layout)
     stats = evaluate_tracking(robots, trained.policy, command)
     metrics = {
-        "speed": Metric(finite_mean(stats.speed_N), "m/s", config.robots),
-        "tracking": Metric(float(stats.tracking_N.mean()), "reward (max 1)", config.robots),
-        "fell": Metric(float(stats.fell_N.mean()), "fraction of robots", config.robots),
+        "speed": Metric(finite_mean(stats.speed_N), "m/s", config.num_envs),
+        "tracking": Metric(float(stats.tracking_N.mean()), "reward (max 1)", config.num_envs),
+        "fell": Metric(float(stats.fell_N.mean()), "fraction of robots", config.num_envs),
         **build_gait_metrics(stats.gait, int((~stats.fell_N).sum())),
     }
     clearances = stats.gait.foot_clearance_4 if stats.gait else [None] * len(trained.robot.feet)

@@ -28,7 +28,7 @@ class PpoConfig:
     )
     epochs: int = opt(5, help="Number of PPO epochs per rollout batch.", ge=1, flag=False)
     minibatches: int = opt(4, help="Number of minibatches per PPO epoch.", ge=1, flag=False)
-    discount: float = opt(0.99, help="Discount factor (gamma).", ge=0, le=1, flag=False)
+    gamma: float = opt(0.99, help="Discount factor (gamma).", ge=0, le=1, flag=False)
     trace: float = opt(
         0.95, help="Lambda for generalized advantage estimation (GAE).", ge=0, le=1, flag=False
     )

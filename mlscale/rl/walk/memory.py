@@ -20,8 +20,6 @@ ROBOT_BYTES = 2_000
 """Memory for the simulation state of one robot."""
 STEP_BYTES = 4_000
 """Memory for the tensor objects of one rollout step, regardless of the number of robots."""
-ROBOT_SETTINGS = ("robots", "split")
-"""The number of robots in `walk train` and in `walk study`."""
 
 
 def estimate_training(
@@ -32,17 +30,21 @@ def estimate_training(
     learn = config.learn
     num_params = count_mlp_parameters(layout.num_actor_observations, *learn.hidden, NUM_ACTIONS)
     num_params += count_mlp_parameters(layout.num_observations, *learn.hidden, 1)
-    num_samples = config.robots * config.steps
-    rollout_settings = ("batch", "steps", "robots")
+    num_samples = config.num_envs * config.num_steps_per_env
+    rollout_settings = ("batch_size", "num_steps_per_env", "num_envs")
     # Observations, actions and action means are stored per step and then concatenated.
     sample_bytes = 2 * FLOAT32_BYTES * (layout.num_observations + 2 * NUM_ACTIONS)
     activation_bytes = num_samples // learn.minibatches * FLOAT32_BYTES * sum(learn.hidden)
-    num_threads = min(threads or 1, config.robots) - 1 if device == "cpu" else 0
+    num_threads = min(threads or 1, config.num_envs) - 1 if device == "cpu" else 0
     return [
-        Allocation("the robots", config.robots * ROBOT_BYTES, ROBOT_SETTINGS, device),
+        Allocation("the robots", config.num_envs * ROBOT_BYTES, ("num_envs",), device),
         Allocation("the networks", num_params * ADAM_BYTES_PER_PARAM, ("learn.hidden",), device),
         Allocation("a rollout", num_samples * sample_bytes, rollout_settings, device),
-        Allocation("the rollout steps", config.steps * STEP_BYTES, ("batch", "steps")),
+        Allocation(
+            "the rollout steps",
+            config.num_steps_per_env * STEP_BYTES,
+            ("batch_size", "num_steps_per_env"),
+        ),
         Allocation(
             "the activations", activation_bytes, ("learn.hidden", *rollout_settings), device
         ),

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def make_omni_preset() -> TrainConfig:
     """Return the preset for omnidirectional walking and turning."""
-    return TrainConfig(robots=1_024, samples=7_372_800, commands="any")
+    return TrainConfig(num_envs=1_024, samples=7_372_800, commands="any")
 
 
 def make_slopes_preset() -> TrainConfig:
@@ -33,7 +33,7 @@ def make_rough_preset() -> TrainConfig:
 def make_paper_preset() -> TrainConfig:
     """Return the environment count, rollout length, updates and network of Rudin et al. 2021."""
     return TrainConfig(
-        robots=4_096,
+        num_envs=4_096,
         samples=300 * 4_096 * 24,
         commands="any",
         learn=PpoConfig(hidden=(512, 256, 128), entropy=0.01),
@@ -42,7 +42,7 @@ def make_paper_preset() -> TrainConfig:
 
 def make_tiny_preset() -> TrainConfig:
     """Return a smoke test preset that trains for a few seconds."""
-    return TrainConfig(robots=64, samples=3 * 64 * 24)
+    return TrainConfig(num_envs=64, samples=3 * 64 * 24)
 
 
 def select_default_preset(options: Mapping[str, Any]) -> str:
@@ -59,8 +59,8 @@ TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {
     "tiny": make_tiny_preset,
 }
 STUDY_PRESETS: dict[str, Callable[[], StudyConfig]] = {
-    "tiny": lambda: StudyConfig(batch=768, split=(32, 384), samples=2 * 768, seeds=2),
+    "tiny": lambda: StudyConfig(batch_size=768, num_envs=(32, 384), samples=2 * 768, seeds=2),
     "findings_parallel": lambda: StudyConfig(
-        split=(32, 128, 512, 2_048, 6_144), seed=1_000, seeds=5
+        num_envs=(32, 128, 512, 2_048, 6_144), seed=1_000, seeds=5
     ),
 }

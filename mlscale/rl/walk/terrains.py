@@ -37,7 +37,7 @@ def make_training_terrain(config: LocomotionConfig, robot: Robot, device: str) -
     proportions = TERRAIN_PROPORTIONS[config.terrain]
     if not proportions:
         return None
-    quantiles_N = (np.arange(config.robots) + 0.5) / config.robots
+    quantiles_N = (np.arange(config.num_envs) + 0.5) / config.num_envs
     names = list(proportions)
     types = [names[k] for k in np.searchsorted(np.cumsum([*proportions.values()]), quantiles_N)]
     shape = _make_shape(config, robot, config.ground.max_step_height)

@@ -71,7 +71,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         source = load_warm_start(config.init_from, config, robot)
 
     # Round the budget up to a whole number of updates.
-    per_update = config.robots * config.steps
+    per_update = config.num_envs * config.num_steps_per_env
     last_step = -(-config.samples // per_update) * per_update
     _check_budget(last_step, run)
     if run.device != "cpu":
@@ -256,7 +256,7 @@ def build_train_result(
         "robot": str(config.robot or "mlscale's own"),
         "weight_kg": round(robot.mass, 2),
         "samples": run.records[-1]["step"] if run.records else 0,
-        "robots_x_steps": f"{config.robots} x {config.steps}",
+        "robots_x_steps": f"{config.num_envs} x {config.num_steps_per_env}",
         "cpu_s": round(cpu_s, 1),
         "speeds": f"measured without action noise, after the first {SETTLING_TIME_S:g} s",
     }

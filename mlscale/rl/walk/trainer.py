@@ -96,8 +96,8 @@ class PpoTrainer:
         """
         batch, results = self._collect_rollout()
         self._update(batch)
-        self.step += self._config.robots * self._config.steps
-        check_simulation_stable(sum(result.diverged for result in results), self._config.robots)
+        self.step += self._config.num_envs * self._config.num_steps_per_env
+        check_simulation_stable(sum(result.diverged for result in results), self._config.num_envs)
         self._log(self._build_record(results))
 
     def _collect_rollout(self) -> tuple[ppo.RolloutBatch, list[LocomotionStepResult]]:
@@ -111,7 +111,7 @@ class PpoTrainer:
         values = []
         with torch.no_grad():
             std_A = networks.log_std_12.exp()
-            for _ in range(self._config.steps):
+            for _ in range(self._config.num_steps_per_env):
                 observations_ND = environment.observations_ND
                 means_NA = networks.actor(self.layout.select_actor_observations(observations_ND))
                 noise_NA = torch.randn(
@@ -126,9 +126,7 @@ class PpoTrainer:
                 transitions.append((observations_ND, actions_NA, log_probabilities_N, means_NA))
                 values.append(values_N)
                 rewards.append(
-                    ppo.bootstrap_time_outs(
-                        step.rewards_N, step.timed_out_N, values_N, learn.discount
-                    )
+                    ppo.bootstrap_time_outs(step.rewards_N, step.timed_out_N, values_N, learn.gamma)
                 )
                 results.append(step)
             values_TN = torch.stack(values)
@@ -137,7 +135,7 @@ class PpoTrainer:
                 torch.stack([step.done_N for step in results]),
                 values_TN,
                 networks.critic(environment.observations_ND)[:, 0],
-                gamma=learn.discount,
+                gamma=learn.gamma,
                 gae_lambda=learn.trace,
             )
         advantages_B = advantages_TN.flatten()
@@ -224,7 +222,7 @@ class PpoTrainer:
             name: sum(torch.stack([result.means[name] for result in results]).tolist()) / num
             for name in results[0].means
         }
-        spans_of_10_s = self._config.robots * num * CONTROL_STEP_S / 10
+        spans_of_10_s = self._config.num_envs * num * CONTROL_STEP_S / 10
         record: Record = {
             "step": self.step,
             "tracking": means["tracking"],

@@ -138,7 +138,7 @@ def test_bench_config_requires_end_to_end_strategy() -> None:
 
 
 def test_bench_config_rejects_batch_not_divisible_by_micro_batches() -> None:
-    with pytest.raises(UserError, match=r"--batch\S* 30"):
+    with pytest.raises(UserError, match=r"--batch-size\S* 30"):
         BenchConfig(batch=30)
 
 

@@ -11,11 +11,39 @@ from typing import Any
 
 from mlscale.core.runs.migration.tables import StudyTable, select_entries
 
-RENAMED_KEYS: StudyTable[str] = {}
-"""Today's name of each old dotted key, within the same group: `{"learn.batch": "batch_size"}`."""
+DQN_STUDIES = ("atari.train", "atari.study", "rl.train", "rl.study")
 
-RENAMED_CHOICES: StudyTable[Mapping[str, str]] = {}
-"""Today's spelling of old choices, by today's dotted key: `{"mbe.density": {"old": "new"}}`."""
+RENAMED_KEYS: StudyTable[str] = {
+    DQN_STUDIES: {"learn.batch": "batch_size", "learn.discount": "gamma"},
+    (*DQN_STUDIES, "atari.eval"): {"lanes": "num_envs"},
+    (*DQN_STUDIES, "rl.explore"): {"mbe.batch": "batch_size"},
+    ("atari.train", "atari.study"): {
+        "number_format": "dtype",
+        "rollout.batch": "batch_size",
+        "rollout.discount": "gamma",
+    },
+    ("atari.study",): {"beside": "compare_with"},
+    ("qd.run",): {"batch": "batch_size"},
+    ("qd.study",): {"batches": "batch_sizes"},
+    ("walk.train", "walk.eval"): {"robots": "num_envs"},
+    ("walk.train", "walk.study"): {"learn.discount": "gamma"},
+    ("walk.train",): {"steps": "num_steps_per_env", "randomise": "randomize"},
+    ("walk.study",): {"batch": "batch_size", "split": "num_envs"},
+}
+"""Today's name of each old dotted key, within the same group."""
+
+RENAMED_CHOICES: StudyTable[Mapping[str, str]] = {
+    DQN_STUDIES: {
+        "learn.head": {"duelling": "dueling"},
+        "learn.replay": {"prioritised": "prioritized"},
+    },
+    ("atari.train", "atari.study"): {
+        "rollout.head": {"duelling": "dueling"},
+        "mbe.density": {"neighbours": "neighbors"},
+    },
+    ("rl.train", "rl.study", "rl.explore"): {"mbe.density": {"regularised": "regularized"}},
+}
+"""Today's spelling of old choices, by today's dotted key."""
 
 
 def rename_config(study: str, values: Mapping[Any, Any]) -> dict[Any, Any]:

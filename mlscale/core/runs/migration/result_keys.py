@@ -17,6 +17,7 @@ from mlscale.core.runs.migration.units import RENAMED_UNITS
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+_DENSITIES = {"regularised": "regularized", "counts, regularised": "counts, regularized"}
 _VERDICTS = {"not told apart": "not significant", "too few seeds to tell": "too few seeds"}
 
 RENAMED_RESULT_KEYS: StudyTable[str] = {
@@ -63,6 +64,7 @@ RENAMED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
     },
     ("interlock.bench",): {"tables.strategies.verdict": _VERDICTS},
     ("qd.run",): {"metrics.coverage.unit": {"share of cells": "fraction of cells"}},
+    ("rl.*",): {"protocol.density": _DENSITIES},
     ("walk.study",): {"tables.splits.verdict": _VERDICTS},
     ("walk.watch",): {"metrics.fell.unit": {"of 1": "fraction of robots"}},
     ("batch.probe",): {
@@ -85,7 +87,9 @@ RENAMED_RECORD_KEYS: StudyTable[str] = {
 }
 """Today's name of the last key of each path in a record of `metrics.jsonl`."""
 
-RENAMED_RECORD_VALUES: StudyTable[Mapping[str, str]] = {}
+RENAMED_RECORD_VALUES: StudyTable[Mapping[str, str]] = {
+    ("rl.*",): {"density": _DENSITIES},
+}
 """Today's spelling of the strings at each path in a record of `metrics.jsonl`."""
 
 

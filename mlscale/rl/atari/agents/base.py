@@ -31,8 +31,8 @@ class Agent(Protocol):
     `mlscale.rl.atari.observations`).
     """
 
-    def reset(self, num_lanes: int) -> None:
-        """Prepare to act in `num_lanes` parallel environments. Called first, and only once."""
+    def reset(self, num_envs: int) -> None:
+        """Prepare to act in `num_envs` parallel environments. Called first, and only once."""
 
     def act(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[np.integer[Any]]:
         """Return one action per environment.

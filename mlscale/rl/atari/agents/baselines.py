@@ -22,9 +22,9 @@ class RandomAgent:
     def __init__(self, task: Task) -> None:
         self._num_actions = task.num_actions
 
-    def reset(self, num_lanes: int) -> None:
+    def reset(self, num_envs: int) -> None:
         """Create one random number stream per parallel environment."""
-        self._rng = PerEpisodeRng(num_lanes, self._num_actions)
+        self._rng = PerEpisodeRng(num_envs, self._num_actions)
 
     def begin(self, lane: int, seed: int) -> None:
         """Reseed an environment's action stream for a new episode."""
@@ -41,9 +41,9 @@ class NoopAgent:
     def __init__(self, task: Task) -> None:
         self._noop = task.action_ids.index(NOOP_ACTION)
 
-    def reset(self, num_lanes: int) -> None:
-        """Allocate the no-op actions for `num_lanes` parallel environments."""
-        self._actions_N = np.full(num_lanes, self._noop, dtype=np.int64)
+    def reset(self, num_envs: int) -> None:
+        """Allocate the no-op actions for `num_envs` parallel environments."""
+        self._actions_N = np.full(num_envs, self._noop, dtype=np.int64)
 
     def act(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[np.integer[Any]]:
         """Return (N,) no-op action indices."""

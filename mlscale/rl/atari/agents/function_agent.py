@@ -57,7 +57,7 @@ class FunctionAgent:
             FULL_ACTION_SET if full_action_space else get_action_sets(task.game).minimal
         )
 
-    def reset(self, num_lanes: int) -> None:
+    def reset(self, num_envs: int) -> None:
         """Do nothing, because the function has no state."""
 
     def act(self, observations_NS: NDArray[np.uint8]) -> NDArray[np.int64]:

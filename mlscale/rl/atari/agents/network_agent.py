@@ -115,7 +115,7 @@ class NetworkAgent:
             self._network_batch_size = batch_size
         return self._fast_path is not None
 
-    def reset(self, num_lanes: int) -> None:
+    def reset(self, num_envs: int) -> None:
         """Do nothing, since the greedy agent is stateless."""
 
     def act(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[np.integer[Any]]:
@@ -193,9 +193,9 @@ class SamplingAgent(NetworkAgent):
         self._epsilon = epsilon
         self._allows_masks = not epsilon  # a random action would ignore the mask
 
-    def reset(self, num_lanes: int) -> None:
+    def reset(self, num_envs: int) -> None:
         """Create one random number stream per parallel environment."""
-        self._rng = PerEpisodeRng(num_lanes)
+        self._rng = PerEpisodeRng(num_envs)
 
     def begin(self, lane: int, seed: int) -> None:
         """Reseed an environment's random number stream for a new episode."""

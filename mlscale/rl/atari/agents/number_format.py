@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 
-def acting_network(network: nn.Module, number_format: str) -> Callable[[Tensor], Tensor]:
+def acting_network(network: nn.Module, dtype: str) -> Callable[[Tensor], Tensor]:
     """Return an inference copy of a network that takes uint8 frames and runs in the given dtype.
 
     Args:
         network: Maps (N, ...) frames in [0, 1] to (N, A) values, and ends with a linear layer.
-        number_format: "float32", or "bfloat16" for all layers except the last.
+        dtype: "float32", or "bfloat16" for all layers except the last.
 
     Raises:
         UserError: bfloat16 is requested, but the network has no linear layer.
@@ -39,7 +39,7 @@ def acting_network(network: nn.Module, number_format: str) -> Callable[[Tensor],
 
     model = copy.deepcopy(network).eval()
     dtype = torch.float32
-    if number_format == "bfloat16":
+    if dtype == "bfloat16":
         dtype = torch.bfloat16
         linears = [module for module in model.modules() if isinstance(module, torch.nn.Linear)]
         if not linears:

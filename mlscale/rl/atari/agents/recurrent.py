@@ -82,10 +82,10 @@ class LstmAgent:
         self.selector = make_selector(self._step)
         self._states: list[LstmState | None] = []
 
-    def reset(self, num_lanes: int) -> None:
+    def reset(self, num_envs: int) -> None:
         """Create a zero state for each parallel environment."""
-        self._states = [None] * num_lanes
-        self.selector.reset(num_lanes)
+        self._states = [None] * num_envs
+        self.selector.reset(num_envs)
 
     def begin(self, lane: int, seed: int) -> None:
         """Zero an environment's state and reseed its action sampling for a new episode."""

@@ -274,7 +274,7 @@ def make_agent(factory: AgentFactory, task: Task) -> Agent:
     if not isinstance(agent, Agent):
         raise UserError(
             f"the agent factory returned a {type(agent).__name__} without reset() and act()",
-            "an agent must implement reset(num_lanes) and act(observations) -> actions; "
+            "an agent must implement reset(num_envs) and act(observations) -> actions; "
             f"{POLICY_FUNCTION_HINT}",
         )
     return agent

@@ -96,7 +96,7 @@ def make_eval_jobs(
                 "seed": seed,
                 **({"seed_offset": config.seed} if policy_files else {}),
                 "episodes": config.episodes,
-                "lanes": config.lanes,
+                "num_envs": config.num_envs,
                 "protocol": dataclasses.asdict(protocol),
                 "max_score": (max_scores or {}).get(game),
             },
@@ -114,13 +114,15 @@ def estimate_records(config: EvalConfig, num_games: int) -> list[Allocation]:
 def estimate_eval_job(config: EvalConfig, observation: ObservationSpec) -> list[Allocation]:
     """Estimate the resources of one job's emulators. Each has a thread, unless it observes RAM."""
     num_envs = min(
-        config.lanes,
+        config.num_envs,
         config.episodes,
         max(MIN_EPISODE_CHUNKS, config.episodes // MAX_CHUNK_EPISODES),
     )
     num_threads = 0 if observation.kind == "ram" else num_envs
     return [
-        Allocation("the emulators", num_envs * EMULATOR_BYTES, ("lanes",), num_threads=num_threads)
+        Allocation(
+            "the emulators", num_envs * EMULATOR_BYTES, ("num_envs",), num_threads=num_threads
+        )
     ]
 
 
@@ -224,7 +226,7 @@ def run_eval_job(
         split_into_chunks(starts, payload["episodes"]),
         make_group_agent,
         num_actions=len(action_ids),
-        max_envs=min(payload["lanes"], payload["episodes"]),
+        max_envs=min(payload["num_envs"], payload["episodes"]),
         observation=observation,
         agent_name=entry.name,
         num_groups=1 if "shard" in payload else 2,

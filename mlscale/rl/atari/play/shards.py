@@ -111,7 +111,7 @@ def plan_shards(jobs: Sequence[Job], num_workers: int, num_cores: int) -> list[t
 
 
 def _get_num_envs(payload: Mapping[str, Any]) -> int:
-    num_envs: int = min(payload["lanes"], payload["episodes"])
+    num_envs: int = min(payload["num_envs"], payload["episodes"])
     return num_envs
 
 

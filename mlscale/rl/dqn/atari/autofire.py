@@ -65,10 +65,10 @@ class Autofire:
 class AutofireAgent(SamplingAgent):
     """A `SamplingAgent` that releases FIRE at the step after each press."""
 
-    def reset(self, num_lanes: int) -> None:
+    def reset(self, num_envs: int) -> None:
         """Create the random number streams and button states of the parallel environments."""
-        super().reset(num_lanes)
-        self._autofire = Autofire(self._task.action_ids, num_lanes)
+        super().reset(num_envs)
+        self._autofire = Autofire(self._task.action_ids, num_envs)
 
     def begin(self, lane: int, seed: int) -> None:
         """Start an episode with a new random number stream and a released button."""

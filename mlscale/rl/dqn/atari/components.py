@@ -81,12 +81,12 @@ def make_replay_components(
     seed = config.seed
     replay = FrameReplayBuffer(
         learn.replay_steps,
-        config.lanes,
-        discount=learn.discount,
+        config.num_envs,
+        gamma=learn.gamma,
         n_step=learn.n_step,
         bootstrap_at_limit=learn.time_limits == "bootstrap",
     )
-    emulators = AtariVectorEnv(config.game, EVAL_PROTOCOLS[config.protocol], config.lanes, seed)
+    emulators = AtariVectorEnv(config.game, EVAL_PROTOCOLS[config.protocol], config.num_envs, seed)
     num_actions = len(emulators.action_ids)
     online, target = (_make_network(config, num_actions, device) for _ in range(2))
     return DqnComponents(
@@ -113,7 +113,7 @@ def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
     screens = SyncAtariVectorEnv(
         config.game,
         EVAL_PROTOCOLS[config.protocol],
-        config.lanes,
+        config.num_envs,
         config.seed,
         size,
         num_processes=config.threads,
@@ -137,7 +137,7 @@ def _choose_q_function(
     config: AtariTrainConfig, network: AtariQNetwork, device: str
 ) -> Callable[[Tensor], BatchQFunction]:
     """Return the fastest way to compute a network's training outputs on a rollout."""
-    if device == "cpu" and resolve_dtype(config.number_format, device) == "float32":
+    if device == "cpu" and resolve_dtype(config.dtype, device) == "float32":
         if isinstance(network, CompactNetwork):
             return functools.partial(DeduplicatedQFunction, network)
         if config.network != "impala":  # its first convolution is padded
@@ -156,7 +156,7 @@ def _make_network(config: AtariTrainConfig, num_actions: int, device: str) -> At
         num_actions,
         derive_seed(config.seed, "network"),
         head=config.rollout.head if uses_rollout_head else config.learn.head,
-        bfloat16=resolve_dtype(config.number_format, device) == "bfloat16",
+        bfloat16=resolve_dtype(config.dtype, device) == "bfloat16",
     )
 
 
@@ -184,6 +184,6 @@ def _make_explorer(
 
 def make_novelty_estimator(config: LatentMbeConfig, num_features: int) -> NoveltyEstimator:
     """Create the latent novelty estimator that `config.density` selects."""
-    if config.density == "neighbours":
+    if config.density == "neighbors":
         return KnnNovelty(config.window, num_features, NUM_NOVELTY_NEIGHBORS)
     return LowRankGaussian(config.window, num_features, LATENT_COVARIANCE_RIDGE)

@@ -18,7 +18,7 @@ FRAME_SKIP = 4
 ATARI_LEARNER_CONFIG = LearnerConfig(
     lr=5e-4,
     adam_eps=1.5e-4,
-    batch=32,
+    batch_size=32,
     n_step=10,
     target="double",
     replay_steps=100_000,
@@ -40,8 +40,8 @@ ATARI_RND_CONFIG = RndConfig(scale=0.01, hidden=(256,), features=64, lr=1e-4)
 class LatentMbeConfig:
     """Settings of model-based exploration in the latent space of the Q-network's encoder."""
 
-    density: Literal["neighbours", "low_rank"] = opt(
-        "neighbours",
+    density: Literal["neighbors", "low_rank"] = opt(
+        "neighbors",
         help="Latent novelty estimator: k-nearest-neighbor distance, or a low-rank Gaussian.",
         flag=False,
     )
@@ -52,7 +52,9 @@ class LatentMbeConfig:
     lr: float = opt(1e-3, help="Adam learning rate of the latent dynamics model.", gt=0, flag=False)
     # One update of 64 samples per exploratory action: fewer updates or smaller batches explored
     # worse on Freeway.
-    batch: int = opt(64, help="Batch size of the latent dynamics model updates.", ge=1, flag=False)
+    batch_size: int = opt(
+        64, help="Batch size of the latent dynamics model updates.", ge=1, flag=False
+    )
     fits_per_action: int = opt(
         1, help="Latent dynamics model updates per exploratory action.", ge=1, flag=False
     )
@@ -92,14 +94,11 @@ class AtariAgentConfig(SeededConfig):
     network: Literal["compact", "compact_wide", "small", "nature", "nature_norm", "impala"] = opt(
         "small", help="Convolutional encoder architecture of the Q-network."
     )
-    number_format: Literal["auto", "float32", "bfloat16"] = opt(
+    dtype: Literal["auto", "float32", "bfloat16"] = opt(
         "auto",
         help="Compute dtype of the encoder; auto uses bfloat16 if it is faster.",
-        cli_name="dtype",
     )
-    lanes: int = opt(
-        8, help="Number of parallel Atari environments.", ge=1, le=256, cli_name="num-envs"
-    )
+    num_envs: int = opt(8, help="Number of parallel Atari environments.", ge=1, le=256)
     threads: int = opt(
         1,
         help="Number of PyTorch CPU threads per training run, and of PQN's emulator processes.",
@@ -150,7 +149,7 @@ class AtariAgentConfig(SeededConfig):
     @property
     def steps_at_once(self) -> int:
         """The number of environment steps per vectorized step, or per rollout for PQN."""
-        return self.lanes * (self.rollout.steps if self.learner == "parallel" else 1)
+        return self.num_envs * (self.rollout.steps if self.learner == "parallel" else 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

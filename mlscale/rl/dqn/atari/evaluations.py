@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-EVAL_SCORE_SETTINGS = ("protocol", "episodes", "seeds", "seed", "lanes", "stop_at_record")
+EVAL_SCORE_SETTINGS = ("protocol", "episodes", "seeds", "seed", "num_envs", "stop_at_record")
 """The evaluation settings that affect the scores, besides the agent and the game."""
 
 

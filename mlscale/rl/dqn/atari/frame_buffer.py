@@ -58,7 +58,7 @@ class FrameReplayBuffer(BaseReplayBuffer):
         capacity: int,
         num_envs: int,
         *,
-        discount: float = 0.99,
+        gamma: float = 0.99,
         n_step: int = 1,
         bootstrap_at_limit: bool = True,
     ) -> None:
@@ -69,7 +69,7 @@ class FrameReplayBuffer(BaseReplayBuffer):
                 capacity,
                 num_envs,
                 spare_rows=FRAME_STACK_SIZE,  # the oldest stack's history, plus the newest frame
-                discount=discount,
+                gamma=gamma,
                 n_step=n_step,
                 bootstrap_at_limit=bootstrap_at_limit,
             )

@@ -143,11 +143,11 @@ class LatentExplorer(ExplorationStrategy):
 
     def _fit(self, buffer: BaseReplayBuffer) -> None:
         config = self._config
-        index_N = buffer.steps.sample_indices(CANDIDATES_PER_SAMPLE * config.batch, self._rng)
+        index_N = buffer.steps.sample_indices(CANDIDATES_PER_SAMPLE * config.batch_size, self._rng)
         index_N = index_N[buffer.steps.is_single_action(index_N, self._hold_steps)]
         if not len(index_N):
             return
-        batch = buffer.take(np.resize(index_N, config.batch), n_step=self._hold_steps)
+        batch = buffer.take(np.resize(index_N, config.batch_size), n_step=self._hold_steps)
         z_tm1_BD = self._latents.encode(batch.s_tm1_BD)
         z_t_BD = self._latents.encode(batch.s_t_BD)
         self._dynamics.fit(z_tm1_BD, batch.a_tm1_B, z_t_BD)

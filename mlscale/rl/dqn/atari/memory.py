@@ -45,16 +45,16 @@ def estimate_training(
 ) -> Iterator[Allocation]:
     """Yield the allocations of a training run of the largest of `agents`."""
     yield estimate_torch_threads(config.threads)
-    yield Allocation("the emulators", config.lanes * EMULATOR_BYTES, ("lanes",))
+    yield Allocation("the emulators", config.num_envs * EMULATOR_BYTES, ("num_envs",))
     if config.learner == "parallel":
-        batch_size = min(config.rollout.batch, config.steps_at_once)
-        key = "rollout.batch"
+        batch_size = min(config.rollout.batch_size, config.steps_at_once)
+        key = "rollout.batch_size"
         yield from _estimate_rollout(config)
     else:
-        batch_size = config.learn.batch if config.learn.batch <= config.steps else 0
-        key = "learn.batch"
+        batch_size = config.learn.batch_size if config.learn.batch_size <= config.steps else 0
+        key = "learn.batch_size"
         yield from _estimate_replay_learner(config, batch_size)
-    dtype = resolve_dtype(config.number_format, device) if device == "cpu" else config.number_format
+    dtype = resolve_dtype(config.dtype, device) if device == "cpu" else config.dtype
     value_bytes = FLOAT32_BYTES if dtype == "float32" else 2
     num_bytes = batch_size * NUM_ACTIVATIONS[config.network] * value_bytes
     yield Allocation("the activations", num_bytes, (key,), device)
@@ -70,18 +70,20 @@ def _estimate_rollout(config: AtariAgentConfig) -> Iterator[Allocation]:
     stack_bytes = FRAME_STACK_SIZE * ENCODER_SPECS[config.network].frame_size ** 2
     feature_bytes = get_transition_bytes(ENCODER_SPECS[config.network].num_features)
     num_bytes = config.steps_at_once * (stack_bytes + feature_bytes)
-    held_bytes = (config.explore.hold_steps - 1) * config.lanes * feature_bytes
-    settings = ("rollout.steps", "explore.hold_steps", "lanes")
+    held_bytes = (config.explore.hold_steps - 1) * config.num_envs * feature_bytes
+    settings = ("rollout.steps", "explore.hold_steps", "num_envs")
     yield Allocation("a rollout", num_bytes, settings, reserved_bytes=num_bytes + held_bytes)
 
 
 def _estimate_replay_learner(config: AtariAgentConfig, batch_size: int) -> Iterator[Allocation]:
     learn = config.learn
     transition_bytes = FRAME_BYTES + 1 + StepRingBuffer.BYTES_PER_STEP
-    yield from estimate_replay(learn, config.steps, config.lanes, transition_bytes)
+    yield from estimate_replay(learn, config.steps, config.num_envs, transition_bytes)
     padded_bytes = FRAME_STACK_SIZE * (FRAME_SHAPE[0] + 2 * learn.shift_pixels) ** 2
     sample_bytes = 2 * STACK_BYTES + (padded_bytes if learn.shift_pixels else 0)
-    yield Allocation("a batch", batch_size * sample_bytes, ("learn.batch", "learn.shift_pixels"))
+    yield Allocation(
+        "a batch", batch_size * sample_bytes, ("learn.batch_size", "learn.shift_pixels")
+    )
 
 
 def _estimate_mbe(config: AtariAgentConfig) -> list[Allocation]:
@@ -94,13 +96,13 @@ def _estimate_mbe(config: AtariAgentConfig) -> list[Allocation]:
     sample_bytes += CANDIDATES_PER_SAMPLE * config.explore.hold_steps * HELD_STEP_BYTES
     if config.learner == "replay":
         sample_bytes += 2 * STACK_BYTES
-    batch_size = mbe.batch if mbe.fit_from_steps <= config.steps else 0
+    batch_size = mbe.batch_size if mbe.fit_from_steps <= config.steps else 0
     return [
         Allocation("the window of recent states", window_bytes, ("mbe.window",)),
         Allocation("the dynamics model", num_params * ADAM_BYTES_PER_PARAM, ("mbe.hidden",)),
         Allocation(
             "a batch of the dynamics model",
             batch_size * sample_bytes,
-            ("mbe.batch", "mbe.hidden", "explore.hold_steps"),
+            ("mbe.batch_size", "mbe.hidden", "explore.hold_steps"),
         ),
     ]

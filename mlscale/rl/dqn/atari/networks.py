@@ -328,7 +328,7 @@ def make_atari_q_network(
         kind: Encoder name, a key of `ENCODER_SPECS`.
         num_actions: Number of discrete actions A.
         seed: Seed of the initial weights.
-        head: "plain", "linear_dueling", "categorical" or "duelling" (streams with a hidden
+        head: "plain", "linear_dueling", "categorical" or "dueling" (streams with a hidden
             layer). The streams start after the encoder's last layer, not before it as in Wang et
             al. 2016, to keep the feature vector small.
         bfloat16: Whether to run the encoder in bfloat16.
@@ -338,7 +338,7 @@ def make_atari_q_network(
         torch.manual_seed(seed)
         encoder = spec.encoder(spec.channels, spec.num_features)
         head_module: nn.Module = nn.Linear(spec.num_features, num_actions)
-        if head == "duelling":
+        if head == "dueling":
             head_module = DuelingHead(spec.num_features, spec.num_features, num_actions)
         elif head == "linear_dueling":
             head_module = LinearDuelingHead(spec.num_features, num_actions)
@@ -353,7 +353,7 @@ def make_atari_q_network(
 def infer_head(parameter_names: Iterable[str]) -> str:
     """Return the `head` argument of `make_atari_q_network` for a network's parameter names."""
     heads = {
-        "head.value.": "duelling",
+        "head.value.": "dueling",
         "head.streams.": "linear_dueling",
         "head.logits.": "categorical",
     }

@@ -65,7 +65,7 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     set_torch_threads(config.threads)
     keep_freed_memory()
     fastest_dtype = resolve_dtype("auto", run.device)
-    if config.number_format == "bfloat16" != fastest_dtype:
+    if config.dtype == "bfloat16" != fastest_dtype:
         run.note(
             "no native bfloat16 support was detected on this device; emulating it is many times "
             "slower"
@@ -81,13 +81,13 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
         components = make_replay_components(config, run.device, report)
         trainer = DqnTrainer(config, config.agent, components)
 
-    dtype = resolve_dtype(config.number_format, run.device)
+    dtype = resolve_dtype(config.dtype, run.device)
     run.reporter.note(describe_compute_setup(dtype, run.device))
     budget = make_training_budget(config)
     record_build(run)
 
     def make_result(status: RunStatus) -> Result:
-        note_unfinished_episodes(run, trainer.step, config.lanes)
+        note_unfinished_episodes(run, trainer.step, config.num_envs)
         return build_result(config, run, status, budget.describe(trainer.step, config.frames))
 
     with limit_training_threads(config.threads):
@@ -153,7 +153,7 @@ def build_result(
             "game": config.game,
             **trained,
             "conditions": config.protocol,
-            "number_format": resolve_dtype(config.number_format, run.device),
+            "number_format": resolve_dtype(config.dtype, run.device),
             "returns": "game score of training episodes, including exploratory actions",
         },
         status=status,

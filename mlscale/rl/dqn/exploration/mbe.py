@@ -50,7 +50,7 @@ class ModelBasedExplorer(ExplorationStrategy):
     @property
     def density(self) -> str:
         """The kind of Gaussian density that scores novelty."""
-        return "gaussian" if self._config.density == "gaussian" else "regularised"
+        return "gaussian" if self._config.density == "gaussian" else "regularized"
 
     def act(self, s_LD: NDArray[np.float32]) -> NDArray[np.int64]:
         """Return the action (L,) with the most novel predicted next state for each state (L, D)."""
@@ -79,8 +79,8 @@ class ModelBasedExplorer(ExplorationStrategy):
     def learn(self, buffer: BaseReplayBuffer, step: int) -> None:
         """Update the dynamics model and check its accuracy gate, if either is due."""
         config = self._config
-        if step % config.fit_every_steps == 0 and len(buffer) >= config.batch:
-            self._dynamics.fit(buffer.sample(config.batch, self._rng, n_step=1))
+        if step % config.fit_every_steps == 0 and len(buffer) >= config.batch_size:
+            self._dynamics.fit(buffer.sample(config.batch_size, self._rng, n_step=1))
         if len(buffer) >= config.gate_samples:
             self._gate.check(step, lambda: self._estimate_model_mse(buffer))
 

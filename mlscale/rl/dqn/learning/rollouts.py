@@ -39,7 +39,7 @@ def compute_lambda_returns(
     ended_TL: NDArray[np.bool_],
     value_TL: NDArray[np.float32],
     *,
-    discount: float,
+    gamma: float,
     trace: float,
 ) -> NDArray[np.float32]:
     """Compute the Q(lambda) targets (T, L) of the actions taken in a rollout.
@@ -51,7 +51,7 @@ def compute_lambda_returns(
         r_TL: (T, L) rewards.
         ended_TL: (T, L) whether the return ends at the step.
         value_TL: (T, L) maximum Q-values of the next states.
-        discount: Discount factor.
+        gamma: Discount factor.
         trace: Lambda: 0 gives one-step targets, and 1 sums all rewards of the rollout.
 
     Source: Peng and Williams 1996, Q(lambda) without cutting traces at exploratory actions.
@@ -60,7 +60,7 @@ def compute_lambda_returns(
     next_return_L = value_TL[-1]
     for t in reversed(range(len(r_TL))):
         mixed_L = (1 - trace) * value_TL[t] + trace * next_return_L
-        g_TL[t] = next_return_L = r_TL[t] + discount * ~ended_TL[t] * mixed_L
+        g_TL[t] = next_return_L = r_TL[t] + gamma * ~ended_TL[t] * mixed_L
     return g_TL
 
 
@@ -160,7 +160,7 @@ class PqnLearner:
         q_function = self._make_q_function(s_NS)
         for _ in range(config.epochs):
             order_N = torch.from_numpy(self._rng.permutation(len(a_N)))
-            for index_B in torch.split(order_N, config.batch):
+            for index_B in torch.split(order_N, config.batch_size):
                 outputs = q_function(index_B)
                 losses.append(self._update(outputs, actions_N1[index_B], targets_N[index_B], lr))
         loss = float(torch.stack(losses).mean())

@@ -170,7 +170,7 @@ class ReplayBuffer(BaseReplayBuffer):
         num_envs: int,
         obs_dim: int,
         *,
-        discount: float = 0.99,
+        gamma: float = 0.99,
         n_step: int = 1,
         bootstrap_at_limit: bool = True,
     ) -> None:
@@ -180,7 +180,7 @@ class ReplayBuffer(BaseReplayBuffer):
             self.steps = StepRingBuffer(
                 capacity,
                 num_envs,
-                discount=discount,
+                gamma=gamma,
                 n_step=n_step,
                 bootstrap_at_limit=bootstrap_at_limit,
             )

@@ -33,7 +33,7 @@ SUM_TREE_FANOUT = 64
 def make_sampler(buffer: BaseReplayBuffer, config: LearnerConfig) -> ReplaySampler:
     """Create the replay sampler that the config selects, with augmentation if enabled."""
     sampler = ReplaySampler(buffer)
-    if config.replay == "prioritised":
+    if config.replay == "prioritized":
         sampler = PrioritizedSampler(
             buffer, config.priority_alpha, config.priority_beta, config.priority_beta_steps
         )

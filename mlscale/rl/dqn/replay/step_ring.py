@@ -34,7 +34,7 @@ def compute_n_step_returns(
     r_BN: NDArray[np.float32],
     terminated_BN: NDArray[np.bool_],
     truncated_BN: NDArray[np.bool_],
-    discount: float,
+    gamma: float,
     *,
     bootstrap_at_limit: bool,
 ) -> NStepReturns:
@@ -44,7 +44,7 @@ def compute_n_step_returns(
         r_BN: (B, N) rewards.
         terminated_BN: (B, N) whether the step reached a terminal state.
         truncated_BN: (B, N) whether a time limit truncated the episode after the step.
-        discount: Discount factor.
+        gamma: Discount factor.
         bootstrap_at_limit: Whether to bootstrap at a truncation, rather than treat it as terminal.
 
     Source: Sutton and Barto 2018, equation 7.1; Pardo et al. 2018, section 3 (time limits).
@@ -53,7 +53,7 @@ def compute_n_step_returns(
     ends_BN = terminated_BN | truncated_BN
     ends_BN[:, -1] = True
     last_B = ends_BN.argmax(axis=1)
-    powers_N = discount ** np.arange(num_steps + 1)
+    powers_N = gamma ** np.arange(num_steps + 1)
     counted_BN = np.arange(num_steps) <= last_B[:, None]
     r_t_B = (r_BN * powers_N[:-1] * counted_BN).sum(axis=1)
     rows_B = np.arange(len(r_BN))
@@ -93,7 +93,7 @@ class StepRingBuffer:
         num_envs: int,
         *,
         spare_rows: int = 0,
-        discount: float,
+        gamma: float,
         n_step: int,
         bootstrap_at_limit: bool,
     ) -> None:
@@ -107,7 +107,7 @@ class StepRingBuffer:
         self.terminated_TL = np.zeros(shape, np.bool_)
         self.truncated_TL = np.zeros(shape, np.bool_)
         self._n_step = n_step
-        self._discount = discount
+        self._gamma = gamma
         self._bootstrap_at_limit = bootstrap_at_limit
 
     @property
@@ -195,7 +195,7 @@ class StepRingBuffer:
         stops_B = self.terminated_TL.reshape(-1).take(index_B)
         if not self._bootstrap_at_limit:
             stops_B |= self.truncated_TL.reshape(-1).take(index_B)
-        np.multiply(~stops_B, self._discount, out=discount_t_B)
+        np.multiply(~stops_B, self._gamma, out=discount_t_B)
         return index_B
 
     def _sum_steps(
@@ -212,7 +212,7 @@ class StepRingBuffer:
             self._r_t_TL.reshape(-1)[index_BN],
             self.terminated_TL.reshape(-1)[index_BN],
             self.truncated_TL.reshape(-1)[index_BN],
-            self._discount,
+            self._gamma,
             bootstrap_at_limit=self._bootstrap_at_limit,
         )
         r_t_B[:] = returns.r_t_B

@@ -82,7 +82,7 @@ def _note_exploration_only(config: StudyConfig, run: Run) -> None:
             f"before {config.explore.only_steps:,} steps; increase --steps or lower "
             "--explore.only-steps"
         )
-    elif config.steps < (start_step := max(config.learn.start_steps, config.learn.batch)):
+    elif config.steps < (start_step := max(config.learn.start_steps, config.learn.batch_size)):
         run.note(
             f"training is all exploration: learning does not start before {start_step:,} steps; "
             "increase --steps or lower learn.start_steps in a --config file"

@@ -122,14 +122,14 @@ def make_vector_obs_components(config: AgentConfig, agent: str) -> DqnComponents
     """
     learn = config.learn
     seed = config.seed
-    envs = VectorEnv(config, config.lanes, seed)
+    envs = VectorEnv(config, config.num_envs, seed)
     obs_dim = envs.obs_dim
     num_actions = envs.num_actions
     replay = ReplayBuffer(
         learn.replay_steps,
-        config.lanes,
+        config.num_envs,
         obs_dim,
-        discount=learn.discount,
+        gamma=learn.gamma,
         n_step=learn.n_step,
         bootstrap_at_limit=learn.time_limits == "bootstrap",
     )

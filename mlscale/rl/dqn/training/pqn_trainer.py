@@ -62,13 +62,15 @@ class PqnTrainer:
         self._explore = config.explore
         self._rollout = config.rollout
         self._components = components
-        self._num_envs = config.lanes
+        self._num_envs = config.num_envs
         self._last_step = config.steps
         self._seed = config.seed
         self._act_rng = make_rng(config.seed, "act")
-        self._repeats = RepeatedActions(config.lanes, config.explore.hold_steps, self._act_rng)
+        self._repeats = RepeatedActions(config.num_envs, config.explore.hold_steps, self._act_rng)
         self._autofire = (
-            Autofire(components.envs.action_ids, config.lanes) if config.rollout.autofire else None
+            Autofire(components.envs.action_ids, config.num_envs)
+            if config.rollout.autofire
+            else None
         )
         self.only_steps = config.explore.get_exploration_only_steps(config.agent)
         self.first_update = config.steps_at_once
@@ -115,7 +117,7 @@ class PqnTrainer:
             ended_TL[t] = result.ended_L
             for env_index, final_obs_S in result.truncated_obs.items():  # bootstrap at truncations
                 r_TL[t, env_index] += (
-                    self._rollout.discount * self._run_network(final_obs_S[None])[0].max()
+                    self._rollout.gamma * self._run_network(final_obs_S[None])[0].max()
                 )
                 ended_TL[t, env_index] = True
             self.step += self._num_envs
@@ -129,7 +131,7 @@ class PqnTrainer:
 
         # Update the Q-network and the explorer.
         target_TL = compute_lambda_returns(
-            r_TL, ended_TL, value_TL, discount=self._rollout.discount, trace=self._rollout.trace
+            r_TL, ended_TL, value_TL, gamma=self._rollout.gamma, trace=self._rollout.trace
         )
         states_NS = torch.from_numpy(states_TLS).flatten(0, 1).permute(0, 3, 1, 2)
         cooldown_steps = self._rollout.cooldown_steps

@@ -45,7 +45,7 @@ class DqnTrainer:
     ) -> None:
         learn = config.learn
         seed = config.seed
-        num_envs = config.lanes
+        num_envs = config.num_envs
         self._explore = config.explore
         self._learn = learn
         self._components = components
@@ -54,7 +54,7 @@ class DqnTrainer:
         self._act_rng = make_rng(seed, "act")
         self._repeats = RepeatedActions(num_envs, config.explore.hold_steps, self._act_rng)
         self.only_steps = config.explore.get_exploration_only_steps(agent)
-        updates_from = max(learn.start_steps, learn.batch + (learn.n_step - 1) * num_envs)
+        updates_from = max(learn.start_steps, learn.batch_size + (learn.n_step - 1) * num_envs)
         self.first_update = -(-updates_from // learn.train_every_steps) * learn.train_every_steps
         self.step = 0
         self.value_range = ValueRange()
@@ -109,7 +109,7 @@ class DqnTrainer:
         components = self._components
         if step >= self.first_update and step % learn.train_every_steps == 0:
             for _ in range(learn.updates):
-                batch = self._sampler.sample(learn.batch, self._sample_rng, step)
+                batch = self._sampler.sample(learn.batch_size, self._sample_rng, step)
                 components.explorer.add_bonus(batch)
                 self.value_range.add(batch)
                 loss, error_B = components.learner.update(batch)

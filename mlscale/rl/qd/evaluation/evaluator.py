@@ -247,7 +247,7 @@ def _start_pool(
     from mlscale.rl.qd.evaluation.worker import WorkerSpec
 
     is_user_task = isinstance(task, UserTask)
-    max_workers = len(split_batch(config.batch, config, task, device, config.batch))
+    max_workers = len(split_batch(config.batch_size, config, task, device, config.batch_size))
     num_workers = min(config.eval_workers, max_workers)
     if config.engine == "local" or not uses_existing_cluster(None):
         num_workers = num_workers or min(get_default_num_workers(config.eval_threads), max_workers)
@@ -275,11 +275,11 @@ def _start_pool(
 
 def _estimate_workers(config: RunConfig, task: QdTask, num_workers: int) -> list[Allocation]:
     """Estimate the memory and threads of the workers on this machine."""
-    num_rows = split_batch(config.batch, config, task, "cpu", num_workers)[0].stop
+    num_rows = split_batch(config.batch_size, config, task, "cpu", num_workers)[0].stop
     chunk_bytes = num_rows * (2 * FLOAT32_BYTES * task.num_genes + task.bytes_per_solution)
     allocations = [
         Allocation("the task", task.loaded_bytes if isinstance(task, UserTask) else 0),
-        Allocation("a chunk of the batch", chunk_bytes, ("batch",)),
+        Allocation("a chunk of the batch", chunk_bytes, ("batch_size",)),
         _estimate_threads(config),
     ]
     return in_workers(allocations, num_workers, "eval_workers")

@@ -28,11 +28,10 @@ JOB_FIELDS = ("device", "engine", "silence_limit_s", "report", "log_to")
 class StudyConfig(JobSettings, SearchSettings, TaskSettings, SeededConfig):
     """Configuration of the batch size sweep (`mlscale qd study`)."""
 
-    batches: tuple[int, ...] = opt(
+    batch_sizes: tuple[int, ...] = opt(
         (64, 256, 1024, 4096, 16_384, 65_536, 131_072),
         metavar="N,N",
         help="Comma-separated batch sizes (solutions per generation) to compare.",
-        cli_name="batch-sizes",
         ge=1,
     )
     seeds: int = seeds_option(10, per="batch size")
@@ -49,15 +48,19 @@ class StudyConfig(JobSettings, SearchSettings, TaskSettings, SeededConfig):
     def __post_init__(self) -> None:
         """Validate the batch sizes, the algorithm and the task."""
         SeededConfig.__post_init__(self)
-        if len(set(self.batches)) < max(2, len(self.batches)):
+        if len(set(self.batch_sizes)) < max(2, len(self.batch_sizes)):
             raise UserError("--batch-sizes requires at least two sizes, without duplicates")
-        check_batch_size("--batch-sizes", max(self.batches), self.evaluations)
-        self.check_search_settings(min(self.batches))
+        check_batch_size("--batch-sizes", max(self.batch_sizes), self.evaluations)
+        self.check_search_settings(min(self.batch_sizes))
         self.check_task_settings()
 
-    def make_run_config(self, batch: int, seed: int) -> RunConfig:
+    def make_run_config(self, batch_size: int, seed: int) -> RunConfig:
         """Return the config of the sweep's run with the given batch size and seed."""
-        settings = get_shared_settings(self) | {"batch": batch, "seed": seed, "report": False}
+        settings = get_shared_settings(self) | {
+            "batch_size": batch_size,
+            "seed": seed,
+            "report": False,
+        }
         # A task receives whole batches, since the study measures the effect of their size.
         return RunConfig(**settings, eval_chunk_size=0)
 
@@ -87,19 +90,21 @@ def make_paper_study_preset() -> StudyConfig:
 
 def make_tiny_study_preset() -> StudyConfig:
     """Return a small batch size sweep for smoke tests."""
-    return StudyConfig(batches=(256, 1024, 4096), seeds=3, evaluations=65_536, cells="32,32")
+    return StudyConfig(batch_sizes=(256, 1024, 4096), seeds=3, evaluations=65_536, cells="32,32")
 
 
 def make_small_study_preset() -> StudyConfig:
     """Return the sweep for custom tasks, whose cost is unknown."""
-    return StudyConfig(batches=(64, 256, 1024, 4096), seeds=5, evaluations=65_536)
+    return StudyConfig(batch_sizes=(64, 256, 1024, 4096), seeds=5, evaluations=65_536)
 
 
 def make_task_study_preset(name: str) -> StudyConfig:
     """Return a sweep with the task, archive and mutation strengths of a `qd run` preset."""
-    batches, evaluations = TASK_BUDGETS[name]
+    batch_sizes, evaluations = TASK_BUDGETS[name]
     settings = get_shared_settings(RUN_PRESETS[name]())
-    return StudyConfig(**settings | {"batches": batches, "evaluations": evaluations, "seeds": 5})
+    return StudyConfig(
+        **settings | {"batch_sizes": batch_sizes, "evaluations": evaluations, "seeds": 5}
+    )
 
 
 TASK_BUDGETS = {

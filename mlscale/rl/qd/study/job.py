@@ -42,7 +42,7 @@ def search_job(
     search = make_search_loop(config, payload["device"])
     try:
         if isinstance(search.task, QuadrupedTask):
-            search.task.warm_up(config.batch, payload["device"])
+            search.task.warm_up(config.batch_size, payload["device"])
         yield None
         yield from _run_search(search, config, payload["device"], directory, finished)
     finally:
@@ -52,8 +52,10 @@ def search_job(
 def _warm_up(config: RunConfig, device: str) -> None:
     """Run a few generations of the search algorithm, on the arm if the task may be slow."""
     if config.task not in CHEAP_TASKS:
-        config = RunConfig(search=config.search, batch=config.batch, evaluations=config.evaluations)
-    budget = min(WARMUP_GENERATIONS * config.batch, config.evaluations)
+        config = RunConfig(
+            search=config.search, batch_size=config.batch_size, evaluations=config.evaluations
+        )
+    budget = min(WARMUP_GENERATIONS * config.batch_size, config.evaluations)
     search = make_search_loop(replace(config, evaluations=budget), device)
     while search.step < budget:
         search.advance()
@@ -112,7 +114,7 @@ def _restore(search: QdSearchLoop, directory: Path, last_logged: int) -> tuple[f
 
 
 def _make_record(search: QdSearchLoop, config: RunConfig, seconds: float) -> Record:
-    record: Record = {"batch": config.batch, "seed": config.seed, **search.get_metrics()}
+    record: Record = {"batch": config.batch_size, "seed": config.seed, **search.get_metrics()}
     record["seconds"] = round(seconds, 6)
     if "physics" in search.task.protocol:
         record["physics"] = search.task.protocol["physics"]

@@ -60,20 +60,22 @@ def write_report(run: Run, result: Result) -> None:
 
 
 def average_curves(
-    records: Sequence[Mapping[str, Any]], batches: Sequence[int]
+    records: Sequence[Mapping[str, Any]], batch_sizes: Sequence[int]
 ) -> dict[int, list[dict[str, float]]]:
     """Average the logged curve points of each batch size over seeds."""
-    points: dict[int, dict[int, list[Mapping[str, Any]]]] = {batch: {} for batch in batches}
+    points: dict[int, dict[int, list[Mapping[str, Any]]]] = {
+        batch_size: {} for batch_size in batch_sizes
+    }
     for record in records:
         if record["batch"] in points:
             points[record["batch"]].setdefault(record["step"], []).append(record)
     names = (*X_AXIS_LABELS, "qd_score")
     return {
-        batch: [
+        batch_size: [
             {name: float(np.mean([point[name] for point in group])) for name in names}
             for _, group in sorted(points_by_step.items())
         ]
-        for batch, points_by_step in points.items()
+        for batch_size, points_by_step in points.items()
     }
 
 
@@ -87,12 +89,12 @@ def plot_qd_score_curves(
             plot_mean_curve(
                 axes,
                 series,
-                f"{batch:,}",
+                f"{batch_size:,}",
                 [point[name] for point in points],
                 [point["qd_score"] for point in points],
                 marker="." if len(points) < 10 else "",
             )
-            for series, (batch, points) in enumerate(curves.items())
+            for series, (batch_size, points) in enumerate(curves.items())
         ]
         axes.set_xlabel(label)
         if name != "step":

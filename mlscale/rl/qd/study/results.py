@@ -97,7 +97,7 @@ class GenerationCostModel(NamedTuple):
 def make_sweep(config: StudyConfig) -> SeedSweep:
     """Define the sweep over batch sizes."""
     return SeedSweep(
-        axes={"batch": config.batches},
+        axes={"batch": config.batch_sizes},
         seeds=get_seeds(config),
         format_key="batch {batch:,}/{seed}".format,
         job_label="searches",
@@ -113,7 +113,11 @@ def compare_batch_sizes(
     status: RunStatus,
 ) -> Result:
     """Compare the batch sizes over the completed searches in `run.records`."""
-    baseline = BASELINE_BATCH_SIZE if BASELINE_BATCH_SIZE in config.batches else min(config.batches)
+    baseline = (
+        BASELINE_BATCH_SIZE
+        if BASELINE_BATCH_SIZE in config.batch_sizes
+        else min(config.batch_sizes)
+    )
     sweep = make_sweep(config)
     final_records = [
         record
@@ -121,11 +125,12 @@ def compare_batch_sizes(
         if "outcome" in record and record["step"] == config.evaluations
     ]
     runs = {
-        batch: sweep.group_by_seed(final_records, bool, batch=batch) for batch in config.batches
+        batch_size: sweep.group_by_seed(final_records, bool, batch=batch_size)
+        for batch_size in config.batch_sizes
     }
-    batches = [batch for batch in sorted(config.batches) if runs[batch]]
-    rows = [_build_row(batch, runs[batch], runs[baseline]) for batch in batches]
-    costs = fit_cost_model(batches, [row["seconds"] / config.evaluations for row in rows])
+    batch_sizes = [batch_size for batch_size in sorted(config.batch_sizes) if runs[batch_size]]
+    rows = [_build_row(batch_size, runs[batch_size], runs[baseline]) for batch_size in batch_sizes]
+    costs = fit_cost_model(batch_sizes, [row["seconds"] / config.evaluations for row in rows])
     cost_table = {**costs._asdict(), "enough": costs.min_efficient_batch_size} if costs else None
     findings = describe_findings(rows, baseline, costs)
     if any(record.get("num_below_offset") for record in final_records):
@@ -169,7 +174,7 @@ def _summarize_qd_scores(runs: RecordsBySeed) -> SeedSummary:
     return summarize_values(records[-1]["qd_score"] for records in runs.values())
 
 
-def _build_row(batch: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) -> BatchSizeRow:
+def _build_row(batch_size: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) -> BatchSizeRow:
     """Summarize the searches of one batch size and compare their QD-score with the baseline's."""
     final_records = [records[-1] for records in runs.values()]
     qd_score = _summarize_qd_scores(runs)
@@ -184,7 +189,7 @@ def _build_row(batch: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) ->
                 absolute_ci, [scores[seed] for seed in paired["seeds"]]
             )
     return {
-        "batch": batch,
+        "batch": batch_size,
         "generations": final_records[0]["generation"],
         "seeds": len(runs),
         "qd_score": qd_score,
@@ -230,17 +235,19 @@ def assess_equivalence(
 
 
 def fit_cost_model(
-    batches: Sequence[int], seconds_per_evaluation: Sequence[float]
+    batch_sizes: Sequence[int], seconds_per_evaluation: Sequence[float]
 ) -> GenerationCostModel | None:
     """Fit the per-generation overhead and per-solution cost by least squares on relative errors.
 
     Returns None if there are fewer than two batch sizes or a time is not positive.
     """
-    if len(batches) < 2 or min(seconds_per_evaluation) <= 0:
+    if len(batch_sizes) < 2 or min(seconds_per_evaluation) <= 0:
         return None
     time_N = np.array(seconds_per_evaluation)
-    design_N2 = np.stack([1 / np.array(batches), np.ones(len(batches))], axis=1) / time_N[:, None]
-    fixed_s, each_s = np.linalg.lstsq(design_N2, np.ones(len(batches)), rcond=None)[0]
+    design_N2 = (
+        np.stack([1 / np.array(batch_sizes), np.ones(len(batch_sizes))], axis=1) / time_N[:, None]
+    )
+    fixed_s, each_s = np.linalg.lstsq(design_N2, np.ones(len(batch_sizes)), rcond=None)[0]
     return GenerationCostModel(float(fixed_s), float(each_s))
 
 
@@ -250,9 +257,9 @@ def describe_findings(
     """Describe which batch sizes match the baseline, which differ, and the fixed overhead."""
     findings = {}
     for equivalence, key in FINDING_KEYS.items():
-        batches = [f"{row['batch']:,}" for row in rows if row["verdict"] == equivalence]
-        if batches:
-            findings[key] = f"Batch size {', '.join(batches)} compared with {baseline:,}."
+        batch_sizes = [f"{row['batch']:,}" for row in rows if row["verdict"] == equivalence]
+        if batch_sizes:
+            findings[key] = f"Batch size {', '.join(batch_sizes)} compared with {baseline:,}."
     for row in rows:
         interval = row["difference"] or row.get("absolute_difference")
         if row["verdict"] != EquivalenceVerdict.DIFFERENT or interval is None:

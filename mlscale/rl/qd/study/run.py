@@ -46,17 +46,19 @@ def run(config: StudyConfig, run: Run) -> Result:
     """
     # Check the settings here, so that they do not fail in every job.
     engine = _make_engine(config, run)
-    largest = config.make_run_config(max(config.batches), config.seed)
+    largest = config.make_run_config(max(config.batch_sizes), config.seed)
     task = make_task(largest)
     device = engine.device or "cpu"
     if not engine.is_remote:
         task.set_device(device)
 
     def estimate(study: StudyConfig) -> list[Allocation]:
-        search = override(largest, batch=max(study.batches), cells=study.cells, genes=study.genes)
+        search = override(
+            largest, batch_size=max(study.batch_sizes), cells=study.cells, genes=study.genes
+        )
         return estimate_search(search, task, device)
 
-    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(config.batches))
+    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(config.batch_sizes))
     if not engine.is_remote:
         make_search_loop(largest, list_job_devices(device)[0]).close()
     for note in task.notes if isinstance(task, UserTask) else ():
@@ -108,7 +110,7 @@ def _get_task_protocol(task: QdTask, device: str, run: Run) -> dict[str, Any]:
 
 def _add_checkpoint_dir(job: Job, run_dir: Path) -> Job:
     settings = job.payload["settings"]
-    name = f"{UNFINISHED_DIR}/batch-{settings['batch']}-s{settings['seed']}"
+    name = f"{UNFINISHED_DIR}/batch-{settings['batch_size']}-s{settings['seed']}"
     return replace(
         job,
         payload={**job.payload, "folder": str(run_dir / name)},

@@ -51,7 +51,7 @@ class EnvCountRow(TypedDict):
 def make_sweep(config: StudyConfig) -> SeedSweep:
     """Define the sweep over numbers of parallel environments."""
     return SeedSweep(
-        axes={"robots": config.split},
+        axes={"robots": config.num_envs},
         seeds=get_seeds(config),
         format_key="{robots} robots/{seed}".format,
     )
@@ -61,8 +61,8 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
     """Compare the numbers of environments over the completed training runs in `run.records`."""
     sweep = make_sweep(config)
     rows = [
-        _build_row(num_envs, config.batch // num_envs, runs)
-        for num_envs in config.split
+        _build_row(num_envs, config.batch_size // num_envs, runs)
+        for num_envs in config.num_envs
         if (runs := sweep.group_by_seed(run.records, is_job_complete, robots=num_envs))
     ]
     if rows:
@@ -85,7 +85,7 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
             for row in rows
         },
         protocol={
-            "batch": config.batch,
+            "batch": config.batch_size,
             "samples": config.samples,
             "seeds": config.seeds,
             "tracking": f"with exploration noise, mean of the last {NUM_FINAL_UPDATES} updates",

@@ -50,7 +50,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     engine = make_engine(
         config.engine, num_workers=config.workers, threads_per_worker=1, preload=("torch", "mujoco")
     )
-    engine = fit_sweep(config, run, engine, _estimate_job, jobs_per_seed=len(config.split))
+    engine = fit_sweep(config, run, engine, _estimate_job, jobs_per_seed=len(config.num_envs))
     grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     outcome = run_sweep(run, grid, engine, unit="steps", job_size=config.samples)
     result = compare_env_counts(config, run, status=outcome.status)
@@ -68,9 +68,12 @@ def run(config: StudyConfig, run: Run) -> Result:
 
 def _estimate_job(config: StudyConfig) -> list[Allocation]:
     """Estimate the resources of the job with the most robots. All have the same batch size."""
-    robots = max(config.split)
+    num_envs = max(config.num_envs)
     job = override(
-        LocomotionConfig(), robots=robots, steps=config.batch // robots, learn=config.learn
+        LocomotionConfig(),
+        num_envs=num_envs,
+        num_steps_per_env=config.batch_size // num_envs,
+        learn=config.learn,
     )
     return estimate_training(job)
 
@@ -80,7 +83,12 @@ def make_jobs(config: StudyConfig) -> list[Job]:
     shared = {name: to_dict(config)[name] for name in ("samples", "commands", "learn", "reward")}
 
     def make_payload(robots: int, seed: int) -> dict[str, Any]:
-        return {**shared, "robots": robots, "steps": config.batch // robots, "seed": seed}
+        return {
+            **shared,
+            "num_envs": robots,
+            "num_steps_per_env": config.batch_size // robots,
+            "seed": seed,
+        }
 
     return make_sweep(config).make_jobs(make_payload)
 
@@ -91,7 +99,7 @@ def train_job(
     """Train and evaluate one policy, yielding the records that are not yet logged; see `Work`."""
     set_torch_threads()
     config = from_dict(LocomotionConfig, payload, where="job settings")
-    job_fields: Record = {"robots": config.robots, "seed": config.seed}
+    job_fields: Record = {"robots": config.num_envs, "seed": config.seed}
     records: list[dict[str, Any]] = []
     start_s = time.process_time()
     trainer = PpoTrainer(config, load_default_robot(), records.append, threads=1)

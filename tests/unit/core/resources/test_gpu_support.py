@@ -144,6 +144,6 @@ def test_doctor_names_unsupported_gpu_and_build(install_gpus):
 
 def test_command_notes_unsupported_gpu_once(install_gpus, tmp_path, capsys):
     install_gpus(V100)
-    options = ["--evaluations", "64", "--batch", "64", "--out", str(tmp_path / "a")]
+    options = ["--evaluations", "64", "--batch-size", "64", "--out", str(tmp_path / "a")]
     assert run_command(["qd", "run", *options]) == 0
     assert capsys.readouterr().err.count("+cu126") == 1

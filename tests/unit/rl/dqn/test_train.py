@@ -33,9 +33,9 @@ def make_config(agent: str = "dqn", steps: int = 300, **changes: Any) -> TrainCo
         "agent": agent,
         "steps": steps,
         "checkpoint_every_steps": 100,
-        "learn": LearnConfig(hidden=(8,), batch=16, start_steps=16, replay_steps=150),
+        "learn": LearnConfig(hidden=(8,), batch_size=16, start_steps=16, replay_steps=150),
         "explore": ExploreConfig(only_steps=60, decay=0.99),
-        "mbe": MbeConfig(hidden=(8,), batch=16, window=20),
+        "mbe": MbeConfig(hidden=(8,), batch_size=16, window=20),
     }
     return TrainConfig(**{**settings, **changes})
 
@@ -56,9 +56,9 @@ def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
 
 LEARNER_SETTINGS = [
     (1, 1, "plain", "uniform"),
-    (3, 2, "duelling", "uniform"),
-    (1, 1, "duelling", "prioritised"),
-    (3, 2, "plain", "prioritised"),
+    (3, 2, "dueling", "uniform"),
+    (1, 1, "dueling", "prioritized"),
+    (3, 2, "plain", "prioritized"),
 ]
 
 
@@ -66,19 +66,19 @@ LEARNER_SETTINGS = [
 def test_train_extended_run_equals_uninterrupted_run(
     agent: str, settings: tuple[Any, ...], tmp_path: Path
 ) -> None:
-    lanes, n_step, head, replay = settings
+    num_envs, n_step, head, replay = settings
     resumed, uninterrupted = tmp_path / "part", tmp_path / "uninterrupted"
     learn = LearnConfig(
-        hidden=(8,), batch=16, replay_steps=90, n_step=n_step, head=head, replay=replay
+        hidden=(8,), batch_size=16, replay_steps=90, n_step=n_step, head=head, replay=replay
     )
-    changes: dict[str, Any] = {"lanes": lanes, "learn": learn}
+    changes: dict[str, Any] = {"num_envs": num_envs, "learn": learn}
     run_training(make_config(agent, 120, **changes), resumed)
     _, tensors, state = read_final_state(resumed)
     assert state["experience"]["replay"]["added"] > len(tensors["replay/r_t"])  # ring wrapped
     run_training(make_config(agent, 240, **changes), resumed)
     run_training(make_config(agent, 240, **changes), uninterrupted)
     assert read_final_state(resumed) == read_final_state(uninterrupted)
-    if replay == "prioritised":
+    if replay == "prioritized":
         assert len(set(read_final_state(uninterrupted)[1]["priorities"])) > 16
 
 
@@ -114,27 +114,27 @@ def test_train_rejects_smaller_budget_and_leaves_run_unchanged(tmp_path: Path) -
 
 
 def test_train_rounds_budget_up_to_multiple_of_num_envs(tmp_path: Path) -> None:
-    run_training(make_config(steps=100, lanes=3), tmp_path)
+    run_training(make_config(steps=100, num_envs=3), tmp_path)
     assert list_checkpoint_steps(tmp_path / "checkpoints") == [102]
     before = read_final_state(tmp_path)
-    run_training(make_config(steps=100, lanes=3), tmp_path)  # already complete
+    run_training(make_config(steps=100, num_envs=3), tmp_path)  # already complete
     assert read_final_state(tmp_path) == before
     resumed, uninterrupted = tmp_path / "part", tmp_path / "uninterrupted"
-    run_training(make_config(steps=100, lanes=3), resumed)
-    run_training(make_config(steps=302, lanes=3), resumed)
-    run_training(make_config(steps=302, lanes=3), uninterrupted)
+    run_training(make_config(steps=100, num_envs=3), resumed)
+    run_training(make_config(steps=302, num_envs=3), resumed)
+    run_training(make_config(steps=302, num_envs=3), uninterrupted)
     assert list_checkpoint_steps(uninterrupted / "checkpoints")[-1] == 303
     assert read_final_state(resumed) == read_final_state(uninterrupted)
 
 
 @pytest.mark.parametrize(
-    ("steps", "lanes", "expected"),
+    ("steps", "num_envs", "expected"),
     [(100, 3, {"steps": 102, "steps_asked": 100}), (102, 3, {"steps": 102})],
 )
 def test_train_result_reports_trained_and_requested_steps(
-    steps: int, lanes: int, expected: dict[str, int]
+    steps: int, num_envs: int, expected: dict[str, int]
 ) -> None:
-    configuration = make_config(steps=steps, lanes=lanes)
+    configuration = make_config(steps=steps, num_envs=num_envs)
     run = Run("rl.train", configuration)
     protocol = train(configuration, run).protocol
     assert {name: value for name, value in protocol.items() if "steps" in name} == expected
@@ -174,11 +174,11 @@ def test_train_is_deterministic_given_seed(agent: str) -> None:
 
 
 def test_trainer_updates_per_step_do_not_depend_on_num_envs() -> None:
-    def updates(lanes: int) -> int:
+    def updates(num_envs: int) -> int:
         trainer = DqnTrainer(
-            make_config(lanes=lanes),
+            make_config(num_envs=num_envs),
             "dqn",
-            make_vector_obs_components(make_config(lanes=lanes), "dqn"),
+            make_vector_obs_components(make_config(num_envs=num_envs), "dqn"),
         )
         while trainer.step < 120:
             trainer.advance()
@@ -323,7 +323,7 @@ def test_train_presets_pass_validation(name: str) -> None:
 
 def test_config_rejects_replay_buffer_smaller_than_batch() -> None:
     with pytest.raises(UserError, match=r"^replay_steps is 32\b.* 64$"):
-        LearnConfig(batch=64, replay_steps=32)
-    settings = {"learn": {"batch": 64, "replay_steps": 32}}
+        LearnConfig(batch_size=64, replay_steps=32)
+    settings = {"learn": {"batch_size": 64, "replay_steps": 32}}
     with pytest.raises(UserError, match=r"^learn\.replay_steps is 32\b"):
         from_dict(TrainConfig, settings, where="settings")

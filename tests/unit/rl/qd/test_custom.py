@@ -54,7 +54,7 @@ def _modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def run_custom_task(task: str, **changes: Any) -> tuple[Result, Run]:
     settings = {
         "evaluations": 4_000,
-        "batch": 400,
+        "batch_size": 400,
         "cells": "9,9",
         "genes": 3,
         "offset": -1.0,
@@ -129,7 +129,7 @@ def test_qd_run_warns_once_about_dropped_and_clipped_solutions() -> None:
         ("with_numpy:solve", {"cells": "9999999,9999999"}, "cells: the run needs at least .* TB"),
         (
             "with_numpy:solve",
-            {"batch": 10**11, "evaluations": 10**12},
+            {"batch_size": 10**11, "evaluations": 10**12},
             "not enough memory for a batch",
         ),
         ("with_numpy:solve", {"trust": False}, "names custom code"),

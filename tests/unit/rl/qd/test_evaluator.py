@@ -57,7 +57,7 @@ def evaluate(
 ) -> torch.Tensor:
     """Return rows of fitness, descriptors and the first gene, for one batch per first index."""
     settings = {"genes": 6, "trust": True} if ":" in name else {}
-    config = replace(RunConfig(task=name, batch=batch), **settings, **changes)
+    config = replace(RunConfig(task=name, batch_size=batch), **settings, **changes)
     task = make_task(config)
     genomes_BD = task.sample(batch, torch.Generator().manual_seed(0))
     with evaluator.open_evaluator(config, task, "cpu") as opened:
@@ -79,7 +79,7 @@ def test_evaluator_noise_depends_only_on_seed_and_position(name: str) -> None:
 
 def test_evaluator_splits_by_chunk_size() -> None:
     assert set(evaluate("arrays.py:sizes")[:, 0].tolist()) == {4, 5}
-    assert set(evaluate("arrays.py:sizes", batch=160)[:, 0].tolist()) == {10}
+    assert set(evaluate("arrays.py:sizes", batch_size=160)[:, 0].tolist()) == {10}
     assert evaluate("arrays.py:sizes", eval_chunk_size=36)[-2:, 0].tolist() == [36, 1]
     assert set(evaluate("arrays.py:sizes", eval_chunk_size=0)[:, 0].tolist()) == {37}
 
@@ -129,9 +129,9 @@ def test_open_evaluator_rejects_workers_that_cannot_fit() -> None:
         ("arrays.py:late_torch", {}),
         ("tensors.py:noisy", {}),
         ("CartPole-v1", {"episodes": 2}),
-        ("arm", {"batch": 1001}),
-        ("rastrigin", {"batch": 541}),
-        ("quadruped", {"batch": 35}),
+        ("arm", {"batch_size": 1001}),
+        ("rastrigin", {"batch_size": 541}),
+        ("quadruped", {"batch_size": 35}),
     ],
 )
 def test_workers_match_the_main_process_exactly(name: str, changes: dict[str, Any]) -> None:

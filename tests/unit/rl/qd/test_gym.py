@@ -62,7 +62,7 @@ def test_make_policy_reproduces_the_stored_elites(env_id: str, tmp_path: Path) -
         episodes=2,
         max_episode_steps=20,
         seed=3,
-        batch=16,
+        batch_size=16,
         evaluations=32,
         cells="30,30",
         eval_chunk_size=7,

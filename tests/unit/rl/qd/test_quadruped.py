@@ -185,7 +185,7 @@ def test_quadruped_report_embeds_one_motion_per_elite(
     descriptor: str, cells: str, tmp_path: Path
 ) -> None:
     config = RunConfig(
-        task="quadruped", descriptor=descriptor, cells=cells, batch=8, evaluations=16
+        task="quadruped", descriptor=descriptor, cells=cells, batch_size=8, evaluations=16
     )
     run = open_run("qd.run", config, out=tmp_path / "run")
     result = runs.run(config, run)

@@ -10,7 +10,7 @@ from mlscale.core.errors import UserError
 from mlscale.rl.qd.archive_csv import read_archive_genomes
 from mlscale.rl.qd.tasks.arm import ArmTask
 
-SETTINGS = {"batch": 64, "evaluations": 640, "cells": "8,8", "report": False, "device": "cpu"}
+SETTINGS = {"batch_size": 64, "evaluations": 640, "cells": "8,8", "report": False, "device": "cpu"}
 
 
 @pytest.mark.parametrize("search", ["map-elites", "cma-me", "cma-mae"])
@@ -42,7 +42,7 @@ def test_failed_evaluation_saves_archive_and_resumes_exactly(search, tmp_path, m
 
 def test_init_from_keeps_every_elite_of_the_source_run(tmp_path):
     mlscale.run("qd run", out=tmp_path / "source", **SETTINGS)
-    settings = SETTINGS | {"batch": 16, "evaluations": 64, "seed": 1}
+    settings = SETTINGS | {"batch_size": 16, "evaluations": 64, "seed": 1}
     mlscale.run("qd run", init_from=tmp_path / "source", out=tmp_path / "seeded", **settings)
 
     source, seeded = (

@@ -26,7 +26,7 @@ from mlscale.rl.qd.tasks.arm import ArmTask
 
 
 def make_config(**changes: Any) -> RunConfig:
-    settings = {"evaluations": 5_000, "batch": 512, "cells": "16,16", "report": False}
+    settings = {"evaluations": 5_000, "batch_size": 512, "cells": "16,16", "report": False}
     return RunConfig(**{**settings, **changes})
 
 
@@ -92,7 +92,7 @@ def test_arm_coverage_and_qd_score_match_pyribs_and_qdax(
     search: str, batch: int, coverage: float, score: float
 ) -> None:
     # Reference coverage and QD-score: pyribs 0.806 and 3188-3193, QDax 0.804-0.809 and 3187-3206.
-    settings = make_config(search=search, batch=batch, evaluations=8 * 131_072, cells="64,64")
+    settings = make_config(search=search, batch_size=batch, evaluations=8 * 131_072, cells="64,64")
     evolution = make_search_loop(settings, "cpu")
     while evolution.step < settings.evaluations:
         evolution.advance()
@@ -147,7 +147,7 @@ def test_resumed_qd_run_matches_uninterrupted_run(
 
 
 def test_qd_point_initialization_clusters_population_near_center() -> None:
-    evolution = make_search_loop(make_config(batch=100, evaluations=150, start="point"), "cpu")
+    evolution = make_search_loop(make_config(batch_size=100, evaluations=150, start="point"), "cpu")
     evolution.advance()
     assert (evolution.archive.elites().genomes_FD - 0.5).abs().max() < 0.06
     evolution.advance()
@@ -157,13 +157,13 @@ def test_qd_point_initialization_clusters_population_near_center() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"batch": 6_000}, "--batch-size 6,000 .* 5,000"),
+        ({"batch_size": 6_000}, "--batch-size 6,000 .* 5,000"),
         ({"cells": "0,4"}, "--cells 0,4"),
         ({"search": "random", "start": "point"}, "--start point"),
         ({"bounds": (1.0, 0.0)}, "--bounds value 1,0"),
         ({"gene_bounds": (0.0, 1.0, 0.0)}, "invalid --gene-bounds"),
         ({"task": "sphere", "bounds": (-1.0, 1.0)}, "sphere task has fixed bounds"),
-        ({"search": "cma-mae", "batch": 1}, "at least 2"),
+        ({"search": "cma-mae", "batch_size": 1}, "at least 2"),
         ({"line_sigma": math.nan}, "finite"),
     ],
 )

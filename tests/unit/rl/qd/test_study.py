@@ -75,7 +75,7 @@ def test_describe_findings_names_differing_batch_sizes_and_cause() -> None:
 @pytest.mark.slow  # starts processes
 def test_qd_study_runs_each_search_once_across_resumes(tmp_path: Path) -> None:
     config = dataclasses.replace(
-        make_tiny_study_preset(), batches=(512, 2048), evaluations=8192, seeds=2, workers=1
+        make_tiny_study_preset(), batch_sizes=(512, 2048), evaluations=8192, seeds=2, workers=1
     )
     for num_seeds in (2, 3):
         config = dataclasses.replace(config, seeds=num_seeds)
@@ -95,9 +95,9 @@ def test_qd_study_runs_each_search_once_across_resumes(tmp_path: Path) -> None:
 
 def test_qd_study_config_rejects_invalid_batch_sizes() -> None:
     with pytest.raises(UserError, match="--batch"):
-        StudyConfig(batches=(64, 64))
+        StudyConfig(batch_sizes=(64, 64))
     with pytest.raises(UserError, match="4,096"):
-        StudyConfig(batches=(64, 4096), evaluations=1000)
+        StudyConfig(batch_sizes=(64, 4096), evaluations=1000)
 
 
 def test_qd_study_rejects_invalid_cells_before_starting_jobs() -> None:
@@ -121,7 +121,7 @@ def test_qd_study_rejects_invalid_cells_before_starting_jobs() -> None:
 def test_compare_batch_sizes_handles_negative_and_near_zero_scores(
     baseline: list, scores: list, verdict: str, difference: list | None
 ) -> None:
-    config = StudyConfig(batches=(4, 8), seeds=3, evaluations=8)
+    config = StudyConfig(batch_sizes=(4, 8), seeds=3, evaluations=8)
     run = Run("qd.study", config)
     common = {"step": 8, "generation": 1, "coverage": 0.5, "seconds": 1.0, "outcome": "finished"}
     for batch, values in ((4, baseline), (8, scores)):
@@ -153,7 +153,7 @@ def test_compare_batch_sizes_handles_negative_and_near_zero_scores(
 def test_qd_study_searches_with_the_settings_of_qd_run(options: dict, preset: str | None) -> None:
     config = resolve_config(QD_STUDY_COMMAND, options, preset=preset)
     expected = resolve_config(QD_RUN_COMMAND, options)
-    search = config.make_run_config(config.batches[0], seed=0)
+    search = config.make_run_config(config.batch_sizes[0], seed=0)
     budget = {"evaluations": config.evaluations}
     assert get_shared_settings(search) == get_shared_settings(expected) | budget
     assert (config.evaluations == 39 * 131_072) == (preset == "paper")
@@ -177,7 +177,7 @@ def test_search_job_evaluates_each_solution_once_and_resumes_exactly(
         task="counting_task:evaluate",
         trust=True,
         genes=3,
-        batches=(4, 8),
+        batch_sizes=(4, 8),
         evaluations=42,
         cells="4,4",
         checkpoint_every_s=1e-9,

@@ -21,7 +21,7 @@ ZERO_ACTIONS = torch.zeros(4, 12)
 
 
 def make_env(robot, **settings):
-    return LocomotionEnv(LocomotionConfig(**{"robots": 4, **settings}), robot, threads=1)
+    return LocomotionEnv(LocomotionConfig(**{"num_envs": 4, **settings}), robot, threads=1)
 
 
 def test_observation_terms_have_expected_order_and_scale(robot):
@@ -112,7 +112,7 @@ def test_slope_curriculum_promotes_and_demotes_by_distance_traveled(robot):
 
 
 def test_terrain_curriculum_sets_step_heights_and_recycles_the_top_level(robot):
-    environment = make_env(robot, robots=40, terrain="mixed")
+    environment = make_env(robot, num_envs=40, terrain="mixed")
     curriculum, terrain = environment.curriculum, environment.robots.terrain
     assert Counter(terrain.types) == {
         "stairs_up": 14,
@@ -135,31 +135,31 @@ def test_terrain_curriculum_sets_step_heights_and_recycles_the_top_level(robot):
 
 
 def test_terrain_without_curriculum_starts_at_all_levels(robot):
-    environment = make_env(robot, robots=100, terrain="stairs", curriculum=False)
+    environment = make_env(robot, num_envs=100, terrain="stairs", curriculum=False)
     assert set(environment.curriculum.levels_N) == set(range(11))
     assert environment.robots.terrain.step_heights_N.max() == 0.125
 
 
 def test_friction_randomization_applies_to_the_terrain(robot):
-    environment = make_env(robot, terrain="rough", randomise=("friction",))
+    environment = make_env(robot, terrain="rough", randomize=("friction",))
     friction = environment.robots.physics.state_dict()["geom_friction"][:, :, 0]
     assert (friction[:, -32:] == friction[:, [-33]]).all()  # the boxes follow the last foot
     assert len(friction[:, -1].unique()) == 4
 
 
 def test_env_samples_commands_within_mode_ranges(robot):
-    forward = make_env(robot, robots=200).robots.commands_N3
+    forward = make_env(robot, num_envs=200).robots.commands_N3
     assert 0.3 <= forward[:, 0].min() < 0.35
     assert 0.95 < forward[:, 0].max() <= 1.0
     assert not forward[:, 1:].any()
-    everywhere = make_env(robot, robots=200, commands="any").robots.commands_N3
+    everywhere = make_env(robot, num_envs=200, commands="any").robots.commands_N3
     speeds = everywhere[:, :2].norm(dim=1)
     assert ((speeds == 0) | (speeds >= 0.2)).all()
     assert everywhere[:, 2].min() < -0.9
 
 
 def test_domain_randomization_differs_per_robot(robot):
-    environment = make_env(robot, randomise=("friction", "mass", "pushes", "noise"))
+    environment = make_env(robot, randomize=("friction", "mass", "pushes", "noise"))
     saved = environment.robots.physics.state_dict()
     feet = [robot.model.geom(name).id for name in robot.feet]
     frictions = saved["geom_friction"][:, feet, 0]

@@ -84,7 +84,7 @@ def test_traversal_counts_only_robots_that_leave_the_square_before_falling(robot
 
 @pytest.mark.parametrize("name", ["rough", "obstacles"])
 def test_evaluation_layouts_differ_from_training_layouts_of_the_same_seed(robot, name):
-    config = TrainConfig(terrain=name, robots=32)
+    config = TrainConfig(terrain=name, num_envs=32)
     training = make_training_terrain(config, robot, "cpu")
     training.step_heights_N[:] = 0.1
     evaluation = make_eval_terrain(config, robot, [name] * 32, [0.1] * 32, config.seed)

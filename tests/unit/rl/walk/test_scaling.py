@@ -30,7 +30,7 @@ def test_default_ground_scales_but_given_and_stored_settings_do_not():
 
 def test_commands_keep_the_froude_number():
     small, large = (
-        LocomotionEnv(TrainConfig(robots=4, commands="any", robot_size=size), make_robot(1), 1)
+        LocomotionEnv(TrainConfig(num_envs=4, commands="any", robot_size=size), make_robot(1), 1)
         for size in (1, 4)
     )
     expected = small.robots.commands_N3.numpy() * [2, 2, 0.5]

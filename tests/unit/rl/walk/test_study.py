@@ -18,7 +18,7 @@ def make_records(robots, seed, tracking):
 
 
 def test_compare_env_counts_pairs_each_count_with_best_by_seed():
-    config = StudyConfig(batch=100, split=(10, 50, 100), samples=200, seeds=3)
+    config = StudyConfig(batch_size=100, num_envs=(10, 50, 100), samples=200, seeds=3)
     run = Run("walk.study", config)
     values = {10: (0.90, 0.91, 0.92), 50: (0.95, 0.97, 0.96), 100: (0.20, 0.21, 0.22)}
     for robots, rewards in values.items():
@@ -39,7 +39,9 @@ def test_compare_env_counts_pairs_each_count_with_best_by_seed():
 @pytest.mark.nightly
 def test_walk_train_job_yields_only_missing_records_on_resume(monkeypatch):
     monkeypatch.setattr("mlscale.rl.walk.study.run.NUM_EVAL_ENVS", 2)
-    config = StudyConfig(batch=32, split=(8,), samples=64, seeds=1, learn=PpoConfig(hidden=(4,)))
+    config = StudyConfig(
+        batch_size=32, num_envs=(8,), samples=64, seeds=1, learn=PpoConfig(hidden=(4,))
+    )
     (job,) = make_jobs(config)
     uninterrupted = [record for record in train_job(job.payload, ()) if isinstance(record, dict)]
     resumed = [
@@ -53,7 +55,7 @@ def test_walk_train_job_yields_only_missing_records_on_resume(monkeypatch):
 
 def test_study_warns_about_policies_that_track_no_better_than_standing_still(monkeypatch):
     monkeypatch.setattr(study, "make_engine", lambda *args, **kwargs: InlineEngine())
-    config = StudyConfig(batch=100, split=(10, 50), samples=200, seeds=1)
+    config = StudyConfig(batch_size=100, num_envs=(10, 50), samples=200, seeds=1)
     run = Run("walk.study", config)
     for record in [*make_records(10, 0, 0.9), *make_records(50, 0, 0.3)]:
         run.log(record)

@@ -16,7 +16,12 @@ MIRRORED_SIGNS = [-1.0, 1.0, 1.0] * 4
 
 
 def make_trainer(robot, **changes):
-    settings = {"robots": 8, "steps": 4, "terrain": "stairs", "learn": PpoConfig(hidden=(9, 6))}
+    settings = {
+        "num_envs": 8,
+        "num_steps_per_env": 4,
+        "terrain": "stairs",
+        "learn": PpoConfig(hidden=(9, 6)),
+    }
     return PpoTrainer(TrainConfig(**settings | changes), robot, lambda _: None, threads=1)
 
 

@@ -27,7 +27,12 @@ ALL_RANDOMIZATIONS = ("friction", "mass", "pushes", "noise")
 
 
 def make_config(**changes):
-    settings = {"robots": 8, "steps": 6, "samples": 8 * 6 * 4, "learn": PpoConfig(hidden=(8,))}
+    settings = {
+        "num_envs": 8,
+        "num_steps_per_env": 6,
+        "samples": 8 * 6 * 4,
+        "learn": PpoConfig(hidden=(8,)),
+    }
     return TrainConfig(**{**settings, **changes})
 
 
@@ -52,10 +57,13 @@ def test_walk_policy_is_determined_by_seed(robot):
 def test_ppo_trainer_increases_reward(robot):
     # Less exploration noise and a short horizon show progress early; see tests/nightly for a
     # full run with the default settings.
-    learn = PpoConfig(first_noise=0.5, discount=0.9, kl=0.03)
+    learn = PpoConfig(first_noise=0.5, gamma=0.9, kl=0.03)
     records = []
     trainer = PpoTrainer(
-        make_config(robots=64, steps=12, learn=learn), robot, records.append, threads=1
+        make_config(num_envs=64, num_steps_per_env=12, learn=learn),
+        robot,
+        records.append,
+        threads=1,
     )
     for _ in range(36):
         trainer.advance()
@@ -67,8 +75,8 @@ def test_ppo_trainer_increases_reward(robot):
     "changes",
     [
         nightly({}),
-        {"slopes": True, "randomise": ALL_RANDOMIZATIONS},
-        {"terrain": "mixed", "asymmetric": True, "randomise": ALL_RANDOMIZATIONS},
+        {"slopes": True, "randomize": ALL_RANDOMIZATIONS},
+        {"terrain": "mixed", "asymmetric": True, "randomize": ALL_RANDOMIZATIONS},
         nightly({"terrain": "mixed", "curriculum": False}),
     ],
 )
@@ -103,7 +111,7 @@ def test_ppo_trainer_on_warp_backend_matches_cpu_and_resumes(monkeypatch, tmp_pa
 
     xml = load_default_robot().xml  # with enough solver iterations to converge
     robot = parse_robot(xml.replace('"4" ls_iterations="8"', '"20" ls_iterations="20"'))
-    changes = {"slopes": True, "randomise": ALL_RANDOMIZATIONS, "samples": 8 * 6 * 2}
+    changes = {"slopes": True, "randomize": ALL_RANDOMIZATIONS, "samples": 8 * 6 * 2}
     records = {"cpu": [], "warp": [], "resumed": []}
     cpu_trainer = PpoTrainer(make_config(**changes), robot, records["cpu"].append, threads=1)
     monkeypatch.setattr(
@@ -195,7 +203,7 @@ def test_load_trained_policy_rejects_run_without_checkpoint(tmp_path):
 
 def test_walk_study_config_rejects_indivisible_batch_size():
     with pytest.raises(UserError, match=r"--batch-size 1000 .* 128") as caught:
-        StudyConfig(batch=1_000, split=(128, 500))
+        StudyConfig(batch_size=1_000, num_envs=(128, 500))
     assert "896" in caught.value.hint
 
 

@@ -15,7 +15,7 @@ from mlscale.rl.walk.trained import load_trained_policy
 from mlscale.rl.walk.trainer import PpoTrainer
 from mlscale.rl.walk.warm_start import load_warm_start
 
-FLAT = TrainConfig(robots=4, steps=4, learn=PpoConfig(hidden=(8,)))
+FLAT = TrainConfig(num_envs=4, num_steps_per_env=4, learn=PpoConfig(hidden=(8,)))
 STAIRS = dataclasses.replace(FLAT, terrain="stairs", seed=1)
 
 

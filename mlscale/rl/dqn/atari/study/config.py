@@ -33,13 +33,12 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
     )
     agents: tuple[AgentName, ...] = opt(("dqn_mbe",), help="Comma-separated agents to train.")
     seeds: int = seeds_option(3, per="agent and game")
-    beside: Path | None = opt(
+    compare_with: Path | None = opt(
         None,
         help=(
             "Reference learning curves to plot: a score file or directory that `atari score` can "
             "read."
         ),
-        cli_name="compare-with",
         metavar="PATH",
         may_change=True,
     )

@@ -48,7 +48,9 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
         raise ValueError("atari study needs a run with an output directory")
     games = [game.rom_id for game in parse_games(config.games)]
     references = (
-        read_reference_curves(config.beside, games, config.frames, run) if config.beside else []
+        read_reference_curves(config.compare_with, games, config.frames, run)
+        if config.compare_with
+        else []
     )
     engine = make_job_engine(config, ("torch.optim",), threads_per_worker=config.threads)
 

@@ -9,16 +9,16 @@ from mlscale.rl.atari.agents.baselines import NoopAgent, RandomAgent
 from mlscale.rl.atari.agents.network_agent import RNG_BLOCK_STEPS
 
 
-def make_random_agent(num_lanes: int, num_actions: int = 18) -> RandomAgent:
+def make_random_agent(num_envs: int, num_actions: int = 18) -> RandomAgent:
     agent = RandomAgent(Task(game="pong", action_ids=tuple(range(num_actions))))
-    agent.reset(num_lanes)
+    agent.reset(num_envs)
     return agent
 
 
-def collect_actions(agent: RandomAgent, num_lanes: int, num_steps: int) -> NDArray[np.int64]:
-    frames_NFHW = np.zeros((num_lanes, 4, 84, 84), np.uint8)
+def collect_actions(agent: RandomAgent, num_envs: int, num_steps: int) -> NDArray[np.int64]:
+    frames_NFHW = np.zeros((num_envs, 4, 84, 84), np.uint8)
     actions = [agent.act(frames_NFHW) for _ in range(num_steps)]
-    return np.array(actions, dtype=np.int64).reshape(num_steps, num_lanes)
+    return np.array(actions, dtype=np.int64).reshape(num_steps, num_envs)
 
 
 def sample_action_stream(seed: int, num_steps: int, num_actions: int = 18) -> NDArray[np.int64]:
@@ -98,8 +98,8 @@ def test_noop_agent_returns_noop_index_for_every_env(
     action_ids: tuple[int, ...], index: int
 ) -> None:
     agent = NoopAgent(Task(game="pong", action_ids=action_ids))
-    for num_lanes in (3, 1):
-        agent.reset(num_lanes)
-        actions_N = agent.act(np.full((num_lanes, 4, 84, 84), 255, np.uint8))
-        assert actions_N.tolist() == [index] * num_lanes
+    for num_envs in (3, 1):
+        agent.reset(num_envs)
+        actions_N = agent.act(np.full((num_envs, 4, 84, 84), 255, np.uint8))
+        assert actions_N.tolist() == [index] * num_envs
         assert np.issubdtype(actions_N.dtype, np.integer)

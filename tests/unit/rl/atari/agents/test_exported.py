@@ -104,8 +104,8 @@ def test_exported_agent_with_static_batch_matches_per_row_inference(tmp_path: Pa
     with torch.no_grad():
         per_row = [int(network(torch.from_numpy(row[None]) / 255).argmax()) for row in frames_NFHW]
     assert len(set(per_row)) > 1
-    for num_lanes in range(1, 8):
-        assert agent.act(frames_NFHW[:num_lanes]).tolist() == per_row[:num_lanes]
+    for num_envs in range(1, 8):
+        assert agent.act(frames_NFHW[:num_envs]).tolist() == per_row[:num_envs]
 
 
 def test_exported_full_action_policy_takes_best_action_of_minimal_set(tmp_path: Path) -> None:

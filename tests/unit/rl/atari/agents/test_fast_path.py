@@ -102,7 +102,7 @@ def export_policy(dynamic_axes) -> nn.Module:
         (Policy, 20),
         (TwoStreams, 20),
         (lambda: make_compact("plain"), 84),
-        (lambda: make_compact("duelling"), 84),
+        (lambda: make_compact("dueling"), 84),
         (lambda: make_compact("linear_dueling"), 84),
         (lambda: make_compact("categorical"), 84),
         (lambda: make_atari_q_network("small", 6), 84),

@@ -57,22 +57,22 @@ def test_acting_network_bfloat16_keeps_last_layer_in_float32(network: nn.Sequent
 
 
 @torch.no_grad()
-@pytest.mark.parametrize("number_format", ["float32", "bfloat16"])
-def test_acting_network_rows_are_independent(network: nn.Sequential, number_format: str) -> None:
-    act = acting_network(network, number_format)
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_acting_network_rows_are_independent(network: nn.Sequential, dtype: str) -> None:
+    act = acting_network(network, dtype)
     others = FRAMES.flip(1).roll(1, 0)
     others[2] = FRAMES[2]
     assert torch.equal(act(FRAMES)[2], act(others)[2])
     assert not torch.equal(act(FRAMES)[1], act(others)[1])
 
 
-@pytest.mark.parametrize("number_format", ["float32", "bfloat16"])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_acting_network_does_not_modify_network_or_frames(
-    network: nn.Sequential, number_format: str
+    network: nn.Sequential, dtype: str
 ) -> None:
     before, frames = copy.deepcopy(network.state_dict()), FRAMES.clone()
     network.train()
-    acting_network(network, number_format)(frames)
+    acting_network(network, dtype)(frames)
     assert torch.equal(frames, FRAMES)
     assert network.training
     for name, value in network.state_dict().items():

@@ -33,11 +33,11 @@ from mlscale.rl.atari.agents.base import AgentEntry
 
 class Agent:
     def __init__(self, task): self.task = task
-    def reset(self, num_lanes): self.num_lanes = num_lanes
-    def act(self, observations): return np.full(self.num_lanes, 3)
+    def reset(self, num_envs): self.num_envs = num_envs
+    def act(self, observations): return np.full(self.num_envs, 3)
 
 def make_nothing(task): return None
-def make_half(task): return type("Half", (), {"reset": lambda self, num_lanes: None})()
+def make_half(task): return type("Half", (), {"reset": lambda self, num_envs: None})()
 def policy(observation): return int(observation.shape[0] > 0)
 def load_weights(task): raise OSError("no weights")
 number = 7
@@ -230,7 +230,7 @@ def test_make_agent_rejects_factory_result_without_agent_methods(
     with pytest.raises(UserError) as caught:
         make_agent(entry.factory, TASK)
     assert f"returned a {kind} without" in caught.value.message
-    assert "reset(num_lanes)" in str(caught.value.hint)
+    assert "reset(num_envs)" in str(caught.value.hint)
 
 
 def test_find_agent_does_not_open_exported_program_without_trust(

@@ -170,8 +170,8 @@ class PatternAgent:
     def __init__(self, task: Task) -> None:
         self._num_actions = task.num_actions
 
-    def reset(self, num_lanes: int) -> None:
-        self._steps_N = np.zeros(num_lanes, dtype=int)
+    def reset(self, num_envs: int) -> None:
+        self._steps_N = np.zeros(num_envs, dtype=int)
 
     def begin(self, lane: int, seed: int) -> None:
         self._steps_N[lane] = 0
@@ -237,9 +237,9 @@ def test_play_episodes_never_passes_blank_padding_rows():
 class SeedRecordingAgent(NoopAgent):
     seen: list = []  # noqa: RUF012 - shared, because each group has its own agent
 
-    def reset(self, num_lanes: int) -> None:
-        super().reset(num_lanes)
-        self._num_lanes = num_lanes
+    def reset(self, num_envs: int) -> None:
+        super().reset(num_envs)
+        self._num_lanes = num_envs
 
     def begin(self, lane: int, seed: int) -> None:
         assert 0 <= lane < self._num_lanes

@@ -20,7 +20,7 @@ def make_config(**changes: Any) -> EvalConfig:
 
 def test_make_eval_jobs_creates_json_payload_per_game_and_seed() -> None:
     eval_jobs = make_eval_jobs(
-        make_config(seed=3, seeds=2, max_frames=400, lanes=4, trust=True),
+        make_config(seed=3, seeds=2, max_frames=400, num_envs=4, trust=True),
         ["pong", "alien"],
     )
     assert [job.key for job in eval_jobs] == ["pong/3", "pong/4", "alien/3", "alien/4"]
@@ -33,7 +33,7 @@ def test_make_eval_jobs_creates_json_payload_per_game_and_seed() -> None:
         "game": "pong",
         "seed": 4,
         "episodes": 2,
-        "lanes": 4,
+        "num_envs": 4,
         "deterministic": False,
         "observation": "",
         "recorded_observation": "",
@@ -69,7 +69,7 @@ def test_resumed_job_matches_uninterrupted_job() -> None:
 
 @pytest.mark.nightly
 def test_resumed_job_with_episode_chunks_matches_uninterrupted_job() -> None:
-    payload = make_payload(agent="random", episodes=32, lanes=3)
+    payload = make_payload(agent="random", episodes=32, num_envs=3)
     complete = collect_records(payload)
     recorded = complete[:11]  # out of order; the next line drops any incomplete chunk
     recorded = [r for r in recorded if r["episode"] ^ 1 in {other["episode"] for other in recorded}]
@@ -133,14 +133,14 @@ def test_job_episode_seeds_do_not_depend_on_episode_count(
 ) -> None:
     assert (
         inspect_job(make_payload(episodes=2))["starts"]
-        == inspect_job(make_payload(episodes=5, lanes=1))["starts"][:2]
+        == inspect_job(make_payload(episodes=5, num_envs=1))["starts"][:2]
     )
 
 
 def test_eval_job_passes_num_envs_and_action_count(inspect_job: Callable[..., Any]) -> None:
-    few = inspect_job(make_payload(lanes=3, episodes=5, protocol="v5"))
+    few = inspect_job(make_payload(num_envs=3, episodes=5, protocol="v5"))
     assert (few["max_envs"], few["num_actions"]) == (3, 6)
-    assert inspect_job(make_payload(lanes=3, episodes=2))["max_envs"] == 2
+    assert inspect_job(make_payload(num_envs=3, episodes=2))["max_envs"] == 2
     assert inspect_job(make_payload(protocol="saber"))["num_actions"] == 18
 
 

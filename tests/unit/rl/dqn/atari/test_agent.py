@@ -110,7 +110,7 @@ def test_agent_rejects_mismatched_action_set(
     assert caught.value.hint == (hint and f"use {hint}")
 
 
-@pytest.mark.parametrize("head", ["plain", "duelling"])
+@pytest.mark.parametrize("head", ["plain", "dueling"])
 def test_make_agent_from_weights_matches_network_and_rejects_wrong_shapes(head: str) -> None:
     network = make_atari_q_network("small", 18, seed=3, head=head)
     weights = {name: value.numpy() for name, value in network.state_dict().items()}
@@ -144,7 +144,7 @@ def test_trained_agent_keeps_the_evaluation_epsilon_of_its_run(
     assert agent._epsilon == epsilon
 
 
-@pytest.mark.parametrize("head", ["plain", "linear_dueling", "categorical", "duelling"])
+@pytest.mark.parametrize("head", ["plain", "linear_dueling", "categorical", "dueling"])
 def test_agent_from_weights_rebuilds_the_head(head):
     network = make_atari_q_network("compact", 18, seed=1, head=head)
     weights = {name: value.numpy() for name, value in network.state_dict().items()}

@@ -73,7 +73,7 @@ def test_the_replay_learner_rejects_autofire():
 def test_training_never_holds_fire_even_across_a_checkpoint(monkeypatch):
     preset = make_autofire_preset()
     rollout = dataclasses.replace(preset.rollout, steps=3, subtract_background=False)
-    config = dataclasses.replace(preset, agent="dqn", lanes=1, rollout=rollout)
+    config = dataclasses.replace(preset, agent="dqn", num_envs=1, rollout=rollout)
     sent = []
 
     def make_trainer():

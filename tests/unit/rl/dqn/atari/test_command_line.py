@@ -70,7 +70,7 @@ def test_build_command_line_is_none_if_field_without_flag_differs() -> None:
 @pytest.mark.parametrize(
     "config",
     [
-        EvalConfig(agent="dqn", games="pong", episodes=30, seeds=3, lanes=8),
+        EvalConfig(agent="dqn", games="pong", episodes=30, seeds=3, num_envs=8),
         EvalConfig(agent="dqn", ckpt=(Path("a/b"), Path("c")), report=False, max_frames=4000),
         dataclasses.replace(EVAL_PRESETS["tiny"](), games="alien", seed=4),
     ],

@@ -33,7 +33,7 @@ def make_estimator(kind: str, window: int = 6, num_features: int = 3) -> Novelty
     return KnnNovelty(window, num_features, num_neighbors=2)
 
 
-ESTIMATOR_KINDS = ["low_rank", "neighbours"]
+ESTIMATOR_KINDS = ["low_rank", "neighbors"]
 
 
 def test_recent_latent_buffer_evicts_oldest_latents() -> None:

@@ -26,7 +26,7 @@ PROTOCOL = EVAL_PROTOCOLS["atari100k"]
 
 
 def test_frame_buffer_life_loss_ends_return_but_not_frame_stack() -> None:
-    replay, no = FrameReplayBuffer(8, 1, discount=0.5, n_step=3), np.zeros(1, bool)
+    replay, no = FrameReplayBuffer(8, 1, gamma=0.5, n_step=3), np.zeros(1, bool)
     stack = np.zeros((1, 4, 84, 84), np.uint8)
     for row in range(8):
         stack[:, 3] = 10 + row
@@ -61,7 +61,7 @@ def test_frame_collector_continues_episode_after_life_loss(lives_end: bool) -> N
 
 def make_small_drq_config(**changes: Any) -> AtariTrainConfig:
     base = make_drq_preset()
-    learn = dataclasses.replace(base.learn, start_steps=60, batch=4, replay_steps=150)
+    learn = dataclasses.replace(base.learn, start_steps=60, batch_size=4, replay_steps=150)
     explore = dataclasses.replace(base.explore, only_steps=50, linear_steps=50)
     settings = {"game": "breakout", "network": "small", "learn": learn, "explore": explore}
     return dataclasses.replace(base, **(settings | changes))

@@ -125,7 +125,7 @@ def test_frame_buffer_samples_match_whole_stack_reference(
 ) -> None:
     games = FakeGames(num_envs, np.random.default_rng(seed), mean_length)
     replay = FrameReplayBuffer(
-        start_rows * num_envs, num_envs, discount=GAMMA, n_step=n, bootstrap_at_limit=bootstraps
+        start_rows * num_envs, num_envs, gamma=GAMMA, n_step=n, bootstrap_at_limit=bootstraps
     )
     steps = []
     for _ in range(num_rows):
@@ -141,7 +141,7 @@ def test_frame_buffer_samples_match_whole_stack_reference(
 
 @pytest.mark.parametrize("terminated", [True, False])
 def test_frame_buffer_samples_newest_transition_correctly(terminated: bool) -> None:
-    replay = FrameReplayBuffer(8, 1, discount=GAMMA)
+    replay = FrameReplayBuffer(8, 1, gamma=GAMMA)
     s_tm1 = np.zeros((1, 4, 84, 84), np.uint8)
     s_tm1[:, 3] = 7
     s_t = np.roll(s_tm1, -1, axis=1)

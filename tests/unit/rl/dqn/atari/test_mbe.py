@@ -48,7 +48,7 @@ def make_frames(*first: int) -> np.ndarray:
 
 
 def make_explorer(dynamics: Any, seed: int = 0, hold_steps: int = 4) -> LatentExplorer:
-    config = LatentMbeConfig(fit_from_steps=1, batch=16)
+    config = LatentMbeConfig(fit_from_steps=1, batch_size=16)
     rng = np.random.default_rng(seed)
     latents: Any = TwoPixelEncoder()
     density = KnnNovelty(50, 2, 3)
@@ -143,7 +143,7 @@ def test_latent_explorer_skips_model_updates_during_warmup() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "kind"), [("neighbours", KnnNovelty), ("low_rank", LowRankGaussian)]
+    ("name", "kind"), [("neighbors", KnnNovelty), ("low_rank", LowRankGaussian)]
 )
 def test_make_novelty_estimator_follows_config(name: Any, kind: type) -> None:
     assert isinstance(make_novelty_estimator(LatentMbeConfig(density=name), 8), kind)

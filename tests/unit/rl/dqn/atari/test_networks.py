@@ -94,7 +94,7 @@ def test_network_init_is_seeded_and_preserves_global_rng() -> None:
 
 
 def test_dueling_network_mean_q_value_equals_state_value() -> None:
-    network = make_atari_q_network("small", 5, head="duelling")
+    network = make_atari_q_network("small", 5, head="dueling")
     values_NA = network(make_frames())
     features_ND = network.features(make_frames())
     state_N1 = network.head.value(features_ND)

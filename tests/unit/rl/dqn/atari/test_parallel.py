@@ -26,8 +26,8 @@ def make_config(agent: str = "dqn", **changes: Any) -> AtariTrainConfig:
         "agent": agent,
         "game": "breakout",
         "frames": 4_096,
-        "lanes": 4,
-        "rollout": dataclasses.replace(base.rollout, batch=64),
+        "num_envs": 4,
+        "rollout": dataclasses.replace(base.rollout, batch_size=64),
         "explore": dataclasses.replace(base.explore, linear_steps=1_000),
         "mbe": LatentMbeConfig(window=60, fit_from_steps=100),
         "checkpoint_every_frames": 2_048,
@@ -80,7 +80,7 @@ def test_pqn_training_is_deterministic_given_seed(tmp_path: Path) -> None:
 
 def make_cooldown_config(frames, cooldown_steps):
     rollout = dataclasses.replace(make_config().rollout, epochs=1, cooldown_steps=cooldown_steps)
-    return make_config(frames=frames, rollout=dataclasses.replace(rollout, batch=128))
+    return make_config(frames=frames, rollout=dataclasses.replace(rollout, batch_size=128))
 
 
 @pytest.mark.nightly
@@ -144,7 +144,7 @@ def test_pqn_rejects_rnd_agent_and_suggests_replay_learner(tmp_path: Path) -> No
     ("given", "preset"),
     [
         ({}, "parallel"),
-        ({"lanes": 8}, "parallel"),
+        ({"num_envs": 8}, "parallel"),
         ({"learner": "replay"}, "atari100k"),
         ({"agent": "dqn_rnd"}, "atari100k"),
         ({"learn": {"n_step": 3}}, "atari100k"),  # also the settings of runs stored by 0.1

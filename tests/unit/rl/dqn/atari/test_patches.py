@@ -31,7 +31,7 @@ def test_find_distinct_patches_stores_each_patch_once_per_position(size, stride,
 
 @pytest.mark.parametrize(
     ("kind", "head"),
-    [("compact", "duelling"), ("compact_wide", "categorical"), ("nature_norm", "plain")],
+    [("compact", "dueling"), ("compact_wide", "categorical"), ("nature_norm", "plain")],
 )
 def test_deduplicated_q_values_and_gradients_match_network(kind, head):
     import torch

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 def make_config(**rollout):
     return dataclasses.replace(
-        make_parallel_preset(), game="breakout", lanes=1, rollout=RolloutConfig(**rollout)
+        make_parallel_preset(), game="breakout", num_envs=1, rollout=RolloutConfig(**rollout)
     )
 
 

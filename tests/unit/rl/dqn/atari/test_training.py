@@ -32,7 +32,7 @@ def make_config(agent: str = "dqn", **changes: Any) -> AtariTrainConfig:
         "game": "breakout",
         "frames": 1_600,
         "learn": dataclasses.replace(
-            base.learn, start_steps=64, train_every_steps=64, batch=4, replay_steps=256
+            base.learn, start_steps=64, train_every_steps=64, batch_size=4, replay_steps=256
         ),
         "explore": dataclasses.replace(base.explore, only_steps=50, linear_steps=100),
         "mbe": dataclasses.replace(base.mbe, fit_from_steps=40, window=20),
@@ -68,7 +68,7 @@ def assert_runs_equal(
         nightly("dqn", {}),
         nightly("dqn_mbe", {}),
         nightly("dqn_rnd", {}),
-        ("dqn_rnd", {"head": "duelling", "replay": "prioritised", "n_step": 3}),
+        ("dqn_rnd", {"head": "dueling", "replay": "prioritized", "n_step": 3}),
     ],
 )
 def test_atari_resumed_run_equals_uninterrupted_run(
@@ -82,7 +82,7 @@ def test_atari_resumed_run_equals_uninterrupted_run(
     halves = dataclasses.replace(config, frames=800)
     tensors, _, _ = train_and_load_checkpoint(tmp_path / "halves", halves)
     assert list_checkpoint_steps(tmp_path / "halves" / "checkpoints") == [200]
-    ring = FrameReplayBuffer(learn.replay_steps, config.lanes, n_step=learn.n_step)
+    ring = FrameReplayBuffer(learn.replay_steps, config.num_envs, n_step=learn.n_step)
     assert len(tensors["actions"]) > ring.num_rows  # the ring has wrapped
     assert_runs_equal(train_and_load_checkpoint(tmp_path / "halves", config), uninterrupted)
 
@@ -186,7 +186,7 @@ def test_atari_env_truncates_stuck_episode_without_terminating() -> None:
 def test_atari_train_result_reports_trained_and_requested_frames(
     frames: int, expected: dict[str, int]
 ) -> None:
-    configuration = make_config(frames=frames, lanes=2)
+    configuration = make_config(frames=frames, num_envs=2)
     protocol = train(configuration, Run("atari.train", configuration)).protocol
     assert {name: value for name, value in protocol.items() if "frames" in name} == expected
 

@@ -39,7 +39,7 @@ class ScriptedTrainer:
 def run_training(lengths_per_call, monkeypatch, out=None, frames=4 * 256_000):
     monkeypatch.setattr(train, "make_pqn_components", Mock())
     monkeypatch.setattr(train, "PqnTrainer", lambda *_: ScriptedTrainer(lengths_per_call))
-    config = AtariTrainConfig(game="atlantis", frames=frames, learner="parallel", lanes=32)
+    config = AtariTrainConfig(game="atlantis", frames=frames, learner="parallel", num_envs=32)
     run = open_run("atari.train", config, out=out) if out else Run("atari.train", config)
     run.reporter = Mock()
     run.finish(train.run(config, run))

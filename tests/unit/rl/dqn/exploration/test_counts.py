@@ -40,6 +40,6 @@ def test_counts_are_selected_for_repeated_observations_and_resume_exactly(num_st
 
 
 def test_continuous_observations_keep_the_gaussian():
-    automatic, gaussian = make_trainer("CartPole-v1"), make_trainer("CartPole-v1", "regularised")
+    automatic, gaussian = make_trainer("CartPole-v1"), make_trainer("CartPole-v1", "regularized")
     assert advance(automatic, 120) == advance(gaussian, 120)
-    assert automatic.density == "regularised"
+    assert automatic.density == "regularized"

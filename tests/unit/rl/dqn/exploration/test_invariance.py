@@ -27,7 +27,7 @@ from mlscale.rl.dqn.replay.buffer import ReplayBuffer, TransitionBatch
 from mlscale.rl.dqn.training.components import make_explorer
 
 Encoding = Callable[[np.ndarray], np.ndarray]
-DENSITIES = ("regularised", "gaussian")
+DENSITIES = ("regularized", "gaussian")
 
 
 def append(*columns: Encoding) -> Encoding:
@@ -110,7 +110,7 @@ def test_one_hot_novelty_ranks_unseen_above_rare_above_frequent_above_recent(siz
     visits = [*range(1, size - 1), *[2] * 30, *[0, 1] * 40]
     one_hot = np.eye(size)
     queries = one_hot[[size - 1, 3, 2, 0]]
-    unseen, rare, frequent, recent = score(one_hot[visits], queries, "regularised")
+    unseen, rare, frequent, recent = score(one_hot[visits], queries, "regularized")
     assert unseen >= rare > frequent > recent
     assert len(fit_basis(one_hot[visits]).columns) == size - 2  # the values sum to 1
 
@@ -215,7 +215,9 @@ class Rollout:
 @pytest.mark.parametrize("density", DENSITIES)
 def test_mbe_takes_same_actions_on_mountain_car_in_any_encoding(density: str) -> None:
     want, *others = (
-        Rollout("MountainCar-v0", encode, "dqn_mbe", MbeConfig(density=density, batch=8)).play(100)
+        Rollout("MountainCar-v0", encode, "dqn_mbe", MbeConfig(density=density, batch_size=8)).play(
+            100
+        )
         for encode in (np.asarray, add_redundant_values, rescale)
     )
     for trace in others:
@@ -240,7 +242,7 @@ def test_mbe_reaches_mountain_car_goal_in_any_encoding(encode: Encoding) -> None
 @pytest.mark.parametrize("agent", ["dqn_mbe", "dqn_rnd"])
 @pytest.mark.parametrize("num_steps", [1, 19])
 def test_explorer_resumes_exactly_while_basis_grows(agent: str, num_steps: int) -> None:
-    config = MbeConfig(batch=8, window=5)
+    config = MbeConfig(batch_size=8, window=5)
     whole, resumed = (
         Rollout("CliffWalking-v1", lambda s: np.eye(48)[s], agent, config) for _ in range(2)
     )

@@ -41,7 +41,7 @@ def test_pqn_learner_fits_a_categorical_head():
     torch.manual_seed(0)
     head, states = CategoricalHead(1, 2), torch.ones(64, 1)
     learner = PqnLearner(
-        head.logits, RolloutConfig(lr=0.3, batch=16, epochs=2), np.random.default_rng(0), "cpu"
+        head.logits, RolloutConfig(lr=0.3, batch_size=16, epochs=2), np.random.default_rng(0), "cpu"
     )
     actions = np.arange(64) % 2
     for _ in range(30):

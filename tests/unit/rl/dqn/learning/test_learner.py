@@ -211,7 +211,7 @@ def test_faithful_and_fixed_presets_have_documented_values() -> None:
     assert (paper["mbe"].fit_every_steps, fixed["mbe"].fit_every_steps) == (25, 1)
     assert (paper["mbe"].lr, fixed["mbe"].lr) == (0.02, 0.003)
     assert (paper["mbe"].gate_mse, fixed["mbe"].gate_mse) == (0.0003, None)
-    assert (paper["learn"].lr, paper["learn"].batch, paper["learn"].discount) == (0.05, 16, 0.99)
+    assert (paper["learn"].lr, paper["learn"].batch_size, paper["learn"].gamma) == (0.05, 16, 0.99)
     assert paper["mbe"].hidden == (24, 24)
     assert paper["mbe"].window == 50
 
@@ -225,7 +225,7 @@ def test_make_mlp_uses_glorot_uniform_weights_and_zero_biases() -> None:
     assert not layer.bias.any()
 
 
-@pytest.mark.parametrize("head", ["plain", "duelling"])
+@pytest.mark.parametrize("head", ["plain", "dueling"])
 @pytest.mark.parametrize("hidden", [(8,), (8, 8)])
 def test_numpy_network_matches_torch_and_sees_weight_updates(
     head: Any, hidden: tuple[int, ...]
@@ -252,7 +252,7 @@ def test_make_mlp_fan_in_init_matches_torch_default_bounds() -> None:
         assert parameter.std().item() == pytest.approx(bound / math.sqrt(3), rel=0.03)
 
 
-@pytest.mark.parametrize("head", ["plain", "duelling"])
+@pytest.mark.parametrize("head", ["plain", "dueling"])
 def test_make_q_network_uses_configured_initialization(head: Any) -> None:
     def biases(first: Any) -> list[torch.Tensor]:
         config = LearnConfig(hidden=(6, 5), head=head, first_weights=first)
@@ -278,7 +278,7 @@ def test_dueling_head_matches_known_values() -> None:
 
 
 def test_dueling_streams_share_all_but_last_hidden_layer() -> None:
-    network = make_q_network(3, 4, LearnConfig(hidden=(6, 5), head="duelling"), make_rng())
+    network = make_q_network(3, 4, LearnConfig(hidden=(6, 5), head="dueling"), make_rng())
     assert [tuple(p.shape) for p in network.parameters() if p.ndim == 2] == [
         (6, 3),
         (5, 6),
@@ -294,7 +294,7 @@ def test_dueling_streams_share_all_but_last_hidden_layer() -> None:
 
 def test_config_rejects_dueling_head_without_hidden_layer() -> None:
     with pytest.raises(UserError, match="hidden layer"):
-        LearnConfig(hidden=(), head="duelling")
+        LearnConfig(hidden=(), head="dueling")
 
 
 @pytest.mark.parametrize("max_grad_norm", [None, 0.1])

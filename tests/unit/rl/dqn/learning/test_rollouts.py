@@ -19,7 +19,7 @@ def test_lambda_returns_match_known_values() -> None:
     rewards = np.array([[1.0], [0.0], [2.0]], np.float32)
     values = np.array([[10.0], [20.0], [30.0]], np.float32)
     none = np.zeros((3, 1), np.bool_)
-    returns = compute_lambda_returns(rewards, none, values, discount=0.5, trace=0.25)
+    returns = compute_lambda_returns(rewards, none, values, gamma=0.5, trace=0.25)
     last = 2 + 0.5 * 30  # 17
     middle = 0 + 0.5 * (0.75 * 20 + 0.25 * last)  # 9.625
     first = 1 + 0.5 * (0.75 * 10 + 0.25 * middle)  # 5.953125
@@ -30,19 +30,19 @@ def test_lambda_returns_stop_at_episode_end() -> None:
     rewards = np.array([[1.0, 1.0], [4.0, 4.0]], np.float32)
     values = np.full((2, 2), 8.0, np.float32)
     ended = np.array([[True, False], [False, False]])
-    returns = compute_lambda_returns(rewards, ended, values, discount=0.5, trace=1.0)
+    returns = compute_lambda_returns(rewards, ended, values, gamma=0.5, trace=1.0)
     assert returns.tolist() == [[1.0, 5.0], [8.0, 8.0]]
 
 
 @pytest.mark.parametrize("trace", [0.0, 0.8, 1.0])
 def test_lambda_returns_are_mixtures_of_n_step_returns(trace: float) -> None:
     rng = np.random.default_rng(0)
-    steps, discount = 6, 0.9
+    steps, gamma = 6, 0.9
     rewards, values = rng.normal(size=(2, steps, 1)).astype(np.float32)
     none = np.zeros((steps, 1), np.bool_)
-    returns = compute_lambda_returns(rewards, none, values, discount=discount, trace=trace)
+    returns = compute_lambda_returns(rewards, none, values, gamma=gamma, trace=trace)
     n_step = [
-        sum(discount**k * rewards[k, 0] for k in range(n)) + discount**n * values[n - 1, 0]
+        sum(gamma**k * rewards[k, 0] for k in range(n)) + gamma**n * values[n - 1, 0]
         for n in range(1, steps + 1)
     ]
     weights = [(1 - trace) * trace ** (n - 1) for n in range(1, steps)] + [trace ** (steps - 1)]
@@ -73,7 +73,7 @@ def test_rectified_adam_matches_torch_radam() -> None:
 def make_learner(**settings: float) -> PqnLearner:
     torch.manual_seed(0)
     network = nn.Sequential(nn.Linear(2, 16), nn.ReLU(), nn.Linear(16, 3))
-    config = RolloutConfig(**{"batch": 32, "epochs": 4, "lr": 1e-2, **settings})
+    config = RolloutConfig(**{"batch_size": 32, "epochs": 4, "lr": 1e-2, **settings})
     return PqnLearner(network, config, np.random.default_rng(0), "cpu")
 
 

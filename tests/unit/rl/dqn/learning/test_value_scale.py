@@ -20,7 +20,7 @@ def make_batch(factor=1.0):
     )
 
 
-@pytest.mark.parametrize("head", ["plain", "duelling"])
+@pytest.mark.parametrize("head", ["plain", "dueling"])
 def test_input_scale_equals_learning_from_scaled_observations(head):
     config, outputs = LearnConfig(head=head, lr=0.01), []
     for factor in (1.0, 30.0):

@@ -81,12 +81,12 @@ def make_filled_buffer(num_rows: int = 12) -> FrameReplayBuffer:
     return replay
 
 
-@pytest.mark.parametrize("kind", ["uniform", "prioritised"])
+@pytest.mark.parametrize("kind", ["uniform", "prioritized"])
 def test_augmenting_sampler_changes_only_frames(kind: str) -> None:
     replay = make_filled_buffer()
     plain = make_sampler(replay, LearnerConfig(replay=kind))
     shifting = make_sampler(replay, LearnerConfig(replay=kind, shift_pixels=4))
-    assert isinstance(plain, PrioritizedSampler if kind == "prioritised" else ReplaySampler)
+    assert isinstance(plain, PrioritizedSampler if kind == "prioritized" else ReplaySampler)
     for sampler in (plain, shifting):
         batch = sampler.sample(8, make_rng(), 0)
         sampler.update(batch, batch.index_B + 1.0)

@@ -60,7 +60,7 @@ def test_replay_buffer_samples_match_reference_loop(
 ) -> None:
     rng = np.random.default_rng(n)
     num_envs = 2
-    replay = ReplayBuffer(20, num_envs, 1, discount=GAMMA, n_step=n, bootstrap_at_limit=bootstraps)
+    replay = ReplayBuffer(20, num_envs, 1, gamma=GAMMA, n_step=n, bootstrap_at_limit=bootstraps)
     history: list[list[dict]] = [[] for _ in range(num_envs)]
     for row in range(num_rows):
         s = np.array([[100.0 * env_index + row] for env_index in range(num_envs)], np.float32)
@@ -98,7 +98,7 @@ def test_replay_buffer_sample_raises_when_empty() -> None:
 
 
 def test_n_step_replay_buffer_can_sample_one_step_transitions() -> None:
-    replay = ReplayBuffer(10, 1, 1, discount=GAMMA, n_step=3)
+    replay = ReplayBuffer(10, 1, 1, gamma=GAMMA, n_step=3)
     no = np.zeros(1, bool)
     for row in range(6):
         s = np.array([[row]], np.float32)
@@ -128,7 +128,7 @@ def test_replay_buffer_state_dict_round_trip_gives_same_samples() -> None:
 @pytest.mark.parametrize("num_rows", [6, 40, 137])
 def test_step_ring_is_single_action_matches_reference_loop(num_rows: int) -> None:
     rng = np.random.default_rng(num_rows)
-    steps = StepRingBuffer(60, 2, discount=0.9, n_step=3, bootstrap_at_limit=True)
+    steps = StepRingBuffer(60, 2, gamma=0.9, n_step=3, bootstrap_at_limit=True)
     actions, ends = rng.integers(0, 2, (num_rows, 2)), rng.random((num_rows, 2)) < 0.05
     limits = rng.random((num_rows, 2)) < 0.05
     for a_L, end_L, limit_L in zip(actions, ends, limits, strict=True):

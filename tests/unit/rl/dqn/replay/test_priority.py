@@ -158,7 +158,7 @@ def test_prioritized_sampler_continues_identically_after_load_state_dict(kind: t
 def test_uniform_sampler_resets_weights_after_prioritized_batch() -> None:
     replay = ReplayBuffer(8, 1, 1)
     add_rows(replay, 8)
-    sampler = make_sampler(replay, LearnConfig(replay="prioritised", priority_alpha=1.0))
+    sampler = make_sampler(replay, LearnConfig(replay="prioritized", priority_alpha=1.0))
     assert isinstance(sampler, PrioritizedSampler)
     batch = sampler.sample(4, make_rng(), 0)
     sampler.update(batch, batch.index_B + 1.0)

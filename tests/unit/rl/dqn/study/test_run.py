@@ -35,7 +35,7 @@ from mlscale.rl.dqn.train import run as train
 from mlscale.rl.dqn.training.environments import SuccessCriterion
 from mlscale.rl.dqn.training.episodes import compute_learning_curve, make_step_grid
 
-LEARN = LearnConfig(hidden=(8,), batch=16, start_steps=16)
+LEARN = LearnConfig(hidden=(8,), batch_size=16, start_steps=16)
 EXPLORE = ExploreConfig(only_steps=100)
 GOAL = SuccessCriterion(None, is_goal=True)
 
@@ -267,7 +267,7 @@ def test_explore_mbe_policy_reaches_goal() -> None:
 
 
 def test_explore_resumes_with_missing_seed_to_same_result() -> None:
-    config = ExplorationConfig(policies=("mbe",), episodes=1, seeds=2, mbe=MbeConfig(batch=16))
+    config = ExplorationConfig(policies=("mbe",), episodes=1, seeds=2, mbe=MbeConfig(batch_size=16))
     whole, resumed = Run("rl.explore", config), Run("rl.explore", config)
     expected = explore.run(config, whole)
     resumed.log(whole.records[0])
@@ -275,7 +275,7 @@ def test_explore_resumes_with_missing_seed_to_same_result() -> None:
     assert resumed.records == whole.records
 
 
-@pytest.fixture(params=["plain", "duelling"])
+@pytest.fixture(params=["plain", "dueling"])
 def trained_run_dir(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     learn = dataclasses.replace(LEARN, head=request.param)
     config = TrainConfig(agent="dqn", steps=250, learn=learn, explore=EXPLORE)

@@ -52,9 +52,9 @@ def run_training(path, learn=None, **changes):
         "env": "CartPole-v1",
         "steps": STEPS,
         "checkpoint_every_steps": 40,
-        "learn": LearnConfig(hidden=(8,), batch=16, lr=0.002, **(learn or {})),
+        "learn": LearnConfig(hidden=(8,), batch_size=16, lr=0.002, **(learn or {})),
         "explore": ExploreConfig(only_steps=60),
-        "mbe": MbeConfig(hidden=(8,), batch=16),
+        "mbe": MbeConfig(hidden=(8,), batch_size=16),
     }
     config = TrainConfig(**{**settings, **changes})
     run = open_run("rl.train", config, out=path)

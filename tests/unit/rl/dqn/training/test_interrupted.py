@@ -52,11 +52,11 @@ def make_config(**changes: Any) -> TrainConfig:
         "agent": "dqn_mbe",
         "env": "CartPole-v1",
         "steps": STEPS,
-        "lanes": NUM_ENVS,
+        "num_envs": NUM_ENVS,
         "checkpoint_every_steps": 200,
-        "learn": LearnConfig(hidden=(8,), batch=16, start_steps=16, replay_steps=150),
+        "learn": LearnConfig(hidden=(8,), batch_size=16, start_steps=16, replay_steps=150),
         "explore": ExploreConfig(only_steps=60, decay=0.99),
-        "mbe": MbeConfig(hidden=(8,), batch=16, window=20),
+        "mbe": MbeConfig(hidden=(8,), batch_size=16, window=20),
     }
     return TrainConfig(**{**settings, **changes})
 

@@ -20,10 +20,10 @@ def test_study_preset_matches_train_preset(name: str) -> None:
 
 
 def test_study_training_config_has_own_seed_and_game() -> None:
-    study = AtariStudyConfig(games="pong,breakout", frames=800, lanes=3)
+    study = AtariStudyConfig(games="pong,breakout", frames=800, num_envs=3)
     training = study.make_train_config("dqn", "breakout", 4)
     assert (training.agent, training.game, training.seed) == ("dqn", "breakout", 4)
-    assert (training.frames, training.lanes) == (800, 3)
+    assert (training.frames, training.num_envs) == (800, 3)
 
 
 def test_run_name_includes_agent_only_if_there_are_several() -> None:

@@ -38,7 +38,11 @@ def compute_result(
     run = Run("atari.study", config, path)
     run.records = records
     games = str(config.games).split(",")
-    references = read_reference_curves(config.beside, games, FRAMES, run) if config.beside else []
+    references = (
+        read_reference_curves(config.compare_with, games, FRAMES, run)
+        if config.compare_with
+        else []
+    )
     result = compare_agents(config, games, run, status="complete", references=references)
     if path is not None:
         write_report(run, result)
@@ -142,7 +146,7 @@ def write_curves(path, agent="other", game="pong", frames=range(4, 4_000, 4)):
 def test_reference_curves_keep_all_points_within_budget(tmp_path):
     beside = write_curves(tmp_path / "curves.csv", agent="<b>dqn")
     result, run = compute_result(
-        make_records("pong", 0, 1.0), tmp_path, agents=("dqn",), beside=beside
+        make_records("pong", 0, 1.0), tmp_path, agents=("dqn",), compare_with=beside
     )
     (row,) = result.tables["beside"]
     half = 4.302653 / np.sqrt(3)
@@ -158,7 +162,9 @@ def test_reference_curves_of_other_games_are_named_as_ignored(tmp_path):
     directory.mkdir()
     for game in ("pong", "breakout", "qbert"):
         write_curves(directory / f"{game}.csv", game=game, frames=[4, 8])
-    result, run = compute_result(make_records("pong", 0, 1.0), agents=("dqn",), beside=directory)
+    result, run = compute_result(
+        make_records("pong", 0, 1.0), agents=("dqn",), compare_with=directory
+    )
     assert {row["game"] for row in result.tables["beside"]} == {"pong", "breakout"}
     assert "--compare-with: ignored games outside the study: qbert" in run.notes
 
@@ -173,7 +179,7 @@ def test_reference_curves_of_other_games_are_named_as_ignored(tmp_path):
 )
 def test_reference_curves_without_usable_points_are_rejected(written, cause, tmp_path):
     with pytest.raises(UserError, match=cause):
-        compute_result([], beside=write_curves(tmp_path / "curves.csv", **written))
+        compute_result([], compare_with=write_curves(tmp_path / "curves.csv", **written))
 
 
 def test_compare_agents_warns_per_game_about_agents_that_do_not_beat_random_play() -> None:
