@@ -40,6 +40,8 @@ KNOWN_COLUMN_NAMES = frozenset[str]().union(*HEADER_COLUMN_NAMES.values())
 NUMBER_PATTERN = re.compile(r"\s*[-+]?[\d.][\d.,/e+-]*\s*", re.IGNORECASE)
 UNDELIMITED_EDGE_PATTERN = re.compile(r"""["']?[\d.]+["']?( +["']?[\d.]|\s*[-<>=→←↔])""")
 """The start of an edge whose ranks are separated by spaces or by an arrow."""
+SPREADSHEET_ERROR_PATTERN = re.compile(r"#(N/A|[A-Z/0]+[!?])")
+"""A failed formula, such as #REF!, which must not pass for a comment."""
 WORD_PATTERN = re.compile(r"[^\W\d]{2}")
 
 
@@ -86,9 +88,11 @@ def _is_number(cell: str) -> bool:
 
 
 def _strip_comment(cells: Sequence[str]) -> Sequence[str]:
-    if COMMENT_PATTERN.match(cells[0] if cells else ""):
-        return []
     for index, cell in enumerate(cells):
+        if SPREADSHEET_ERROR_PATTERN.fullmatch(cell):
+            continue
+        if index == 0 and COMMENT_PATTERN.match(cell):
+            return []
         if "#" in cell:
             return [*cells[:index], cell.partition("#")[0]]
     return cells

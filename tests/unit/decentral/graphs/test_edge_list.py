@@ -236,6 +236,8 @@ def test_networkx_edge_list_exports_round_trip(kind: type[nx.Graph], tmp_path: P
     [
         ("0;1\n1,2\n2,3\n3,0\n", "line 1: invalid edge: '0;1'"),
         ("0,1\nsource,target\n1,2\n2,3\n3,0\n", "line 2: invalid edge"),
+        ("0,1\n#REF!,2\n2,3\n3,0\n", "line 2: invalid edge"),
+        ("0,1,#N/A\n1,2,#N/A\n2,3,#N/A\n", "line 1: invalid weight: '#N/A'"),
         ("head,tail\n0,1\n1,2\n2,3\n", "line 1: invalid edge"),
         ("Ring\n\nsource,target\n0,1\n,\n1,x\n", "line 6: invalid edge: '1,x'"),
         ("1 2\n2 3\n3 4\n4 1\n", "line 3: rank 4 is out of range"),
