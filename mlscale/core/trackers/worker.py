@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from mlscale.core.errors import summarize_error
-from mlscale.core.system.files import try_lock
 from mlscale.core.system.interrupts import INTERRUPT_SIGNALS, ignore_signals
+from mlscale.core.system.locks import hold_lock
 from mlscale.core.trackers.base import TRACKER_STATE_DIR, Point, RunInfo
 
 if TYPE_CHECKING:
@@ -52,9 +52,8 @@ def _serve(reference: str, messages: queue.SimpleQueue[Any]) -> None:
     info = RunInfo(*messages.get())
     state_dir = Path(info.path, TRACKER_STATE_DIR)
     state_dir.mkdir(exist_ok=True)
-    with (state_dir / f"{reference.partition(':')[2].lower()}.lock").open("ab") as lock:
-        while not try_lock(lock.fileno()):  # The process of a killed attempt is still flushing.
-            time.sleep(POLL_INTERVAL_S)
+    # The process of a killed attempt may still be flushing.
+    with hold_lock(state_dir / f"{reference.partition(':')[2].lower()}.lock"):
         tracker: Tracker = pkgutil.resolve_name(reference)(info)
         points: list[Point] = []
         while "points" in (message := messages.get()):
@@ -64,6 +63,8 @@ def _serve(reference: str, messages: queue.SimpleQueue[Any]) -> None:
                 points = []
         tracker.log(points)
         tracker.finish(message["status"], message["metrics"])
+    with contextlib.suppress(OSError):  # Another tracker still uses it, or has stored its ID.
+        state_dir.rmdir()
 
 
 def _receive(requests: BinaryIO, messages: queue.SimpleQueue[Any]) -> None:

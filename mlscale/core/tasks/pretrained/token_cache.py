@@ -12,7 +12,6 @@ import contextlib
 import hashlib
 import json
 import os
-import time
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -22,10 +21,11 @@ from mlscale.core.errors import MlscaleError, summarize_error
 from mlscale.core.runs.reporter import get_active_reporter
 from mlscale.core.system.encodings import get_encoding
 from mlscale.core.system.environment import get_cache_dir
-from mlscale.core.system.files import replace_atomically, try_lock, write_atomic
+from mlscale.core.system.files import replace_atomically, write_atomic
+from mlscale.core.system.locks import hold_lock
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from numpy.typing import NDArray
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 MIN_CACHED_BYTES = 250_000
 CACHE_FORMAT_VERSION = "4"
 """Increment this when the same data and tokenizer yield different tokens or labels."""
-LOCK_POLL_INTERVAL_S = 0.1
 
 
 def find_cache_file(
@@ -63,7 +62,9 @@ def load_tokens(
         file: The result of `find_cache_file`.
         tokenize: Returns consecutive chunks of the tokens, and a JSON description of them.
     """
-    with contextlib.nullcontext() if file is None else _lock(file):
+    with contextlib.ExitStack() as stack:
+        if file is not None:
+            stack.enter_context(hold_lock(file.with_suffix(".lock"), _report_waiting))
         if file is not None and (cached := _read(file)):
             return cached
         chunks, description = tokenize()
@@ -72,16 +73,8 @@ def load_tokens(
     return np.concatenate([np.empty(0, np.int32), *chunks]), description
 
 
-@contextlib.contextmanager
-def _lock(file: Path) -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):  # a read-only cache needs no lock
-            file.parent.mkdir(parents=True, exist_ok=True)
-            lock = stack.enter_context(file.with_suffix(".lock").open("a"))
-            while not try_lock(lock.fileno()):
-                get_active_reporter().progress(0, None, "another process is tokenizing the data")
-                time.sleep(LOCK_POLL_INTERVAL_S)
-        yield
+def _report_waiting() -> None:
+    get_active_reporter().progress(0, None, "another process is tokenizing the data")
 
 
 def _read(file: Path) -> tuple[NDArray[np.int32], Any] | None:
@@ -95,6 +88,7 @@ def _read(file: Path) -> tuple[NDArray[np.int32], Any] | None:
 
 def _write(file: Path, chunks: list[NDArray[np.int32]], description: Any) -> bool:
     try:
+        file.parent.mkdir(parents=True, exist_ok=True)
         with replace_atomically(file) as temporary, temporary.open("wb") as stream:
             stream.writelines(chunk.data for chunk in chunks)
             stream.flush()
