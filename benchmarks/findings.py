@@ -176,11 +176,11 @@ def run_locomotion(run: RunStudy) -> None:
     rows = result.tables["splits"]
     few, many, most = rows[0], rows[len(rows) // 2], rows[-1]
     log_ratios = compute_log_ratios(get_values(few, "cpu_s"), get_values(many, "cpu_s"))
-    claim = f"{many['robots']} environments train faster than {few['robots']} (log ratio)"
+    claim = f"{many['num_envs']} environments train faster than {few['num_envs']} (log ratio)"
     print_verdict(claim, log_ratios, margin=math.log(1.2))
     for first, second in ((few, many), (many, most)):
         losses = subtract(get_values(first, "exploring"), get_values(second, "exploring"))
-        claim = f"{second['robots']} environments learn less than {first['robots']} (reward)"
+        claim = f"{second['num_envs']} environments learn less than {first['num_envs']} (reward)"
         print_verdict(claim, losses, margin=0.05)
 
 

@@ -94,7 +94,7 @@ def test_answers_import_without_torch():
     ],
 )
 def test_single_run_states_its_metrics(command, values, expected):
-    protocol = {"env": "Maze", "game": "pong", "evaluations": 8, "cells": 10, "asked_speed": 1}
+    protocol = {"env": "Maze", "game": "pong", "evaluations": 8, "cells": 10, "speed": 1}
     assert expected in answer(command, values, protocol)
 
 
@@ -119,7 +119,7 @@ def test_rl_study_reverses_the_stored_difference():
         ("b", SEEDS, summary(4, 1), summary(0)),
     )
     differences = make_rows(
-        "measure first second seeds difference ci95",
+        "metric first second seeds difference ci95",
         ("final_return", "a", "b", SEEDS, -3, [-4, -2]),
     )
     config = {"agents": ["a", "b"], "seeds": 2, "steps": 50}
@@ -143,26 +143,28 @@ def test_atari_study_compares_with_first_agent_or_random_play():
 
 def test_qd_study_separates_equivalence_from_no_significant_difference():
     rows = make_rows(
-        "batch seeds qd_score verdict absolute_difference",
-        (8, 2, summary(500), "", None),
-        (16, 2, summary(502), "same", [1, 3]),
-        (32, 2, summary(490), "open", [-30, 10]),
+        "batch_size seeds qd_score verdict absolute_difference",
+        (8, 2, summary(500), "baseline", None),
+        (16, 2, summary(502), "same within 1%", [1, 3]),
+        (32, 2, summary(490), "inconclusive", [-30, 10]),
     )
-    assert answer("qd.study", batches=rows) == (
+    assert answer("qd.study", batch_sizes=rows) == (
         "The QD-score at batch size 16 is within 1% of that at batch size 8. Compared with 500 at "
         "batch size 8, the QD-score does not differ significantly for size 32 (-10, 95% CI -30 to "
         "+10)."
     )
-    assert answer("qd.study", batches=rows[:1]).startswith("The QD-score of batch size 8 is 500")
+    assert answer("qd.study", batch_sizes=rows[:1]).startswith(
+        "The QD-score of batch size 8 is 500"
+    )
 
 
 def test_walk_study_names_no_winner_by_its_mean():
     rows = make_rows(
-        "robots seeds exploring verdict against_best",
+        "num_envs seeds exploring verdict against_best",
         (2, SEEDS, summary(0.5), "best mean", None),
         (4, SEEDS, summary(0.4), "not significant", summary(-0.1, 0.2)),
     )
-    text = answer("walk.study", config={"split": [2, 4, 8], "seeds": 2}, splits=rows)
+    text = answer("walk.study", config={"num_envs": [2, 4, 8], "seeds": 2}, splits=rows)
     assert "does not differ significantly for 4 environments" in text
     assert text.endswith("runs of 8 environments are excluded.")
 

@@ -59,18 +59,18 @@ def test_qd_run_directory_may_share_name_with_task_module(
 
 def test_qd_study_table_fits_80_columns() -> None:
     row = {
-        "batch": 131_072,
+        "batch_size": 131_072,
         "generations": 16_384,
         "seeds": 10,
         "qd_score": {"mean": 3189.0, "ci95": None},
         "coverage": {"mean": 0.805, "ci95": None},
         "difference": [-0.2149, -0.2002],
-        "verdict": "same",
+        "verdict": "same within 1%",
         "seconds": 110.66,
     }
     stream = io.StringIO()
     print_summary(
-        summarize_study({"tables": {"batches": [row], "verdict": {}}}),
+        summarize_study({"tables": {"batch_sizes": [row], "verdict": {}}}),
         Console(file=stream, width=80),
     )
     title, line = stream.getvalue().splitlines()

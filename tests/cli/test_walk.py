@@ -10,8 +10,8 @@ from mlscale.rl.walk.terminal import summarize_study
 
 def test_walk_study_table_fits_80_columns() -> None:
     row = {
-        "robots": 16_384,
-        "steps": 24,
+        "num_envs": 16_384,
+        "num_steps_per_env": 24,
         "seeds": [0, 1, 2],
         "exploring": {"mean": 0.9731, "ci95": [0.9502, 0.9961]},
         "final_tracking": {"mean": 0.951},

@@ -49,7 +49,7 @@ def test_rl_watch_mp4_matches_evaluation_episode(training_run: Path, tmp_path: P
     num_frames, length_s = imageio_ffmpeg.count_frames_and_secs(str(tmp_path / "w/episode.mp4"))
     assert num_frames == watched["metrics"]["mean_length"]["value"] + 1 + 30
     assert length_s == pytest.approx(num_frames / 30, abs=0.02)
-    assert watched["tables"]["film"]["pictures"] == num_frames
+    assert watched["tables"]["video"]["num_frames"] == num_frames
     displayed = run_mlscale("runs", "show", "w", cwd=tmp_path)
     assert f"episode.mp4: {num_frames / 30:.1f} s" in displayed.stdout
 
@@ -97,7 +97,7 @@ def test_atari_watch_mp4_shows_first_evaluation_episode(tmp_path: Path) -> None:
     assert episode["score"] > 0
     video_path = tmp_path / "w" / "episode.mp4"
     num_frames, _ = imageio_ffmpeg.count_frames_and_secs(str(video_path))
-    assert num_frames == watched["tables"]["film"]["pictures"]
+    assert num_frames == watched["tables"]["video"]["num_frames"]
     emulated_frames = 4 * (num_frames - 1 - 15)
     # Up to 30 no-op frames precede the first video frame, and the last step may be truncated.
     assert -3 <= episode["frames"] - emulated_frames <= 30

@@ -47,8 +47,8 @@ class VideoInfo(NamedTuple):
     def to_result_dict(self, fps: float) -> dict[str, float]:
         """Return the video's frame count, frame rate and duration for a result."""
         return {
-            "pictures": self.num_frames,
-            "pictures_per_s": fps,
+            "num_frames": self.num_frames,
+            "fps": fps,
             "length_s": self.num_frames / fps,
         }
 

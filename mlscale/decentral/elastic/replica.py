@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.distributed.tensor_specs import check_same_tensors, hash_specs
 from mlscale.core.distributed.training import CHECKPOINTS_DIR
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.runs.migration import rename_record
 from mlscale.decentral.elastic.buffers import SharedBuffers
 from mlscale.decentral.elastic.settings import get_run_settings
 from mlscale.decentral.elastic.state import SharedState
@@ -121,10 +122,11 @@ class ElasticReplica:
         buffers = _select(tensors, BUFFER_PREFIX)
         self._trainer.replicas.load_buffers(buffers)
         self.state.buffers.load({name: buffers[name] for name in values.get("shared_buffers", ())})
-        pairs = zip(self._run.records, values["records"], strict=False)
+        records = [rename_record(self._run.study, record) for record in values["records"]]
+        pairs = zip(self._run.records, records, strict=False)
         num_equal = next((k for k, (own, new) in enumerate(pairs) if own != new), None)
-        self._run.rewind(len(values["records"]) if num_equal is None else num_equal)
-        for record in values["records"][len(self._run.records) :]:
+        self._run.rewind(len(records) if num_equal is None else num_equal)
+        for record in records[len(self._run.records) :]:
             self._run.log(record)
 
     def save(self) -> None:

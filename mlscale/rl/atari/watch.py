@@ -110,7 +110,7 @@ def run(config: WatchConfig, run: Run) -> Result:
         | {"game": game.rom_id, "agent": entry.name, "observation": str(observation)}
         | ({"choice": entry.choice} if entry.choice else {})
         | ({"weights": entry.weights[game.rom_id]} if game.rom_id in entry.weights else {}),
-        tables={"episodes": run.records, "film": video.to_result_dict(fps)},
+        tables={"episodes": run.records, "video": video.to_result_dict(fps)},
     )
 
 

@@ -126,7 +126,7 @@ def _describe_metric(document: Document, key: str, title: str) -> str:
     differences = [
         Difference(row["second"], row["difference"], row["ci95"], len(row["seeds"])).negate()
         for row in document["tables"]["differences"]
-        if (row["measure"], row["first"]) == (key, first)
+        if (row["metric"], row["first"]) == (key, first)
     ]
     if not differences:
         return describe_means(title, summaries)

@@ -11,7 +11,6 @@ from mlscale.core.report.summary import (
     plain_table,
     short_table,
 )
-from mlscale.rl.dqn.end_reasons import format_end_reason
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -117,10 +116,10 @@ def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
     for row in episodes:
         table.add_row(*(_format_cell(value) for value in row.values()))
     yield table
-    video = document["tables"]["film"]
+    video = document["tables"]["video"]
     yield (
         f"{document['artifacts'][0]}: {video['length_s']:.1f} s, "
-        f"{video['pictures']:,} frames at {video['pictures_per_s']:g} fps"
+        f"{video['num_frames']:,} frames at {video['fps']:g} fps"
     )
 
 
@@ -129,4 +128,4 @@ def _format_cell(value: Any) -> str:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return f"{value:,}" if isinstance(value, int) else format_end_reason(f"{value}")
+    return f"{value:,}" if isinstance(value, int) else str(value)

@@ -18,7 +18,7 @@ from mlscale.core.runs.results import Metric, Result
 from mlscale.core.seeding import derive_seed
 from mlscale.core.system.shell import format_install_command
 from mlscale.core.user_code.loading import isolate_user_output
-from mlscale.rl.dqn.end_reasons import EndReason, format_end_reason
+from mlscale.rl.dqn.end_reasons import EndReason
 from mlscale.rl.dqn.envs.checked import CheckedEnv, EnvError
 from mlscale.rl.dqn.envs.inspection import note_capped_episodes
 from mlscale.rl.dqn.envs.loading import EnvFactory
@@ -91,7 +91,7 @@ def run(config: WatchConfig, run: Run) -> Result:
             "mean_length": Metric(float(np.mean(lengths)), "steps", len(returns)),
         },
         protocol=agent.describe(run),
-        tables={"episodes": run.records, "film": video.to_result_dict(fps)},
+        tables={"episodes": run.records, "video": video.to_result_dict(fps)},
     )
 
 
@@ -167,7 +167,7 @@ def _caption_frames(
 ) -> Iterator[NDArray[np.uint8]]:
     """Yield captioned video frames and log each episode, holding its last frame for one second."""
     for step in steps:
-        status = format_end_reason(step.end) or f"step {step.length:,}"
+        status = step.end or f"step {step.length:,}"
         counter = f"  episode {step.episode + 1} of {config.episodes}"
         frame = add_frame_caption(
             step.frame_HWC,

@@ -36,7 +36,7 @@ def answer_eval(document: Document) -> str:
     values = get_metric_values(document)
     num_robots = document["metrics"]["fell"]["n"]
     num_fallen = round(values["fell"] * num_robots)
-    command_m_s = document["protocol"]["asked_speed"]
+    command_m_s = document["protocol"]["speed"]
     walking = _describe_walking(command_m_s, values.get("speed"), num_fallen, num_robots)
     return join_sentences(walking, _describe_terrain(values) or _describe_slopes(values))
 
@@ -77,14 +77,14 @@ def _describe_slopes(values: Mapping[str, float]) -> str:
 def answer_watch(document: Document) -> str:
     """Say whether the recorded robot falls."""
     outcome = "falls" if document["metrics"]["fell"]["value"] else "does not fall"
-    length_s = document["tables"]["film"]["length_s"]
+    length_s = document["tables"]["video"]["length_s"]
     return f"The robot {outcome} in the {length_s:.1f}-second video."
 
 
 def answer_study(document: Document) -> str:
     """Compare each number of parallel environments with the one that has the highest mean."""
     config = document["config"]
-    rows = {row["robots"]: row for row in document["tables"]["splits"]}
+    rows = {row["num_envs"]: row for row in document["tables"]["splits"]}
     names = {count: format_count(count, "environment") for count in config["num_envs"]}
     exclusions = describe_exclusions(
         name
@@ -101,5 +101,5 @@ def answer_study(document: Document) -> str:
         rewards = {names[count]: row["exploring"] for count, row in rows.items()}
         return join_sentences(describe_means(metric, rewards) + exclusions)
     (best,) = (row for row in rows.values() if row["verdict"] == BASELINE_VERDICT)
-    baseline = f"{format_magnitude(best['exploring']['mean'])} for {names[best['robots']]}"
+    baseline = f"{format_magnitude(best['exploring']['mean'])} for {names[best['num_envs']]}"
     return join_sentences(describe_differences(metric, baseline, differences) + exclusions)

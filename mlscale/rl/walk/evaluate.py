@@ -102,7 +102,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     terrain_rows = evaluate_terrains(config, trained, run) if evaluates_terrain else []
     metrics |= build_success_metrics(terrain_rows)
     protocol = {
-        "asked_speed": config.speed,
+        "speed": config.speed,
         "samples": trained.samples,
         "measured": (
             f"from {SETTLING_TIME_S:g} to {FLAT_EPISODE_S:g} s, on slopes to {SLOPE_EPISODE_S:g} "

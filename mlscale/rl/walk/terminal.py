@@ -20,7 +20,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     yield from _summarize_metrics(document)
     protocol = document["protocol"]
     yield (
-        f"{protocol['samples']:,} steps ({protocol['robots_x_steps']} per update), "
+        f"{protocol['samples']:,} steps ({protocol['num_envs_x_steps']} per update), "
         f"{protocol['cpu_s']:,.0f} CPU seconds in {document['elapsed_s']:,.0f} s"
     )
 
@@ -47,7 +47,7 @@ def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the recorded video's file name and duration, its terrain, and any fall."""
     from mlscale.rl.walk.metrics import TERRAIN_TITLES
 
-    video = document["tables"]["film"]
+    video = document["tables"]["video"]
     protocol = document["protocol"]
     yield f"{document['artifacts'][0]}: {video['length_s']:.1f} s"
     if "terrain" in protocol:

@@ -253,10 +253,10 @@ def build_train_result(
         if values:
             averages[name] = Metric(float(np.mean(values)), unit, len(values))
     protocol: dict[str, Any] = {
-        "robot": str(config.robot or "mlscale's own"),
+        "robot": str(config.robot or "built-in"),
         "weight_kg": round(robot.mass, 2),
         "samples": run.records[-1]["step"] if run.records else 0,
-        "robots_x_steps": f"{config.num_envs} x {config.num_steps_per_env}",
+        "num_envs_x_steps": f"{config.num_envs} x {config.num_steps_per_env}",
         "cpu_s": round(cpu_s, 1),
         "speeds": f"measured without action noise, after the first {SETTLING_TIME_S:g} s",
     }

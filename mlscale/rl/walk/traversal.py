@@ -35,7 +35,7 @@ class TerrainResultRow(TypedDict):
 
     terrain: str
     step_height_m: float
-    robots: int
+    num_envs: int
     success: float
     fell: float
 
@@ -81,7 +81,7 @@ def evaluate_traversal(
     return {
         "terrain": terrain_type,
         "step_height_m": step_height,
-        "robots": num_robots,
+        "num_envs": num_robots,
         "success": float(succeeded_N.mean()),
         "fell": float(fell_N.mean()),
     }
@@ -92,7 +92,7 @@ def build_success_metrics(rows: Sequence[TerrainResultRow]) -> dict[str, Metric]
     highest = max((row["step_height_m"] for row in rows), default=0.0)
     return {
         f"success_{row['terrain']}": Metric(
-            row["success"], f"fraction of robots, at {100 * highest:.3g} cm", row["robots"]
+            row["success"], f"fraction of robots, at {100 * highest:.3g} cm", row["num_envs"]
         )
         for row in rows
         if row["step_height_m"] == highest

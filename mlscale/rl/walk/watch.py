@@ -63,7 +63,7 @@ def run(config: WatchConfig, run: Run) -> Result:
         study=run.study,
         metrics={"fell": Metric(float(demo.fall_time_s is not None), "fraction of robots", 1)},
         protocol=protocol,
-        tables={"film": video.to_result_dict(DEMO_FPS)},
+        tables={"video": video.to_result_dict(DEMO_FPS)},
     )
 
 

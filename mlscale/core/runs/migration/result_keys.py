@@ -9,16 +9,20 @@ must therefore leave today's records unchanged: never reuse an old name within a
 
 from __future__ import annotations
 
+import re
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.migration.tables import StudyTable, select_entries
 from mlscale.core.runs.migration.units import RENAMED_UNITS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
 _DENSITIES = {"regularised": "regularized", "counts, regularised": "counts, regularized"}
 _VERDICTS = {"not told apart": "not significant", "too few seeds to tell": "too few seeds"}
+_END_REASONS = {"end of the film": "video limit"}
+_ATARI_SCORE_STUDIES = ("atari.eval", "atari.score", "atari.compare")
 
 RENAMED_RESULT_KEYS: StudyTable[str] = {
     ("*",): {"protocol.interval": "confidence_interval"},
@@ -53,6 +57,32 @@ RENAMED_RESULT_KEYS: StudyTable[str] = {
     ("doctor",): {"tables.checks.mend": "fix"},
     ("interlock.plan",): {"protocol.head": "head_time", "protocol.hop": "transfer_time"},
     ("interlock.train",): {"protocol.finish": "final_strategy"},
+    _ATARI_SCORE_STUDIES: {
+        "tables.profiles.curves.share": "fraction",
+        "tables.more_profiles.curves.share": "fraction",
+    },
+    ("atari.study",): {"tables.beside": "compare_with", "tables.differences.found": "verdict"},
+    ("atari.train",): {"protocol.number_format": "dtype"},
+    ("atari.watch", "rl.watch", "walk.watch"): {
+        "tables.film": "video",
+        "tables.film.pictures": "num_frames",
+        "tables.film.pictures_per_s": "fps",
+    },
+    ("qd.study",): {
+        "tables.batches": "batch_sizes",
+        "tables.batches.batch": "batch_size",
+        "tables.verdict.same within 1 %": "same within 1%",
+        "tables.verdict.not told apart": "inconclusive",
+    },
+    ("rl.study",): {"tables.differences.measure": "metric"},
+    ("walk.eval",): {"protocol.asked_speed": "speed"},
+    ("walk.eval", "walk.train"): {"tables.terrain.robots": "num_envs"},
+    ("walk.study",): {
+        "protocol.batch": "batch_size",
+        "tables.splits.robots": "num_envs",
+        "tables.splits.steps": "num_steps_per_env",
+    },
+    ("walk.train",): {"protocol.robots_x_steps": "num_envs_x_steps"},
 }
 """Today's name of the last key of each path in `result.json`."""
 
@@ -78,26 +108,53 @@ RENAMED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
     ("decentral.bench", "decentral.report"): {
         "tables.correlations.measure": {"neighbours": "neighbors"},
     },
+    ("atari.eval", "atari.watch"): {
+        "protocol.choice": {
+            "the best": "greedy",
+            "drawn from the policy's probabilities": "sampled from the policy",
+        },
+    },
+    ("qd.study",): {
+        "tables.batches.verdict": {
+            "same": "same within 1%",
+            "open": "inconclusive",
+            "": "baseline",
+        },
+    },
+    ("rl.watch",): {"tables.episodes.end": _END_REASONS},
+    ("walk.train",): {"protocol.robot": {"mlscale's own": "built-in"}},
 }
 """Today's spelling of the strings at each path in `result.json`."""
+
+REWORDED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
+    ("atari.eval", "atari.watch"): {
+        "protocol.choice": {r"the best, (.+) at random": r"epsilon-greedy, \1 at random"},
+    },
+}
+"""Replacements for strings with a variable part, by the pattern that the whole string matches."""
 
 RENAMED_RECORD_KEYS: StudyTable[str] = {
     ("batch.study",): {"contender": "method"},
     ("decentral.train", "decentral.bench"): {"neighbours": "neighbors"},
+    ("qd.study",): {"batch": "batch_size"},
+    ("walk.study",): {"robots": "num_envs"},
 }
 """Today's name of the last key of each path in a record of `metrics.jsonl`."""
 
 RENAMED_RECORD_VALUES: StudyTable[Mapping[str, str]] = {
     ("rl.*",): {"density": _DENSITIES},
+    ("rl.watch",): {"end": _END_REASONS},
 }
 """Today's spelling of the strings at each path in a record of `metrics.jsonl`."""
 
 
 def rename_result(study: str, document: Mapping[str, Any]) -> dict[str, Any]:
     """Return a result with today's keys, values and units. `config_keys` renames its config."""
-    renamed = _rename(study, document, RENAMED_RESULT_KEYS, RENAMED_RESULT_VALUES)
     units = select_entries(RENAMED_UNITS, study)
-    return dict(_rename_values(renamed, ["metrics", "*", "unit"], units))
+    renamed = _map_strings(dict(document), ["metrics", "*", "unit"], partial(_respell, units))
+    for path, replacements in select_entries(REWORDED_RESULT_VALUES, study).items():
+        renamed = _map_strings(renamed, path.split("."), partial(_reword, replacements))
+    return _rename(study, renamed, RENAMED_RESULT_KEYS, RENAMED_RESULT_VALUES)
 
 
 def rename_record(study: str, record: Mapping[str, Any]) -> dict[str, Any]:
@@ -113,7 +170,7 @@ def _rename(
 ) -> dict[str, Any]:
     renamed = dict(document)
     for path, spellings in select_entries(values, study).items():
-        renamed = _rename_values(renamed, path.split("."), spellings)
+        renamed = _map_strings(renamed, path.split("."), partial(_respell, spellings))
     # Paths consist of old keys, so a key is renamed before the keys that lead to it.
     by_depth = sorted(select_entries(keys, study).items(), key=lambda entry: -entry[0].count("."))
     for path, new_name in by_depth:
@@ -121,15 +178,26 @@ def _rename(
     return renamed
 
 
-def _rename_values(value: Any, path: list[str], spellings: Mapping[str, str]) -> Any:
+def _respell(spellings: Mapping[str, str], text: str) -> str:
+    return spellings.get(text, text)
+
+
+def _reword(replacements: Mapping[str, str], text: str) -> str:
+    for pattern, replacement in replacements.items():
+        if match := re.fullmatch(pattern, text):
+            return match.expand(replacement)
+    return text
+
+
+def _map_strings(value: Any, path: list[str], convert: Callable[[str], str]) -> Any:
     if isinstance(value, list):
-        return [_rename_values(item, path, spellings) for item in value]
+        return [_map_strings(item, path, convert) for item in value]
     if not path:
-        return spellings.get(value, value) if isinstance(value, str) else value
+        return convert(value) if isinstance(value, str) else value
     if not isinstance(value, dict):
         return value
     return {
-        key: _rename_values(item, path[1:], spellings) if path[0] in (key, "*") else item
+        key: _map_strings(item, path[1:], convert) if path[0] in (key, "*") else item
         for key, item in value.items()
     }
 

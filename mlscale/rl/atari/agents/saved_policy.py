@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.observations import ObservationSpec
 
 # Stored in results as `protocol.describe_action_choice`, and compared when evaluations are pooled.
-GREEDY_ACTION_CHOICE = "the best"
-SAMPLED_ACTION_CHOICE = "drawn from the policy's probabilities"
+GREEDY_ACTION_CHOICE = "greedy"
+SAMPLED_ACTION_CHOICE = "sampled from the policy"
 
 
 class SavedPolicy(NamedTuple):
@@ -59,7 +59,7 @@ class SavedPolicy(NamedTuple):
         return (
             SAMPLED_ACTION_CHOICE
             if self.outputs_logits
-            else f"the best, {self.epsilon:.2%} at random"
+            else f"epsilon-greedy, {self.epsilon:.2%} at random"
         )
 
     def make_agent(self, task: Task, deterministic: bool) -> Agent:

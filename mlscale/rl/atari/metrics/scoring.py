@@ -308,7 +308,7 @@ def _compute_profiles(
         curves.append(
             {
                 "agent": runs.agent,
-                "share": stats.performance_profile(normalized, thresholds_T).tolist(),
+                "fraction": stats.performance_profile(normalized, thresholds_T).tolist(),
                 "low": intervals.low.tolist() if intervals else None,
                 "high": intervals.high.tolist() if intervals else None,
             }

@@ -60,7 +60,7 @@ def plot_performance_profiles(
             )
         handles += axes.plot(
             thresholds,
-            curve["share"],
+            curve["fraction"],
             color=style.color,
             linestyle=style.dashes,
             label=truncate_label(curve["agent"]),

@@ -70,8 +70,6 @@ PROTOCOL_VALUE_LABELS = {
     "both": "clipped to [0%, 200%]",
     "count": "tying a record counts as breaking it",
     "strict": "only a higher score breaks a record",
-    "the best": "greedy",
-    "drawn from the policy's probabilities": "sampled from the policy",
 }
 MAX_SUMMARY_CARDS = 8
 PROTOCOL_KEY_LABELS = {
@@ -379,7 +377,7 @@ def _build_protocol_facts(
 
 def _format_protocol_value(value: Any) -> str:
     if isinstance(value, str):
-        return PROTOCOL_VALUE_LABELS.get(value, value.replace("the best, ", "epsilon-greedy, "))
+        return PROTOCOL_VALUE_LABELS.get(value, value)
     if isinstance(value, Mapping):  # weights, by game
         return ", ".join(f"{game} {metadata['sha256'][:12]}" for game, metadata in value.items())
     if isinstance(value, list):  # policy files

@@ -153,7 +153,7 @@ def build_result(
             "game": config.game,
             **trained,
             "conditions": config.protocol,
-            "number_format": resolve_dtype(config.dtype, run.device),
+            "dtype": resolve_dtype(config.dtype, run.device),
             "returns": "game score of training episodes, including exploratory actions",
         },
         status=status,

@@ -119,10 +119,10 @@ def describe_differences(rows: Sequence[AgentDifferenceRow]) -> dict[str, str]:
     titles_by_pair: dict[tuple[str, str], dict[int | None, list[str]]] = {}
     for row in rows:
         sign = get_interval_sign(row["ci95"])
-        if sign and row["measure"] != "first_success_step":  # the only one where lower is better
+        if sign and row["metric"] != "first_success_step":  # the only one where lower is better
             sign = -sign
         titles = titles_by_pair.setdefault((row["first"], row["second"]), {})
-        titles.setdefault(sign, []).append(METRIC_TITLES[row["measure"]])
+        titles.setdefault(sign, []).append(METRIC_TITLES[row["metric"]])
     return {
         f"{second} vs. {first}": "; ".join(
             f"{verdict} {', '.join(titles[sign])}"
@@ -188,6 +188,6 @@ def build_differences_table(rows: Sequence[AgentDifferenceRow]) -> SortableTable
             )
             for name, title in METRIC_TITLES.items()
             for row in rows
-            if row["measure"] == name
+            if row["metric"] == name
         ),
     )

@@ -68,7 +68,7 @@ class AgentMetricsRow(TypedDict):
 class AgentDifferenceRow(TypedDict):
     """A row of the `differences` table: agent `first` minus agent `second`, paired by seed."""
 
-    measure: StudyMetricName
+    metric: StudyMetricName
     first: str
     second: str
     seeds: list[int]
@@ -180,7 +180,7 @@ def _compute_differences(rows: Sequence[AgentMetricsRow]) -> list[AgentDifferenc
         is_censored = name == "first_success_step" and all(map(_is_fully_censored, (first, second)))
         differences.append(
             {
-                "measure": name,
+                "metric": name,
                 "first": first["agent"],
                 "second": second["agent"],
                 "seeds": paired["seeds"],

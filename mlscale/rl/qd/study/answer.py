@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def answer_study(document: Document) -> str:
     """Say which batch sizes keep the baseline's QD-score, and which change it."""
-    rows = {f"batch size {row['batch']:,}": row for row in document["tables"]["batches"]}
+    rows = {f"batch size {row['batch_size']:,}": row for row in document["tables"]["batch_sizes"]}
     baselines = [
         name for name, row in rows.items() if row["verdict"] == EquivalenceVerdict.BASELINE
     ]
@@ -32,7 +32,7 @@ def answer_study(document: Document) -> str:
     equivalent = []
     differences = []
     for row in rows.values():
-        size = f"{row['batch']:,}"
+        size = f"{row['batch_size']:,}"
         if row["verdict"] == EquivalenceVerdict.EQUIVALENT:
             equivalent.append(size)
         else:

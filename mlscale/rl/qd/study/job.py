@@ -114,7 +114,7 @@ def _restore(search: QdSearchLoop, directory: Path, last_logged: int) -> tuple[f
 
 
 def _make_record(search: QdSearchLoop, config: RunConfig, seconds: float) -> Record:
-    record: Record = {"batch": config.batch_size, "seed": config.seed, **search.get_metrics()}
+    record: Record = {"batch_size": config.batch_size, "seed": config.seed, **search.get_metrics()}
     record["seconds"] = round(seconds, 6)
     if "physics" in search.task.protocol:
         record["physics"] = search.task.protocol["physics"]

@@ -11,7 +11,6 @@ from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Sectio
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.figures import add_legend, render_figure
 from mlscale.core.sweeps.report import plot_mean_curve, use_compact_ticks
-from mlscale.rl.qd.study.results import VERDICT_LABELS, label_findings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -30,8 +29,8 @@ MAX_DECIMALS = 9
 
 def write_report(run: Run, result: Result) -> None:
     """Plot the QD-score curves and write `report.html` to the run directory."""
-    rows = result.tables["batches"]
-    curves = average_curves(run.records, [row["batch"] for row in rows])
+    rows = result.tables["batch_sizes"]
+    curves = average_curves(run.records, [row["batch_size"] for row in rows])
     svg = render_figure(
         run,
         "qd_score_curves",
@@ -50,7 +49,7 @@ def write_report(run: Run, result: Result) -> None:
         ),
         Section(
             "Findings",
-            (KeyValueList(label_findings(result.tables["verdict"])), build_batch_sizes_table(rows)),
+            (KeyValueList(result.tables["verdict"]), build_batch_sizes_table(rows)),
             export_name="batch_sizes",
         ),
         Section("Protocol", (KeyValueList.from_values(result.protocol),)),
@@ -67,8 +66,8 @@ def average_curves(
         batch_size: {} for batch_size in batch_sizes
     }
     for record in records:
-        if record["batch"] in points:
-            points[record["batch"]].setdefault(record["step"], []).append(record)
+        if record["batch_size"] in points:
+            points[record["batch_size"]].setdefault(record["step"], []).append(record)
     names = (*X_AXIS_LABELS, "qd_score")
     return {
         batch_size: [
@@ -127,13 +126,13 @@ def build_batch_sizes_table(rows: Sequence[BatchSizeRow]) -> SortableTable:
         ),
         rows=tuple(
             (
-                row["batch"],
+                row["batch_size"],
                 row["generations"],
                 row["seeds"],
                 row["qd_score"]["mean"],
                 row["coverage"]["mean"],
                 *(row["difference"] or (None, None)),
-                VERDICT_LABELS.get(row["verdict"], "baseline"),
+                row["verdict"],
                 row["seconds"],
             )
             for row in rows

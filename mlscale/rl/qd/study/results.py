@@ -42,34 +42,22 @@ NEGLIGIBLE_OVERHEAD_FRACTION = 0.1
 
 
 class EquivalenceVerdict(StrEnum):
-    """The outcome of an equivalence test. Values are stored in results and must not change."""
+    """The outcome of an equivalence test."""
 
-    EQUIVALENT = "same"
+    EQUIVALENT = "same within 1%"
     DIFFERENT = "differs"
-    INCONCLUSIVE = "open"
-    BASELINE = ""
-
-
-VERDICT_LABELS: dict[str, str] = {
-    EquivalenceVerdict.EQUIVALENT: "same within 1%",
-    EquivalenceVerdict.DIFFERENT: "differs",
-    EquivalenceVerdict.INCONCLUSIVE: "inconclusive",
-}
-FINDING_KEYS = {
-    EquivalenceVerdict.EQUIVALENT: "same within 1 %",
-    EquivalenceVerdict.INCONCLUSIVE: "not told apart",
-}
-"""Stored keys of the `verdict` table for the groups of batch sizes that show no difference."""
+    INCONCLUSIVE = "inconclusive"
+    BASELINE = "baseline"
 
 
 class BatchSizeRow(TypedDict):
-    """A row of the `batches` table.
+    """A row of the `batch_sizes` table.
 
     `absolute_difference` is the 95% CI of the QD-score minus the baseline's. `difference` is that
     CI as a fraction of the magnitude of the baseline's score, or None if the score is near zero.
     """
 
-    batch: int
+    batch_size: int
     generations: int
     seeds: int
     qd_score: SeedSummary
@@ -97,9 +85,9 @@ class GenerationCostModel(NamedTuple):
 def make_sweep(config: StudyConfig) -> SeedSweep:
     """Define the sweep over batch sizes."""
     return SeedSweep(
-        axes={"batch": config.batch_sizes},
+        axes={"batch_size": config.batch_sizes},
         seeds=get_seeds(config),
-        format_key="batch {batch:,}/{seed}".format,
+        format_key="batch {batch_size:,}/{seed}".format,
         job_label="searches",
     )
 
@@ -125,7 +113,7 @@ def compare_batch_sizes(
         if "outcome" in record and record["step"] == config.evaluations
     ]
     runs = {
-        batch_size: sweep.group_by_seed(final_records, bool, batch=batch_size)
+        batch_size: sweep.group_by_seed(final_records, bool, batch_size=batch_size)
         for batch_size in config.batch_sizes
     }
     batch_sizes = [batch_size for batch_size in sorted(config.batch_sizes) if runs[batch_size]]
@@ -141,7 +129,7 @@ def compare_batch_sizes(
     return Result(
         study=run.study,
         metrics={
-            f"batch_{row['batch']}/qd_score": make_metric(row["qd_score"], "QD-score")
+            f"batch_{row['batch_size']}/qd_score": make_metric(row["qd_score"], "QD-score")
             for row in rows
         },
         protocol={
@@ -162,7 +150,7 @@ def compare_batch_sizes(
             "seconds": "CPU time" if uses_cpu_time(config.task, run.device) else "wall time",
         },
         tables={
-            "batches": rows,
+            "batch_sizes": rows,
             "costs": cost_table,
             "verdict": findings,
         },
@@ -189,7 +177,7 @@ def _build_row(batch_size: int, runs: RecordsBySeed, baseline_runs: RecordsBySee
                 absolute_ci, [scores[seed] for seed in paired["seeds"]]
             )
     return {
-        "batch": batch_size,
+        "batch_size": batch_size,
         "generations": final_records[0]["generation"],
         "seeds": len(runs),
         "qd_score": qd_score,
@@ -256,10 +244,12 @@ def describe_findings(
 ) -> dict[str, str]:
     """Describe which batch sizes match the baseline, which differ, and the fixed overhead."""
     findings = {}
-    for equivalence, key in FINDING_KEYS.items():
-        batch_sizes = [f"{row['batch']:,}" for row in rows if row["verdict"] == equivalence]
+    for equivalence in (EquivalenceVerdict.EQUIVALENT, EquivalenceVerdict.INCONCLUSIVE):
+        batch_sizes = [f"{row['batch_size']:,}" for row in rows if row["verdict"] == equivalence]
         if batch_sizes:
-            findings[key] = f"Batch size {', '.join(batch_sizes)} compared with {baseline:,}."
+            findings[equivalence.value] = (
+                f"Batch size {', '.join(batch_sizes)} compared with {baseline:,}."
+            )
     for row in rows:
         interval = row["difference"] or row.get("absolute_difference")
         if row["verdict"] != EquivalenceVerdict.DIFFERENT or interval is None:
@@ -269,13 +259,13 @@ def describe_findings(
             for bound in interval
         )
         text = f"The QD-score differs by {low} to {high} from that of batch size {baseline:,}"
-        is_lower = row["batch"] > baseline and interval[1] < 0
+        is_lower = row["batch_size"] > baseline and interval[1] < 0
         if is_lower and row["generations"] < MIN_USEFUL_GENERATIONS:
             text += (
                 f": the budget allows only {format_count(row['generations'], 'generation')}, and "
                 "solutions improve only between generations"
             )
-        findings[f"batches of {row['batch']:,}"] = f"{text}."
+        findings[f"batches of {row['batch_size']:,}"] = f"{text}."
     if any(row.get("absolute_difference") and not row["difference"] for row in rows):
         findings["baseline"] = (
             f"The QD-score of batch size {baseline:,} is too close to zero for differences in "
@@ -287,9 +277,3 @@ def describe_findings(
             f"Under 10% of the time above a batch size of about {rounded:,.0f}."
         )
     return findings
-
-
-def label_findings(findings: Mapping[str, str]) -> dict[str, str]:
-    """Replace the stored keys of the `verdict` table with their display labels."""
-    labels = {key: VERDICT_LABELS[equivalence] for equivalence, key in FINDING_KEYS.items()}
-    return {labels.get(key, key): text for key, text in findings.items()}

@@ -66,8 +66,8 @@ def run(config: StudyConfig, run: Run) -> Result:
     task_protocol = _get_task_protocol(task, device, run)
 
     # Run one search per batch size and seed.
-    def make_payload(batch: int, seed: int) -> dict[str, Any]:
-        settings = to_dict(config.make_run_config(batch, seed))
+    def make_payload(batch_size: int, seed: int) -> dict[str, Any]:
+        settings = to_dict(config.make_run_config(batch_size, seed))
         return {"settings": settings, "folder": None}
 
     sweep = make_sweep(config)
@@ -81,7 +81,7 @@ def run(config: StudyConfig, run: Run) -> Result:
             (run.path / UNFINISHED_DIR).rmdir()
 
     result = compare_batch_sizes(config, run, task, task_protocol, status=outcome.status)
-    if config.report and run.path is not None and result.tables["batches"]:
+    if config.report and run.path is not None and result.tables["batch_sizes"]:
         write_report(run, result)
     return outcome.raise_on_failure(result)
 

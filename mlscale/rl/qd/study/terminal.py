@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from mlscale.core.report.numbers import format_count
 from mlscale.core.report.summary import Document, SummaryBlock, short_table, to_plain_text
 from mlscale.rl.qd.study.report import build_batch_sizes_table
-from mlscale.rl.qd.study.results import label_findings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -16,13 +15,13 @@ if TYPE_CHECKING:
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the final archive at each batch size, and the conclusions."""
     tables = document["tables"]
-    if not tables.get("batches"):
+    if not tables.get("batch_sizes"):
         return
-    yield short_table(build_batch_sizes_table(tables["batches"]))
+    yield short_table(build_batch_sizes_table(tables["batch_sizes"]))
     if protocol := document.get("protocol"):
         yield (
             f"{protocol['task']}, {protocol['search']}: {protocol['evaluations']:,} evaluations "
             f"per search, {format_count(protocol['seeds'], 'seed')}"
         )
-    for title, text in label_findings(tables["verdict"]).items():
+    for title, text in tables["verdict"].items():
         yield to_plain_text(f"{title}: {text}")

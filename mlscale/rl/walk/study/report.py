@@ -50,7 +50,7 @@ def write_report(run: Run, result: Result) -> None:
     )
     cards = tuple(
         MetricCard(
-            name=f"{row['robots']:,} envs x {row['steps']} steps",
+            name=f"{row['num_envs']:,} envs x {row['num_steps_per_env']} steps",
             value=format_fixed(row["exploring"]["mean"]),
             interval=format_summary_interval(row["exploring"]),
             unit="tracking reward (max 1)",
@@ -65,7 +65,7 @@ def write_report(run: Run, result: Result) -> None:
         ),
         Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )
-    title = f"Parallel environments at a PPO batch size of {result.protocol['batch']:,}"
+    title = f"Parallel environments at a PPO batch size of {result.protocol['batch_size']:,}"
     write_html_report(run, build_report(run, result, title=title, cards=cards, sections=sections))
 
 
@@ -75,15 +75,19 @@ def plot_tracking_rewards(figure: Figure, rows: Sequence[EnvCountRow]) -> None:
     handles = []
     for series, row in enumerate(rows):
         style = get_series_style(series)
-        name = f"{row['robots']:,} x {row['steps']}"
+        name = f"{row['num_envs']:,} x {row['num_steps_per_env']}"
         curve = row["curve"]
         values = row["exploring"]["values"]
         handles.append(plot_mean_curve(left, series, name, curve["step"], curve["tracking"]))
-        right.scatter([row["steps"]] * len(values), values, color=style.color, marker=style.marker)
+        right.scatter(
+            [row["num_steps_per_env"]] * len(values), values, color=style.color, marker=style.marker
+        )
     use_compact_ticks(left.xaxis)
     left.set(xlabel="total environment steps", ylabel="tracking reward", ylim=(0, 1))
     right.set(xlabel="rollout length (steps per environment)", ylim=(0, 1.02), xscale="log")
-    right.set_xticks([row["steps"] for row in rows], [str(row["steps"]) for row in rows])
+    right.set_xticks(
+        [row["num_steps_per_env"] for row in rows], [str(row["num_steps_per_env"]) for row in rows]
+    )
     right.minorticks_off()
     add_legend(figure, handles)
 
@@ -107,8 +111,8 @@ def build_env_counts_table(rows: Sequence[EnvCountRow]) -> SortableTable:
         ),
         rows=tuple(
             (
-                row["robots"],
-                row["steps"],
+                row["num_envs"],
+                row["num_steps_per_env"],
                 len(row["seeds"]),
                 *make_estimate_cells(row["exploring"]["mean"], row["exploring"]["ci95"]),
                 row["verdict"],

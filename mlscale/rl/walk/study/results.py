@@ -30,14 +30,14 @@ BASELINE_VERDICT = "best mean"
 
 
 class EnvCountRow(TypedDict):
-    """A row of the `splits` table: the batch collected as `robots` rollouts of `steps` steps.
+    """A row of the `splits` table: one division of the batch into environments and steps.
 
     `exploring` is the tracking reward at the end of training, with exploration noise.
     `final_tracking` and `fell` are measured with deterministic actions.
     """
 
-    robots: int
-    steps: int
+    num_envs: int
+    num_steps_per_env: int
     seeds: list[int]
     final_tracking: SeedSummary
     fell: SeedSummary
@@ -51,9 +51,9 @@ class EnvCountRow(TypedDict):
 def make_sweep(config: StudyConfig) -> SeedSweep:
     """Define the sweep over numbers of parallel environments."""
     return SeedSweep(
-        axes={"robots": config.num_envs},
+        axes={"num_envs": config.num_envs},
         seeds=get_seeds(config),
-        format_key="{robots} robots/{seed}".format,
+        format_key="{num_envs} robots/{seed}".format,
     )
 
 
@@ -63,7 +63,7 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
     rows = [
         _build_row(num_envs, config.batch_size // num_envs, runs)
         for num_envs in config.num_envs
-        if (runs := sweep.group_by_seed(run.records, is_job_complete, robots=num_envs))
+        if (runs := sweep.group_by_seed(run.records, is_job_complete, num_envs=num_envs))
     ]
     if rows:
         best = max(rows, key=lambda row: row["exploring"]["mean"])
@@ -79,13 +79,13 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
     return Result(
         study=run.study,
         metrics={
-            f"{row['robots']}x{row['steps']}/tracking": make_metric(
+            f"{row['num_envs']}x{row['num_steps_per_env']}/tracking": make_metric(
                 row["exploring"], "reward (max 1)"
             )
             for row in rows
         },
         protocol={
-            "batch": config.batch_size,
+            "batch_size": config.batch_size,
             "samples": config.samples,
             "seeds": config.seeds,
             "tracking": f"with exploration noise, mean of the last {NUM_FINAL_UPDATES} updates",
@@ -104,8 +104,8 @@ def _build_row(num_envs: int, rollout_length: int, runs: RecordsBySeed) -> EnvCo
     curves = [records[:-1] for records in runs.values()]
     rewards = [[point["tracking"] for point in curve] for curve in curves]
     return {
-        "robots": num_envs,
-        "steps": rollout_length,
+        "num_envs": num_envs,
+        "num_steps_per_env": rollout_length,
         "seeds": list(runs),
         "final_tracking": summarize_values(outcome["final_tracking"] for outcome in outcomes),
         "fell": summarize_values(outcome["fell"] for outcome in outcomes),

@@ -57,7 +57,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     rows = result.tables["splits"]
     warn_if_not_better(
         run,
-        {f"{row['robots']} environments": row["final_tracking"]["mean"] for row in rows},
+        {f"{row['num_envs']} environments": row["final_tracking"]["mean"] for row in rows},
         metric="deterministic tracking",
         baseline=("standing still", STANDING_TRACKING),
     )
@@ -82,11 +82,11 @@ def make_jobs(config: StudyConfig) -> list[Job]:
     """Create one training job per seed and number of environments."""
     shared = {name: to_dict(config)[name] for name in ("samples", "commands", "learn", "reward")}
 
-    def make_payload(robots: int, seed: int) -> dict[str, Any]:
+    def make_payload(num_envs: int, seed: int) -> dict[str, Any]:
         return {
             **shared,
-            "num_envs": robots,
-            "num_steps_per_env": config.batch_size // robots,
+            "num_envs": num_envs,
+            "num_steps_per_env": config.batch_size // num_envs,
             "seed": seed,
         }
 
@@ -99,7 +99,7 @@ def train_job(
     """Train and evaluate one policy, yielding the records that are not yet logged; see `Work`."""
     set_torch_threads()
     config = from_dict(LocomotionConfig, payload, where="job settings")
-    job_fields: Record = {"robots": config.num_envs, "seed": config.seed}
+    job_fields: Record = {"num_envs": config.num_envs, "seed": config.seed}
     records: list[dict[str, Any]] = []
     start_s = time.process_time()
     trainer = PpoTrainer(config, load_default_robot(), records.append, threads=1)

@@ -116,7 +116,7 @@ def test_run_video_is_saved_as_artifact(tmp_path: Path) -> None:
     video_info = save_run_video(run, make_frames(3), "gif", 10)
     assert run.artifacts == ["episode.gif"]
     assert (tmp_path / "run" / "episode.gif").read_bytes().startswith(b"GIF89a")
-    assert video_info.to_result_dict(10) == {"pictures": 3, "pictures_per_s": 10, "length_s": 0.3}
+    assert video_info.to_result_dict(10) == {"num_frames": 3, "fps": 10, "length_s": 0.3}
     assert run.notes == []
 
 

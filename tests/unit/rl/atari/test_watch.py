@@ -50,9 +50,9 @@ def test_watch_records_one_frame_per_step_and_holds_last_for_one_second(
     assert run.notes == ["the episode was truncated at 240 frames (--max-frames)"]
     assert (result.metrics["score"].value, result.metrics["frames"].value) == (0, 240)
     assert result.protocol["max_frames"] == 240
-    assert result.tables["film"] == {
-        "pictures": len(video_frames),
-        "pictures_per_s": 15,
+    assert result.tables["video"] == {
+        "num_frames": len(video_frames),
+        "fps": 15,
         "length_s": len(video_frames) / 15,
     }
 

@@ -83,7 +83,7 @@ def test_watch_records_same_episodes_as_eval(
     lengths = [record["length"] for record in run.records]
     assert result.metrics["mean_length"].value == np.mean(lengths)
     assert result.metrics["mean_return"].value == np.mean(lengths)  # CartPole gives 1 per step
-    assert result.tables["film"]["pictures"] == len(video_frames)
+    assert result.tables["video"]["num_frames"] == len(video_frames)
     assert run.notes == []
 
 
@@ -114,7 +114,7 @@ def test_watch_truncates_video_at_max_steps_with_note(
 ) -> None:
     pytest.importorskip("pygame")
     run, _ = run_watch(trained_run_dir, episodes=2, max_steps=4)
-    assert [(record["length"], record["end"]) for record in run.records] == [(4, "end of the film")]
+    assert [(record["length"], record["end"]) for record in run.records] == [(4, "video limit")]
     assert len(video_frames) == 1 + 4 + FPS
     assert run.notes == ["the video was truncated after 4 steps (--max-steps)"]
 

@@ -29,12 +29,12 @@ from mlscale.rl.qd.tasks.arm import ArmTask
 @pytest.mark.parametrize(
     ("relative_ci", "expected"),
     [
-        ((-0.002, 0.004), "same"),
-        ((0.001, 0.004), "same"),  # significant, but within the margin
+        ((-0.002, 0.004), "same within 1%"),
+        ((0.001, 0.004), "same within 1%"),  # significant, but within the margin
         ((-0.03, -0.02), "differs"),
         ((0.005, 0.02), "differs"),
-        ((-0.02, 0.001), "open"),
-        (None, "open"),
+        ((-0.02, 0.001), "inconclusive"),
+        (None, "inconclusive"),
     ],
 )
 def test_assess_equivalence_requires_interval_inside_margin(
@@ -57,15 +57,19 @@ def test_describe_findings_names_differing_batch_sizes_and_cause() -> None:
     def row(batch: int, equivalence: str, generations: int) -> dict:
         relative_ci = (-0.21, -0.2)
         return {
-            "batch": batch,
+            "batch_size": batch,
             "verdict": equivalence,
             "generations": generations,
             "difference": relative_ci,
         }
 
-    rows = [row(256, "", 4096), row(1024, "same", 1024), row(131_072, "differs", 8)]
+    rows = [
+        row(256, "baseline", 4096),
+        row(1024, "same within 1%", 1024),
+        row(131_072, "differs", 8),
+    ]
     findings = describe_findings(rows, 256, None)
-    assert findings["same within 1 %"] == "Batch size 1,024 compared with 256."
+    assert findings["same within 1%"] == "Batch size 1,024 compared with 256."
     differs = findings["batches of 131,072"]
     assert "by \N{MINUS SIGN}21.0% to \N{MINUS SIGN}20.0%" in differs
     assert "8 generations" in differs
@@ -82,8 +86,8 @@ def test_qd_study_runs_each_search_once_across_resumes(tmp_path: Path) -> None:
         run = open_run("qd.study", config, out=tmp_path / "run")
         result = study.run(config, run)
         run.finish(result)
-        rows = result.tables["batches"]
-        assert [(row["batch"], row["generations"], row["seeds"]) for row in rows] == [
+        rows = result.tables["batch_sizes"]
+        assert [(row["batch_size"], row["generations"], row["seeds"]) for row in rows] == [
             (512, 16, num_seeds),
             (2048, 4, num_seeds),
         ]
@@ -111,11 +115,11 @@ def test_qd_study_rejects_invalid_cells_before_starting_jobs() -> None:
     [
         ([-100, -101, -99], [-90, -92, -88], "differs", [0.07516, 0.12484]),
         ([-100, -101, -99], [-110, -112, -108], "differs", [-0.12484, -0.07516]),
-        ([-100, -101, -99], [-100.5, -101.6, -99.4], "same", [-0.00748, -0.00252]),
-        ([-100, -101, -99], [-80, -121, -99], "open", [-0.49683, 0.49683]),
+        ([-100, -101, -99], [-100.5, -101.6, -99.4], "same within 1%", [-0.00748, -0.00252]),
+        ([-100, -101, -99], [-80, -121, -99], "inconclusive", [-0.49683, 0.49683]),
         ([-1, 0, 1], [4, 5.5, 6], "differs", None),
-        ([-1, 1e-9, 1], [1, 0, -1], "open", None),
-        ([0, 0, 0], [0.001, -0.001, 0], "open", None),
+        ([-1, 1e-9, 1], [1, 0, -1], "inconclusive", None),
+        ([0, 0, 0], [0.001, -0.001, 0], "inconclusive", None),
     ],
 )
 def test_compare_batch_sizes_handles_negative_and_near_zero_scores(
@@ -126,9 +130,9 @@ def test_compare_batch_sizes_handles_negative_and_near_zero_scores(
     common = {"step": 8, "generation": 1, "coverage": 0.5, "seconds": 1.0, "outcome": "finished"}
     for batch, values in ((4, baseline), (8, scores)):
         for seed, value in enumerate(values):
-            run.log({**common, "batch": batch, "seed": seed, "qd_score": value})
+            run.log({**common, "batch_size": batch, "seed": seed, "qd_score": value})
     tables = compare_batch_sizes(config, run, ArmTask(), {}, status="complete").tables
-    row, findings = tables["batches"][1], tables["verdict"]
+    row, findings = tables["batch_sizes"][1], tables["verdict"]
     assert row["verdict"] == verdict
     assert row["difference"] == (difference and pytest.approx(difference, abs=1e-5))
     assert ("baseline" in findings) == (difference is None)

@@ -10,10 +10,10 @@ from mlscale.rl.walk.study.run import make_jobs, train_job
 
 def make_records(robots, seed, tracking):
     curve = [
-        {"robots": robots, "seed": seed, "step": step, "tracking": tracking * step / 200}
+        {"num_envs": robots, "seed": seed, "step": step, "tracking": tracking * step / 200}
         for step in (100, 200)
     ]
-    outcome = {"robots": robots, "seed": seed, "outcome": "complete", "final_tracking": tracking}
+    outcome = {"num_envs": robots, "seed": seed, "outcome": "complete", "final_tracking": tracking}
     return [*curve, {**outcome, "fell": 0.0, "cpu_s": 1.0}]
 
 
@@ -26,8 +26,8 @@ def test_compare_env_counts_pairs_each_count_with_best_by_seed():
             for record in make_records(robots, seed, tracking):
                 run.log(record)
     result = compare_env_counts(config, run, status="complete")
-    rows = {row["robots"]: row for row in result.tables["splits"]}
-    assert [row["steps"] for row in rows.values()] == [10, 2, 1]
+    rows = {row["num_envs"]: row for row in result.tables["splits"]}
+    assert [row["num_steps_per_env"] for row in rows.values()] == [10, 2, 1]
     assert rows[50]["verdict"] == "best mean"
     assert rows[100]["verdict"] == "worse"
     assert (

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 def read_reference_curves(
     path: Path, games: Sequence[str], frames: int, run: Run
 ) -> list[ReferenceCurveRow]:
-    """Read the rows of the `beside` table: one mean learning curve per agent and game.
+    """Read the rows of the `compare_with` table: one mean learning curve per agent and game.
 
     Args:
         path: A score file with a frames or steps column, or a directory of such files.

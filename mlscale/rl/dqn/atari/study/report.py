@@ -47,7 +47,7 @@ def write_report(run: Run, result: Result) -> None:
     if not tables["games"]:
         return
     rows = tables["games"]
-    references = tables["beside"]
+    references = tables["compare_with"]
     games = list(dict.fromkeys(row["game"] for row in rows))
     svg = render_figure(
         run,
@@ -179,7 +179,7 @@ def build_differences_table(rows: Sequence[AgentDifferenceRow]) -> SortableTable
                 row["second"],
                 len(row["seeds"]),
                 *make_estimate_cells(row["mean"], row["ci95"]),
-                row["found"],
+                row["verdict"],
             )
             for row in rows
         ),

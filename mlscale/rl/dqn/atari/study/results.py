@@ -61,11 +61,11 @@ class AgentDifferenceRow(MeanDifference):
     game: str
     first: str
     second: str
-    found: Verdict
+    verdict: Verdict
 
 
 class ReferenceCurveRow(CurveWithIntervals):
-    """A row of the `beside` table: a reference agent's learning curve on one game."""
+    """A row of the `compare_with` table: a reference agent's learning curve on one game."""
 
     game: str
     agent: str
@@ -136,7 +136,7 @@ def compare_agents(
             "games": rows,
             "differences": _compute_differences(rows),
             "curve_frames": [FRAME_SKIP * step for step in steps],
-            "beside": list(references),
+            "compare_with": list(references),
         },
         status=status,
     )
@@ -203,7 +203,7 @@ def _compute_differences(rows: Sequence[GameReturnRow]) -> list[AgentDifferenceR
                     "first": first["agent"],
                     "second": second["agent"],
                     **paired,
-                    "found": verdict,
+                    "verdict": verdict,
                 }
             )
     return differences

@@ -69,7 +69,7 @@ def save_policy(folder: Path, head: str = "actor") -> tuple[ReferencePolicy, str
     return policy, str(folder / "lstm.cleanrl_model")
 
 
-@pytest.mark.parametrize(("head", "choice"), [("actor", "drawn from"), ("q_func", "1.00%")])
+@pytest.mark.parametrize(("head", "choice"), [("actor", "sampled from"), ("q_func", "1.00%")])
 def test_lstm_agent_keeps_one_state_per_environment(tmp_path: Path, head: str, choice: str) -> None:
     policy, path = save_policy(tmp_path, head)
     assert choice in find_agent(path).choice

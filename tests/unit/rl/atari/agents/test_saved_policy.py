@@ -145,7 +145,7 @@ def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_sb3_policy_matches_reference_network_without_unpickling(kind: str, workdir: Path) -> None:
     data, weights, expected = SB3_CASES[kind]
     actions, choice = load_and_act(write_zip(workdir / "p.zip", data, weights))
-    assert (actions, choice) == (expected().argmax(dim=1).tolist(), "the best")
+    assert (actions, choice) == (expected().argmax(dim=1).tolist(), "greedy")
     assert not (workdir / "unpickled").exists()
 
 
@@ -155,7 +155,7 @@ def test_sb3_policy_samples_reproducibly_from_softmax(workdir: Path) -> None:
     entry = load_agent_file(
         write_zip(workdir / "p.zip", data, weights), trust=False, deterministic=False
     )
-    assert entry.choice == "drawn from the policy's probabilities"
+    assert entry.choice == "sampled from the policy"
     agent: Any = entry.factory(TASK)
     agent.reset(3)
     for env_index in range(3):
@@ -167,7 +167,10 @@ def test_sb3_policy_samples_reproducibly_from_softmax(workdir: Path) -> None:
         agent.begin(env_index, seed=env_index)
     assert (np.array([agent.act(FRAMES_NFHW) for _ in range(100)]) == actions).all()
     write_zip(workdir / "q.zip", DQN)
-    assert load_and_act(workdir / "q.zip", deterministic=False)[1] == "the best, 25.00% at random"
+    assert (
+        load_and_act(workdir / "q.zip", deterministic=False)[1]
+        == "epsilon-greedy, 25.00% at random"
+    )
 
 
 @pytest.mark.parametrize(
@@ -396,8 +399,8 @@ def test_cleanrl_policy_matches_reference_network(kind: str, workdir: Path) -> N
     else:
         torch.save(model, path)
     assert load_and_act(path)[0] == expected().argmax(dim=1).tolist()
-    sampled = "drawn from the policy's probabilities"
-    expected_choice = sampled if "ppo" in kind else "the best, 1.00% at random"
+    sampled = "sampled from the policy"
+    expected_choice = sampled if "ppo" in kind else "epsilon-greedy, 1.00% at random"
     assert load_and_act(path, deterministic=False)[1] == expected_choice
 
 

@@ -153,14 +153,14 @@ def test_performance_profile_matches_hand_computation() -> None:
     # HWRNS of the runs: 0.2, 0.6, 1.0; pong has no record and does not count.
     document = compute_tables(make_runs(alien=[20, 60, 100], pong=[7, 7, 7]))["profiles"]
     (curve,) = document["curves"]
-    fractions = dict(zip(document["thresholds"], curve["share"], strict=True))
+    fractions = dict(zip(document["thresholds"], curve["fraction"], strict=True))
     assert document["metric"] == "hwrns"
     assert fractions[min(fractions)] == 1
     assert {round(fraction * 3) for t, fraction in fractions.items() if 0.2 < t < 0.6} == {2}
     assert {round(fraction * 3) for t, fraction in fractions.items() if 0.6001 < t < 0.99} == {1}
     assert {fraction for t, fraction in fractions.items() if t >= 1} == {0}
-    assert np.all(np.array(curve["low"]) <= curve["share"])
-    assert np.all(np.array(curve["high"]) >= curve["share"])
+    assert np.all(np.array(curve["low"]) <= curve["fraction"])
+    assert np.all(np.array(curve["high"]) >= curve["fraction"])
 
 
 def test_metric_option_selects_scale_of_profiles_and_improvement() -> None:
@@ -173,7 +173,7 @@ def test_metric_option_selects_scale_of_profiles_and_improvement() -> None:
 
     hns, saber, all_metrics = tables_for("hns"), tables_for("saber"), tables_for("all")
     profile = hns["profiles"]
-    fractions = dict(zip(profile["thresholds"], profile["curves"][0]["share"], strict=True))
+    fractions = dict(zip(profile["thresholds"], profile["curves"][0]["fraction"], strict=True))
     assert profile["metric"] == "hns"
     assert {round(9 * fraction) for t, fraction in fractions.items() if 2 < t < 5.9} == {5}
     assert saber["profiles"]["metric"] == "saber"

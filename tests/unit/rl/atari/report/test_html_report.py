@@ -410,7 +410,7 @@ def test_profile_plot_draws_bands_only_for_agents_with_intervals(result: Result)
     )
     (axes,) = figure.axes
     assert len(axes.collections) == 1
-    curve = result.tables["profiles"]["curves"][1]["share"]
+    curve = result.tables["profiles"]["curves"][1]["fraction"]
     assert list(axes.lines[1].get_ydata()) == curve
 
 

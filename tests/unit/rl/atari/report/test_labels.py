@@ -39,14 +39,14 @@ def test_short_labels_replace_agent_names_in_all_tables() -> None:
         "agents": [{"agent": long, "origin": long}, {"agent": "b"}],
         "improvement": [{"x": long, "y": "b", "ci95": (0.1, 0.2)}],
         "improvement_against": [long],
-        "profiles": {"thresholds": [1.0], "curves": [{"agent": long, "share": [0.5]}]},
+        "profiles": {"thresholds": [1.0], "curves": [{"agent": long, "fraction": [0.5]}]},
     }
     label = truncate_name(long)
     assert shorten_agent_labels(tables) == {
         "agents": [{"agent": label, "origin": long, "full_name": long}, {"agent": "b"}],
         "improvement": [{"x": label, "y": "b", "ci95": (0.1, 0.2)}],
         "improvement_against": [label],
-        "profiles": {"thresholds": [1.0], "curves": [{"agent": label, "share": [0.5]}]},
+        "profiles": {"thresholds": [1.0], "curves": [{"agent": label, "fraction": [0.5]}]},
     }
     assert tables["improvement_against"] == [long]
 

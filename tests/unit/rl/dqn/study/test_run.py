@@ -79,7 +79,7 @@ def test_compare_agents_matches_known_values() -> None:
     assert dqn["final_return"]["values"] == [-200, -190, -190]
     assert result["metrics"]["dqn_mbe/final_return"]["ci95"] is None  # three identical values
     (first,) = [
-        row for row in result["tables"]["differences"] if row["measure"] == "first_success_step"
+        row for row in result["tables"]["differences"] if row["metric"] == "first_success_step"
     ]
     assert (first["difference"], first["ci95"]) == (600, None)
     title = "steps to first success"
@@ -113,9 +113,9 @@ def test_compare_agents_confidence_intervals_match_scipy() -> None:
     dqn, mbe = result.tables["agents"]
     assert len(result.tables["differences"]) == 4
     for row in result.tables["differences"]:
-        first, second = (agent[row["measure"]]["values"] for agent in (dqn, mbe))
+        first, second = (agent[row["metric"]]["values"] for agent in (dqn, mbe))
         assert row["ci95"] == pytest.approx(stats.ttest_rel(first, second).confidence_interval())
-        assert result.metrics[f"dqn/{row['measure']}"].ci95 == pytest.approx(
+        assert result.metrics[f"dqn/{row['metric']}"].ci95 == pytest.approx(
             stats.ttest_1samp(first, 0).confidence_interval()
         )
     last_point = stats.ttest_1samp([curve[-1] for curve in curves], 0).confidence_interval()
@@ -170,7 +170,7 @@ def test_compare_agents_counts_unreported_success_as_failure_if_any_is_reported(
 def test_describe_differences_follows_direction_of_each_metric() -> None:
     intervals = {"first_success_step": (1, 2), "successes": (1, 2), "auc": (-1, 1)}
     rows = [
-        {"first": "dqn", "second": "dqn_mbe", "measure": name, "ci95": ci95}
+        {"first": "dqn", "second": "dqn_mbe", "metric": name, "ci95": ci95}
         for name, ci95 in {**intervals, "final_return": (-2, -1)}.items()
     ]
     assert describe_differences(rows) == {

@@ -82,7 +82,7 @@ def test_compare_agents_pairs_differences_by_seed() -> None:
     result, _ = compute_result(records, agents=("dqn", "dqn_mbe"))
     (pong,) = result.tables["differences"]
     assert (pong["game"], pong["first"], pong["second"]) == ("pong", "dqn_mbe", "dqn")
-    assert (pong["values"], pong["mean"], pong["found"]) == ([10, 11, 9], 10, "better")
+    assert (pong["values"], pong["mean"], pong["verdict"]) == ([10, 11, 9], 10, "better")
     assert list(result.metrics) == ["pong/dqn", "pong/dqn_mbe", "breakout/dqn"]
 
 
@@ -148,7 +148,7 @@ def test_reference_curves_keep_all_points_within_budget(tmp_path):
     result, run = compute_result(
         make_records("pong", 0, 1.0), tmp_path, agents=("dqn",), compare_with=beside
     )
-    (row,) = result.tables["beside"]
+    (row,) = result.tables["compare_with"]
     half = 4.302653 / np.sqrt(3)
     assert (row["num_seeds"], row["frames"], row["mean"]) == (3, [4, 8], [5, 9])
     assert row["ci95"][1] == pytest.approx((9 - half, 9 + half), abs=1e-5)
@@ -165,7 +165,7 @@ def test_reference_curves_of_other_games_are_named_as_ignored(tmp_path):
     result, run = compute_result(
         make_records("pong", 0, 1.0), agents=("dqn",), compare_with=directory
     )
-    assert {row["game"] for row in result.tables["beside"]} == {"pong", "breakout"}
+    assert {row["game"] for row in result.tables["compare_with"]} == {"pong", "breakout"}
     assert "--compare-with: ignored games outside the study: qbert" in run.notes
 
 
