@@ -136,7 +136,7 @@ class ThroughputBenchmark:
             tokenizer,
             directory,
         )
-        encoded = tokenizer.encode_all(texts, stream="removed")
+        encoded = tokenizer.encode_batch(texts, stream="removed")
         self._documents = [encoding.ids_T[: SEQUENCE_LENGTH - 2] for encoding in encoded]
         self._step_tokens, self._dtype = step_tokens, dtype
         self._specials = find_special_token_ids(tokenizer)

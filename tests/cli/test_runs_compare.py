@@ -37,7 +37,7 @@ def test_runs_compare_tabulates_settings_metrics_and_curves(
     rows = json.loads(capsys.readouterr().out)["tables"]["runs"]
     assert [row["settings"] for row in rows] == [{"seed": 0}, {"seed": 1}]
     assert [row["metrics"] for row in rows] == [{"best_return": 2.0}, {"best_return": 5.0}]
-    figure = (tmp_path / "both" / "figures" / "curves.svg").read_text()
+    figure = (tmp_path / "both" / "figures" / "training_curves.svg").read_text()
     assert all(text in figure for text in ("run0", "run1", "return"))
     assert "epsilon" not in figure.lower()  # Constant values are not plotted.
     table = (tmp_path / "both" / "tables" / "settings_that_differ.md").read_text()
@@ -61,7 +61,7 @@ def test_runs_compare_omits_metric_logged_by_one_run(tmp_path: Path) -> None:
         run.finish(Result(study="rl.train"))
     names = [str(tmp_path / name) for name in ("run1", "run10")]
     assert main.run_command(["runs", "compare", *names, "-q", "--out", str(tmp_path / "both")]) == 0
-    figure = (tmp_path / "both" / "figures" / "curves.svg").read_text().lower()
+    figure = (tmp_path / "both" / "figures" / "training_curves.svg").read_text().lower()
     assert "return" in figure
     assert "novelty" not in figure
 

@@ -128,7 +128,6 @@ def build_curves_block(
         "training_curves",
         lambda figure: plot_training_curves(figure, curves, axis, panels=panels),
         height_in=compute_curves_height_in(len(resolved)),
-        released_name="curves",
     )
     titles = ", ".join(panel.title for panel in resolved)
     caption = "Logged metrics. Long curves are smoothed by averaging consecutive records."

@@ -54,9 +54,8 @@ def use_keyword_names() -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        message = error.message.removeprefix("QdSearch: ")
         hint = error.hint and flags_to_keywords(error.hint)
-        raise UserError(flags_to_keywords(message), hint) from None
+        raise UserError(flags_to_keywords(error.message), hint) from None
 
 
 def _format_cells(cells: Sequence[int] | str | None, num_descriptors: int) -> str:

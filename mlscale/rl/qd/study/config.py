@@ -64,8 +64,6 @@ class StudyConfig(JobSettings, SearchSettings, TaskSettings, SeededConfig):
         # A task receives whole batches, since the study measures the effect of their size.
         return RunConfig(**settings, eval_chunk_size=0)
 
-    search_of = make_run_config  # alias for backward compatibility
-
 
 def get_shared_settings(config: RunConfig | StudyConfig) -> dict[str, Any]:
     """Return the values of the settings that a study has in common with its searches."""

@@ -87,6 +87,6 @@ def test_compare_runs_plots_all_curves_if_none_are_shared(tmp_path: Path) -> Non
         write_run(tmp_path / "b", Config(), reward=2.0),
     ]
     compare_runs(open_run("runs.compare", SeededConfig(), out=tmp_path / "both"), paths, None)
-    svg = (tmp_path / "both" / "figures" / "curves.svg").read_text()
+    svg = (tmp_path / "both" / "figures" / "training_curves.svg").read_text()
     assert "Loss" in svg
     assert "Reward" in svg

@@ -181,7 +181,7 @@ def test_initial_genomes_are_asked_first_and_added_solutions_become_parents():
     [
         ({"algorithm": "cma"}, "^algorithm .*'cma'"),
         ({"batch_size": 0}, "^batch_size must"),
-        ({"batch_size": 2.5}, "^batch_size must be int, got 2.5"),
+        ({"batch_size": 2.5}, "^QdSearch: batch_size must be int, got 2.5"),
         ({"archive_lr": 2}, "^archive_lr must"),
         ({"cells": (4, 4, 4)}, "^cells 4,4,4.* 2 descriptors"),
         ({"cells": (10**6, 10**6)}, "not enough memory"),

@@ -66,10 +66,6 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
             **{**get_shared_settings(self), "agent": agent, "game": game, "seed": seed}
         )
 
-    # Aliases for backward compatibility.
-    name_of = get_run_name
-    training = make_train_config
-
 
 def get_shared_settings(config: AtariAgentConfig) -> dict[str, Any]:
     """Return the settings that a study shares with each of its training runs."""
