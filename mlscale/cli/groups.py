@@ -25,9 +25,10 @@ def add_command(app: typer.Typer, command: Command[Any]) -> None:
     from mlscale.cli.execute import run_from_flags
     from mlscale.cli.help import SectionedHelpCommand
     from mlscale.cli.options import build_parameters
+    from mlscale.cli.repetition import combine_repetitions
 
     def callback(**flags: Any) -> None:
-        run_from_flags(command, flags)
+        run_from_flags(command, combine_repetitions(command.config_type, flags))
 
     parameters = build_parameters(command)
     callback.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]

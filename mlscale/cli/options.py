@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from mlscale.cli.repetition import Repetition, get_repetition
 from mlscale.commands.option_names import get_options_by_name
 from mlscale.commands.values import get_tuple_item_type, parse_count
 from mlscale.core.config import (
@@ -22,7 +23,6 @@ from mlscale.core.config import (
     get_choices,
     get_display_name,
     get_field_types,
-    is_dict_option,
     is_required,
     unwrap_optional,
 )
@@ -62,7 +62,7 @@ def build_parameters(command: Command[Any]) -> list[inspect.Parameter]:
         parameters.append(_build_common_option("markdown", bool, markdown_help))
     return [
         *parameters,
-        _build_common_option("config", Path, config_help, metavar="FILE"),
+        _build_common_option("config", list[Path], config_help, metavar="FILE"),
         _build_common_option("out", Path, "Run directory to create or resume.", metavar="DIR"),
         _build_common_option("overwrite", bool, "Replace the run in --out instead of resuming it."),
         _build_common_option("json", bool, "Print the result as a single JSON document."),
@@ -139,9 +139,9 @@ def _build_option(
     )
     if value_type is int:
         option.parser = _parse_integer_flag
-    if field.metadata.get("repeatable"):
-        value_type = list[str]
-    elif choices or is_dict_option(annotation) or get_tuple_item_type(annotation) is not None:
+    if get_repetition(get_display_name(field, prefix), annotation) is not Repetition.LAST_VALUE:
+        value_type = list[Path] if value_type is Path else list[str]
+    elif choices:
         value_type = str  # The dataclass validates these and suggests close matches.
     return _build_parameter(key.replace(".", "__"), Annotated[value_type | None, option])
 

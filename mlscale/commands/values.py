@@ -55,7 +55,7 @@ def parse_settings(
                 annotation, value, is_from_file=is_from_file, prefix=f"{prefix}{field.name}."
             )
         elif isinstance(value, str) and is_dict_option(annotation):
-            parsed[field.name] = _parse_dict(value, display_name)
+            parsed[field.name] = parse_dict(value, display_name)
         elif item_type := get_tuple_item_type(annotation):
             items = _list_items(value, field)
             if not is_from_file:  # an unset shell variable gives an empty argument
@@ -126,7 +126,7 @@ def _parse_scalar(value: Any, annotation: Any) -> Any:
     return value
 
 
-def _parse_dict(text: str, display_name: str) -> dict[str, Any]:
+def parse_dict(text: str, display_name: str) -> dict[str, Any]:
     """Parse a JSON object or comma-separated KEY=VALUE pairs."""
     with contextlib.suppress(ValueError):
         if isinstance(value := _parse_literal(text), dict):
