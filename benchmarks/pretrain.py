@@ -361,7 +361,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=4)
     parser.add_argument("--step-tokens", type=int, help="default: 4096, or 2048 with --init-from")
-    parser.add_argument("--dtype", "--dtype", dest="number_format", default="auto")
+    parser.add_argument("--dtype", default="auto")
     parser.add_argument("--reading", action="store_true")
     options = parse_arguments(
         parser,
@@ -377,7 +377,7 @@ def main() -> None:
     if IS_TINY and options.init_from == "random":
         options.init_from = write_tiny_masked_lm()
     if options.init_from:
-        compare_commands(options, resolve_dtype(options.number_format, "cpu"))
+        compare_commands(options, resolve_dtype(options.dtype, "cpu"))
         return
     torch.set_num_threads(1)
     keep_freed_memory()
@@ -385,7 +385,7 @@ def main() -> None:
     if options.reading:
         benchmark_corpus_loading(options.text, tokenizer)
         return
-    dtype = resolve_dtype(options.number_format, "cpu")
+    dtype = resolve_dtype(options.dtype, "cpu")
     with tempfile.TemporaryDirectory() as directory:
         compare_throughput(options, tokenizer, dtype, directory)
 

@@ -40,7 +40,7 @@ RUN_METRICS = MetricSet(
 )
 STUDY_METRICS = MetricSet(
     higher=("batch_{size}/qd_score",),
-    placeholders=lambda config: {"size": config["batches"]},
+    placeholders=lambda config: {"size": config["batch_sizes"]},
     conditions={
         **read_conditions("protocol", "task", "cells"),
         # Studies of earlier releases record these only through their config's defaults.

@@ -51,7 +51,7 @@ WATCH_METRICS = MetricSet(
 )
 STUDY_METRICS = MetricSet(
     higher=("{num_envs}x{steps}/tracking",),
-    placeholders=lambda config: {"num_envs": config["split"]},
+    placeholders=lambda config: {"num_envs": config["num_envs"]},
     conditions={"commands": "config.commands"},
     worst_values=at_least_zero(*ALL_METRICS),
     over_seeds=ALL_METRICS,
