@@ -116,6 +116,7 @@ def run(
         out=None if out is None else Path(out),
         overwrite=overwrite,
         gates=gates,
+        notes=run_options.get("notes", ()),
     )
     partial_runs: list[FinishedRun] = []
     try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
@@ -11,7 +12,7 @@ from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
-from mlscale.core.tasks.options import TaskOptions, task_option
+from mlscale.core.tasks.options import TaskOptions, continue_from_option, task_option
 from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
 from mlscale.core.training.options import warmup_option, weight_decay_option
 
@@ -85,6 +86,7 @@ class TrainingRecipe(TaskOptions):
 class TrainConfig(TrainingRecipe, SeededConfig):
     """Config of `mlscale batch train`."""
 
+    continue_from: Path | None = continue_from_option()
     controller: str = opt(
         "noise-scale",
         help=(

@@ -74,7 +74,12 @@ def run_from_flags(command: Command[Any], flags: Mapping[str, Any]) -> None:
         _print_stored_run(config.run, as_json=flags["json"], as_markdown=as_markdown)
         return
     invocation = Invocation(
-        command=command, config=config, out=flags["out"], overwrite=flags["overwrite"], gates=gates
+        command=command,
+        config=config,
+        out=flags["out"],
+        overwrite=flags["overwrite"],
+        gates=gates,
+        notes=run_options.get("notes", ()),
     )
     run_and_print(
         invocation,

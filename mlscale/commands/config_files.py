@@ -20,10 +20,10 @@ from mlscale.commands.yaml_config import (
 )
 from mlscale.core.config import get_choices, get_field_types, is_dict_option, unwrap_optional
 from mlscale.core.errors import UserError, find_closest_match
-from mlscale.core.runs.migration import migrate_config_file
+from mlscale.core.runs.migration import describe_dropped_settings, migrate_config_file
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 FORMATS_BY_SUFFIX = {".yaml": "YAML", ".yml": "YAML", ".toml": "TOML"}
 COMMAND_LINE_OPTIONS = ("preset", "config", "out", "overwrite", "json", "quiet", "debug")
@@ -31,10 +31,13 @@ COMMAND_LINE_OPTIONS = ("preset", "config", "out", "overwrite", "json", "quiet",
 _LONG_DOTTED_KEY = re.compile(rf"""(?:\.[ \t]*[\w"'-]+[ \t]*){{{MAX_CONFIG_DEPTH}}}""")
 
 
-def read_config_file(path: Path, study: str, config_type: type) -> dict[str, Any]:
+def read_config_file(
+    path: Path, study: str, config_type: type, note: Callable[[str], None] = lambda text: None
+) -> dict[str, Any]:
     """Return a config file's settings by config key. The suffix selects the format.
 
-    The file may use the names of flags, with dashes or underscores, and dotted keys.
+    The file may use the names of flags, with dashes or underscores, and dotted keys. `note`
+    receives a message about any setting that is ignored.
 
     Raises:
         UserError: The file is unreadable, too large or malformed, or is not a mapping.
@@ -50,6 +53,8 @@ def read_config_file(path: Path, study: str, config_type: type) -> dict[str, Any
     try:
         values = _parse(content, file_format)
         if isinstance(values, dict):
+            for text in describe_dropped_settings(values, path):
+                note(text)
             values = migrate_config_file(study, values, path)
             values = _rename_to_keys(values, get_options_by_name(config_type), path)
         values = _to_json_values(values, config_type)

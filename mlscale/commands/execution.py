@@ -42,7 +42,6 @@ from mlscale.core.system.torchrun import (
     is_torchrun_restart,
     torchrun_world,
 )
-from mlscale.core.tasks.options import restore_template_date
 from mlscale.core.trackers import check_trackers, track_run
 from mlscale.core.user_code.protection import ProtectionScope, protect_user_files
 from mlscale.core.user_code.trust import format_resume_command
@@ -199,6 +198,7 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
     try:
         with (
             input_recording,
+            run.earlier_rules.explain_changed_data(),
             use_encoding(getattr(run.config, "encoding", None)),
             use_reporter(loader_reporter),
             report_unsupported_gpus(loader_reporter.note),
@@ -287,7 +287,6 @@ def _restore_stored_values(invocation: Invocation[Any]) -> Any:
             if stored.study == invocation.command.name:
                 config = inherit_stored_values(config, stored.config)
                 config = keep_earlier_defaults(stored.study, config, stored.config)
-                config = restore_template_date(config, stored.config, invocation.out)
     return config
 
 

@@ -51,7 +51,7 @@ def resolve_config(
             tuples may be given as command-line strings.
         preset: Name of the preset to start from.
         config_file: JSON, YAML or TOML file with config keys, such as a run's `config.json`.
-        run_options: Receives the file's `require` entry, which is not a config key.
+        run_options: Receives the file's `require` entry, and any `notes` about the file.
 
     Raises:
         UserError: If the preset, a key or a value is invalid, or a required option is missing.
@@ -59,7 +59,10 @@ def resolve_config(
     config_type = command.config_type
     file_values = {}
     if config_file is not None:
-        file_values = read_config_file(config_file, command.name, config_type)
+        notes: list[str] = []
+        file_values = read_config_file(config_file, command.name, config_type, notes.append)
+        if run_options is not None and notes:
+            run_options["notes"] = tuple(notes)
         if run_options is not None and "require" in file_values:
             run_options["require"] = file_values.pop("require")
         try:

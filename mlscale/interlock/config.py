@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
@@ -12,7 +13,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
 from mlscale.core.system.torchrun import get_torchrun_world_size
-from mlscale.core.tasks.options import TaskOptions, task_option
+from mlscale.core.tasks.options import TaskOptions, continue_from_option, task_option
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.training.options import max_grad_norm_option, warmup_option, weight_decay_option
 from mlscale.interlock.strategies import (
@@ -117,6 +118,7 @@ class TrainingRecipe(TaskOptions):
 class TrainConfig(TrainingRecipe, SeededConfig):
     """Configuration of `mlscale interlock train`."""
 
+    continue_from: Path | None = continue_from_option()
     strategy: str = opt(
         "pairwise",
         help="Gradient routing strategy: local, pairwise, 3-wise, ..., end-to-end, gpipe or 1f1b.",

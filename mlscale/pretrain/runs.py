@@ -1,4 +1,4 @@
-"""Helpers for stored runs: finding the latest model, and recording the dtype and tokenization."""
+"""Helpers for stored runs: finding the latest model, and recording the dtype."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 LATEST_RUN_ALIAS = Path("last")
 DTYPE_FILE = "number_format.txt"
-TOKENIZATION_FILE = "tokenization.txt"
 
 
 def resolve_model_path(path: Path | None, study: str, run: Run, *, hint: str) -> Path:
@@ -56,19 +55,6 @@ def resolve_run_dtype(name: str, run: Run, engine: JobEngine | None = None) -> s
             f"{resolved}"
         )
     return original
-
-
-def has_legacy_tokenization(run: Run) -> bool:
-    """Return whether this fine-tuning run started with legacy `AutoTokenizer` tokenization."""
-    if run.path is None or (run.path / TOKENIZATION_FILE).is_file():
-        return False
-    return bool(run.records) or (run.path / DTYPE_FILE).is_file()
-
-
-def record_tokenization(run: Run) -> None:
-    """Record that this run uses `tokenizer.json` as written. Call this before `record_dtype`."""
-    if run.path is not None:
-        write_atomic(run.path / TOKENIZATION_FILE, "tokenizer.json\n")
 
 
 def record_dtype(number_format: str, run: Run) -> None:

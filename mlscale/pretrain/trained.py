@@ -17,6 +17,11 @@ from torch import Tensor
 from transformers import AutoModel, PreTrainedModel
 
 from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.data.labeled.column_names import (
+    GLUE_PAIR_COLUMNS,
+    RANKED_TEXT_COLUMNS,
+    match_group,
+)
 from mlscale.core.data.model_names import parse_hub_model_id
 from mlscale.core.data.tokenizer_files import (
     get_tokenizer_notes,
@@ -181,13 +186,12 @@ def activate_finetune_embedding(boundary: BoundaryMethod) -> BoundaryMethod:
     return dataclasses.replace(boundary, table=table, finetune_table=None)
 
 
-def load_trained(path: Path | str, *, legacy: bool = False) -> LoadedEncoder:
+def load_trained(path: Path | str) -> LoadedEncoder:
     """Load an encoder saved by `mlscale pretrain run`, or any other masked language model.
 
     Args:
         path: A run directory, its `model/` subdirectory, any directory that `AutoModelForMaskedLM`
             can load, or a Hugging Face Hub model ID.
-        legacy: Keep `AutoTokenizer`'s IDs, to resume a run of an earlier version.
 
     Raises:
         UserError: The model was not found or cannot be loaded.
@@ -199,7 +203,7 @@ def load_trained(path: Path | str, *, legacy: bool = False) -> LoadedEncoder:
         >>> encoder.model(**encoder.inputs(["a short text"])).logits.shape
         torch.Size([1, ..., 500])
     """
-    return load_encoder(path, "MaskedLM", PRETRAINED_MODEL_HINT, legacy=legacy)
+    return load_encoder(path, "MaskedLM", PRETRAINED_MODEL_HINT)
 
 
 def load_tuned(path: Path | str) -> LoadedEncoder:
@@ -228,16 +232,13 @@ def load_tuned(path: Path | str) -> LoadedEncoder:
 
 
 @disable_hub_kernels()
-def load_encoder(
-    path: Path | str, head: ModelHead | None, hint: str, *, legacy: bool = False
-) -> LoadedEncoder:
+def load_encoder(path: Path | str, head: ModelHead | None, hint: str) -> LoadedEncoder:
     """Load an encoder with its tokenizer and word-boundary method.
 
     Args:
         path: See `load_trained`.
         head: The head to load. None selects the head that the model was saved with.
         hint: Hint to attach to errors.
-        legacy: See `load_trained`.
 
     Raises:
         UserError: The model was not found or cannot be loaded.
@@ -265,12 +266,10 @@ def load_encoder(
             )
         # Third-party models use their Transformers tokenizer.
         if not is_mlscale_model:
-            library = TransformersTokenizer(
-                load_transformers_tokenizer(model_dir, legacy=legacy), model
-            )
+            library = TransformersTokenizer(load_transformers_tokenizer(model_dir), model)
             return LoadedEncoder(
                 model=model.eval(),
-                tokenizer=load_tokenizer(model_dir, legacy=legacy),
+                tokenizer=load_tokenizer(model_dir),
                 boundary=THIRD_PARTY_BOUNDARY_METHOD,
                 specials=library.specials,
                 library=library,
@@ -328,3 +327,11 @@ def _load_pooler_weights(model_dir: Path, unused: Collection[str]) -> dict[str, 
     return {
         name: weight for name, weight in encoder.state_dict().items() if name.startswith("pooler.")
     }
+
+
+def find_unrecorded_text_columns(names: Sequence[str]) -> tuple[str, ...]:
+    """Return the columns that a model without `text_columns` in its metadata was trained on.
+
+    Releases up to 0.2.0 saved such models, and chose the columns only by their names.
+    """
+    return match_group((*GLUE_PAIR_COLUMNS, *zip(RANKED_TEXT_COLUMNS)), names)

@@ -10,7 +10,6 @@ from typing import Any, Literal, Protocol
 
 from mlscale.core.config import SeededConfig, get_display_name, opt
 from mlscale.core.config.options import (
-    columns_version_option,
     device_option,
     encoding_option,
     label_column_option,
@@ -157,7 +156,6 @@ class TextCalibrationOptions:
         help="Column with the labels or target texts, if they are read. Default: detected.",
         section=DATA_HELP_SECTION,
     )
-    columns_version: int = columns_version_option()
     length: int = opt(
         256,
         help="Length of each calibration sequence, in tokens.",
@@ -257,10 +255,6 @@ class CalibrationSettings(Protocol):
     @property
     def label_column(self) -> str | None:
         """The column with the labels or the target texts."""
-
-    @property
-    def columns_version(self) -> int:
-        """The version of the rules for detecting columns."""
 
     @property
     def pack_rows(self) -> bool:

@@ -9,7 +9,6 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from stored_configs import resume_config
 
 import mlscale
 from mlscale.core.data.conversation_files import load_records
@@ -24,7 +23,6 @@ from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.study.run import load_study_tasks
 from mlscale.quant.calibration.text import read_calibration_text
 from mlscale.tokenize.evaluation.classification import read_labeled_texts
-from mlscale.tokenize.train.config import TrainConfig
 
 FORMATS = ("csv", "jsonl", "parquet")
 
@@ -146,7 +144,6 @@ def test_missing_texts_and_labels_are_skipped_in_every_format(suffix):
     path = write(f"data.{suffix}", incomplete + rows)
     assert list_examples(path) == [tuple(row.values()) for row in rows]
     assert read_labeled_texts(path).texts == tuple(row["text"] for row in rows)
-    assert "-" in {label for _, label in list_examples(path, version=2)}
 
 
 @pytest.mark.parametrize("classes", [["+", "-", "0"], ["-", "spam"], ["N/A", "toxic"]])
@@ -235,17 +232,3 @@ def test_column_of_the_corpus_does_not_replace_that_of_labeled_data(corpus, own_
     )
     unused = "title" if expected == own_column else own_column
     assert f"{path}: unused columns: {unused!r}" in result.notes
-
-
-@pytest.mark.parametrize(
-    ("command", "stored", "expected"),
-    [
-        ("tokenize.train", {}, 2),
-        ("pretrain.study", {}, 1),
-        ("pretrain.study", {"columns_version": 2}, 2),
-        ("pretrain.study", {"columns_version": 3}, 3),
-    ],
-)
-def test_repeated_command_keeps_the_stored_columns_version(command, stored, expected):
-    config = StudyConfig(tasks=("a.csv",)) if command == "pretrain.study" else TrainConfig()
-    assert resume_config(command, config, stored).columns_version == expected

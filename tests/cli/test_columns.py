@@ -10,13 +10,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from PIL import Image
-from stored_configs import resume_config
 from torch import nn
 
 import mlscale
 from mlscale.commands.option_names import get_options_by_name
-from mlscale.commands.registry import get_all_commands, get_command
-from mlscale.core.config import to_dict
+from mlscale.commands.registry import get_all_commands
 from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.source import hash_texts
@@ -142,12 +140,11 @@ def check_readers(path, texts, text=None, label=None):
     assert quant_task.labels == (0, 1) * (NUM_ROWS // 2)
 
 
-@pytest.mark.parametrize(("other", "version"), [("link:url", 2), ("team:class", 1)])
-def test_label_is_not_guessed_from_unique_values_or_in_stored_runs(other, version):
-    rows = make_rows(f"subject:phrase body:long {other}")
+def test_label_is_not_guessed_from_unique_values():
+    rows = make_rows("subject:phrase body:long link:url")
     sample = [list(row.values()) for row in rows]
     with pytest.raises(UserError, match="cannot detect the label column"):
-        ColumnSelection(version=version).resolve(list(rows[0]), "data.csv", sample)
+        ColumnSelection().resolve(list(rows[0]), "data.csv", sample)
 
 
 @pytest.mark.parametrize("index", range(len(HEADERS)))
@@ -226,24 +223,19 @@ def test_held_out_data_and_predictions_use_the_training_columns():
     assert read_for_prediction(test, {"text_columns": ["body"]})[0] == ("body 0",)
 
 
-def test_stored_runs_keep_their_columns():
-    def restore(study, config):
-        stored = to_dict(config)
-        del stored["columns_version"]
-        return resume_config(study, config, stored)
-
+def test_model_without_recorded_columns_predicts_on_the_column_that_it_was_trained_on():
     path = write("data.csv", make_rows("title:short article:short body:long label:class"))
-    task = load_configured_task(
-        restore("pretrain.finetune", FinetuneConfig(ckpt=Path(), task=path))
-    )
-    assert task.columns["title"] == "text"
     assert read_for_prediction(path, {"kind": "classes"})[0] == ("title 0",)
-    columns = select_columns(restore("quant.probe", ProbeConfig(ckpt=Path(), text=path)))
-    assert read_calibration_text(path, columns=columns)[0].startswith("article 0")
-    config = get_command("tokenize.train").config_type()
-    assert resume_config("tokenize.train", config, {"column": "text"}).column == "text"
-    path = write("data.jsonl", make_rows("text:long spam:class"))
-    assert infer_objective(path, columns_version=1)[0] == "masked-lm"
+
+
+def test_quant_reads_the_same_column_of_a_labeled_table_as_training():
+    path = write("data.csv", make_rows("sentence:short content:long label:class"))
+    assert (
+        load_configured_task(FinetuneConfig(ckpt=Path(), task=path)).columns["sentence"] == "text"
+    )
+    columns = select_columns(ProbeConfig(ckpt=Path(), text=path))
+    names = ["sentence", "content", "label"]
+    assert columns.resolve(names, path, [["a b", "a b c", "x"]]).texts == ("sentence",)
 
 
 @pytest.mark.parametrize("extra", [{}, {"text": "a summary"}])

@@ -17,6 +17,8 @@ from safetensors.torch import load_file, save_file
 import mlscale
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
+from mlscale.core.tasks.pretrained import causal_models
+from mlscale.core.tasks.pretrained.causal_models import plan_tokens
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import write_pretrained
 from mlscale.decentral.training.config import TrainConfig
@@ -129,9 +131,16 @@ def test_whole_class_reproduces_the_reported_test_loss(command, name, rank):
 
 
 @pytest.mark.parametrize("name", ["qwen3_5", "mistral3", nightly("qwen3_5_moe"), nightly("gemma4")])
-def test_adapter_merges_in_quant_and_trains_further(name):
+def test_adapter_merges_in_quant_and_trains_further(name, monkeypatch):
     architectures.save_checkpoint(name, Path("base"), is_base=True)
-    task, old_task = load(lora_rank=2), load(lora_rank=2, finetuning_version=2)
+    task = load(lora_rank=2)
+    with monkeypatch.context() as patch:  # 0.3.0 trained the text class, or else the towers too
+        patch.setattr(causal_models, "list_towers", lambda model: [])
+        patch.setattr(causal_models, "_needs_whole_class", lambda checkpoint: False)
+        patch.setattr(
+            causal_models, "plan_tokens", lambda *args, **_: plan_tokens(*args, may_add_rows=False)
+        )
+        old_task = load(lora_rank=2)
     models = {"ours": perturb(task.make_model(0)), "released": perturb(old_task.make_model(0))}
     write_pretrained(task, models["ours"], Path("ours"))
     models["released"].save_pretrained("released")  # 0.3.0 saved only the trained class's names
@@ -164,21 +173,6 @@ def test_adapter_of_the_whole_class_keeps_its_tower_weights(targets):
         base = auto_class.from_pretrained("base", dtype=torch.float32)
         adapted = peft.PeftModel.from_pretrained(base, "saved")
         torch.testing.assert_close(compute_logits(adapted), compute_logits(original))
-
-
-def test_version_2_trains_the_weights_of_its_checkpoints_and_saves_the_original_towers():
-    architectures.save_checkpoint("gemma3", Path("base"), is_base=True)
-    config = peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM")
-    expected = list_trained(peft.get_peft_model(load_whole("base"), config))
-    task = load(lora_rank=2, finetuning_version=2)
-    assert list_trained(task.make_model(0)) == expected
-    assert any("may never predict them" in note for note in task.notes)
-    task = load(finetuning_version=2)
-    model = perturb(task.make_model(0))
-    assert list_trained(model) == list_trained(load_whole("base"))
-    write_pretrained(task, model, Path("saved"))
-    towers = (load_whole(path).model.vision_tower.state_dict() for path in ("saved", "base"))
-    torch.testing.assert_close(*towers, atol=0, rtol=0)
 
 
 def test_model_that_sees_later_tokens_is_rejected():

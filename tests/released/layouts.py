@@ -97,28 +97,24 @@ def write_table(layout: dict[str, str], directory: Path) -> str:
     return str(path)
 
 
-def read_table(path: str, use: str, version: int | None = None) -> tuple[str, list[str]]:
+def read_table(path: str, use: str) -> tuple[str, list[str]]:
     """Return the roles that a reader gives the columns, or "error", and its messages.
 
     Args:
         path: The table.
         use: "classifier" or "corpus", or "encoder" or "decoder" for the data of such a `--model`.
-        version: The `columns_version` of a stored run.
     """
-    stored = {"columns_version": version} if version else {}
     notes: list[str] = []
     try:
         if use in ("encoder", "decoder"):
-            use, notes = infer_use(path, use, stored)
+            use, notes = infer_use(path, use)
         if use == "classifier":
-            columns = ColumnSelection(version=version) if version else ColumnSelection()
-            dataset = load_labeled_dataset(path, None, columns)
+            dataset = load_labeled_dataset(path, None, ColumnSelection())
             roles, notes = dataset.columns, [*notes, *dataset.notes]
         elif use == "records":
             roles = load_records(path).columns
         else:
-            # Runs of 0.2.0 store the column of a corpus.
-            corpus = open_corpus([path], **({"column": "text"} if version == 1 else stored))
+            corpus = open_corpus([path])
             list(corpus.iter_texts())
             roles, notes = corpus.describe_usage()["columns"], [*notes, *corpus.notes]
     except UserError as error:
@@ -130,14 +126,14 @@ def read_table(path: str, use: str, version: int | None = None) -> tuple[str, li
     return " ".join(f"{group}={','.join(names)}" for group, names in groups.items() if names), notes
 
 
-def infer_use(path: str, model_kind: str, stored: dict[str, int]) -> tuple[str, list[str]]:
+def infer_use(path: str, model_kind: str) -> tuple[str, list[str]]:
     language_modeling = "masked-lm" if model_kind == "encoder" else "causal-lm"
     model = SimpleNamespace(
         objectives=(language_modeling, "text-classification"),
         has_head=lambda _: False,
         adapter=None,
     )
-    options = type("Options", (TaskOptions,), {})(**stored)
+    options = type("Options", (TaskOptions,), {})()
     objective, has_records, *notes = choose_objective(model, path, options)
     use = "classifier" if objective == "text-classification" else "corpus"
     return "records" if has_records else use, notes[0] if notes else []

@@ -4,8 +4,7 @@ import pytest
 from layouts import describe_reading, read_layouts, read_table, write_table
 
 LAYOUTS = read_layouts()
-RELEASES = {"0.2.0": 1, "0.3.0": 2}
-"""The `columns_version` of each release."""
+RELEASES = ("0.2.0", "0.3.0")
 
 each_layout = pytest.mark.parametrize(
     "layout", LAYOUTS, ids=[f"{layout['dataset']}-{layout['use']}" for layout in LAYOUTS]
@@ -43,11 +42,3 @@ def test_layout_warns_where_releases_read_different_texts(layout):
     texts = {layout[release].split()[0] for release in RELEASES} - {"error"}
     reads_both = set().union(*map(get_columns, texts)) <= get_columns(layout["today"].split()[0])
     assert len(texts) < 2 or reads_both or layout["today"].endswith("(warning)")
-
-
-@each_layout
-def test_stored_runs_keep_the_reading_of_their_release(layout, tmp_path):
-    path = write_table(layout, tmp_path)
-    for release, version in RELEASES.items():
-        if layout[release] != "error":
-            assert read_table(path, layout["use"], version)[0] == layout[release], release

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import pytest
 from answer_checks import assert_states_answer
 from commands import (
@@ -34,12 +35,17 @@ from declared_metrics import find_undeclared_metrics
 from matrix import nightly
 from stored_models import LOADERS, QUANTIZED_LOADERS, compute_onnx_actions, to_lists
 
+import mlscale
 from mlscale.cli.main import run_command
+from mlscale.commands.config_files import read_config_file
 from mlscale.commands.registry import get_command
-from mlscale.core.config import apply_legacy_values, fill_missing_defaults, from_dict, to_dict
+from mlscale.core.config import fill_missing_defaults, from_dict, to_dict
 from mlscale.core.runs.files import find_run_files
+from mlscale.core.runs.migration import rename_record
+from mlscale.core.runs.stored import flatten_config, read_run
 
 HERE = Path(__file__).parent
+RESULT_SCHEMA = json.loads((Path(mlscale.__file__).parent / "core/result.schema.json").read_bytes())
 EXPECTED = {
     commit: json.loads((HERE / commit / "expected.json").read_bytes()) for commit in COMMANDS
 }
@@ -74,10 +80,20 @@ READERS = [
     for command in commands
     if command.after and command.has_run_dir and (commit, command.out) not in SKIPPED_READERS
 ]
+CHANGED_RULES = {
+    ("9b14b53", "tuned"): "fine-tuning protocol",
+    ("9b14b53", "encoders-study"): "fine-tuning protocol",
+    ("9b14b53", "vocabularies-compared"): "word splitting",
+    ("6fd205aa", "chat-tuned"): "chat labels",
+    ("8b5d5ca3", "columns-questions"): "column detection",
+    ("8b5d5ca3", "columns-documents"): "column detection",
+}
+"""Interrupted runs that cannot resume, with the rule that has changed."""
 RESUMED = [
     pytest.param(commit, name, marks=get_mark(commit, name))
     for commit, names in INTERRUPTED.items()
     for name in names
+    if (commit, name) not in CHANGED_RULES
 ]
 WITHOUT_MANIFESTS = ("9b14b53", "9c5f501")
 NOT_COMPARED = {
@@ -134,8 +150,13 @@ def stored(commit: str, extract: Callable[[str], Path], monkeypatch: pytest.Monk
 
 
 def read_result(folder: Path) -> dict[str, Any]:
-    result: dict[str, Any] = json.loads((folder / "result.json").read_text(encoding="utf-8"))
-    return result
+    return dict(read_run(folder).result)
+
+
+def get_values(metrics: dict[str, Any]) -> dict[str, Any]:
+    return {
+        name: (metric["value"], metric["ci95"], metric["n"]) for name, metric in metrics.items()
+    }
 
 
 def report_stored_transformers_version(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,7 +214,11 @@ def test_runs_show_renders_stored_run(
     assert run_command(["runs", "show", name]) == 0
     assert capsys.readouterr().out.strip()
     assert run_command(["runs", "show", name, "--json"]) == 0
-    assert json.loads(capsys.readouterr().out) == read_result(stored / name)
+    shown = json.loads(capsys.readouterr().out)
+    jsonschema.validate(shown, RESULT_SCHEMA)
+    written = json.loads((stored / name / "result.json").read_bytes())
+    assert written["schema"] == "mlscale.result/1"
+    assert get_values(shown["metrics"]).items() >= get_values(written["metrics"]).items()
 
 
 @pytest.mark.parametrize(("commit", "name"), get_cases(FINISHED, STOPPED))
@@ -219,12 +244,12 @@ def test_stored_result_is_a_valid_baseline(name: str, stored: Path) -> None:
 
 @pytest.mark.parametrize(("commit", "name"), get_cases(FINISHED))
 def test_stored_config_is_parsed(name: str, stored: Path) -> None:
-    settings = json.loads((stored / name / "config.json").read_text(encoding="utf-8"))
-    config_type = get_command(read_result(stored / name)["study"]).config_type
-    config = from_dict(config_type, settings, where="config.json")
-    today = to_dict(apply_legacy_values(config, settings))
-    expected = fill_missing_defaults(config_type, settings)  # for settings that were added later
-    assert {key: today[key] for key in settings} == {key: expected[key] for key in settings}
+    earlier = read_run(stored / name)
+    command = get_command(earlier.study)
+    config = from_dict(command.config_type, earlier.config, where="config.json")
+    assert to_dict(config) == fill_missing_defaults(command.config_type, earlier.config)
+    as_file = read_config_file(stored / name / "config.json", command.name, command.config_type)
+    assert flatten_config(as_file).items() <= flatten_config(earlier.config).items()
 
 
 @pytest.mark.parametrize("commit", COMMANDS)
@@ -318,7 +343,43 @@ def test_runs_resume_completes_stored_run(
     uninterrupted = {"metrics": read_result(stored / name)["metrics"]}
     expected = EXPECTED[commit]["resumed"].get(name, uninterrupted)
     assert len(records) == len(expected.get("records", records))
+    if "records" in expected:
+        renamed = [rename_record(result["study"], record) for record in expected["records"]]
+        expected = expected | {"records": renamed}
+    records = read_run(tmp_path / name).read_records()
     assert not differences(expected, {"metrics": result["metrics"], "records": records})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("commit", "name"), list(CHANGED_RULES)[:3])
+def test_runs_resume_names_changed_rule_and_a_way_to_continue(
+    commit: str, name: str, stored: Path, tmp_path: Path
+) -> None:
+    path = shutil.copytree(stored / "stopped" / name, tmp_path / name)
+    files = {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
+    with pytest.raises(mlscale.UserError, match=CHANGED_RULES[commit, name]) as caught:
+        mlscale.run("runs.resume", run=path, quiet=True)
+    assert "--overwrite" in caught.value.hint
+    study = read_run(path).study
+    assert ("--continue-from" in caught.value.hint) == (study == "decentral.train")
+    if study == "decentral.train":
+        options = {"config": path / "config.json", "continue_from": path, "epochs": 1}
+        result = mlscale.run(study, out=tmp_path / "continued", quiet=True, **options)
+        assert result.status == "complete"
+        assert not {"test_loss", "accuracy", "local_accuracy", "perplexity"} & result.metrics.keys()
+        assert any((tmp_path / "continued" / "model").glob("*.safetensors"))
+    assert {file: file.read_bytes() for file in path.rglob("*") if file.is_file()} == files
+
+
+@pytest.mark.parametrize("commit", ["6fd205aa"])
+def test_runs_check_rejects_baseline_with_earlier_test_set(stored: Path, tmp_path: Path) -> None:
+    result = json.loads((stored / "replicas" / "result.json").read_bytes())
+    result["config"]["task"] = "imagenet"
+    (tmp_path / "old.json").write_text(json.dumps(result))
+    result["config"]["imagenet_version"] = 2
+    (tmp_path / "new.json").write_text(json.dumps(result))
+    with pytest.raises(mlscale.UserError, match="ImageNet crops"):
+        mlscale.run("runs.check", run=tmp_path / "new.json", baseline=tmp_path / "old.json")
 
 
 @pytest.mark.parametrize("commit", ["6b53bf4d"])

@@ -20,6 +20,7 @@ from mlscale.batching.controllers.schedules import DoublingBatchSchedule
 from mlscale.batching.loop import Batching
 from mlscale.batching.training.batch_sizes import count_training_samples
 from mlscale.batching.training.buffers import collect_buffers, load_buffers
+from mlscale.batching.training.checkpoints import load_initial_weights, upgrade_checkpoint
 from mlscale.core.errors import DivergenceError, WorkFailed
 from mlscale.core.seeding import derive_seed, get_rng_states, set_rng_states
 from mlscale.core.tasks.evaluation import iter_evaluation
@@ -109,6 +110,8 @@ class AdaptiveBatchTrainer:
             for name, param in self.model.named_parameters()
             if param.requires_grad or not task.shares_frozen_weights
         }
+        if config.continue_from is not None:
+            load_initial_weights(self.model, config.continue_from, device)
         trainable = [param for param in self._parameters.values() if param.requires_grad]
         optimizer = make_optimizer(config, task, trainable)
         self._optimizer = ManagedOptimizer(optimizer, [self.model], config.dtype)
@@ -138,7 +141,7 @@ class AdaptiveBatchTrainer:
         self.step = 0
         self.until = self.last_step
         self.data_seed = config.seed
-        self.evaluates = True
+        self.evaluates = task.reports_test_scores
         self.is_evaluating = False
         self.on_progress: Callable[[], None] | None = None
         self.seconds = 0.0
@@ -343,11 +346,10 @@ class AdaptiveBatchTrainer:
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the training state from a checkpoint, whose tensors are copied."""
+        tensors = upgrade_checkpoint(tensors)
         load_training_state(self._parameters, self._optimizer.optimizer, tensors)
         load_buffers(self.model, tensors, self._device)
         self._augment_rng.set_state(tensors["changes"])
-        if "dropout" in tensors:  # the CPU generator's key in checkpoints of earlier versions
-            torch.set_rng_state(tensors["dropout"])
         set_rng_states(tensors, self._device)
         if self._scaler.is_enabled():
             self._scaler.load_state_dict(state["scaler"])

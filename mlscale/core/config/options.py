@@ -42,15 +42,6 @@ label_column_option = partial(
     metavar="NAME",
     cli_name="label-column",
 )
-COLUMNS_VERSION = 3
-columns_version_option = partial(
-    opt,
-    default=COLUMNS_VERSION,
-    help="Version of the rules for detecting columns: 1 for those of 0.2.0, and 2 for 0.3.0.",
-    ge=1,
-    le=COLUMNS_VERSION,
-    flag=False,
-)
 
 
 def seeds_option(

@@ -52,10 +52,3 @@ def resize_and_crop_center(image: Image.Image, short_side: int, size: int) -> Im
     width, height = (short_side * side // min(image.size) for side in image.size)
     left, top = round((width - size) / 2), round((height - size) / 2)
     return image.resize((width, height), BILINEAR).crop((left, top, left + size, top + size))
-
-
-def resize_central_square(image: Image.Image, size: int, fraction: float) -> Image.Image:
-    """Resize a central square whose side is a fraction of the shorter one, as earlier runs did."""
-    half = fraction * min(image.size) / 2
-    x, y = image.width / 2, image.height / 2
-    return image.resize((size, size), BILINEAR, box=(x - half, y - half, x + half, y + half))

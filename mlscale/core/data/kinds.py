@@ -18,6 +18,7 @@ from mlscale.core.data.hub import sample_hub_rows
 from mlscale.core.data.image_folder import IMAGE_SUFFIXES
 from mlscale.core.data.labeled.cells import NUMBER_PATTERN, has_prose
 from mlscale.core.data.labeled.column_names import NORMALIZED_KNOWN_COLUMNS
+from mlscale.core.data.labeled.column_rules import detect_questions
 from mlscale.core.data.labeled.column_tables import MAX_SAMPLE_BYTES, open_column_table
 from mlscale.core.data.labeled.column_warnings import describe_questions
 from mlscale.core.data.labeled.files import find_split_directories
@@ -108,7 +109,7 @@ def _infer_table_kind(
         return DataKind("conversations")
     labels, is_evident = columns.find_labels(names, sample)
     cells = columns.group_by_column(names, sample)
-    if reads_records and not columns.text and (questions := columns.rules.detect_questions(cells)):
+    if reads_records and not columns.text and (questions := detect_questions(cells)):
         note = describe_questions(cells, where, questions)
         return DataKind("conversations", labels, tuple(names), note)
     values = [str(cell).strip() for name in labels for cell in cells[name] if cell is not None]

@@ -3,14 +3,9 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.conversations import RECORD_COLUMNS
-from mlscale.core.data.corpus.formats import TEXT_SUFFIXES, get_content_suffix
-from mlscale.core.data.hub import parse_dataset_spec, translate_hub_errors
-from mlscale.core.data.labeled.column_names import KNOWN_COLUMN_NAMES
-from mlscale.core.data.model_names import HUB_PREFIX
+from mlscale.core.data.corpus.formats import get_content_suffix
 from mlscale.core.data.saved_datasets import (
     is_dataset_dict,
     is_saved_dataset,
@@ -28,12 +23,13 @@ from mlscale.core.data.splits import (
     infer_split,
     is_same_file,
 )
-from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
+from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+    from pathlib import Path
 
     from mlscale.core.data.splits import SplitName
 
@@ -65,32 +61,6 @@ def resolve_dataset(path: Path, *, held_out: bool = False) -> DatasetFiles:
     siblings = {} if held_out else find_sibling_splits(path)
     shards = {split: [file] for split, file in siblings.items() if _is_shard(file)}
     return DatasetFiles({"train": [path], **shards})
-
-
-def read_column_names(data: str) -> list[str]:
-    """Return the columns of a table or a Hub dataset, or [] for plain text."""
-    if data.startswith(HUB_PREFIX):
-        import datasets  # type: ignore[import-untyped]
-
-        spec = parse_dataset_spec(data)
-        with translate_hub_errors(spec.repository, "pass a local file or directory instead"):
-            rows = datasets.load_dataset(
-                spec.repository, spec.config, split=spec.split or "train", streaming=True
-            )
-            return list(rows.column_names or next(iter(rows), ()))
-    path = Path(data)
-    if path.is_dir():
-        try:
-            path = resolve_dataset(path).shards["train"][0]
-        except UserError:
-            return []
-    if (
-        not is_saved_dataset(path)
-        and get_content_suffix(path) not in TABLE_SUFFIXES - TEXT_SUFFIXES
-    ):
-        return []
-    with open_table(path, known=KNOWN_COLUMN_NAMES | RECORD_COLUMNS) as table:
-        return list(table.names)
 
 
 def track_dataset(files: DatasetFiles) -> None:

@@ -29,6 +29,9 @@ def find_mismatches(
                 break
         if value != baseline_value:
             mismatches.append(f"{label}: {_describe_mismatch(value, baseline_value)}")
+    rules, baseline_rules = (result.get("earlier_rules", []) for result in (document, baseline))
+    if rules != baseline_rules:
+        mismatches.append(f"earlier rules: {_describe_mismatch(rules, baseline_rules)}")
     if not mismatches and (difference := _compare_test_sets(document, baseline)):
         mismatches.append(f"test set: {difference}")
     return mismatches

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from mlscale.core.errors import UserError
 from mlscale.core.inputs.patterns import expand_pattern, is_pattern, split_pattern
 
 if TYPE_CHECKING:
@@ -20,6 +21,10 @@ HASH_BLOCK_BYTES = 1 << 20
 NUM_SAMPLED_BLOCKS = 16
 RUN_METADATA_FILES = ("config.json", "result.json", "metrics.jsonl", "run_manifest.json")
 """The bookkeeping files of a run directory, which every rerun rewrites."""
+
+
+class ChangedInputError(UserError):
+    """The examples or another input differ from those with which a resumed run began."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

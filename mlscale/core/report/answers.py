@@ -225,4 +225,4 @@ def describe_test_metrics(values: Mapping[str, float]) -> str:
         parts.append(f"a test loss of {format_magnitude(values['test_loss'], 4)}")
     if "perplexity" in values:
         parts.append(f"a perplexity of {format_magnitude(values['perplexity'], 4)}")
-    return format_names(parts) or "no finite test loss"
+    return format_names(parts) or "no test score"

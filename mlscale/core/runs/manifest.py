@@ -27,6 +27,7 @@ class RunManifest:
             describe its earlier work.
         launch_id: The torchrun launch that last opened the run, if any.
         user_entries: Names of the files and directories that were there before the run.
+        earlier_rules: Names of the changed rules that the run may have begun under.
     """
 
     inputs: tuple[Fingerprint, ...] = ()
@@ -34,10 +35,11 @@ class RunManifest:
     has_untracked_work: bool = False
     launch_id: str = ""
     user_entries: tuple[str, ...] = ()
+    earlier_rules: tuple[str, ...] = ()
 
 
 def read_manifest(run_path: Path) -> RunManifest | None:
-    """Return a run's manifest, or None if the run predates manifests.
+    """Return a run's manifest, or None if it has none.
 
     Raises:
         UserError: The file is corrupt.
@@ -51,6 +53,7 @@ def read_manifest(run_path: Path) -> RunManifest | None:
         )
         outputs = tuple(document["outputs"])
         user_entries = tuple(document.get("user_entries", ()))
+        earlier_rules = tuple(document.get("earlier_rules", ()))
         names = (*outputs, *user_entries, *(fingerprint.name for fingerprint in inputs))
         if not all(isinstance(name, str) for name in names):
             raise TypeError("the manifest's input and output file names must be strings")
@@ -63,7 +66,7 @@ def read_manifest(run_path: Path) -> RunManifest | None:
         ) from None
     has_untracked_work = bool(document.get("has_untracked_work"))
     launch_id = str(document.get("launch_id", ""))
-    return RunManifest(inputs, outputs, has_untracked_work, launch_id, user_entries)
+    return RunManifest(inputs, outputs, has_untracked_work, launch_id, user_entries, earlier_rules)
 
 
 def write_manifest(run_path: Path, manifest: RunManifest) -> None:

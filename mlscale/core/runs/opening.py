@@ -23,6 +23,7 @@ from mlscale.core.runs.files import (
 )
 from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, RunManifest, read_manifest, verify_inputs
 from mlscale.core.runs.metrics_log import MetricsLog
+from mlscale.core.runs.migration.resuming import EarlierRules
 from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import DEFAULT_RUNS_DIR, read_run
 from mlscale.core.runs.user_entries import check_no_collision, list_output_patterns
@@ -142,7 +143,8 @@ def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:
         )
     for name in verify_inputs(path, manifest, allow_missing=policy.copies_inputs):
         run.note(f"{name} no longer exists, so it is not compared with the copy in the run")
-    return dataclasses.replace(manifest, outputs=outputs)
+    run.earlier_rules = EarlierRules(run.study, path)
+    return dataclasses.replace(manifest, outputs=outputs, earlier_rules=run.earlier_rules.names)
 
 
 def _create_default_run_dir(study: str, name: str, seed: int) -> Path:

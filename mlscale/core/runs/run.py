@@ -27,6 +27,7 @@ from mlscale.core.runs.metrics_log import (
     replace_linked_log,
 )
 from mlscale.core.runs.migration import rename_record
+from mlscale.core.runs.migration.resuming import EarlierRules
 from mlscale.core.runs.migration.versions import CONFIG_SCHEMA_ID
 from mlscale.core.runs.reporter import (
     HangupSafeReporter,
@@ -70,6 +71,7 @@ class Run:
         test_set: Identifies the test examples of a custom task, for the result.
         higher_is_better: The declared directions of a custom task's metrics, by name.
         inputs: Collects input fingerprints; see `keep_manifest`. None if nothing is reused.
+        earlier_rules: The changed rules that a resumed run may have begun under.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class Run:
         self.test_set: dict[str, Any] = {}
         self.higher_is_better: dict[str, bool] = {}
         self.inputs: InputRecorder | None = None
+        self.earlier_rules = EarlierRules(study)
         self._policy: RunPolicy | None = None
         self._manifest = RunManifest()
         self._cleanups: list[Callable[[], None]] | None = None

@@ -132,6 +132,7 @@ class TrainingTask:
         outputs_per_example: Number of logits per example. Default: C per target.
         max_eval_batch_size: Maximum batch size for evaluation.
         test_selection: For `--model`, how the test examples are taken from the data files.
+        reports_test_scores: False if the initial weights may have been trained on `test`.
         notes: Remarks on the task for the user.
         reload: Picklable function that loads the task again in another process.
         causal_models: For a causal language model of `--model`, loads the weights on demand.
@@ -161,6 +162,7 @@ class TrainingTask:
     outputs_per_example: int | None = None
     max_eval_batch_size: int = MAX_EVAL_BATCH_SIZE
     test_selection: str | None = None
+    reports_test_scores: bool = True
     notes: tuple[str, ...] = ()
     reload: Callable[[], TrainingTask] | None = None
     causal_models: ModelLoader | None = None

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from mlscale.core.inputs import pause_file_tracking
 from mlscale.core.seeding import seed_global_rngs
+from mlscale.core.tasks.continuation import report_continuation
 from mlscale.core.tasks.datasets import CollatedDataset
 from mlscale.core.trees import list_tensors
 
@@ -37,7 +38,13 @@ CHECKSUM_TOLERANCE = 1e-4
 
 
 def report_task(run: Run, task: TrainingTask) -> None:
-    """Show a task's notes, and record its test set and its metrics' directions for gates."""
+    """Show a task's notes, and record its test set and its metrics' directions for gates.
+
+    Raises:
+        UserError: The run cannot be resumed or continued with this task.
+    """
+    run.earlier_rules.check_task(task)
+    report_continuation(run, task)
     for note in task.notes:
         run.note(note)
     for name, metric in task.metrics.items():

@@ -9,7 +9,6 @@ width; V possible pixel values.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -161,50 +160,6 @@ class RandomCropAndFlip:
         # Advanced indices separated by a slice move to the front: (B, H, W, C).
         x_BHWC = padded_BCHW[images_B[:, None, None], :, rows_BH[:, :, None], columns_BW[:, None]]
         return x_BHWC.permute(0, 3, 1, 2).reshape(x_B.shape)
-
-
-@dataclass(frozen=True, slots=True)
-class RandomResizedCrop:
-    """Crop with random area and aspect ratio, resize to a fixed size and flip at random.
-
-    Args:
-        size: Output height and width in pixels.
-        min_area: Minimum crop area, as a fraction of the image area.
-        max_ratio: Maximum aspect ratio of the crop, in either orientation.
-
-    Source: Szegedy et al. 2015 (arXiv 1409.4842), section 6.
-    """
-
-    size: int
-    min_area: float = 0.08
-    max_ratio: float = 4 / 3
-
-    def __call__(self, x_B: Tensor, rng: torch.Generator) -> Tensor:
-        """Augment images of shape (..., C, H, W) into crops of shape (..., C, size, size)."""
-        import torch
-        from torch.nn import functional as F
-
-        x_BCHW = x_B.reshape(-1, *x_B.shape[-3:])
-        num_images, num_channels = x_BCHW.shape[:2]
-        uniform_5B = torch.rand((5, num_images), generator=rng, device=rng.device).to(x_BCHW.device)
-        area_B = self.min_area + (1 - self.min_area) * uniform_5B[0]
-        root_ratio_B = torch.exp((uniform_5B[1] - 0.5) * math.log(self.max_ratio))
-        # Clamp the crop to the image bounds.
-        width_B = (area_B.sqrt() * root_ratio_B).clamp(max=1)
-        height_B = (area_B.sqrt() / root_ratio_B).clamp(max=1)
-        sign_B = torch.where(uniform_5B[4] < 0.5, -1.0, 1.0)
-        # `affine_grid` uses normalized coordinates in [-1, 1].
-        theta_B23 = torch.zeros((num_images, 2, 3), device=x_BCHW.device)
-        theta_B23[:, 0, 0] = width_B * sign_B
-        theta_B23[:, 1, 1] = height_B
-        theta_B23[:, 0, 2] = (2 * uniform_5B[2] - 1) * (1 - width_B)
-        theta_B23[:, 1, 2] = (2 * uniform_5B[3] - 1) * (1 - height_B)
-        shape = num_images, num_channels, self.size, self.size
-        grid = F.affine_grid(theta_B23, list(shape), align_corners=False)
-        cropped = F.grid_sample(
-            x_BCHW, grid, mode="bilinear", padding_mode="border", align_corners=False
-        )
-        return cropped.reshape(*x_B.shape[:-2], self.size, self.size)
 
 
 def _randint(high: int, shape: tuple[int, ...], rng: torch.Generator) -> Tensor:

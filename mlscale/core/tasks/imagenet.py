@@ -16,14 +16,13 @@ from mlscale.core.data.image_folder import list_images
 from mlscale.core.data.image_transforms import (
     crop_and_flip_randomly,
     resize_and_crop_center,
-    resize_central_square,
 )
 from mlscale.core.data.source import DataSource, hash_arrays, hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
 from mlscale.core.runs.reporter import get_active_reporter
 from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
-from mlscale.core.tasks.image_examples import NormalizedImages, PixelNormalizer, RandomResizedCrop
+from mlscale.core.tasks.image_examples import NormalizedImages, PixelNormalizer
 from mlscale.core.tasks.image_models import make_resnet50
 
 if TYPE_CHECKING:
@@ -116,7 +115,7 @@ def _make_dataset(
 
 
 def make_imagenet_task(
-    name: str, *, data_dir: Path | None, max_train: int | None, seed: int, version: int = 2
+    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
 ) -> TrainingTask:
     """Create the classification task for ImageNet, or for images in train/CLASS and val/CLASS.
 
@@ -131,24 +130,13 @@ def make_imagenet_task(
     indices = sample_subset_indices(len(train.labels_N), max_train, seed)
     make_train = partial(_make_dataset, train, indices)
     make_test = partial(_make_dataset, test, np.arange(len(test.labels_N)), MODEL_INPUT_SIZE)
-    make_training_task = partial(
-        TrainingTask,
+    return TrainingTask(
         name=name,
         num_classes=len(train.classes),
         source=source,
-        build=partial(make_resnet50, len(train.classes), large_batch_init=version > 1),
+        build=partial(make_resnet50, len(train.classes), large_batch_init=True),
         vmap_safe=False,
         has_slow_dataset=True,
-    )
-    if version == 1:
-        return make_training_task(
-            train=make_train(RESIZED_SHORT_SIDE, partial(resize_central_square, fraction=1.0)),
-            test=make_test(
-                partial(resize_central_square, fraction=MODEL_INPUT_SIZE / RESIZED_SHORT_SIDE)
-            ),
-            augment=RandomResizedCrop(MODEL_INPUT_SIZE),
-        )
-    return make_training_task(
         train=make_train(MODEL_INPUT_SIZE, crop_and_flip_randomly),
         test=make_test(partial(resize_and_crop_center, short_side=RESIZED_SHORT_SIDE)),
         has_random_transforms=True,

@@ -11,15 +11,12 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import get_display_name, opt
 from mlscale.core.config.options import (
-    columns_version_option,
     encoding_option,
     label_column_option,
     text_column_option,
 )
 from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
-from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
-from mlscale.core.tasks.versions import TaskRules, resolve_task_rules
 from mlscale.core.training.options import gradient_checkpointing_option
 
 if TYPE_CHECKING:
@@ -51,7 +48,6 @@ PRETRAINED_FIELDS = (
     "gradient_checkpointing",
     "chat_template",
     "template_date",
-    "relabel",
 )
 """Options that apply only together with `--model`."""
 
@@ -62,6 +58,17 @@ task_option = partial(
         "that returns an mlscale.Task."
     ),
     section=DATA_SECTION,
+)
+
+continue_from_option = partial(
+    opt,
+    default=None,
+    help=(
+        "Start from the last weights of this run, e.g. one that a changed rule keeps from "
+        "resuming. Test scores are omitted if it may have trained on the test examples."
+    ),
+    metavar="RUN",
+    section="Execution",
 )
 
 
@@ -111,7 +118,6 @@ class TaskOptions:
         ),
         section=PRETRAINED_SECTION,
     )
-    columns_version: int = columns_version_option()
     seq_len: int | None = opt(
         None,
         help="Maximum sequence length in tokens. Default: 128, or 1024 for conversations.",
@@ -153,34 +159,6 @@ class TaskOptions:
         inherit=True,
         section=PRETRAINED_SECTION,
     )
-    relabel: bool = opt(
-        False,
-        help="Resume a run of an earlier release with corrected labels for its conversations.",
-        may_change=True,
-        section=PRETRAINED_SECTION,
-    )
-    finetuning_version: int = opt(
-        3,
-        help=(
-            "Version of the rules for --model. Version 2 also trains vision and audio towers, "
-            "never trains the rows of tokens in an adapter, ignores a message's train key, and "
-            "accepts generation markers that omit content. Version 1 also keeps frozen weights in "
-            "float32, and tokenizes all conversations before it applies --max-train-samples."
-        ),
-        ge=1,
-        le=3,
-        flag=False,
-    )
-    data_version: int = opt(
-        2,
-        help=(
-            "Version of the rules for reading --data. Version 1 joins records without an end token "
-            "and ignores the splits of a corpus."
-        ),
-        ge=1,
-        le=2,
-        flag=False,
-    )
     dtype: TrainingDtype = opt(
         "float32",
         help="Autocast dtype, also of the frozen weights of --model. Trained weights are float32.",
@@ -206,16 +184,6 @@ class TaskOptions:
         None, help="Directory that contains a built-in task's dataset.", section=DATA_SECTION
     )
     encoding: str | None = encoding_option(section=DATA_SECTION)
-    imagenet_version: int = opt(
-        2,
-        help=(
-            "Version of the imagenet task. Version 1 takes its random crops from an image's "
-            "central square, and does not zero-initialize the residual blocks."
-        ),
-        ge=1,
-        le=2,
-        flag=False,
-    )
     max_train: int | None = opt(
         None,
         help="Maximum number of training examples. Default: all.",
@@ -223,13 +191,6 @@ class TaskOptions:
         cli_name="max-train-samples",
         section=DATA_SECTION,
     )
-
-    @property
-    def rules(self) -> TaskRules:
-        """The behaviors that the version keys select."""
-        return resolve_task_rules(
-            columns=self.columns_version, data=self.data_version, finetuning=self.finetuning_version
-        )
 
     def get_template_date(self) -> date:
         """Return the date for chat templates, or raise `UserError` if it is invalid."""
@@ -273,17 +234,6 @@ class TaskOptions:
         if not location:
             return self.task
         return f"{PurePath(location).name.removesuffix('.py')}-{function}"
-
-
-def restore_template_date(config: Any, stored: Mapping[str, Any], run_path: Path) -> Any:
-    """Give a run that predates `--template-date` the day on which it wrote its first file."""
-    if not isinstance(config, TaskOptions) or config.model is None:
-        return config
-    if config.template_date or "template_date" in stored:
-        return config
-    files = (run_path / name for name in RUN_METADATA_FILES)
-    started_s = min(file.stat().st_mtime for file in files if file.exists())
-    return dataclasses.replace(config, template_date=date.fromtimestamp(started_s).isoformat())
 
 
 def is_custom_task(task: str) -> bool:

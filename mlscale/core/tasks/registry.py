@@ -85,7 +85,6 @@ def make_task(
     data_dir: Path | None = None,
     max_train: int | None = None,
     seed: int = 0,
-    imagenet_version: int = 2,
 ) -> TrainingTask:
     """Create a registered task by name and load its data.
 
@@ -94,7 +93,6 @@ def make_task(
         data_dir: Dataset directory. Default: an installed package, or else the Hugging Face Hub.
         max_train: Size of the random training subset. Default: all training examples.
         seed: Seed for sampling the subset.
-        imagenet_version: See `TaskOptions`.
 
     Raises:
         UserError: The task is unknown, or its data is unavailable.
@@ -107,8 +105,7 @@ def make_task(
     if data_dir is not None and not data_dir.is_dir():
         raise UserError(f"{data_dir} is not a directory", "set --data-dir to an existing directory")
     make = TASKS[name].load_factory()
-    options = {"version": imagenet_version} if name == "imagenet" else {}
-    task = make(name, data_dir=data_dir, max_train=max_train, seed=seed, **options)
+    task = make(name, data_dir=data_dir, max_train=max_train, seed=seed)
     track_digest(f"the data of task {name}", task.source.sha256)
     return task
 
@@ -122,6 +119,16 @@ def load_task(config: TaskOptions, *, lazy: bool = False) -> TrainingTask:
     Raises:
         UserError: The task is unknown or invalid, or its data is unavailable.
     """
+    task = _load_task(config, lazy=lazy)
+    directory = getattr(config, "continue_from", None)
+    if directory is None:
+        return task
+    from mlscale.core.tasks.continuation import is_test_set_unseen
+
+    return replace(task, reports_test_scores=is_test_set_unseen(config, task, directory))
+
+
+def _load_task(config: TaskOptions, *, lazy: bool) -> TrainingTask:
     settings: Any = config  # The subclass declares `task`, `data_dir`, `max_train` and `seed`.
     name = settings.task
     subset = {"max_train": settings.max_train, "seed": settings.seed}
@@ -134,15 +141,13 @@ def load_task(config: TaskOptions, *, lazy: bool = False) -> TrainingTask:
 
         task = load_custom_task(name, **subset)
     else:
-        return make_task(
-            name, data_dir=settings.data_dir, imagenet_version=config.imagenet_version, **subset
-        )
+        return make_task(name, data_dir=settings.data_dir, **subset)
     track_digest(f"the data of task {task.name}", task.source.sha256)
     examples_per_pass = getattr(settings, "micro_batch", None) or settings.batch
     return replace(
         task,
         max_eval_batch_size=EVAL_BATCH_SIZE_MULTIPLIER * examples_per_pass,
-        reload=functools.partial(load_task, config, lazy=lazy),
+        reload=functools.partial(_load_task, config, lazy=lazy),
     )
 
 

@@ -99,15 +99,18 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     if not any("epoch" in record for record in records):
         resume = format_resume_command(path, stored.config)
         raise UserError(f"{path} has no finished epoch", f"resume with: {resume}")
+    if stored.config.get("continue_from") and "test_loss" not in records[-1]:
+        raise UserError(f"{path} has no test scores to compare", "see the notes of that run")
     where = str(path / "config.json")
     settings = dict(stored.config)
+    rules = {"earlier_rules": ", ".join(stored.result.get("earlier_rules", ())) or None}
     if settings.get("use_task_lr") and (lr := stored.result.get("protocol", {}).get("lr")):
         settings["lr"] = lr  # the task's optimizer replaced the default
     if stored.study == BENCH_STUDY:
         bench = from_dict(BenchConfig, settings, where=where)
         training_runs = collect_reported_runs(records, bench)
         return LoadedRun(
-            path, _get_compared_options(bench), training_runs, bench.drawn(bench.epochs)
+            path, _get_compared_options(bench) | rules, training_runs, bench.drawn(bench.epochs)
         )
     config = from_dict(TrainConfig, settings, where=where)
     has_graph = uses_graph(config.algorithm, stored.result.get("protocol") or {})
@@ -115,7 +118,9 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     cell = BenchCell(config.algorithm, graph, config.gpus)
     # An unfinished run is compared at its last epoch, as the note above says.
     training = TrainingRun(cell=cell, seed=config.seed, epochs=records, outcome="trained")
-    return LoadedRun(path, _get_compared_options(config), [training], [config] if graph else [])
+    return LoadedRun(
+        path, _get_compared_options(config) | rules, [training], [config] if graph else []
+    )
 
 
 def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
@@ -124,8 +129,6 @@ def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
     options = {name: value for name, value in values.items() if name in names - IGNORED_OPTIONS}
     if values.get("lrs"):
         options["lr"] = "tuned"
-    if config.task != "imagenet":
-        options["imagenet_version"] = None
     # A benchmark has no sync options, and trains with their defaults.
     return options | {
         field.name: values.get(field.name, field.default)

@@ -21,7 +21,7 @@ PER_REPLICA_SETTINGS = (
     "min_replicas",
     "micro_batch",
     "template_date",  # the digest of the examples covers it
-    "relabel",
+    "continue_from",  # its checkpoints are compared as input
     "judged",
     "judged_every_epochs",
 )

@@ -25,7 +25,9 @@ def answer_train(document: Document) -> str:
     if not epochs:
         return ""
     last = epochs[-1]
-    if last.get("accuracy") is None or "perplexity" in last:
+    if "test_loss" not in last:
+        quality = "no test score"
+    elif last.get("accuracy") is None or "perplexity" in last:
         quality = f"a test loss of {format_magnitude(last['test_loss'], 4)}"
     else:
         quality = f"a test accuracy of {format_percent(last['accuracy'])}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
@@ -10,7 +11,7 @@ from mlscale.core.config.options import device_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.system.torchrun import get_torchrun_world_size
-from mlscale.core.tasks.options import TaskOptions, make_task_defaults
+from mlscale.core.tasks.options import TaskOptions, continue_from_option, make_task_defaults
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.training.options import max_grad_norm_option, weight_decay_option
 from mlscale.core.user_code.trust import is_class_reference
@@ -223,6 +224,7 @@ class TrainingRecipe(SeededConfig, TaskOptions):
 class TrainConfig(TrainingRecipe):
     """Configuration of `mlscale decentral train`."""
 
+    continue_from: Path | None = continue_from_option()
     graph: str = opt(
         "exp",
         help="Communication topology, e.g. exp, ring, torus, onepeer, lattice-4, ada or file:PATH.",

@@ -10,6 +10,7 @@ from mlscale.core.seeding import derive_seed
 from mlscale.decentral.algorithms.registry import make_algorithm
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.training.all_reduce import BucketedAllReduce, GlobalBatchAllReduce
+from mlscale.decentral.training.initial_weights import load_initial_weights
 from mlscale.decentral.training.optimizer import ReplicaOptimizer, make_optimizer
 from mlscale.decentral.training.replica import ModuleReplicas
 from mlscale.decentral.training.stacked import StackedReplicas
@@ -39,6 +40,7 @@ def build_rank_trainer(
     replica = ModuleReplicas(
         [model], seeds, task.compute_loss, config.dtype, split_batch=_make_splitter(setup)
     )
+    load_initial_weights(setup, replica)
     if config.algorithm == "allreduce" and config.gpus > 1 and isinstance(mixer, ProcessMixer):
         algorithm = BucketedAllReduce(replica, mixer, is_uniform=not task.is_custom)
         if config.micro_batch:  # a gradient is complete only after the last micro-batch
@@ -69,6 +71,7 @@ def build_simulated_trainer(
         replicas = StackedReplicas(
             task.make_model(config.seed), config.gpus, task.loss, device, vmap_safe=task.vmap_safe
         )
+    load_initial_weights(setup, replicas)
     return _build_trainer(setup, replicas, _make_algorithm(setup, replicas, mixer))
 
 

@@ -141,15 +141,18 @@ class EpochEvaluator:
             steps, setup.topology.get_epoch_graph(epoch).period or NUM_RANDOM_ROUNDS_CHECKED
         )
         degrees = [get_mixing(first_step + k).degrees.max() for k in range(num_rounds)]
+        test_scores = {
+            **metrics,
+            f"local_{key}": float(np.mean(scores)) if scores else None,
+            f"local_{key}_min": min(scores, default=None),
+            f"local_{key}_max": max(scores, default=None),
+        }
         record = {
             "epoch": epoch + 1,
             "step": (epoch + 1) * steps,
             "lr": setup.get_lr((epoch + 1) * steps - 1),
             "train_loss": float(np.mean([report.loss for report in reports])),
-            **metrics,
-            f"local_{key}": float(np.mean(scores)) if scores else None,
-            f"local_{key}_min": min(scores, default=None),
-            f"local_{key}_max": max(scores, default=None),
+            **(test_scores if setup.task.reports_test_scores else {}),
             "disagreement": distance,
             **self._compute_dispersion(norms_NK.astype(np.float64)),
             "neighbors": float(np.mean(degrees)),
@@ -158,7 +161,8 @@ class EpochEvaluator:
             "waited_s": float(np.mean([report.waited_s for report in reports])),
             "seconds": max(report.seconds for report in reports),
         }
-        record |= setup.task.derived(metrics["test_loss"])
+        if setup.task.reports_test_scores:
+            record |= setup.task.derived(metrics["test_loss"])
         self._run.log(record)
         self._show_progress(record)
         return record
@@ -222,9 +226,11 @@ class EpochEvaluator:
 
     def _show_progress(self, record: dict[str, Any]) -> None:
         key = self._setup.score_key
-        mean = record[key]
-        local = record[f"local_{key}"]
-        if key == "accuracy":
+        mean = record.get(key)
+        local = record.get(f"local_{key}")
+        if mean is None:
+            score = "no test score"
+        elif key == "accuracy":
             score = f"accuracy {100 * mean:.1f}%"
             score += "" if local is None else f" (replicas {100 * local:.1f})"
         else:

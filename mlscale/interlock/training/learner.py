@@ -13,9 +13,11 @@ from mlscale.core.distributed.tensor_specs import (
     find_new_parameter,
 )
 from mlscale.core.errors import UserError
+from mlscale.core.runs.checkpoints import load_checkpoint
 from mlscale.core.seeding import RNG_KEY_PREFIX, derive_seed, get_rng_states, set_rng_states
 from mlscale.core.streaming.modules import materialize_part
 from mlscale.core.streaming.tensor import LazyTensor, materialize
+from mlscale.core.tasks.continuation import copy_weights
 from mlscale.core.tasks.user_optimizer import restrict_optimizer
 from mlscale.core.training.divergence import LossMonitor
 from mlscale.core.training.modes import TrainingModes
@@ -29,12 +31,14 @@ from mlscale.core.training.schedules import compute_warmup_decay_factor
 from mlscale.core.training.step import ManagedOptimizer, build_optimizer, list_optimized_parameters
 from mlscale.core.trees import map_instances
 from mlscale.interlock.stage import PipelineStage
+from mlscale.interlock.training.checkpoints import find_last_checkpoints
 from mlscale.interlock.training.chunked_loss import enable_chunked_loss
 from mlscale.interlock.training.remedies import suggest_remedy
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from contextlib import AbstractContextManager
+    from pathlib import Path
 
     from torch import Tensor, nn
     from torch.optim import Optimizer
@@ -90,6 +94,8 @@ class StageTrainer:
         if head is not None:
             materialize_part(head, head, device)
             self._modules["head"] = head.train()
+        if config.continue_from is not None:
+            self._load_initial_weights(config.continue_from, stage_index)
         is_last = stage_index + 1 == config.stages
         self._parameters = {
             f"{prefix}.{name}": param
@@ -186,6 +192,17 @@ class StageTrainer:
             "activations": stage.activations.state_dict(),
         }
         return tensors, state
+
+    def _load_initial_weights(self, directory: Path, stage_index: int) -> None:
+        """Load this stage's last weights from another run with the same split points."""
+        checkpoint = find_last_checkpoints(directory)[stage_index]
+        is_lazy = self._pipeline.config.model is not None
+        tensors, _ = load_checkpoint(checkpoint.parent, int(checkpoint.name), lazy=is_lazy)
+        weights = get_checkpoint_weights(self._pipeline, {"body": self._modules["body"]})
+        # An auxiliary head exists only under some strategies.
+        with_head = get_checkpoint_weights(self._pipeline, self._modules)
+        weights |= {key: tensor for key, tensor in with_head.items() if key in tensors}
+        copy_weights(weights, tensors, checkpoint)
 
     def load_state_dict(self, tensors: Mapping[str, Tensor], state: Mapping[str, Any]) -> None:
         """Restore a checkpoint. Older checkpoints have only the weights and the optimizer state."""

@@ -96,7 +96,8 @@ class PipelineEvaluator:
             record["busy"] = sum(report["busy"] for report in reports) / len(reports)
         if reports[-1]["bytes_sent"] is not None:
             record["megabytes_sent"] = sum(report["bytes_sent"] for report in reports) / 1e6
-        record |= metrics | pipeline.task.derived(metrics["test_loss"])
+        if pipeline.task.reports_test_scores:
+            record |= metrics | pipeline.task.derived(metrics["test_loss"])
         self._run.log(record | summarize_activations(reports))
         if not self._has_warned and (warnings := list_activation_warnings(reports)):
             self._has_warned = True

@@ -15,7 +15,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.core.distributed.collectives import exhaust
 from mlscale.core.distributed.training import CHECKPOINTS_DIR
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.resources.devices import (
     activate_device,
     describe_compute_setup,
@@ -26,6 +26,7 @@ from mlscale.core.runs.results import Metric, Result
 from mlscale.core.seeding import derive_seed
 from mlscale.core.system.interrupts import defer_interrupts
 from mlscale.core.system.torchrun import torchrun_world
+from mlscale.core.tasks.continuation import track_checkpoints
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import save_model
@@ -34,6 +35,7 @@ from mlscale.interlock.strategies import BASELINE_STRATEGIES
 from mlscale.interlock.training.checkpoints import (
     StageCheckpoints,
     describe_checkpoint,
+    find_last_checkpoints,
     find_resume_step,
 )
 from mlscale.interlock.training.devices import place_stages
@@ -159,16 +161,16 @@ def prepare_pipeline(
     `devices` has the device of each stage, or under torchrun only that of rank 0.
     """
     task = load_task(config, lazy=True)
+    report_task(run, task)
     if config.model is None:  # splitting a custom model runs a whole micro-batch
         check_sizes(config, make_pipeline_estimator(config, task, run.device))
-    pipeline = build_pipeline_setup(config, _read_split_points(directory), task)
+    pipeline = build_pipeline_setup(config, _find_split_points(config, directory), task)
     if config.model is not None:
         check_stage_memory(pipeline, devices)
     if config.strategy in BASELINE_STRATEGIES:
         from mlscale.interlock.training.baselines import check_fixed_shapes
 
         check_fixed_shapes(pipeline)
-    report_task(run, task)
     for note in check_stages(pipeline):
         run.note(note)
     if config.local_loss_weight and not config.supports_local_loss:
@@ -185,6 +187,21 @@ def prepare_pipeline(
             f"the last {num_dropped} examples of each epoch are dropped: they do not fill a batch"
         )
     return pipeline, start_step
+
+
+def _find_split_points(config: TrainConfig, directory: Path) -> list[int]:
+    """Return the split points of this run so far, or of the run whose weights it starts from."""
+    if config.continue_from is None:
+        return _read_split_points(directory)
+    checkpoints = find_last_checkpoints(config.continue_from)
+    split_points = _read_split_points(config.continue_from)
+    if len(checkpoints) != config.stages or list(config.cut or split_points) != split_points:
+        raise UserError(
+            f"{config.continue_from} has {len(checkpoints)} stages, split at {split_points}",
+            "pass its config.json as --config",
+        )
+    track_checkpoints(checkpoints)
+    return split_points
 
 
 def _read_split_points(directory: Path) -> list[int]:

@@ -27,7 +27,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import WordAlignment
 from mlscale.pretrain.data.documents import is_unspaced, read_documents
-from mlscale.pretrain.data.holdout import hold_out_validation, iter_undeduplicated_documents
+from mlscale.pretrain.data.holdout import hold_out_validation
 from mlscale.tokenize.encoding.reader import TokenIdFile, open_ids
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
@@ -142,33 +142,21 @@ def has_legacy_corpus(directory: Path) -> bool:
     )
 
 
-def has_undeduplicated_corpus(directory: Path) -> bool:
-    """Return whether a directory holds a corpus that may contain copies of its validation text."""
-    return has_tokenized_corpus(directory) and NOTES_KEY not in json.loads(
-        (directory / CORPUS_METADATA_FILE).read_bytes()
-    )
-
-
 def load_tokenized_corpus(
     config: RunConfig,
     tokenizer: Tokenizer,
     stream: TokenStream,
     run: Run,
     directory: Path,
-    *,
-    deduplicate: bool = True,
 ) -> TokenizedCorpus:
     """Load the tokenized corpus from a directory, tokenizing it first if it is not there.
-
-    Without `deduplicate`, copies of the validation text are kept, to extend a study that was
-    started by an earlier version.
 
     Raises:
         UserError: The corpus cannot be read or contains no words.
         WorkFailed: The disk is full.
     """
     if not has_tokenized_corpus(directory):
-        write_tokenized_corpus(config, tokenizer, stream, run, directory, deduplicate=deduplicate)
+        write_tokenized_corpus(config, tokenizer, stream, run, directory)
     metadata: dict[str, Any] = json.loads(
         (directory / CORPUS_METADATA_FILE).read_text(encoding="utf-8")
     )
@@ -190,8 +178,6 @@ def write_tokenized_corpus(
     stream: TokenStream,
     run: Run,
     directory: Path,
-    *,
-    deduplicate: bool = True,
 ) -> None:
     """Hold out validation documents, and write the rest of the corpus to disk as token IDs."""
     corpus = open_configured_corpus(config, run)
@@ -213,16 +199,13 @@ def write_tokenized_corpus(
     def write(texts: Iterable[str]) -> None:
         write_tokenized_documents(texts, tokenizer, stream, directory)
 
-    metadata: dict[str, Any] = {"held_out": [], TOKENIZER_AS_WRITTEN_KEY: True}
-    if deduplicate:
-        holdout = hold_out_validation(read, write, config, run)
-        metadata |= {
-            "held_out": [" ".join(lines) for lines in holdout.documents],
-            "is_unspaced": bool(np.mean(is_unspaced_sample) >= MIN_UNSPACED_DOCUMENT_FRACTION),
-            NOTES_KEY: holdout.notes,
-        }
-    else:
-        write(iter_undeduplicated_documents(read(), metadata["held_out"], config))
+    holdout = hold_out_validation(read, write, config, run)
+    metadata: dict[str, Any] = {
+        "held_out": [" ".join(lines) for lines in holdout.documents],
+        TOKENIZER_AS_WRITTEN_KEY: True,
+        "is_unspaced": bool(np.mean(is_unspaced_sample) >= MIN_UNSPACED_DOCUMENT_FRACTION),
+        NOTES_KEY: holdout.notes,
+    }
     metadata["source"] = {**corpus.source().to_json(), "usage": corpus.describe_usage()}
     write_atomic(directory / CORPUS_METADATA_FILE, to_json(metadata, indent=None) + "\n")
 

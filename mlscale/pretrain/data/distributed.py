@@ -11,7 +11,7 @@ import numpy as np
 
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.inputs.patterns import expand_pattern, is_pattern
-from mlscale.pretrain.data.corpus import has_legacy_corpus, load_tokenized_corpus
+from mlscale.pretrain.data.corpus import load_tokenized_corpus
 from mlscale.pretrain.data.tokenizer import load_or_train_tokenizer, prepare_encoder_tokenizer
 
 if TYPE_CHECKING:
@@ -54,9 +54,7 @@ def load_tokenizer_and_corpus(
         if initial is not None:
             tokenizer = initial.tokenizer
         else:
-            source = load_or_train_tokenizer(
-                config, boundary, run, directory, legacy=has_legacy_corpus(directory)
-            )
+            source = load_or_train_tokenizer(config, boundary, run, directory)
             tokenizer = prepare_encoder_tokenizer(source, boundary, run, directory)
         return tokenizer, load_tokenized_corpus(config, tokenizer, boundary.stream, run, directory)
 

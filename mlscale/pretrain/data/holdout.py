@@ -199,24 +199,12 @@ def write_training_documents(
     return holdout
 
 
-def iter_undeduplicated_documents(
-    documents: Iterable[Lines], held_out: list[str], config: RunConfig
-) -> Iterator[str]:
-    """Yield the training documents of earlier versions, then fill `held_out`."""
-    sample = DocumentSample(config.validation_chars)
-    for number, lines in enumerate(documents, 1):
-        is_candidate = number % VALIDATION_DOCUMENT_INTERVAL == 0
-        yield from map(" ".join, sample.add(number, lines) if is_candidate else [lines])
-    held_out += map(" ".join, sample.get_documents().values())
-
-
 def _skip_held_out(
     documents: Iterable[Lines], holdout: Holdout, config: RunConfig
 ) -> Iterator[Lines]:
     """Yield the documents without the held-out lines.
 
-    Candidates that were not selected follow in the order in which the sample evicted them, so that
-    a corpus without duplicates gives the same batches as in stored runs.
+    Candidates that were not selected follow in the order in which the sample evicted them.
     """
     sample = DocumentSample(config.validation_chars)
     for number, lines in enumerate(documents, 1):

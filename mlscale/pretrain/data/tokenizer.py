@@ -12,7 +12,11 @@ from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
 from mlscale.core.system.files import translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import check_tokenizer_compatibility
-from mlscale.pretrain.data.corpus import DOCUMENTS_PER_CHUNK, has_tokenized_corpus
+from mlscale.pretrain.data.corpus import (
+    DOCUMENTS_PER_CHUNK,
+    has_legacy_corpus,
+    has_tokenized_corpus,
+)
 from mlscale.pretrain.data.documents import read_documents
 from mlscale.pretrain.data.encoder_tokenizer import (
     build_encoder_tokenizer,
@@ -84,18 +88,18 @@ def prepare_encoder_tokenizer(
 
 
 def load_or_train_tokenizer(
-    config: RunConfig, boundary: BoundaryMethod, run: Run, directory: Path, *, legacy: bool = False
+    config: RunConfig, boundary: BoundaryMethod, run: Run, directory: Path
 ) -> Tokenizer:
     """Load `config.tokenizer`, or train a tokenizer on the corpus and store it in `directory`.
 
-    With `legacy`, use `AutoTokenizer`'s IDs, as the version that encoded the corpus did.
+    If `directory` already has the corpus's token IDs, the tokenizer is loaded as it was for them.
 
     Raises:
         UserError: The tokenizer or the corpus cannot be read.
         WorkFailed: The disk is full.
     """
     if config.tokenizer is not None:
-        return load_tokenizer(config.tokenizer, note=run.note, legacy=legacy)
+        return load_tokenizer(config.tokenizer, note=run.note, legacy=has_legacy_corpus(directory))
     variant = TokenizerVariant(
         model="bpe", spaces="default" if boundary.needs == "marks" else "prime"
     )

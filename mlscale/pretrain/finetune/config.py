@@ -9,7 +9,6 @@ from typing import Literal
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.config.options import (
     checkpoint_interval_option,
-    columns_version_option,
     encoding_option,
     label_column_option,
     report_option,
@@ -59,7 +58,6 @@ class FinetuneConfig(SeededConfig, JobSettings):
         section="Task",
     )
     label: str | None = label_column_option(section="Task")
-    columns_version: int = columns_version_option()
     optional_columns: bool = opt(
         False,
         help="Detect a named column that the table lacks, as `pretrain study` does.",

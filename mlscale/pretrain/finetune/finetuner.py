@@ -17,7 +17,6 @@ from torch.nn import functional as F
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.training.optimizers import (
-    PARAMETER_KEY_PREFIX,
     build_weight_decay_groups,
     collect_training_state,
     load_training_state,
@@ -284,14 +283,12 @@ class Finetuner:
         save_checkpoint(directory, self.step, best_weights | tensors, state)
 
     def load_checkpoint(self, directory: Path) -> dict[str, Any] | None:
-        """Load the last checkpoint and return its loop state, or None if there is no usable one."""
+        """Load the last checkpoint and return its loop state, or None if there is none."""
         steps = list_checkpoint_steps(directory)
         if not steps:
             return None
         tensors, state = load_checkpoint(directory, steps[-1])
         parameters = dict(self.model.named_parameters())
-        if any(f"{PARAMETER_KEY_PREFIX}/{name}" not in tensors for name in parameters):
-            return None  # saved by an earlier version with a different head
         best_weights = {
             key: tensor
             for key, tensor in tensors.items()

@@ -18,6 +18,7 @@ from mlscale.core.data.model_names import parse_hub_model_id
 from mlscale.core.engine.job_files import read_directory
 from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
 from mlscale.core.errors import UserError
+from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import set_torch_threads
 from mlscale.core.seeding import make_rng
@@ -25,8 +26,7 @@ from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.coverage import describe_class_coverage
 from mlscale.pretrain.finetune.finetuner import Finetuner
-from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, unpack
-from mlscale.pretrain.finetune.scores import METRICS_VERSION, METRICS_VERSION_KEY, compute_metrics
+from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.trained import load_trained
 
 if TYPE_CHECKING:
@@ -72,12 +72,12 @@ def run_finetune_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
     if names["model"] == BAG_OF_WORDS_BASELINE:
         predicted = predict_bag_of_words(task, examples, task.eval_split)
         metrics = compute_metrics(task, task.targets(task.eval_split), predicted)
-        yield {**names, "outcome": "trained", METRICS_VERSION_KEY: METRICS_VERSION, **metrics}
+        yield {**names, "outcome": "trained", **metrics}
         return
     # Fine-tune the encoder, resuming from its last checkpoint.
     tuner = Finetuner(
         config,
-        load_trained(config.ckpt, legacy=bool(payload.get("legacy"))),
+        load_trained(config.ckpt),
         task,
         examples,
         seed=int(str(names["seed"])),
@@ -127,7 +127,6 @@ def load_configured_task(
         config.text,
         config.pair,
         config.label,
-        version=config.columns_version,
         is_optional=config.optional_columns,
         is_text_for_corpus=is_text_for_corpus,
     )
@@ -158,7 +157,7 @@ def make_paths_absolute(config: FinetuneConfig) -> FinetuneConfig:
 def check_dataset_unchanged(task: LabeledDataset, records: Sequence[Record]) -> None:
     """Raise a `UserError` if the task's earlier records were trained on a different dataset."""
     if any(record.get("data", task.source.sha256) != task.source.sha256 for record in records):
-        raise UserError(
+        raise ChangedInputError(
             f"this run already has results for a different dataset named {task.name}",
             "choose another directory with --out DIR",
         )
@@ -182,8 +181,6 @@ def _run_finetune_loop(
     state: dict[str, Any] = {"records": [], "loss": 0.0, "best": {}}
     if checkpoint_dir is not None:
         state = tuner.load_checkpoint(checkpoint_dir) or state
-    if best := state["best"]:  # an earlier version may have defined the metric differently
-        _rescore_best_epoch(task, best)
     yield from state["records"]
     dev = tuner.tokenize(task.dev)
     test = tuner.tokenize(task.test) if task.test else None
@@ -209,15 +206,7 @@ def _run_finetune_loop(
         tuner.restore_best_weights()
         metrics = compute_metrics(task, test.targets, (yield from tuner.predict(test)))
     outcome = {"outcome": "trained", "head": type(tuner.model).__name__}
-    yield {**outcome, **state["best"]["chosen"], METRICS_VERSION_KEY: METRICS_VERSION, **metrics}
-
-
-def _rescore_best_epoch(task: LabeledDataset, best: dict[str, Any]) -> None:
-    """Recompute the validation scores of a checkpoint's best epoch from its predictions."""
-    if task.kind != "number" and PREDICTIONS_KEY in best["scores"]:
-        predicted = unpack(best["scores"][PREDICTIONS_KEY])
-        best["scores"] = compute_metrics(task, task.targets(task.dev), predicted)
-        best["chosen"]["dev"] = best["scores"][task.primary_metric]
+    yield {**outcome, **state["best"]["chosen"], **metrics}
 
 
 def _end_epoch(

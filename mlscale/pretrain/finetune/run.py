@@ -15,6 +15,7 @@ from mlscale.core.resources.size_checks import Estimator, fit_sweep
 from mlscale.core.sweeps.grid import JobGrid
 from mlscale.core.sweeps.seed_sweep import get_seeds, run_sweep
 from mlscale.core.system.files import remove_if_only_run_files
+from mlscale.pretrain.finetune.final_records import collect_final_records
 from mlscale.pretrain.finetune.finetuner import tokenize_examples
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
@@ -28,12 +29,9 @@ from mlscale.pretrain.finetune.job import (
 from mlscale.pretrain.finetune.model import get_candidate_model_dir, select_best_model
 from mlscale.pretrain.finetune.report import write_report
 from mlscale.pretrain.finetune.results import build_finetune_result
-from mlscale.pretrain.finetune.stored_scores import collect_final_records, retrain_outdated_models
 from mlscale.pretrain.memory import NUM_MEASURED_EXAMPLES, EncoderSize, estimate_finetuning
 from mlscale.pretrain.runs import (
-    has_legacy_tokenization,
     record_dtype,
-    record_tokenization,
     resolve_run_dtype,
 )
 from mlscale.pretrain.trained import LoadedEncoder, load_trained
@@ -67,8 +65,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     engine = make_job_engine(config, PRELOADED_MODULES)
     number_format: Any = resolve_run_dtype(config.number_format, run, engine)
     config = replace(config, number_format=number_format)
-    legacy = has_legacy_tokenization(run)
-    trained = load_trained(config.ckpt, legacy=legacy)
+    trained = load_trained(config.ckpt)
     task = load_configured_task(config)
     check_dataset_unchanged(task, run.records)
     task = _count_truncated(config, trained, task)  # also rejects tokens without an embedding
@@ -87,17 +84,12 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         data=task.source.sha256,
         checkpoint_dir=checkpoint_dir,
         save_models=run.path is not None,
-        legacy=legacy,
     )
-    grid = retrain_outdated_models(
-        run, JobGrid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key), [task]
-    )
+    grid = JobGrid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key)
     # Run the unfinished jobs.
     steps = config.epochs * -(-len(select_train_examples(task, config)) // config.batch)
 
     def begin() -> None:
-        if trained.library is not None and not legacy:
-            record_tokenization(run)
         record_dtype(number_format, run)
 
     outcome = run_sweep(run, grid, engine, unit="step", job_size=steps, begin=begin)
@@ -176,7 +168,6 @@ def make_finetune_jobs(
     data: str,
     checkpoint_dir: Path | None,
     save_models: bool = False,
-    legacy: bool = False,
 ) -> list[Job]:
     """Create one job per model and seed, and a single job for the deterministic bag of words.
 
@@ -185,7 +176,6 @@ def make_finetune_jobs(
         data: Hash of the task's dataset.
         checkpoint_dir: Checkpoint directory, or None to save no checkpoints.
         save_models: Whether the pretrained model's jobs return their fine-tuned models.
-        legacy: Keep `AutoTokenizer`'s IDs, to resume a run of an earlier version.
     """
     settings = to_dict(make_paths_absolute(config))
     jobs: list[Job] = []
@@ -199,7 +189,6 @@ def make_finetune_jobs(
                 "names": names,
                 "config": settings,
                 "data": data,
-                "legacy": legacy,
                 "folder": None
                 if checkpoint_dir is None
                 else str((checkpoint_dir / subdir).absolute()),

@@ -34,9 +34,6 @@ if TYPE_CHECKING:
 TRUE_POSITIVE_COLUMN = 0
 SUPPORT_COLUMN = 1
 PREDICTED_COLUMN = 2
-METRICS_VERSION = 2
-METRICS_VERSION_KEY = "metrics_version"
-"""Records without this key have a validation score that averages over the training classes."""
 METRIC_UNITS = {
     "accuracy": "fraction of labels",
     "macro_f1": "mean F1 of classes",

@@ -10,11 +10,10 @@ import contextlib
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config.options import COLUMNS_VERSION
 from mlscale.core.data.binary_tables import is_parquet, is_workbook
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.json_records import is_json
@@ -29,6 +28,7 @@ from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.runs.results import to_jsonable
 from mlscale.core.system.files import replace_atomically, to_json
 from mlscale.core.system.safe_text import format_csv_row
+from mlscale.pretrain.trained import find_unrecorded_text_columns
 
 if TYPE_CHECKING:
     from typing import TextIO
@@ -101,9 +101,11 @@ def open_prediction_inputs(
             config.text,
             config.pair,
             preferred=tuple((training or {}).get("text_columns", ())),
-            version=1 if training and "text_columns" not in training else COLUMNS_VERSION,
         )
         with open_column_table(path, columns) as opened:
+            if training and "text_columns" not in training:
+                preferred = find_unrecorded_text_columns(opened.table.names)
+                opened = opened._replace(selection=replace(opened.selection, preferred=preferred))
             yield _read_table_column(opened)
 
 

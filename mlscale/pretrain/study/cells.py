@@ -9,13 +9,12 @@ import contextlib
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
-from mlscale.core.errors import UserError
+from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import (
     CHAR_COUNTS_FILE,
     CORPUS_METADATA_FILE,
     TOKEN_IDS_STEM,
-    has_undeduplicated_corpus,
     load_tokenized_corpus,
 )
 from mlscale.pretrain.data.tokenizer import prepare_encoder_tokenizer, train_tokenizer
@@ -105,8 +104,6 @@ def prepare_corpora(
     """
     corpora: dict[str, TokenizedCorpus] = {}
     existing = set(corpus_dir.iterdir()) if corpus_dir.is_dir() else set()
-    # Cells that are added to a study of an earlier version must train on the same text.
-    deduplicate = not any(map(has_undeduplicated_corpus, existing))
     for cell in cells:
         if cell.corpus_name in corpora:
             continue
@@ -123,12 +120,12 @@ def prepare_corpora(
             load_tokenizer(tokenizer_dir), boundary, run, directory
         )
         corpora[cell.corpus_name] = load_tokenized_corpus(
-            run_config, tokenizer, boundary.stream, run, directory, deduplicate=deduplicate
+            run_config, tokenizer, boundary.stream, run, directory
         )
     if len({corpus.source.sha256 for corpus in corpora.values()}) > 1:
         for created in set(corpus_dir.iterdir()) - existing:
             _remove_generated_files(created)
-        raise UserError(
+        raise ChangedInputError(
             "the corpus has changed since this run started, so new encoders would not be "
             "comparable",
             "restore the original corpus, or choose another directory with --out",

@@ -9,7 +9,6 @@ from typing import Literal
 from mlscale.core.config import InvalidOptionError, opt, validate_fields
 from mlscale.core.config.options import (
     checkpoint_interval_option,
-    columns_version_option,
     label_column_option,
     report_option,
     seeds_option,
@@ -125,7 +124,6 @@ class StudyConfig(CorpusConfig, JobSettings):
     checkpoint_every_s: float = checkpoint_interval_option(300.0, ge=0, flag=False)
     report: bool = report_option()
     log_to: TrackerNames = log_to_option()
-    columns_version: int = columns_version_option()
 
     def __post_init__(self) -> None:
         """Validate the grid and the pretraining config of each model size."""
@@ -154,7 +152,6 @@ class StudyConfig(CorpusConfig, JobSettings):
             corpus=self.corpus,
             documents=self.documents,
             column=self.column,
-            columns_version=self.columns_version,
             encoding=self.encoding,
             errors=self.errors,
             long_lines=self.long_lines,
@@ -176,17 +173,15 @@ class StudyConfig(CorpusConfig, JobSettings):
     def tuning(self, task: str, *, seed: int, ckpt: Path) -> FinetuneConfig:
         """Build the `mlscale pretrain finetune` config for one task and seed."""
         name, data = parse_task_spec(task)
-        shares_columns = self.columns_version > 1  # earlier runs named only the corpus's column
         return FinetuneConfig(
             ckpt=ckpt,
             task=name,
             data=data,
             encoding=self.encoding,
             kind=self.kind,
-            text=self.column if self.column and shares_columns else None,
+            text=self.column or None,
             label=self.label_column,
-            optional_columns=shares_columns,
-            columns_version=self.columns_version,
+            optional_columns=True,
             stratify=self.stratify,
             seed=seed,
             seeds=1,

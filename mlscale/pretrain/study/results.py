@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.sweeps.seed_sweep import make_metric
 from mlscale.pretrain.finetune.comparison import TaskScores
+from mlscale.pretrain.finetune.final_records import collect_final_records
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
     PRETRAINED_MODEL,
@@ -24,7 +25,6 @@ from mlscale.pretrain.finetune.results import (
 )
 from mlscale.pretrain.finetune.scores import METRIC_UNITS
 from mlscale.pretrain.finetune.significance import get_significant_sign
-from mlscale.pretrain.finetune.stored_scores import collect_final_records
 from mlscale.pretrain.study.cells import GRID_CELL_KEYS
 from mlscale.pretrain.study.summary import (
     build_pretraining_rows,

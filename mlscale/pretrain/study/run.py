@@ -27,7 +27,6 @@ from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.steps import DocumentSampler
 from mlscale.pretrain.export import MODEL_DIR_NAME
 from mlscale.pretrain.finetune.job import check_dataset_unchanged, load_configured_task
-from mlscale.pretrain.finetune.stored_scores import retrain_outdated_models
 from mlscale.pretrain.memory import MIN_TOKENS_PER_CHAR, EncoderSize, estimate_pretraining
 from mlscale.pretrain.runs import record_dtype, resolve_run_dtype
 from mlscale.pretrain.study.cells import make_grid_cells, prepare_corpora
@@ -88,17 +87,13 @@ def run(config: StudyConfig, run: Run) -> Result:
         run_dir=run.path.absolute(),
     )
     jobs = setup.make_jobs()
-    grid = retrain_outdated_models(
-        run,
-        JobGrid(
-            work=GRID_CELL_JOB_FUNCTION,
-            jobs=jobs,
-            get_job_key=get_job_key,
-            is_done=is_job_done,
-            cleanup=_remove_job_checkpoints,
-            job_label="jobs",
-        ),
-        tasks.values(),
+    grid = JobGrid(
+        work=GRID_CELL_JOB_FUNCTION,
+        jobs=jobs,
+        get_job_key=get_job_key,
+        is_done=is_job_done,
+        cleanup=_remove_job_checkpoints,
+        job_label="jobs",
     )
     # Run the unfinished jobs and compare the results.
     outcome = run_sweep(

@@ -1,16 +1,12 @@
-"""The columns of `--text` and `--task`, by the rules of `core.data` or those of a stored run."""
+"""The columns of `--text` and `--task`, which the rules of `core.data` complete."""
 
 from __future__ import annotations
 
-from collections import Counter
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.labeled.column_names import (
-    TEXT_PAIR_COLUMNS,
     TOKEN_LIST_COLUMNS,
     match_column,
-    match_group,
 )
 from mlscale.core.data.labeled.columns import ColumnSelection
 
@@ -19,13 +15,9 @@ if TYPE_CHECKING:
 
     from mlscale.quant.options import CalibrationSettings, TextCalibrationOptions
 
-LEGACY_TEXT_NAMES = ("text", "content", "sentence", "document", "passage", "article", "body")
-DETECTED_COLUMNS = ColumnSelection(text_order=LEGACY_TEXT_NAMES)
-"""Labeled tables keep the order that `quant` had in 0.2.0, which differs from that of training."""
-LEGACY_LABEL_NAMES = (
-    "label", "labels", "class", "category", "target", "sentiment", "intent", "gold_label", "score",
-)  # fmt: skip
-NUM_LEGACY_SAMPLE_ROWS = 100
+PLAIN_TEXT_NAMES = ("text", "content", "sentence", "document", "passage", "article", "body")
+"""Names of a column that can be the caption of an image, or the source of a target text."""
+DETECTED_COLUMNS = ColumnSelection()
 
 
 def select_columns(config: CalibrationSettings | TextCalibrationOptions) -> ColumnSelection:
@@ -33,30 +25,8 @@ def select_columns(config: CalibrationSettings | TextCalibrationOptions) -> Colu
     return ColumnSelection(
         config.text_column,
         label=config.label_column,
-        version=config.columns_version,
         is_optional=bool(config.text and getattr(config, "task", None)),
-        text_order=LEGACY_TEXT_NAMES,
     )
-
-
-def restore_legacy_columns(
-    columns: ColumnSelection, names: Sequence[str], sample: Sequence[Sequence[Any]]
-) -> ColumnSelection:
-    """Name the columns that `quant` read with `columns_version` 1. Later versions are unchanged."""
-    if columns.version > 1:
-        return columns
-    known = match_group((*TEXT_PAIR_COLUMNS, *zip(LEGACY_TEXT_NAMES)), names)
-    text = columns.text or ",".join(known)
-    if not text and not columns.find_records(names, sample):
-        spaces: Counter[str] = Counter()
-        for row in sample[:NUM_LEGACY_SAMPLE_ROWS]:
-            for name, cell in zip(names, row, strict=True):
-                if isinstance(cell, str):
-                    spaces[name] += len(cell.split()[1:])
-        text = max(spaces, key=spaces.__getitem__, default="")
-    label = columns.label or match_column(LEGACY_LABEL_NAMES, names)
-    # With both columns named, the current rules no longer choose between columns.
-    return replace(columns, text=text, label=None if label == text else label, version=2)
 
 
 def find_word_column(names: Sequence[str], sample: Sequence[Sequence[Any]]) -> str | None:

@@ -42,10 +42,9 @@ def iter_rendered_records(
 ) -> Iterator[str]:
     """Yield the text of each record of a table."""
     required = [role for role in ("messages", "completion", "response") if role in columns]
-    drops_nulls = table.is_columnar and reader.columns.version > 1
     for line, cells in reader.iter_rows(table, columns, required):
         with table.errors_at(line):
-            text = render_record(cells, tokenizer, drops_nulls=drops_nulls)
+            text = render_record(cells, tokenizer, drops_nulls=table.is_columnar)
         if text:
             yield text
 
@@ -59,7 +58,7 @@ def describe_rendering(columns: Mapping[str, str], opened: ColumnTable, tokenize
         else "conversations are read as plain text, because the tokenizer has no chat template"
     )
     used = ", ".join(repr(name) for name in names if name in columns.values())
-    if "text" in names and not opened.selection.text:  # 0.2.0 read that column
+    if "text" in names and not opened.selection.text:
         return WarningNote(
             f"reading records from {used}, not from 'text'; {method}; confirm or "
             "change this with --text-column"

@@ -21,7 +21,7 @@ from mlscale.core.data.text_files import MAX_CHAR_BYTES
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest
 from mlscale.core.report.numbers import format_count
-from mlscale.quant.calibration.columns import find_word_column, join_words, restore_legacy_columns
+from mlscale.quant.calibration.columns import find_word_column, join_words
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -64,7 +64,7 @@ def mark_sampling(source: DataSource, method: str) -> DataSource:
 
 
 def track_source(label: str, source: DataSource) -> None:
-    """Make a resumed run depend on its data. Runs of 0.2.0 hashed a whole corpus under `label`."""
+    """Make a resumed run depend on its data. The hash of a part has its own label."""
     is_complete = (source.usage or {}).get("is_complete", True)
     track_digest(label if is_complete else f"the beginning of {label}", source.sha256)
 
@@ -133,8 +133,7 @@ class DatasetReader:
         with open_column_table(
             shard, self.columns, max_scanned_bytes=limit, needs_labels=self._is_labeled
         ) as opened:
-            selection = restore_legacy_columns(opened.selection, opened.table.names, opened.sample)
-            yield opened._replace(selection=selection)
+            yield opened
 
     def iter_rows(
         self,
@@ -153,13 +152,11 @@ class DatasetReader:
         self._roles |= {name: roles.get(name, "unused") for name in table.names if name}
         self.columns = replace(self.columns, preferred=get_text_columns(roles))
         indices = {role: table.names.index(name) for role, name in columns.items()}
-        clears_nan = "nan" in self.columns.rules.missing_markers
         for line, row in table.rows():
             cells = {
-                role: None if clears_nan and is_nan(row[index]) else row[index]
-                for role, index in indices.items()
+                role: None if is_nan(row[index]) else row[index] for role, index in indices.items()
             }
-            if self.columns.version > 1 and isinstance(cells.get("text"), list | dict):
+            if isinstance(cells.get("text"), list | dict):
                 cells["text"] = text = join_words(columns["text"], cells["text"])
                 if not isinstance(text, str):
                     check_not_tokenized(table.name, [columns["text"]])

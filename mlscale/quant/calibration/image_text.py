@@ -22,7 +22,7 @@ from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.quant.calibration.columns import LEGACY_TEXT_NAMES, select_columns
+from mlscale.quant.calibration.columns import PLAIN_TEXT_NAMES, select_columns
 from mlscale.quant.calibration.dataset_reader import mark_sampling
 from mlscale.quant.calibration.examples import (
     IGNORE_INDEX,
@@ -56,7 +56,7 @@ INSTRUCTION = "Describe this image."
 MAX_IMAGE_SIDE = 896
 """Larger images are downscaled, because some processors produce tokens in proportion to area."""
 FILE_COLUMN_NAMES = ("file_name", "filename", "image", "image_path", "file", "path")
-CAPTION_COLUMN_NAMES = ("caption", *LEGACY_TEXT_NAMES, "description")
+CAPTION_COLUMN_NAMES = ("caption", *PLAIN_TEXT_NAMES, "description")
 PROCESSOR_HINT = (
     "pass --base-model HUB_ID_OR_DIR with the model's processor files, or omit --images to use "
     "only the language model"

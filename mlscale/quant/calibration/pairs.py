@@ -15,7 +15,7 @@ import torch
 
 from mlscale.core.data.labeled.column_names import TEXT_COLUMNS, match_column
 from mlscale.core.data.source import hash_texts
-from mlscale.quant.calibration.columns import DETECTED_COLUMNS, LEGACY_TEXT_NAMES
+from mlscale.quant.calibration.columns import DETECTED_COLUMNS, PLAIN_TEXT_NAMES
 from mlscale.quant.calibration.dataset_reader import (
     MAX_TEXT_CHARS,
     DatasetReader,
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from mlscale.core.data.tables import InputTable
     from mlscale.quant.loading.checkpoint import Checkpoint
 
-SOURCE_COLUMN_NAMES = (*LEGACY_TEXT_NAMES, "source", "input", "question", "prompt", "src")
+SOURCE_COLUMN_NAMES = (*PLAIN_TEXT_NAMES, "source", "input", "question", "prompt", "src")
 TARGET_COLUMN_NAMES = (
     "target",
     "answer",
@@ -126,9 +126,7 @@ def _find_source_and_target(opened: ColumnTable, reader: DatasetReader) -> dict[
     target = match_column([selection.label] if selection.label else TARGET_COLUMN_NAMES, candidates)
     others = [name for name in names if name != target]
     source = match_column(SOURCE_COLUMN_NAMES, others)
-    if selection.text or (
-        selection.version > 1 and (not source or match_column(TEXT_COLUMNS, others))
-    ):
+    if selection.text or not source or match_column(TEXT_COLUMNS, others):
         opened = opened._replace(selection=replace(selection, label=target))
         texts = opened.find_texts()
         reader.add_notes(opened.warn_about_texts(texts))

@@ -21,7 +21,6 @@ from mlscale.quant.calibration.columns import (
     DETECTED_COLUMNS,
     find_word_column,
     join_words,
-    restore_legacy_columns,
 )
 from mlscale.quant.calibration.conversations import (
     describe_rendering,
@@ -228,9 +227,8 @@ def _from_hub(
     except UserError as error:
         raise UserError(error.message, "pass a local file with --text FILE") from error
     names, sample = sample_records(split)
-    drops_nulls = columns.version > 1
     columns, notes = columns.drop_missing(names, name)
-    columns = restore_legacy_columns(columns.for_hub(text), names, sample)
+    columns = columns.for_hub(text)
     records = columns.find_records(names, sample)
     if not records and dataset.column:  # hf:ID::SPLIT:COLUMN may name any column of the records
         records = DETECTED_COLUMNS.find_records(names, sample)
@@ -240,7 +238,7 @@ def _from_hub(
     if records:
         used = list(records.values())
         cells = ({role: row[key] for role, key in records.items()} for row in rows)
-        lines = (render_record(record, tokenizer, drops_nulls=drops_nulls) for record in cells)
+        lines = (render_record(record, tokenizer, drops_nulls=True) for record in cells)
     else:
         used = list(columns.find_texts(names, name, sample))
         notes += columns.warn_about_texts(names, name, sample, used)

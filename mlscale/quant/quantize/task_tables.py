@@ -14,7 +14,7 @@ import torch
 
 from mlscale.core.data.binary_tables import read_class_names
 from mlscale.core.data.header import is_blank_cell
-from mlscale.core.data.labeled.cells import parse_list_cell
+from mlscale.core.data.labeled.cells import MISSING_MARKERS, parse_list_cell
 from mlscale.core.data.labeled.records import make_indicator_parser
 from mlscale.core.data.source import hash_texts
 from mlscale.core.errors import UserError, find_closest_match, format_truncated_list
@@ -191,7 +191,7 @@ def _iter_labeled_texts(
     is_multilabel = _get_classifier_kind(config) == "multi-label"  # an empty cell is an empty set
     required = [*texts, *labels] if len(labels) == 1 and not is_multilabel else list(texts)
     class_names = {str(name).lower() for name in config.id2label.values()}
-    markers = reader.columns.rules.missing_markers - class_names
+    markers = MISSING_MARKERS - class_names
     for line, cells in reader.iter_rows(opened.table, texts | labels, required, markers):
         values = [cells[role] for role in labels]
         if len(values) == 1:
@@ -217,8 +217,6 @@ def _iter_tagged_rows(
 ) -> Iterator[tuple[bool, list[str], list[int]]]:
     """Yield whether each row starts a sentence, its words and the class indices of their tags."""
     table = opened.table
-    if reader.columns.version == 1:  # only the names of texts and labels have changed since
-        opened = opened._replace(selection=replace(reader.columns, version=2))
     columns = opened.resolve()
     roles = {"words": columns.text, "tags": columns.labels[0]}
     sentence_role = {"sentence": columns.sentence} if columns.sentence else {}

@@ -85,7 +85,6 @@ def run(config: EvalConfig, run: Run) -> Result:
         return _score_published(config, run, reference)
 
     # Resolve the agent and its games. A resumed evaluation must use the same weights.
-    config = _restore_legacy_sb3_settings(config, run)
     with import_torch_in_parallel() if config.engine == "local" else contextlib.nullcontext():
         entry = load_checkpoint_directory(config, run) if is_directory else _find_entry(config)
     observation = choose_observation(entry, config.observation)
@@ -177,18 +176,6 @@ def _describe_protocol(
             for seed, path in paths.items()
         ]
     return protocol
-
-
-def _restore_legacy_sb3_settings(config: EvalConfig, run: Run) -> EvalConfig:
-    """Return the config that a resumed Stable-Baselines3 evaluation was started with.
-
-    Episode records without a `fire` key come from a version that used greedy actions and never
-    pressed FIRE.
-    """
-    if not config.agent.endswith(SB3_SUFFIX) or not run.records or "fire" in run.records[0]:
-        return config
-    run.note("resuming with the original settings: greedy actions and no automatic FIRE")
-    return dataclasses.replace(config, fire=bool(config.fire), deterministic=True)
 
 
 def _make_eval_engine(

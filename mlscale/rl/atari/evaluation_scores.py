@@ -117,7 +117,7 @@ def _summarize_episodes(seeds: Sequence[Sequence[Record]]) -> EpisodeStats:
     """Count a game's episodes, emulator frames and episode end reasons.
 
     Raises:
-        UserError: Only some episodes used an inferred action set, which 0.4.0 never did.
+        UserError: Only some episodes used an inferred action set.
     """
     records = [record for episodes in seeds for record in episodes]
     ends = [str(record["end"]) for record in records]

@@ -17,7 +17,7 @@ from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
 from mlscale.tokenize.evaluation.run import load_tokenizers
 from mlscale.tokenize.evaluation.token_counts import TextCounts
 from mlscale.tokenize.gold.registry import load_gold_sets
-from mlscale.tokenize.train.run import get_pre_tokenization_version, warn_about_wordpiece_limit
+from mlscale.tokenize.train.run import warn_about_wordpiece_limit
 from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
 
 if TYPE_CHECKING:
@@ -51,9 +51,7 @@ def run(config: CompareConfig, run: Run) -> Result:
         config, [(len(gold.words), 2 * len(WORD_COUNT_FIELDS)) for gold in golds]
     )
     text = TextCounts()
-    corpus, words = count_corpus_words(
-        config, run, on_block=text.add, pre_tokenization=get_pre_tokenization_version(run)
-    )
+    corpus, words = count_corpus_words(config, run, on_block=text.add)
     warn_about_wordpiece_limit(config.models, words, run)
     text.reread = lambda: corpus.iter_blocks(run.reporter.progress)
     source = corpus.source().to_json()

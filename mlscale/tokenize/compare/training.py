@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mlscale.core.errors import UserError
+from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
 from mlscale.tokenize.tokenizer.saving import is_saved_completely, serialize_tokenizer
 from mlscale.tokenize.train.run import (
     TOKENIZER_FILES,
-    get_pre_tokenization_version,
     get_variant_name,
     make_variants,
 )
@@ -120,7 +119,6 @@ class TokenizerPairTrainer:
             config,
             config.models,
             COMPARED_SPACE_TREATMENTS,
-            pre_tokenization=get_pre_tokenization_version(self._run),
         )
         jobs = plan_multi_size_jobs(variants, sizes)
         for source in dict.fromkeys(job.training.source for job in jobs):
@@ -211,7 +209,7 @@ class TokenizerPairTrainer:
         if not records or self._run.path is None:
             return None
         if records[-1]["corpus_sha256"] != self._corpus["sha256"]:
-            raise UserError(
+            raise ChangedInputError(
                 "the corpus has changed since this run started", "start a new run with --out DIR"
             )
         path = self._run.path / directory

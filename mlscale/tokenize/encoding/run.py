@@ -15,6 +15,7 @@ from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, JobFailed, JobRecorded, WorkerLost
 from mlscale.core.errors import UserError
+from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocations import in_workers
 from mlscale.core.resources.limits import get_default_num_workers
@@ -182,57 +183,21 @@ class CorpusEncodingRun:
     def compute_fingerprint(self, corpus: Corpus, shards: Sequence[CorpusShard]) -> str:
         """Compute a fingerprint of the corpus and tokenizer, to detect changes on resume.
 
-        Earlier versions put every file in its own shard, so their unfinished runs are restarted.
+        Its suffixes name the layout of the shards, and the way in which the tokenizer is loaded.
         """
         inputs = [fingerprint_corpus(corpus), self.describe_tokenizer()["sha256"]]
         if self.eos_id is not None:
             inputs.append(self.eos_id)
         plan = hashlib.sha256(to_json(inputs).encode()).hexdigest()[:16]
         if any(len(shard["spans"]) != 1 for shard in shards):
-            if self._has_records_of(plan):
-                self._run.rewind(0)
             plan = f"{plan}-together"
-        if self._tokenizer.is_edited:
-            return self._get_edited_tokenizer_plan(plan)
-        if not self._reads_tokenizer_json():
+        tokenizer = self._tokenizer
+        if tokenizer.is_edited:
+            keeps_file_ids = self.stream == "kept" and tokenizer.spaces != "removed"
+            return f"{plan}-as-written" if keeps_file_ids else f"{plan}-edited"
+        if tokenizer.path is None or tokenizer.path.name != TOKENIZER_JSON:
             return plan
-        if self._has_records_of(plan):
-            if self.is_written() and self._matches_auto_tokenizer():
-                return plan
-            self._run.note(
-                "an earlier version encoded this output with AutoTokenizer, whose token IDs may "
-                "differ from those of tokenizer.json: encoding again from the start"
-            )
-            self._run.rewind(0)
         return f"{plan}-as-written"
-
-    def _get_edited_tokenizer_plan(self, plan: str) -> str:
-        """Return the fingerprint for an edited mlscale tokenizer, discarding incompatible shards.
-
-        Earlier versions ignored the edits, or the variant. The variant matters only for whitespace
-        tokens, so a run without it is continued if they were neither restored nor removed.
-        """
-        keeps_file_ids = self.stream == "kept" and self._tokenizer.spaces != "removed"
-        current = f"{plan}-as-written" if keeps_file_ids else f"{plan}-edited"
-        if any(map(self._has_records_of, {plan, f"{plan}-as-written"} - {current})):
-            self._run.note(
-                "an earlier version, whose token IDs for an edited tokenizer may differ, encoded "
-                "this output: encoding again from the start"
-            )
-            self._run.rewind(0)
-        return current
-
-    def _has_records_of(self, plan: str) -> bool:
-        records = self._run.records
-        return bool(records) and all(record["plan"] == plan for record in records)
-
-    def _reads_tokenizer_json(self) -> bool:
-        """Return whether this is a tokenizer that earlier versions loaded with `AutoTokenizer`."""
-        path = self._tokenizer.path
-        return path is not None and path.name == TOKENIZER_JSON
-
-    def _matches_auto_tokenizer(self) -> bool:
-        return load_tokenizer(self._config.tokenizer, legacy=True).path == self._tokenizer.path
 
     def describe_tokenizer(self) -> dict[str, Any]:
         """Return the tokenizer's name, SHA-256 hash and vocabulary size."""
@@ -255,7 +220,7 @@ class CorpusEncodingRun:
         """
         run = self._run
         if any(record["plan"] != plan for record in run.records):
-            raise UserError(
+            raise ChangedInputError(
                 "the corpus or the tokenizer has changed since this run started",
                 "start a new run with --out DIR",
             )

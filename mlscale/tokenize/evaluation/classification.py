@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.labeled.cells import find_missing_markers, is_missing_cell
+from mlscale.core.data.labeled.cells import MISSING_MARKERS, find_missing_markers, is_missing_cell
 from mlscale.core.data.labeled.column_tables import open_column_table
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.source import DataSource, hash_texts
@@ -127,7 +127,7 @@ def _read_rows(
             )
         indices = list(map(table.names.index, (*columns.labels, *columns.texts)))
         cells = [row for _, row in table.rows(indices)]
-    markers = selection.rules.missing_markers
+    markers = MISSING_MARKERS
     label_markers = find_missing_markers((label for label, *_ in cells), markers)
     rows = []
     for label, *texts in cells:

@@ -6,14 +6,13 @@ import itertools
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError
+from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.core.runs.results import Metric, Result
 from mlscale.tokenize.tokenizer.saving import (
     METADATA_FILE,
     is_saved_completely,
     serialize_tokenizer,
 )
-from mlscale.tokenize.tokenizer.splitting import PRE_TOKENIZATION_VERSION
 from mlscale.tokenize.tokenizer.variants import MAX_WORDPIECE_WORD_CHARS, TokenizerVariant
 from mlscale.tokenize.train.training import plan_training_jobs, run_training_jobs
 from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
@@ -39,12 +38,10 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: A trainer failed, or the disk is full.
     """
     # The trainers need only the word counts of the corpus.
-    version = get_pre_tokenization_version(run)
     corpus, words = count_corpus_words(
         config,
         run,
         special_tokens=config.special_tokens,
-        pre_tokenization=version,
         counts_segments="code" in config.treatments,
     )
     if "code" not in config.treatments and corpus.origin != "packages":  # docstrings are prose
@@ -58,7 +55,6 @@ def run(config: TrainConfig, run: Run) -> Result:
         config.models,
         config.treatments,
         special_tokens=config.special_tokens,
-        pre_tokenization=version,
     )
     directories = {
         variant: "." if len(variants) == 1 else get_variant_name(variant) for variant in variants
@@ -95,13 +91,6 @@ def run(config: TrainConfig, run: Run) -> Result:
     )
 
 
-def get_pre_tokenization_version(run: Run) -> int:
-    """Return the version of the pre-tokenization patterns with which a training run started."""
-    if not run.records:
-        return PRE_TOKENIZATION_VERSION
-    return int(run.records[0].get("pre_tokenization", 1))
-
-
 def warn_about_wordpiece_limit(models: Iterable[str], words: WordCounts, run: Run) -> None:
     """Add a note if the corpus has words that are too long for WordPiece to encode."""
     if "wordpiece" in models and words.longest_split_word > MAX_WORDPIECE_WORD_CHARS:
@@ -127,7 +116,6 @@ def make_variants(
     treatments: Iterable[str],
     *,
     special_tokens: tuple[str, ...] = (),
-    pre_tokenization: int = PRE_TOKENIZATION_VERSION,
 ) -> list[TokenizerVariant]:
     """Build a tokenizer variant for every combination of model and space treatment."""
     return [
@@ -137,7 +125,6 @@ def make_variants(
             byte_level=config.byte_level or spaces == "code",
             normalise=config.normalise,
             special_tokens=special_tokens,
-            pre_tokenization=pre_tokenization,
         )
         for model, spaces in itertools.product(dict.fromkeys(models), treatments)
     ]
@@ -165,7 +152,7 @@ def _find_finished_variants(
         and is_saved_completely(run.path / directory, records[get_variant_name(variant)]["sha256"])
     }
     if any(record["corpus_sha256"] != corpus_sha256 for record in finished.values()):
-        raise UserError(
+        raise ChangedInputError(
             "the corpus has changed since this run started", "start a new run with --out DIR"
         )
     for variant in finished:

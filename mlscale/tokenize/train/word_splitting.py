@@ -27,18 +27,13 @@ CONTINUES_ANY_RUN = 4
 """Flag of combining marks and format characters, which extend a word or a punctuation run."""
 
 
-def count_words(
-    chunks: StringCounts, first: StringCounts, rest: StringCounts, version: int
-) -> None:
-    """Count the first word of each chunk in `first`, and its other words in `rest`.
-
-    `version` is the version of the pre-tokenization patterns.
-    """
+def count_words(chunks: StringCounts, first: StringCounts, rest: StringCounts) -> None:
+    """Count the first word of each chunk in `first`, and its other words in `rest`."""
     for batch in chunks.iter_batches():
         starts_chunk_C = np.zeros(len(batch.code_C), bool)
         starts_chunk_C[batch.start_S] = True
         # A run can start only at these characters, and does so where their kind changes.
-        flags_C = _get_flags(batch.code_C, version)
+        flags_C = _get_flags(batch.code_C)
         candidates = np.flatnonzero(starts_chunk_C | (flags_C & CONTINUES_ANY_RUN == 0))
         kinds = flags_C[candidates] & STARTS_WORD
         starts_run = starts_chunk_C[candidates]
@@ -53,16 +48,16 @@ def count_words(
 
 
 @cache
-def _get_flag_table(version: int) -> NDArray[np.uint8]:
+def _get_flag_table() -> NDArray[np.uint8]:
     """Return the flags of every code point, which are 0 until it is first classified."""
     return np.zeros(sys.maxunicode + 1, np.uint8)
 
 
-def _get_flags(code_C: NDArray[np.uint32], version: int) -> NDArray[np.uint8]:
-    table = _get_flag_table(version)
+def _get_flags(code_C: NDArray[np.uint32]) -> NDArray[np.uint8]:
+    table = _get_flag_table()
     for code in np.unique(code_C[table.take(code_C) == 0]).tolist():
         starts_word, continues_word, continues_punctuation = (
-            len(split_chunk(chunk, version)) == 1
+            len(split_chunk(chunk)) == 1
             for chunk in (f"{chr(code)}a", f"a{chr(code)}", f"!{chr(code)}")
         )
         table[code] = (

@@ -18,7 +18,6 @@ from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_significant
 from mlscale.tokenize.tokenizer.splitting import (
-    PRE_TOKENIZATION_VERSION,
     WHITESPACE,
     split_chunk,
 )
@@ -48,7 +47,6 @@ class WordCounts:
     Args:
         normalization: Unicode normalization form that the text is converted to.
         special_tokens: Strings that are not counted; the text after each starts a new line.
-        pre_tokenization: Version of the patterns that split chunks into words.
         counts_segments: Whether to fill `segments`.
 
     Attributes:
@@ -67,14 +65,12 @@ class WordCounts:
         normalization: UnicodeNormalization = "none",
         *,
         special_tokens: Sequence[str] = (),
-        pre_tokenization: int = PRE_TOKENIZATION_VERSION,
         counts_segments: bool = False,
     ) -> None:
         longest_first = "|".join(map(re.escape, sorted(special_tokens, key=len, reverse=True)))
         self._special = re.compile(f"(?:{longest_first}) *") if special_tokens else None
         self._bare_special = re.compile(longest_first) if special_tokens else None
         self._counts_segments = counts_segments
-        self._version = pre_tokenization
         self._form = make_unicode_normalizer(normalization)
         self.after_space = StringCounts()
         self.after_other = StringCounts()
@@ -146,8 +142,7 @@ class WordCounts:
         return {
             chunk: count
             for chunk, count in chunks.to_dict(min_bytes=max_chars + 1).items()
-            if len(chunk) > max_chars
-            and max(map(len, split_chunk(chunk, self._version))) > max_chars
+            if len(chunk) > max_chars and max(map(len, split_chunk(chunk))) > max_chars
         }
 
     def drop_long_words(self, max_chars: int) -> int:
@@ -167,7 +162,7 @@ class WordCounts:
         for chunks in (self.after_space, self.after_other):
             changes: Counter[str] = Counter()
             for chunk, count in self._find_long_chunks(chunks, max_chars).items():
-                words = split_chunk(chunk, self._version)
+                words = split_chunk(chunk)
                 self.longest_split_word = max(self.longest_split_word, *map(len, words))
                 first, *rest = (
                     word[begin : begin + max_chars]
@@ -213,8 +208,8 @@ class WordCounts:
 
     def _split_chunks(self, after_space: StringCounts, others: StringCounts) -> None:
         """Count the words that follow a space or start a line, and all other words."""
-        count_words(self.after_space, after_space, others, self._version)
-        count_words(self.after_other, others, others, self._version)
+        count_words(self.after_space, after_space, others)
+        count_words(self.after_other, others, others)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,7 +256,6 @@ def count_corpus_words(
     on_block: Callable[[str], None] | None = None,
     *,
     special_tokens: Sequence[str] = (),
-    pre_tokenization: int = PRE_TOKENIZATION_VERSION,
     counts_segments: bool = False,
 ) -> tuple[Corpus, WordCounts]:
     """Open a corpus and count its words; `on_block` also receives every block of text.
@@ -280,7 +274,6 @@ def count_corpus_words(
         run,
         on_block,
         special_tokens=special_tokens,
-        pre_tokenization=pre_tokenization,
         counts_segments=counts_segments,
     )
 
@@ -293,7 +286,6 @@ def count_block_words(
     on_block: Callable[[str], None] | None = None,
     *,
     special_tokens: Sequence[str] = (),
-    pre_tokenization: int = PRE_TOKENIZATION_VERSION,
     counts_segments: bool = False,
 ) -> WordCounts:
     """Count the words in blocks of lines from the corpus `name`; see `count_corpus_words`."""
@@ -301,7 +293,6 @@ def count_block_words(
         WordCounts,
         config.normalise,
         special_tokens=special_tokens,
-        pre_tokenization=pre_tokenization,
         counts_segments=counts_segments,
     )
 
@@ -321,9 +312,7 @@ def count_block_words(
             + (" other than special tokens" if special_tokens else ""),
             "check that the corpus is not empty",
         )
-    # A run that started with version 1 always skipped long words.
-    mode = "skip" if pre_tokenization == 1 else config.long_words
-    _limit_word_length(words, config.max_word_chars, mode, run)
+    _limit_word_length(words, config.max_word_chars, config.long_words, run)
     return words
 
 

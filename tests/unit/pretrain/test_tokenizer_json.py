@@ -12,7 +12,6 @@ from mlscale.core.runs.opening import open_run
 from mlscale.pretrain.data import corpus
 from mlscale.pretrain.finetune import run as finetune
 from mlscale.pretrain.finetune.config import FinetuneConfig
-from mlscale.pretrain.runs import record_dtype
 from mlscale.pretrain.trained import load_trained, load_tuned
 from mlscale.pretrain.training import run as pretrain
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
@@ -65,7 +64,7 @@ def test_pretrain_exports_training_tokenization(legacy, config, tmp_path):
     assert AutoTokenizer.from_pretrained(tmp_path / "run" / "model").encode(TEXT) == expected
 
 
-@pytest.mark.parametrize("origin", ["new", "legacy_run", "legacy_model"])
+@pytest.mark.parametrize("origin", ["new", "legacy_model"])
 def test_finetune_exports_training_tokenization(origin, tmp_path, monkeypatch):
     settings = {"mlscale_boundary": "marker"} if origin == "legacy_model" else {}
     oracle, auto_ids = save_model(tmp_path / "source", **settings)
@@ -76,10 +75,6 @@ def test_finetune_exports_training_tokenization(origin, tmp_path, monkeypatch):
     )
     monkeypatch.setattr(finetune, "make_job_engine", lambda *_, **__: InlineEngine())
     run = open_run("pretrain.finetune", config, out=tmp_path / "run")
-    if origin == "legacy_run":  # interrupted in its first epoch
-        (tmp_path / "run").mkdir(exist_ok=True)
-        record_dtype("float32", run)
     run.finish(finetune.run(config, run))
     assert get_ids(load_tuned(tmp_path / "run")) == expected
     assert AutoTokenizer.from_pretrained(tmp_path / "run" / "model").encode(TEXT) == expected
-    assert finetune.has_legacy_tokenization(run) == (origin != "new")

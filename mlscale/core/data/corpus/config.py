@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt
-from mlscale.core.config.options import columns_version_option, encoding_option, text_column_option
+from mlscale.core.config.options import encoding_option, text_column_option
 
 DecodeErrorMode = Literal["strict", "replace"]
 LongLineMode = Literal["refuse", "cut"]
@@ -43,8 +43,6 @@ class CorpusConfig(SeededConfig):
     )
     column: str = text_column_option(default="", section="Corpus reading")
     encoding: str | None = encoding_option(section="Corpus reading")
-    # Before version 2, the column of a corpus was not detected.
-    columns_version: int = columns_version_option()
     errors: DecodeErrorMode = opt(
         "strict",
         help="Handling of invalid bytes: strict raises an error, replace substitutes U+FFFD.",

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config.options import COLUMNS_VERSION
 from mlscale.core.data.corpus.columns import detect_corpus_column
 from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.directories import list_corpus_files
@@ -250,7 +249,6 @@ def open_configured_corpus(
         rules=config.rules,
         column=config.column,
         preferred_column=preferred_column,
-        columns_version=config.columns_version,
         split=split,
         on_progress=lambda num_read, total: run.reporter.progress(
             num_read, total, "source files read"
@@ -276,7 +274,6 @@ def open_corpus(
     rules: TextReadOptions | None = None,
     column: str = "",
     preferred_column: str = "",
-    columns_version: int = COLUMNS_VERSION,
     suggests_answers: bool = False,
     split: CorpusSplit = "train",
     on_progress: Callable[[int, int], None] | None = None,
@@ -289,7 +286,6 @@ def open_corpus(
         rules: Handling of invalid UTF-8 and overlong lines.
         column: Name of the text column in records and tables. Default: detected.
         preferred_column: The column that is detected if it exists, e.g. that of the training data.
-        columns_version: The version of the rules that detect the column.
         suggests_answers: See `ColumnSelection`.
         split: The files to read from a directory with several splits.
         on_progress: Called with the number of source files scanned for docstrings and the total.
@@ -326,9 +322,7 @@ def open_corpus(
             notes += listing.notes
     if not column:
         preferred = tuple(filter(None, preferred_column.split(",")))
-        selection = ColumnSelection(
-            preferred=preferred, version=columns_version, suggests_answers=suggests_answers
-        )
+        selection = ColumnSelection(preferred=preferred, suggests_answers=suggests_answers)
         column, warnings = detect_corpus_column(paths, hub, rules.errors, selection)
         notes += warnings
         if not warnings and column.lower() != DEFAULT_TEXT_COLUMN:

@@ -11,8 +11,7 @@ A conventional name outranks length, because the longest text is often markup or
     tokens,pos_tags,ner_tags              CoNLL-2003    tokens and ner_tags   -
     id,comment_text,toxic,obscene         Jigsaw        two 0/1 labels        comment_text
 
-`column_warnings` reports the choices that may be wrong. `legacy_columns` overrides the methods of
-`ColumnRules` for the runs that earlier releases stored.
+`column_warnings` reports the choices that may be wrong.
 
 The first rule that applies selects the text:
 
@@ -28,8 +27,7 @@ The first rule that applies selects the text:
    a `title` or `headline`.
 6. The longest of the columns with several words in a cell, or the only remaining column.
 
-In rule 4, `quant` has its own order: `content`, `sentence`, `document`, `passage`, `article`,
-`body`. The label, which is never a column of nested objects, is:
+The label, which is never a column of nested objects, is:
 
 1. A conventional name, such as `label`, `class`, `category`, `score` or `sentiment`, in this order.
 2. Several 0/1 columns, as a multi-label task.
@@ -41,11 +39,10 @@ those, and a labeled table keeps a text column that rules 1, 3 or 4 find.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.core.data.labeled import column_names, headerless
+from mlscale.core.data.labeled import column_names
 from mlscale.core.data.labeled.cells import (
-    MISSING_MARKERS,
     are_aligned_lists,
     are_indicators,
     are_lists,
@@ -68,10 +65,9 @@ from mlscale.core.data.labeled.column_names import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Sequence
 
     from mlscale.core.data.labeled.cells import CellsByColumn
-    from mlscale.core.data.tables import InputTable
 
 
 class ResolvedColumns(NamedTuple):
@@ -117,170 +113,143 @@ class ColumnHints(NamedTuple):
     pair: str | None
     labels: tuple[str, ...]
     preferred: tuple[str, ...]
-    text_order: tuple[str, ...]
 
 
-class ColumnRules:
-    """The current rules for columns and missing values."""
+def resolve_columns(cells: CellsByColumn, hints: ColumnHints) -> ResolvedColumns | None:
+    """Complete the named columns, or return None if there is no text column.
 
-    text_pairs: tuple[tuple[str, str], ...] = column_names.TEXT_PAIR_COLUMNS
-    missing_markers: frozenset[str] = MISSING_MARKERS
-    """Lowercase strings that stand for a missing text or label."""
-    numbers_columns = True
-    """Whether `open_column_table` recognizes a table without a header."""
+    Naming the columns that would be detected changes nothing.
+    """
+    detected = _detect(cells, hints._replace(text=None, pair=None, labels=()))
+    if detected and detected.labels and hints.labels in ((), detected.labels):
+        same_texts = ((None, None), (None, detected.pair), (detected.text, detected.pair))
+        if (hints.text, hints.pair) in same_texts:
+            return detected
+    return _detect(cells, hints)
 
-    def resolve(self, cells: CellsByColumn, hints: ColumnHints) -> ResolvedColumns | None:
-        """Complete the named columns, or return None if there is no text column.
 
-        Naming the columns that would be detected changes nothing.
-        """
-        detected = self.detect(cells, hints._replace(text=None, pair=None, labels=()))
-        if detected and detected.labels and hints.labels in ((), detected.labels):
-            same_texts = ((None, None), (None, detected.pair), (detected.text, detected.pair))
-            if (hints.text, hints.pair) in same_texts:
-                return detected
-        return self.detect(cells, hints)
+def _detect(cells: CellsByColumn, hints: ColumnHints) -> ResolvedColumns | None:
+    """Detect words and tags, or else texts and labels."""
+    if tagging := _detect_tagging(cells, hints.text, hints.labels):
+        return tagging
+    texts = detect_texts(cells, hints, is_labeled=True)
+    if not texts:
+        return None
+    others = [name for name in cells if name not in texts]
+    labels = hints.labels or _detect_labels(cells, others)
+    # Tagging tables can also use the names of a classifier's: "sentence_id,text,label".
+    if len(texts) == 1 and labels and (tagging := _detect_tagging(cells, texts[0], labels)):
+        return tagging
+    return ResolvedColumns(texts[0], next(iter(texts[1:]), None), labels)
 
-    def detect(self, cells: CellsByColumn, hints: ColumnHints) -> ResolvedColumns | None:
-        """Detect words and tags, or else texts and labels."""
-        if tagging := self.detect_tagging(cells, hints.text, hints.labels):
-            return tagging
-        texts = self.detect_texts(cells, hints, is_labeled=True)
-        if not texts:
-            return None
-        others = [name for name in cells if name not in texts]
-        labels = hints.labels or self.detect_labels(cells, others)
-        # Tagging tables can also use the names of a classifier's: "sentence_id,text,label".
-        if len(texts) == 1 and labels and (tagging := self.detect_tagging(cells, texts[0], labels)):
-            return tagging
-        return ResolvedColumns(texts[0], next(iter(texts[1:]), None), labels)
 
-    def detect_texts(
-        self, cells: CellsByColumn, hints: ColumnHints, *, is_labeled: bool
-    ) -> tuple[str, ...]:
-        """Return the text column or pair of a classifier's table or of a corpus, or else ()."""
-        named_pair = () if hints.pair is None else (hints.pair,)
-        if hints.text is not None:
-            return (hints.text, *named_pair)
-        names = [name for name in cells if name not in hints.labels]
-        group = match_group((hints.preferred, *self.text_pairs), names)
-        if group and named_pair in ((), group[1:]):
-            return group
-        names = [name for name in names if name != hints.pair]
-        label = None if hints.labels else match_column(LABEL_COLUMNS, names)
-        candidates = drop_row_indices(name for name in names if name != label)
-        text = self.choose_text(cells, candidates, hints.text_order if is_labeled else ("text",))
-        if text is None:
-            return ()
-        if is_labeled and not named_pair:
-            return self.complete_pair(cells, candidates, text)
-        return (text, *named_pair)
+def detect_texts(cells: CellsByColumn, hints: ColumnHints, *, is_labeled: bool) -> tuple[str, ...]:
+    """Return the text column or pair of a classifier's table or of a corpus, or else ()."""
+    named_pair = () if hints.pair is None else (hints.pair,)
+    if hints.text is not None:
+        return (hints.text, *named_pair)
+    names = [name for name in cells if name not in hints.labels]
+    group = match_group((hints.preferred, *column_names.TEXT_PAIR_COLUMNS), names)
+    if group and named_pair in ((), group[1:]):
+        return group
+    names = [name for name in names if name != hints.pair]
+    label = None if hints.labels else match_column(LABEL_COLUMNS, names)
+    candidates = drop_row_indices(name for name in names if name != label)
+    text = _choose_text(cells, candidates, RANKED_TEXT_COLUMNS if is_labeled else ("text",))
+    if text is None:
+        return ()
+    if is_labeled and not named_pair:
+        return _complete_pair(cells, candidates, text)
+    return (text, *named_pair)
 
-    def choose_text(
-        self, cells: CellsByColumn, names: Sequence[str], order: Sequence[str]
-    ) -> str | None:
-        """Return the first column of `order` that has text, unless it is only a heading."""
-        with_text = [name for name in names if count_text_chars(cells[name])]
-        by_name = match_column(("text",), with_text) or match_column(order, with_text)
-        if by_name and not is_named(by_name, HEADING_COLUMNS):
-            return by_name
-        return find_text_by_length(cells, names)
 
-    def complete_pair(
-        self, cells: CellsByColumn, names: Sequence[str], text: str
-    ) -> tuple[str, ...]:
-        """Return a well-known pair, unless the conventional text column is a third one."""
-        with_text = [name for name in names if count_text_chars(cells[name])]
-        with_text = [name for name in with_text if not are_nested(cells[name])]
-        pair = match_group(column_names.LABELED_PAIR_COLUMNS, with_text)
-        return pair if pair and (text in pair or not is_main_text(text)) else (text,)
+def _choose_text(cells: CellsByColumn, names: Sequence[str], order: Sequence[str]) -> str | None:
+    """Return the first column of `order` that has text, unless it is only a heading."""
+    with_text = [name for name in names if count_text_chars(cells[name])]
+    by_name = match_column(("text",), with_text) or match_column(order, with_text)
+    if by_name and not is_named(by_name, HEADING_COLUMNS):
+        return by_name
+    return find_text_by_length(cells, names)
 
-    def detect_labels(self, cells: CellsByColumn, names: Sequence[str]) -> tuple[str, ...]:
-        """Return a conventional label column, several 0/1 columns, or the only remaining column."""
-        eligible = [name for name in names if self.can_have_labels(cells[name])]
-        if label := match_column(LABEL_COLUMNS, eligible):
-            return (label,)
-        others = drop_row_indices(names)
-        indicators = tuple(name for name in others if are_indicators(cells[name]))
-        if len(indicators) > 1:
-            return indicators
-        if len(others) > 1:  # a text column that is not read is no candidate
-            others = [name for name in others if not is_named(name, TEXT_COLUMNS)]
-        if len(others) > 1:  # neither is one with an unconventional name
-            candidates = [name for name in others if resemble_labels(cells[name])]
-            if all(name in candidates or has_prose(cells[name]) for name in others):
-                others = candidates
-        return tuple(others) if len(others) == 1 and others[0] in eligible else ()
 
-    def can_have_labels(self, cells: Sequence[Any]) -> bool:
-        """Return False for nested objects, such as the review statistics in OASST's `labels`."""
-        return not are_nested(cells)
+def _complete_pair(cells: CellsByColumn, names: Sequence[str], text: str) -> tuple[str, ...]:
+    """Return a well-known pair, unless the conventional text column is a third one."""
+    with_text = [name for name in names if count_text_chars(cells[name])]
+    with_text = [name for name in with_text if not are_nested(cells[name])]
+    pair = match_group(column_names.LABELED_PAIR_COLUMNS, with_text)
+    return pair if pair and (text in pair or not is_main_text(text)) else (text,)
 
-    def is_metadata(self, name: str) -> bool:
-        """Return whether a column is a label only for a command that requires one."""
-        return column_names.is_metadata(name)
 
-    def detect_tagging(
-        self, cells: CellsByColumn, text: str | None, labels: tuple[str, ...]
-    ) -> ResolvedColumns | None:
-        """Detect the word and tag columns of a tagging table: lists, or one word per row."""
-        names = list(cells)
-        lists = [name for name in names if are_lists(cells[name])]
-        words = text or match_column(TOKEN_LIST_COLUMNS, lists or names)
-        others = [name for name in (lists if words in lists else names) if name != words]
-        tag = labels[0] if labels else match_column(column_names.TAG_LIST_COLUMNS, others)
-        if words and tag and (words in lists or self.has_serialized_lists(cells, words, tag)):
-            return ResolvedColumns(words, None, labels or (tag,), has_word_lists=True)
-        word = text or match_column(column_names.WORD_COLUMNS, names)
-        sentence_ids = [name for name in names if name.lower() in column_names.SENTENCE_ID_COLUMNS]
-        tag = labels[0] if labels else match_column(column_names.WORD_TAG_COLUMNS, names)
-        if word is None or tag is None or not sentence_ids or word == sentence_ids[0]:
-            return None
-        if not self.has_one_word_per_row(cells, word, sentence_ids[0]):
-            return None
-        return ResolvedColumns(word, None, labels or (tag,), sentence_ids[0])
+def _detect_labels(cells: CellsByColumn, names: Sequence[str]) -> tuple[str, ...]:
+    """Return a conventional label column, several 0/1 columns, or the only remaining column."""
+    # Nested objects, such as the review statistics in OASST's `labels`, are no labels.
+    eligible = [name for name in names if not are_nested(cells[name])]
+    if label := match_column(LABEL_COLUMNS, eligible):
+        return (label,)
+    others = drop_row_indices(names)
+    indicators = tuple(name for name in others if are_indicators(cells[name]))
+    if len(indicators) > 1:
+        return indicators
+    if len(others) > 1:  # a text column that is not read is no candidate
+        others = [name for name in others if not is_named(name, TEXT_COLUMNS)]
+    if len(others) > 1:  # neither is one with an unconventional name
+        candidates = [name for name in others if resemble_labels(cells[name])]
+        if all(name in candidates or has_prose(cells[name]) for name in others):
+            others = candidates
+    return tuple(others) if len(others) == 1 and others[0] in eligible else ()
 
-    def has_serialized_lists(self, cells: CellsByColumn, words: str, tags: str) -> bool:
-        """Return whether words and tags are lists in strings, as `Dataset.to_csv` writes them."""
-        return is_named(words, TOKEN_LIST_COLUMNS) and are_aligned_lists(cells[words], cells[tags])
 
-    def has_one_word_per_row(self, cells: CellsByColumn, words: str, sentence_ids: str) -> bool:
-        """Return whether the IDs group words. A table of whole sentences can have them too."""
-        return are_words_of_sentences(cells[words], cells[sentence_ids])
+def _detect_tagging(
+    cells: CellsByColumn, text: str | None, labels: tuple[str, ...]
+) -> ResolvedColumns | None:
+    """Detect the word and tag columns of a tagging table: lists, or one word per row."""
+    names = list(cells)
+    lists = [name for name in names if are_lists(cells[name])]
+    words = text or match_column(TOKEN_LIST_COLUMNS, lists or names)
+    others = [name for name in (lists if words in lists else names) if name != words]
+    tag = labels[0] if labels else match_column(column_names.TAG_LIST_COLUMNS, others)
+    if words and tag and (words in lists or _has_serialized_lists(cells, words, tag)):
+        return ResolvedColumns(words, None, labels or (tag,), has_word_lists=True)
+    word = text or match_column(column_names.WORD_COLUMNS, names)
+    sentence_ids = [name for name in names if name.lower() in column_names.SENTENCE_ID_COLUMNS]
+    tag = labels[0] if labels else match_column(column_names.WORD_TAG_COLUMNS, names)
+    if word is None or tag is None or not sentence_ids or word == sentence_ids[0]:
+        return None
+    # A table of whole sentences can have such IDs too.
+    if not are_words_of_sentences(cells[word], cells[sentence_ids[0]]):
+        return None
+    return ResolvedColumns(word, None, labels or (tag,), sentence_ids[0])
 
-    def detect_questions(self, cells: CellsByColumn) -> dict[str, str]:
-        """Return the columns of questions and answers by role, if a decoder should read them."""
-        names = list(cells)
-        roles = find_question_columns(names)
-        if not roles or not count_text_chars(cells[roles["instruction"]]):
-            return {}
-        # WikiQA's `label` says whether the answer is correct.
-        if match_column(column_names.UNAMBIGUOUS_LABEL_COLUMNS, names):
-            return {}
-        text = self.choose_text(cells, drop_row_indices(names), ("text",))
-        if text and text not in roles.values() and is_main_text(text):
-            return {}
-        # SQuAD's `answers` are objects, so its contexts remain a corpus.
-        answers = cells[roles["response"]]
-        if text != roles["instruction"] and (are_nested(answers) or are_lists(answers)):
-            return {}
-        return roles
 
-    def find_conventional_texts(self, names: Sequence[str]) -> tuple[str, ...]:
-        """Return the text columns that the names alone determine, or ()."""
-        text = match_column(("text",), names) or match_column(RANKED_TEXT_COLUMNS, names)
-        single = (text,) if text and is_main_text(text) else ()
-        return match_group(self.text_pairs, names) or single
+def _has_serialized_lists(cells: CellsByColumn, words: str, tags: str) -> bool:
+    """Return whether words and tags are lists in strings, as `Dataset.to_csv` writes them."""
+    return is_named(words, TOKEN_LIST_COLUMNS) and are_aligned_lists(cells[words], cells[tags])
 
-    def has_header(self, table: InputTable, requested: Collection[str]) -> bool:
-        """Return whether a delimited table's first row is a header, given the user's names."""
-        return headerless.has_header(table, requested)
 
-    def guess_numbered_columns(
-        self, table: InputTable, text: str | None, label: str | None, *, needs_labels: bool
-    ) -> headerless.NumberedColumns:
-        """Complete the columns of a table without a header, which the user names by number."""
-        return headerless.guess_columns(table, text, label, needs_labels=needs_labels)
+def detect_questions(cells: CellsByColumn) -> dict[str, str]:
+    """Return the columns of questions and answers by role, if a decoder should read them."""
+    names = list(cells)
+    roles = find_question_columns(names)
+    if not roles or not count_text_chars(cells[roles["instruction"]]):
+        return {}
+    # WikiQA's `label` says whether the answer is correct.
+    if match_column(column_names.UNAMBIGUOUS_LABEL_COLUMNS, names):
+        return {}
+    text = _choose_text(cells, drop_row_indices(names), ("text",))
+    if text and text not in roles.values() and is_main_text(text):
+        return {}
+    # SQuAD's `answers` are objects, so its contexts remain a corpus.
+    answers = cells[roles["response"]]
+    if text != roles["instruction"] and (are_nested(answers) or are_lists(answers)):
+        return {}
+    return roles
+
+
+def find_conventional_texts(names: Sequence[str]) -> tuple[str, ...]:
+    """Return the text columns that the names alone determine, or ()."""
+    text = match_column(("text",), names) or match_column(RANKED_TEXT_COLUMNS, names)
+    single = (text,) if text and is_main_text(text) else ()
+    return match_group(column_names.TEXT_PAIR_COLUMNS, names) or single
 
 
 def is_main_text(name: str) -> bool:

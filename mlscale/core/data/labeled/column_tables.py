@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.conversations import RECORD_COLUMNS
+from mlscale.core.data.labeled import headerless
 from mlscale.core.data.labeled.cells import take_sample
 from mlscale.core.data.labeled.column_names import KNOWN_COLUMN_NAMES
 from mlscale.core.data.labeled.columns import make_undetected_error
@@ -90,7 +91,7 @@ def open_column_table(
     )
     with contextlib.ExitStack() as stack:
         table = stack.enter_context(open_file(path))
-        has_header = not columns.rules.numbers_columns or not lacks_header(table, columns)
+        has_header = not lacks_header(table, columns)
         if has_header:
             columns, notes = columns.drop_missing(table.names, table.name)
         else:
@@ -107,7 +108,7 @@ def open_column_table(
 
 def lacks_header(table: InputTable, columns: ColumnSelection) -> bool:
     """Return whether the row that `open_table` took for the header is data."""
-    return table.dialect is not None and not columns.rules.has_header(table, columns.list_names())
+    return table.dialect is not None and not headerless.has_header(table, columns.list_names())
 
 
 def select_numbered_columns(
@@ -119,7 +120,7 @@ def select_numbered_columns(
         UserError: `needs_labels` is true, and no column can be the text or the label.
     """
     columns, notes = columns.drop_missing(table.names, table.name)
-    text, label, warnings = columns.rules.guess_numbered_columns(
+    text, label, warnings = headerless.guess_columns(
         table, columns.text, columns.label, needs_labels=needs_labels
     )
     if needs_labels and not (text and label):

@@ -75,7 +75,7 @@ def warn_about_texts(
         # The answers can have any name and type, like CommonsenseQA's `answerKey`.
         others = [name for name in names if name not in texts]
         rivals += [name for name in others if not is_metadata(name)]
-    # Version 0.2.0 chose by name and 0.3.0 by length, so a script may expect either column.
+    # The name and the length are both good evidence, so the user may expect either column.
     if len(texts) == 1:
         rivals.append(match_column(order or ("text",), [*texts, *others]) or "")
         rivals.append(find_text_by_length(cells, names) or "")

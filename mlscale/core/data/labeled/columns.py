@@ -5,11 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config.options import COLUMNS_VERSION
 from mlscale.core.data.conversations import find_record_columns
 from mlscale.core.data.hub import parse_dataset_spec
-from mlscale.core.data.labeled import column_names
-from mlscale.core.data.labeled.cells import find_missing_markers, is_missing_cell, resemble_labels
+from mlscale.core.data.labeled import column_names, column_rules
+from mlscale.core.data.labeled.cells import (
+    MISSING_MARKERS,
+    are_nested,
+    find_missing_markers,
+    is_missing_cell,
+    resemble_labels,
+)
 from mlscale.core.data.labeled.column_names import (
     LABEL_COLUMNS,
     TEXT_COLUMNS,
@@ -24,7 +29,6 @@ from mlscale.core.data.labeled.column_warnings import (
     warn_about_labels,
     warn_about_texts,
 )
-from mlscale.core.data.labeled.legacy_columns import RULES_BY_VERSION
 from mlscale.core.errors import UserError, find_closest_match, format_truncated_list
 from mlscale.core.system.shell import quote_argument
 
@@ -32,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.data.labeled.cells import CellsByColumn
-    from mlscale.core.data.labeled.column_rules import ColumnRules, ResolvedColumns
+    from mlscale.core.data.labeled.column_rules import ResolvedColumns
 
     Sample = Sequence[Sequence[Any]]
 
@@ -50,11 +54,9 @@ class ColumnSelection:
         pair: Name of the second text column.
         label: Name of the label column, or comma-separated names of 0/1 indicator columns.
         preferred: Text columns to read if the table has them, e.g. those of the training split.
-        version: The run's `columns_version`, which selects the rules.
         is_optional: Whether the names may be meant for another table of the same command.
         is_text_for_corpus: Whether `text` names the column of the command's corpus, so that it
             does not replace a conventional text column of a labeled table.
-        text_order: The preference among the text columns of a labeled table.
         suggests_answers: Whether the command can also train on two columns as prompt and answer.
     """
 
@@ -62,16 +64,9 @@ class ColumnSelection:
     pair: str | None = None
     label: str | None = None
     preferred: tuple[str, ...] = ()
-    version: int = COLUMNS_VERSION
     is_optional: bool = False
     is_text_for_corpus: bool = False
-    text_order: tuple[str, ...] = column_names.RANKED_TEXT_COLUMNS
     suggests_answers: bool = False
-
-    @property
-    def rules(self) -> ColumnRules:
-        """The rules that complete the selection."""
-        return RULES_BY_VERSION[self.version]
 
     def list_names(self) -> list[str]:
         """Return every name that may refer to a column, to recognize the header."""
@@ -91,7 +86,7 @@ class ColumnSelection:
             if value and not match_group([split_column_names(value, names)], names)
         }
         if self.text and self.is_text_for_corpus and "text" not in reasons:
-            own = self.rules.find_conventional_texts(names)
+            own = column_rules.find_conventional_texts(names)
             requested = match_group([split_column_names(self.text, names)], names)
             if own and not set(own) <= set(requested):
                 reasons["text"] = "because it names the column of the corpus"
@@ -106,11 +101,11 @@ class ColumnSelection:
             UserError: A named column is missing or has no labels, or one cannot be detected.
         """
         cells = self.group_by_column(names, sample)
-        columns = self.rules.resolve(cells, self._find_named(names, where))
+        columns = column_rules.resolve_columns(cells, self._find_named(names, where))
         if columns is None or not columns.labels:
             raise make_undetected_error("text" if columns is None else "label", names, where)
         for name in columns.labels:
-            if not self.rules.can_have_labels(cells[name]):
+            if are_nested(cells[name]):
                 raise UserError(
                     f"{where}: column {name!r} has nested objects, which are not labels",
                     _explain_answer_spans(names)
@@ -134,7 +129,9 @@ class ColumnSelection:
             UserError: A named column is missing.
         """
         cells = self.group_by_column(names, sample)
-        return self.rules.detect_texts(cells, self._find_named(names, where), is_labeled=is_labeled)
+        return column_rules.detect_texts(
+            cells, self._find_named(names, where), is_labeled=is_labeled
+        )
 
     def warn_about_texts(
         self,
@@ -153,7 +150,7 @@ class ColumnSelection:
             return warnings
         labels = self._find_named(names, where).labels
         labels = labels or tuple(filter(None, [match_column(LABEL_COLUMNS, names)]))
-        order = self.text_order if is_labeled else None
+        order = column_names.RANKED_TEXT_COLUMNS if is_labeled else None
         return warn_about_texts(cells, where, texts, labels, order)
 
     def find_records(self, names: Sequence[str], sample: Sample) -> dict[str, str]:
@@ -191,14 +188,14 @@ class ColumnSelection:
         try:
             columns = self.resolve(names, "", sample)
         except UserError:
-            eligible = [name for name in names if self.rules.can_have_labels(cells[name])]
+            eligible = [name for name in names if not are_nested(cells[name])]
             label = match_column(LABEL_COLUMNS, [name for name in eligible if name != self.text])
             return ((label,), True) if label else ((), False)
         if columns.is_tagging or match_column(LABEL_COLUMNS, columns.labels):
             return columns.labels, True
         if not any(resemble_labels(cells[name]) for name in columns.labels):
             return (), False
-        is_metadata = all(map(self.rules.is_metadata, columns.labels))
+        is_metadata = all(map(column_names.is_metadata, columns.labels))
         return columns.labels, not is_metadata and not match_column(TEXT_COLUMNS, columns.labels)
 
     def describe_texts(self, texts: Sequence[str], names: Sequence[str]) -> list[str]:
@@ -217,7 +214,7 @@ class ColumnSelection:
         cells: dict[str, Sequence[Any]] = {}
         for index, name in enumerate(names):
             column = [row[index] for row in sample]
-            markers = find_missing_markers(column, self.rules.missing_markers)
+            markers = find_missing_markers(column, MISSING_MARKERS)
             cleared = [None if is_missing_cell(cell, markers) else cell for cell in column]
             cells.setdefault(name, cleared)
         return cells
@@ -233,7 +230,9 @@ class ColumnSelection:
         if not self._is_known(columns.texts) and not columns.is_tagging:
             texts = columns.texts
             labels = columns.labels
-            warnings = warn_about_texts(cells, where, texts, labels, self.text_order)
+            warnings = warn_about_texts(
+                cells, where, texts, labels, column_names.RANKED_TEXT_COLUMNS
+            )
         return warnings or self.describe_texts(columns.texts, list(cells))
 
     def _find_named(self, names: Sequence[str], where: str) -> ColumnHints:
@@ -247,7 +246,7 @@ class ColumnSelection:
             raise UserError(f"column {min(both)!r} cannot be both the text and the label")
         text = texts[0] if texts else None
         pair = pairs[0] if pairs else None
-        return ColumnHints(text, pair, labels, self.preferred, self.text_order)
+        return ColumnHints(text, pair, labels, self.preferred)
 
 
 def get_text_columns(roles: Mapping[str, str]) -> tuple[str, ...]:

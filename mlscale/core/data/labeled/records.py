@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.header import is_blank_cell
 from mlscale.core.data.labeled.base import make_labeled_dataset, normalize_split_tags
-from mlscale.core.data.labeled.cells import is_missing_cell, parse_list_cell, take_sample
+from mlscale.core.data.labeled.cells import (
+    MISSING_MARKERS,
+    is_missing_cell,
+    parse_list_cell,
+    take_sample,
+)
 from mlscale.core.data.labeled.column_names import LABEL_COLUMNS
 from mlscale.core.data.labeled.labels import RawExample, resolve_labels
 from mlscale.core.data.labeled.tags import are_span_tags, join_words
@@ -95,9 +100,8 @@ def build_task_from_tables(
     notes = [*options.notes, *(note for table in tables.values() for note in table.notes)]
     notes += [f"{tables[part].name} has no labels and is not used" for part in unlabeled]
     notes += [*missing_notes, *resolved_columns.notes]
-    markers = columns.rules.missing_markers
     used = {
-        part: _clear_missing_cells(table, resolved_columns, markers)
+        part: _clear_missing_cells(table, resolved_columns, MISSING_MARKERS)
         for part, table in tables.items()
         if part not in unlabeled
     }
@@ -121,7 +125,7 @@ def build_task_from_tables(
         kind,
         names={part: table.name for part, table in used.items()},
         column=resolved_columns.labels[0],
-        missing_markers=markers,
+        missing_markers=MISSING_MARKERS,
     )
     parts: dict[SplitName, Sequence[Example]] = dict(resolved.parts)
     if options.kind is None and resolved.kind == "classes":

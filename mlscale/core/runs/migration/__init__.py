@@ -7,10 +7,14 @@ for one kind of change:
 - `config_keys`: renamed settings and choices.
 - `result_keys`: renamed result keys, values and units.
 - `settings`: settings that were added, or whose default has changed.
+- `changed_rules`: behavior that has changed, so that `resuming` refuses the runs that it affects.
 
 `--help` imports this package, so it depends on the standard library only.
 """
 
+from mlscale.core.runs.migration.documents import (
+    describe_dropped_settings as describe_dropped_settings,
+)
 from mlscale.core.runs.migration.documents import migrate_config as migrate_config
 from mlscale.core.runs.migration.documents import migrate_config_file as migrate_config_file
 from mlscale.core.runs.migration.documents import migrate_result as migrate_result

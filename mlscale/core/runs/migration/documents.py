@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.runs.migration.changed_rules import RULE_SETTINGS, EarlierRun, select_rules
 from mlscale.core.runs.migration.config_keys import rename_config
 from mlscale.core.runs.migration.result_keys import rename_result
 from mlscale.core.runs.migration.settings import fill_earlier_defaults
@@ -24,7 +25,15 @@ def migrate_config_file(study: str, values: Mapping[Any, Any], file: Path) -> di
         UserError: A newer version of mlscale wrote the file.
     """
     read_version(values, file)
-    return rename_config(study, {key: value for key, value in values.items() if key != "schema"})
+    dropped = {"schema", *RULE_SETTINGS}
+    return rename_config(study, {key: value for key, value in values.items() if key not in dropped})
+
+
+def describe_dropped_settings(values: Mapping[Any, Any], file: Path) -> list[str]:
+    """Return a note if a `--config` file selects earlier rules, which no longer exist."""
+    names = [name for name, today in RULE_SETTINGS.items() if values.get(name, today) != today]
+    note = f"{file}: ignoring {', '.join(names)}, because earlier rules can no longer be selected"
+    return [note] if names else []
 
 
 def migrate_config(study: str, stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
@@ -33,7 +42,10 @@ def migrate_config(study: str, stored: Mapping[str, Any], file: Path) -> dict[st
     Raises:
         UserError: A newer version of mlscale wrote the file.
     """
-    return fill_earlier_defaults(study, migrate_config_file(study, stored, file))
+    config = fill_earlier_defaults(study, migrate_config_file(study, stored, file))
+    if stored.get("finetuning_version") == 1:  # resuming gave such a run a date, even if unused
+        config["template_date"] = None
+    return config
 
 
 def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
@@ -44,8 +56,13 @@ def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
     """
     study = str(stored.get("study"))
     document = dict(stored)
-    if read_version(stored, file) < FORMAT_VERSION:
+    version = read_version(stored, file)
+    if version < FORMAT_VERSION:
         document = rename_result(study, document) | {"schema": RESULT_SCHEMA_ID}
     if isinstance(document.get("config"), dict):
+        run = EarlierRun(config=rename_config(study, document["config"]))
+        rules = select_rules(study, version)
+        if names := [rule.name for rule in rules if rule.changes_test_set and rule.applies(run)]:
+            document["earlier_rules"] = names
         document["config"] = migrate_config(study, document["config"], file)
     return document

@@ -55,27 +55,20 @@ EARLIER_DEFAULTS: StudyTable[Any] = {
         "reward.base_height": 0.0,
         "reward.collisions": 0.0,
     },
-    TASK_STUDIES: {
-        "columns_version": 1,
-        "finetuning_version": 1,
-        "data_version": 1,
-        "imagenet_version": 1,
-    },
     ("decentral.train", "decentral.bench"): {"warmup_from_zero": False},
     ("batch.train", "batch.study"): {"simigrad_target": 0.2},
     ("interlock.train", "interlock.bench"): {"local_loss_weight": 0.0},
     ("interlock.bench",): {
         "strategies": ("local", "pairwise", "3-wise", "end-to-end", "local+end-to-end")
     },
-    CALIBRATED_STUDIES: {"sampling": "start", "columns_version": 1},
+    CALIBRATED_STUDIES: {"sampling": "start"},
     (*CALIBRATED_STUDIES, "quant.diff"): {"device": "cpu"},
     ("quant.probe", "quant.quantize"): {"pack_rows": True},
     ("quant.probe",): {"floor_db": 25.0},
     ("quant.quantize",): {"gptq_scales": "absmax", "sequences": 16},
-    CORPUS_STUDIES: {"column": "text", "columns_version": 2},
+    CORPUS_STUDIES: {"column": "text"},
     ("tokenize.encode",): {"documents": "blank-lines", "line_ends": "space", "trim_records": True},
     ("pretrain.run", "pretrain.study", "pretrain.study_plan"): {"documents": "joined"},
-    ("pretrain.finetune", "pretrain.study", "pretrain.study_plan"): {"columns_version": 1},
 }
 """The value that a dotted key had before it was added or its default changed.
 
@@ -119,8 +112,6 @@ def _keep_earlier_default(config: ConfigT, stored: Any, path: list[str], earlier
     if nested_names:
         nested = _keep_earlier_default(value, stored[name], nested_names, earlier)
         return config if nested is value else dataclasses.replace(config, **{name: nested})
-    if name.endswith("_version"):
-        earlier = stored[name]
     (field,) = (field for field in dataclasses.fields(config) if field.name == name)
     if value == field.default and stored[name] == to_json_value(earlier):
         return dataclasses.replace(config, **{name: earlier})

@@ -101,10 +101,9 @@ class CausalModels:
         self._has_random_weights = bool(loaded.random_modules)
         self.loading_notes = loaded.notes
         self.vocab_size: int = self._meta_base.config.get_text_config().vocab_size
-        self.towers = list_towers(self._meta_base) if options.rules.freezes_towers else []
-        may_add_rows = options.rules.trains_token_rows and not saved
+        self.towers = list_towers(self._meta_base)
         self.tokens = plan_tokens(
-            checkpoint, self._meta_base, built, options, may_add_rows=may_add_rows
+            checkpoint, self._meta_base, built, options, may_add_rows=not saved
         )
 
     @property
@@ -238,8 +237,7 @@ class CausalModels:
 
 def get_weight_dtype(options: TaskOptions, *, is_frozen: bool) -> torch.dtype:
     """Return the dtype in which a checkpoint's weights are held."""
-    uses_dtype = is_frozen and options.rules.casts_frozen_weights
-    dtype: torch.dtype = getattr(torch, options.dtype if uses_dtype else "float32")
+    dtype: torch.dtype = getattr(torch, options.dtype if is_frozen else "float32")
     return dtype
 
 
@@ -291,7 +289,7 @@ def prepare_causal_task(
     Raises:
         UserError: The checkpoint is unreadable, or does not support the options.
     """
-    if options.rules.freezes_towers and _needs_whole_class(checkpoint):
+    if _needs_whole_class(checkpoint):
         checkpoint = replace(checkpoint, prefers_whole_class=True)
     models = CausalModels(checkpoint, options, built)
     definition = built.definition

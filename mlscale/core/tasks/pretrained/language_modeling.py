@@ -14,7 +14,6 @@ import torch
 
 from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.read import open_corpus
-from mlscale.core.data.corpus.records import DEFAULT_TEXT_COLUMN
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import check_disjoint
@@ -140,7 +139,7 @@ def build_language_modeling_task(
         PackedSequences, seq_len=seq_len, prefix=prefix, suffix=suffix if is_masked else []
     )
     stride = pack(np.empty(0, np.int32)).num_text_tokens
-    end_id = tokenizer.eos_token_id if options.rules.appends_end_token and not is_masked else None
+    end_id = None if is_masked else tokenizer.eos_token_id
     read = functools.partial(tokenize_corpus, tokenizer=tokenizer, end_id=end_id)
     corpus, test_corpus = _open_corpora(data, options, is_causal=not is_masked)
 
@@ -191,29 +190,24 @@ def _open_corpora(
     data: str, options: TaskOptions, *, is_causal: bool
 ) -> tuple[Corpus, Corpus | None]:
     """Open the training text, and `--test-data` or else the held-out split of `data`, if any."""
-    uses_splits = options.rules.uses_corpus_splits
-    column = options.text_column or (
-        "" if options.rules.detects_text_column else DEFAULT_TEXT_COLUMN
-    )
     open_text = functools.partial(
         open_corpus,
         rules=TextReadOptions(long_lines="cut"),
-        column=column,
-        columns_version=options.columns_version,
+        column=options.text_column or "",
     )
-    corpus = open_text([data], split="train" if uses_splits else "all", suggests_answers=is_causal)
-    test_data = options.test_data or (data if uses_splits and corpus.has_held_out_split else None)
+    corpus = open_text([data], split="train", suggests_answers=is_causal)
+    test_data = options.test_data or (data if corpus.has_held_out_split else None)
     if test_data is None:
         return corpus, None
-    if uses_splits and test_data.startswith(HUB_PREFIX) and not parse_dataset_spec(test_data).split:
+    if test_data.startswith(HUB_PREFIX) and not parse_dataset_spec(test_data).split:
         raise UserError(f"--test-data {test_data} has no split name", f"use {test_data}:test")
     test_corpus = open_text([test_data], preferred_column=corpus.column, split="held_out")
-    if uses_splits:  # `--test-data` may lie inside the directory of the training text
-        held_out = {_identify_file(path) for path in test_corpus.paths}
-        others = tuple(path for path in corpus.paths if _identify_file(path) not in held_out)
-        if not others:
-            check_disjoint(corpus.paths, test_corpus.paths, "--test-data")
-        corpus.paths = others
+    # `--test-data` may lie inside the directory of the training text.
+    held_out = {_identify_file(path) for path in test_corpus.paths}
+    others = tuple(path for path in corpus.paths if _identify_file(path) not in held_out)
+    if not others:
+        check_disjoint(corpus.paths, test_corpus.paths, "--test-data")
+    corpus.paths = others
     return corpus, test_corpus
 
 

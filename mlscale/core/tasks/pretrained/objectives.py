@@ -5,23 +5,24 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.conversations import find_record_columns
 from mlscale.core.data.corpus.formats import get_content_suffix
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.kinds import infer_data_kind
 from mlscale.core.data.labeled.column_names import (
+    LABEL_COLUMNS,
     UNAMBIGUOUS_LABEL_COLUMNS,
     is_attribute,
     match_column,
 )
 from mlscale.core.data.labeled.columns import ColumnSelection
-from mlscale.core.data.labeled.legacy_columns import had_labels_in_version_1
 from mlscale.core.data.model_files import CLASSIFIER_CONFIG_FILE
-from mlscale.core.data.resolve import read_column_names
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.system.shell import quote_argument
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from mlscale.core.tasks.options import TaskOptions
     from mlscale.core.tasks.pretrained.models import PretrainedModel
 
@@ -49,10 +50,7 @@ def choose_objective(
     elif objective == "causal-lm" and options.label_column is not None:
         has_records = True
     elif objective in ("auto", "causal-lm"):
-        if options.rules.infers_objective_from_contents:
-            inferred, has_records, notes = _infer(model, data, options)
-        else:
-            inferred, has_records = _infer_from_names(model, data, options)
+        inferred, has_records, notes = _infer(model, data, options)
         objective = inferred if objective == "auto" else objective
     has_records &= objective == "causal-lm"
     if objective not in supported:
@@ -87,8 +85,7 @@ def _check_options(
     record_options = {
         "--train-on": options.train_on != "completion",
         "--chat-template": options.chat_template is not None,
-        "--relabel": options.relabel,
-        "--template-date": options.template_date and options.rules.checks_template_date,
+        "--template-date": options.template_date,
     }
     if not has_records and (used := [flag for flag in record_options if record_options[flag]]):
         hint = "remove it"
@@ -104,9 +101,7 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
     """Infer the objective from the kind of data that `data inspect` shows."""
     is_decoder = "masked-lm" not in model.objectives or options.objective == "causal-lm"
     is_generative = is_decoder and not model.has_head("Classification")
-    columns = ColumnSelection(
-        options.text_column, label=options.label_column, version=options.columns_version
-    )
+    columns = ColumnSelection(options.text_column, label=options.label_column)
     kind = infer_data_kind(data, columns, reads_records=is_decoder)
     if kind.name == "conversations" and not is_generative and options.objective == "auto":
         as_table = infer_data_kind(data, columns, reads_records=False)
@@ -118,12 +113,12 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
     if kind.labels and options.objective == "auto" and not is_certain:
         labels = ",".join(kind.labels)
         label_flag = f"--label-column {quote_argument(labels)}"
-        was_classifier = not is_generative and had_labels_in_version_1(
-            kind.columns, get_content_suffix(Path(data)), options.text_column, is_generative=False
+        looks_labeled = not is_generative and _has_labeled_layout(
+            kind.columns, get_content_suffix(Path(data)), options.text_column
         )
-        # 0.2.0 and 0.3.0 both trained a language identifier on a CSV file of `text,lang`.
-        is_identifier = was_classifier and kind.name == "text" and is_attribute(labels)
-        if is_identifier or (is_classifier and kind.columns and not was_classifier):
+        # A CSV file of `text,lang` is a dataset for language identification.
+        is_identifier = looks_labeled and kind.name == "text" and is_attribute(labels)
+        if is_identifier or (is_classifier and kind.columns and not looks_labeled):
             is_classifier = True
             notes.append(
                 WarningNote(
@@ -134,7 +129,7 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
         elif not is_classifier:
             note = f"to train a classifier instead, pass {label_flag}"
             warning = WarningNote(f"the column {labels} is taken for metadata; {note}")
-            is_doubtful = was_classifier or (is_attribute(labels) and not is_generative)
+            is_doubtful = looks_labeled or (is_attribute(labels) and not is_generative)
             notes.append(warning if is_doubtful else note)
     if options.label_column and is_generative and "causal-lm" in model.objectives:
         notes.append(
@@ -146,17 +141,11 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
     return language_modeling, kind.name == "conversations", notes
 
 
-def _infer_from_names(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str, bool]:
-    """Infer the objective of a run with `columns_version` 1."""
-    names = read_column_names(data)
-    # `data_version` 1 read the column "text" of a table that also has records.
-    reads_text = options.text_column or (
-        not options.rules.prefers_records_to_text and "text" in names
-    )
-    has_records = bool(find_record_columns(names)) and not reads_text
-    language_modeling = "masked-lm" if "masked-lm" in model.objectives else "causal-lm"
-    is_generative = language_modeling == "causal-lm" and not model.has_head("Classification")
-    has_labels = options.label_column is not None or had_labels_in_version_1(
-        names, get_content_suffix(Path(data)), options.text_column, is_generative=is_generative
-    )
-    return "text-classification" if has_labels else language_modeling, has_records
+def _has_labeled_layout(names: Sequence[str], suffix: str, text_column: str | None) -> bool:
+    """Return whether a table differs from a typical corpus: a `text` column and its metadata."""
+    columns = {normalize_column_name(name) for name in names} - {""}
+    if not columns.isdisjoint(map(normalize_column_name, LABEL_COLUMNS)):
+        return True
+    if len(columns) > 1 and normalize_column_name(text_column or "text") not in columns:
+        return True
+    return len(columns) == 2 and suffix in (".csv", ".tsv")

@@ -90,9 +90,7 @@ def build_text_classification_task(
     Raises:
         UserError: The data is unreadable, or it has one label per word.
     """
-    columns = ColumnSelection(
-        options.text_column, label=options.label_column, version=options.columns_version
-    )
+    columns = ColumnSelection(options.text_column, label=options.label_column)
     dataset = _read(data, columns, None)
     if options.objective != "auto" and _has_integer_targets(dataset):
         dataset = _read(data, columns, "classes")

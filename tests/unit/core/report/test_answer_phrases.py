@@ -77,7 +77,7 @@ def test_describe_means_does_not_rank(means, expected):
         ({"accuracy": 0, "test_loss": 2}, "a test accuracy of 0% and a test loss of 2.000"),
         ({"mae": 1, "test_loss": 2}, "a test loss of 2.000"),
         ({"accuracy": 0.1, "perplexity": 20}, "a perplexity of 20.00"),
-        ({}, "no finite test loss"),
+        ({}, "no test score"),
     ],
 )
 def test_describe_test_metrics_suits_the_task(values, expected):

@@ -10,7 +10,6 @@ from mlscale.core.tasks.base import no_augmentation, sample_subset_indices
 from mlscale.core.tasks.image_examples import (
     InMemoryImageDataset,
     RandomCropAndFlip,
-    RandomResizedCrop,
     fit_standard_normalizer,
     make_unit_range_normalizer,
 )
@@ -89,55 +88,14 @@ def test_random_crop_and_flip_produces_exactly_the_possible_crops() -> None:
     assert seen == set(range(18))
 
 
-@pytest.mark.parametrize("augment", [RandomCropAndFlip(2), RandomResizedCrop(6)])
-def test_augmentation_depends_only_on_generator_not_leading_axes(augment) -> None:
+def test_augmentation_depends_only_on_generator_not_leading_axes() -> None:
+    augment = RandomCropAndFlip(2)
     x = torch.rand(2, 4, 3, 8, 8)
     first = augment(x, make_generator())
     assert torch.equal(augment(x, make_generator()), first)
     assert torch.equal(augment(x.flatten(0, 1), make_generator()), first.flatten(0, 1))
     assert not torch.equal(augment(x, make_generator(1)), first)
     assert first.shape[:3] == (2, 4, 3)
-
-
-def test_random_resized_crop_stays_within_area_ratio_and_image_bounds() -> None:
-    size = 32
-    ramp = torch.arange(size).float()
-    x = torch.stack([ramp.expand(size, size), ramp[:, None].expand(size, size)])  # column, row
-    crops = RandomResizedCrop(16)(x.expand(200, 2, size, size), make_generator())
-    assert crops.shape == (200, 2, 16, 16)
-    assert crops.min() >= 0
-    assert crops.max() <= size - 1
-    steps_x, steps_y = crops[:, 0, 8].diff(dim=1)[:, 4:11], crops[:, 1, :, 8].diff(dim=1)[:, 4:11]
-    # Both ramps stay linear within a crop. Columns may be flipped, but rows may not.
-    for steps in (steps_x, steps_y):
-        assert (steps - steps.mean(1, keepdim=True)).abs().max() < 1e-4
-    assert (steps_y > 0).all()
-    # The crop's edges, half a step beyond its first and last pixel, lie within the image.
-    for middle, steps in ((crops[:, 0, 8, 7], steps_x), (crops[:, 1, 7, 8], steps_y)):
-        step = steps.mean(1)
-        for edge in (middle - 7.5 * step, middle + 8.5 * step):
-            assert edge.min() > -0.501
-            assert edge.max() < size - 0.499
-    mirrored = (steps_x < 0).all(1)
-    assert 60 < mirrored.sum() < 140
-    area = (steps_x.abs().mean(1) * 16 / size) * (steps_y.mean(1) * 16 / size)
-    assert 0.079 < area.min() < 0.13
-    assert 0.8 < area.max() <= 1.0001
-    ratio = steps_x.abs().mean(1) / steps_y.mean(1)
-    assert 0.74 < ratio.min() < 0.8
-    assert 1.25 < ratio.max() < 1.34
-
-
-def test_random_resized_crop_does_not_darken_edges() -> None:
-    ones = torch.ones(100, 1, 8, 8)
-    torch.testing.assert_close(RandomResizedCrop(8)(ones, make_generator()), ones)
-
-
-def test_random_resized_crop_of_full_area_is_identity_up_to_flip() -> None:
-    x = torch.rand(5, 3, 8, 8)
-    whole = RandomResizedCrop(8, min_area=1.0, max_ratio=1.0)(x, make_generator())
-    for before, after in zip(x, whole, strict=True):
-        assert min((after - before).abs().max(), (after - before.flip(2)).abs().max()) < 1e-5
 
 
 def test_no_augmentation_consumes_no_random_numbers() -> None:

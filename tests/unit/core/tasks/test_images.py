@@ -252,40 +252,19 @@ def test_vmap_safe_tasks_run_without_fallback_warning(name: str, request) -> Non
         torch.testing.assert_close(stacked[key][1], parameter.grad, rtol=1e-3, atol=1e-5)
 
 
-def test_imagenet_version_1_reads_image_directory(image_dir: Path) -> None:
-    task = make_task("imagenet", data_dir=image_dir, imagenet_version=1)
+def test_imagenet_reads_image_directory(image_dir: Path) -> None:
+    task = make_task("imagenet", data_dir=image_dir)
     assert (len(task.train), len(task.test), task.num_classes) == (6, 4, 2)
     assert task.train.labels.tolist() == [0, 0, 0, 1, 1, 1]
     x, y = task.train.take(np.array([[0, 3], [5, 2]]))
-    assert (x.shape, y.tolist()) == ((2, 2, 3, 256, 256), [[0, 1], [1, 0]])
-    assert task.augment(x, torch.Generator()).shape == (2, 2, 3, 224, 224)
+    assert (x.shape, y.tolist()) == ((2, 2, 3, 224, 224), [[0, 1], [1, 0]])
     x_test, _ = task.test.take(np.array([1]))
     assert x_test.shape == (1, 3, 224, 224)
     shift, scale = (torch.tensor(v)[:, None, None] for v in (IMAGENET_MEAN, IMAGENET_STD))
     pixels = x_test[0] * scale + shift
     assert -1e-5 < pixels.min() < pixels.max() < 1 + 1e-5
-    subset = make_task("imagenet", data_dir=image_dir, max_train=3, seed=1, imagenet_version=1)
+    subset = make_task("imagenet", data_dir=image_dir, max_train=3, seed=1)
     assert len(subset.train) == len(subset.train.labels) == 3
-    everything, labels = task.train.take(np.arange(6))
-    for image, label in zip(*subset.train.take(np.arange(3)), strict=True):
-        (number,) = [
-            index for index, candidate in enumerate(everything) if torch.equal(candidate, image)
-        ]
-        assert label == labels[number]
-
-
-def test_imagenet_version_1_crops_central_square(image_dir: Path) -> None:
-    framed = np.full((256, 256, 3), 255, np.uint8)
-    framed[16:-16, 16:-16] = 0
-    for part in ("train", "val"):
-        Image.fromarray(framed).save(image_dir / part / "cat" / "0.png")
-    task = make_task("imagenet", data_dir=image_dir, imagenet_version=1)
-    black = torch.tensor(
-        [-mean / std for mean, std in zip(IMAGENET_MEAN, IMAGENET_STD, strict=True)]
-    )
-    x_test, x_train = (part.take(np.array([0]))[0][0] for part in (task.test, task.train))
-    torch.testing.assert_close(x_test, black[:, None, None].expand(3, 224, 224))
-    assert (x_train[:, 0] > 0).all()
 
 
 @pytest.mark.slow

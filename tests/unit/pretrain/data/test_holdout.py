@@ -13,7 +13,6 @@ from mlscale.core.runs.run import Run
 from mlscale.pretrain.data.documents import is_unspaced, iter_document_lines
 from mlscale.pretrain.data.holdout import (
     Holdout,
-    iter_undeduplicated_documents,
     read_validation_text,
     select_holdout,
     write_training_documents,
@@ -82,14 +81,12 @@ def test_held_out_text_is_not_trained_on(name: str) -> None:
     assert "duplicate validation text" in holdout.notes[-1]
 
 
-def test_corpus_without_duplicates_keeps_documents_and_order() -> None:
-    lines, held_out = make_lines(5_000, 8), list[str]()
-    config = dataclasses.replace(CONFIG, validation_chars=2_000)
-    documents = iter_document_lines(["\n".join(lines)], config.passage_chars)
-    expected = list(iter_undeduplicated_documents(documents, held_out, config))
-    training, holdout = split(lines, config)
-    assert (training, holdout.notes) == (expected, [])
-    assert list(map(" ".join, holdout.documents)) == held_out
+def test_corpus_without_duplicates_keeps_all_documents() -> None:
+    lines = make_lines(5_000, 8)
+    training, holdout = split(lines, dataclasses.replace(CONFIG, validation_chars=2_000))
+    held_out = list(map(" ".join, holdout.documents))
+    assert held_out
+    assert not holdout.notes
     assert sorted(" ".join([*training, *held_out]).split()) == sorted(" ".join(lines).split())
 
 

@@ -11,22 +11,17 @@ import pytest
 from inline_engine import InlineEngine
 from transformers import AutoTokenizer
 
-from mlscale.core.config import SeededConfig
 from mlscale.core.engine.jobs import Job, JobEvent
 from mlscale.core.errors import UserError
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run
-from mlscale.core.sweeps.grid import JobGrid
 from mlscale.pretrain.finetune import run as study
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.job import (
-    load_configured_task,
     make_paths_absolute,
     run_finetune_job,
 )
 from mlscale.pretrain.finetune.model import get_candidate_model_dir, select_best_model
-from mlscale.pretrain.finetune.stored_scores import retrain_outdated_models
 from mlscale.pretrain.trained import find_model_dir, load_trained
 
 EXECUTED_JOBS: list[str] = []
@@ -85,30 +80,6 @@ def test_finetune_runs_only_added_seeds_and_baselines(
     assert not (tmp_path / "tuned" / "kept").exists()
 
 
-@pytest.mark.parametrize("is_in_validation", [pytest.param(True, marks=pytest.mark.slow), False])
-def test_finetune_does_not_mix_scores_that_count_absent_classes(
-    config: FinetuneConfig, tmp_path: Path, is_in_validation: bool
-) -> None:
-    for name, has_rare in (("train", True), ("dev", is_in_validation), ("test", False)):
-        rows = f"to read {name},a\nto write {name},b\n" * 4 + f"to sing {name},c\n" * has_rare
-        (tmp_path / f"{name}.csv").write_text("text,label\n" + rows)
-    config = dataclasses.replace(config, task=str(tmp_path / "train.csv"), floors=("bag-of-words",))
-    expected = run_finetune(config, tmp_path / "tuned").tables["models"]
-    assert expected[1]["scores"]["macro_f1"]["mean"] == 1
-    log = tmp_path / "tuned" / "metrics.jsonl"
-    records = [json.loads(line) for line in log.read_text().splitlines()]
-    for record in records:  # as an earlier version wrote them
-        if record.pop("metrics_version", None):
-            record["macro_f1"] *= 2 / 3
-    log.write_text("".join(json.dumps(record) + "\n" for record in records))
-    assert run_finetune(config, tmp_path / "tuned").tables["models"] == expected
-    assert not EXECUTED_JOBS
-    extended = run_finetune(dataclasses.replace(config, seeds=2), tmp_path / "tuned")
-    assert ["trained, seed 0"] * (not is_in_validation) + ["trained, seed 1"] == EXECUTED_JOBS
-    for row, before in zip(extended.tables["models"], expected, strict=True):
-        assert row["scores"]["macro_f1"]["values"][0] == before["scores"]["macro_f1"]["mean"]
-
-
 def test_select_best_model_skips_seeds_without_saved_model(
     config: FinetuneConfig, tmp_path: Path
 ) -> None:
@@ -153,32 +124,6 @@ def test_make_paths_absolute_leaves_task_names_unchanged(
     )
     for task, expected in (("hf:a/b", "hf:a/b"), ("a/b.csv", str(tmp_path / "a" / "b.csv"))):
         assert make_paths_absolute(dataclasses.replace(config, task=task)).task == expected
-
-
-def test_finetune_retrains_legacy_head_models_only_in_unfinished_run(
-    config: FinetuneConfig,
-) -> None:
-    old, new = (
-        {"model": "trained", "seed": seed, "outcome": "trained", **head}
-        for seed, head in ((0, {}), (1, {"head": "Classifier"}))
-    )
-    words = {"model": "bag-of-words", "seed": 0, "outcome": "trained"}
-    keys = ["trained, seed 0", "trained, seed 1", "bag-of-words, seed 0", "trained, seed 2"]
-    run = Run("pretrain.finetune", SeededConfig())
-    run.records = [old, new, words]
-    finished = JobGrid(
-        work="", jobs=[Job(key, {}) for key in keys[:3]], get_job_key=study.get_job_key
-    )
-    tasks = [load_configured_task(config)]
-    assert retrain_outdated_models(run, finished, tasks) is finished
-    grid = JobGrid(work="", jobs=[Job(key, {}) for key in keys], get_job_key=study.get_job_key)
-    assert retrain_outdated_models(run, grid, tasks).group_records(run) == {
-        keys[0]: [],
-        keys[1]: [new],
-        keys[2]: [words],
-        keys[3]: [],
-    }
-    assert len(run.notes) == 1
 
 
 def test_finetune_rejects_added_tokens_without_embeddings_before_any_job(

@@ -20,7 +20,6 @@ from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari import evaluate
-from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.config import EvalConfig
 
@@ -65,27 +64,6 @@ def test_eval_resume_of_complete_run_starts_no_jobs(
     result = run_evaluation(monkeypatch, engine, make_config(), reopen_run(make_config(), earlier))
     assert engine.job_keys == []
     assert result.status == "complete"
-
-
-def test_eval_resume_keeps_legacy_sb3_action_settings(
-    monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run]
-) -> None:
-    deterministic_args = []
-
-    def find(name: str, *, deterministic: Any, **_: Any) -> AgentEntry:
-        deterministic_args.append(deterministic)
-        return dataclasses.replace(
-            BUILTIN_AGENTS["noop"], name="p", fire=True, choice="as it likes"
-        )
-
-    monkeypatch.setattr(evaluate, "find_agent", find)
-    settings = make_config(agent="p.zip", games="breakout")
-    for fields, expected in (({}, (True, False)), ({"fire": True}, (False, True))):
-        run = reopen_run(settings, [make_record("breakout", 0, 0, **fields)])
-        result = run_evaluation(monkeypatch, ScriptedEngine(), settings, run)
-        assert (deterministic_args.pop(), result.protocol["fire"]) == expected
-        assert result.protocol["choice"] == "as it likes"
-        run.finish(result)
 
 
 def test_eval_records_observation_and_rejects_resume_with_another(

@@ -1,8 +1,11 @@
 """Tests of word boundaries at joiners and other format characters, in each pattern version."""
 
+import functools
 import json
 import random
+import sys
 
+import numpy as np
 import pytest
 from tokenizers import Tokenizer as Backend
 
@@ -13,6 +16,7 @@ from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.splitting import split_chunk
 from mlscale.tokenize.train import run as training
+from mlscale.tokenize.train import word_splitting
 from mlscale.tokenize.train.config import TrainConfig
 
 PERSIAN, SINHALA = "\u0645\u06cc\u200c\u0631\u0648\u0645", "\u0dc1\u0dca\u200d\u0dbb\u0dd3"
@@ -43,7 +47,7 @@ def test_split_chunk_version_1_ends_words_at_joiners():
 
 
 @pytest.mark.parametrize(("version", "num_tokens"), [(1, 6), (2, 2)])
-def test_train_resumes_with_stored_version_and_keeps_word_cache(
+def test_stored_tokenizer_keeps_its_version_and_word_cache(
     version, num_tokens, tmp_path, monkeypatch
 ):
     (tmp_path / "text.txt").write_text(f"{PERSIAN} {SINHALA}\n" * 5, encoding="utf-8")
@@ -51,23 +55,19 @@ def test_train_resumes_with_stored_version_and_keeps_word_cache(
         corpus=(str(tmp_path / "text.txt"),), spaces=("default", "removed"), vocab_size=200
     )
 
-    def train() -> None:
-        run = open_run("tokenize.train", config, out=tmp_path / "run")
-        run.finish(training.run(config, run))
-
-    with monkeypatch.context() as patch:
-        patch.setattr(training, "PRE_TOKENIZATION_VERSION", version)
-        train()
-    if version == 1:  # stored files and records have no version
-        for file in [tmp_path / "run/metrics.jsonl", *tmp_path.glob("run/*/mlscale_*.json")]:
-            text = file.read_text()
-            documents = text.splitlines() if file.suffix == ".jsonl" else [text]
-            with file.open("w") as opened:
-                for document in map(json.loads, documents):
-                    del document["pre_tokenization"]
-                    print(json.dumps(document), file=opened)
-    (tmp_path / "run/bpe-removed/mlscale_tokenizer.json").unlink()
-    train()
+    variant = functools.partial(training.TokenizerVariant, pre_tokenization=version)
+    monkeypatch.setattr(training, "TokenizerVariant", variant)
+    monkeypatch.setattr(word_splitting, "split_chunk", lambda chunk: split_chunk(chunk, version))
+    monkeypatch.setattr(
+        word_splitting, "_get_flag_table", lambda: np.zeros(sys.maxunicode + 1, np.uint8)
+    )
+    run = open_run("tokenize.train", config, out=tmp_path / "run")
+    run.finish(training.run(config, run))
+    if version == 1:  # such files have no version
+        for file in tmp_path.glob("run/*/mlscale_*.json"):
+            document = json.loads(file.read_text())
+            del document["pre_tokenization"]
+            file.write_text(json.dumps(document))
 
     rng, chars = random.Random(0), [*PERSIAN, *HEART_ON_FIRE, *"a. \t\u200c\u0301"]
     data = b"".join(TEXT_START_BYTE + "".join(rng.choices(chars, k=6)).encode() for _ in range(200))

@@ -93,12 +93,11 @@ def test_word_counts_are_independent_of_block_boundaries(blocks: list[str]) -> N
     assert (parts.num_lines, parts.num_chars) == (whole.num_lines, whole.num_chars)
 
 
-@pytest.mark.parametrize("version", [1, 2])
 @given(st.lists(st.text(st.sampled_from(EDGE_CASE_CHARS), min_size=1), min_size=1))
-def test_count_plain_matches_split_chunk(version: int, chunks: list[str]) -> None:
-    words = WordCounts(pre_tokenization=version)
+def test_count_plain_matches_split_chunk(chunks: list[str]) -> None:
+    words = WordCounts()
     words.add("\n".join(chunks))
-    expected = Counter(chain(*(split_chunk(chunk, version) for chunk in chunks)))
+    expected = Counter(chain(*(split_chunk(chunk) for chunk in chunks)))
     assert words.count_plain() == expected
 
 

@@ -63,7 +63,7 @@ def unpack_example(stored_T: NDArray[np.int32]) -> NDArray[np.int32]:
 
 
 def tokenize_splits(
-    settings: ChatSettings, tokenizer: Any, encoder_type: type[SplitEncoder]
+    settings: ChatSettings, tokenizer: Any
 ) -> tuple[list[NDArray[np.int32]], dict[str, Any]]:
     """Return the training and then the test examples, and a JSON description of them.
 
@@ -71,7 +71,7 @@ def tokenize_splits(
         UserError: A record is malformed, or a split has no example with a target.
     """
     dataset = load_records(settings.data, settings.selection)
-    encoder = encoder_type(settings, tokenizer)
+    encoder = SplitEncoder(settings, tokenizer)
     train_records, test_records, is_test_columnar = _choose_splits(dataset, settings)
     train = encoder.encode("training", train_records, settings.max_train, dataset.is_columnar)
     test = encoder.encode("test", test_records, None, is_test_columnar)
@@ -98,7 +98,6 @@ def tokenize_splits(
         "digests": encoder.digests,
         "usage": describe_usage(dataset.files, dataset.columns, examples),
         "notes": notes,
-        "num_corrected": counts["corrected"],
         "has_completions": any(isinstance(record, Completion) for record in train_records),
     }
 
@@ -106,13 +105,9 @@ def tokenize_splits(
 class SplitEncoder:
     """Truncates examples, skips those left without a target, and counts both."""
 
-    record_encoder_type = RecordEncoder
-
     def __init__(self, settings: ChatSettings, tokenizer: Any) -> None:
         self._settings = settings
-        self._encoder = self.record_encoder_type(
-            tokenizer, settings.today, train_on_all=settings.train_on_all
-        )
+        self._encoder = RecordEncoder(tokenizer, settings.today, train_on_all=settings.train_on_all)
         self.counts: Counter[str] = Counter()
         self.digests: list[str] = []
 
@@ -122,7 +117,7 @@ class SplitEncoder:
         """Return the examples of a random subset of a split's records, and add their digest."""
         indices = sample_subset_indices(len(records), max_examples, self._settings.seed)
         subset = [remove_nulls(records[k]) if is_columnar else records[k] for k in indices]
-        return list(self._encode_all(name, subset).values())
+        return self._encode_all(name, subset)
 
     def describe_findings(self) -> list[str]:
         """Return the notes about the conversations that have been encoded."""
@@ -131,14 +126,14 @@ class SplitEncoder:
             for finding, count in sorted(self._encoder.findings.items())
         ]
 
-    def _encode_all(self, name: str, records: Records) -> dict[int, NDArray[np.int32]]:
-        """Return the examples that have a target, by the index of their record."""
+    def _encode_all(self, name: str, records: Records) -> list[NDArray[np.int32]]:
+        """Return the examples that have a target."""
         settings = self._settings
-        examples = {}
-        for index, encoded in enumerate(self._iter_encoded(name, records)):
+        examples = []
+        for encoded in self._iter_encoded(name, records):
             if encoded.is_target[1 : settings.seq_len].any():  # nothing predicts the first token
                 self.counts["truncated"] += len(encoded.input_ids) > settings.seq_len
-                examples[index] = self._pack(encoded)
+                examples.append(self._pack(encoded))
         self.counts["skipped"] += len(records) - len(examples)
         if not examples:
             problem = (
@@ -149,20 +144,17 @@ class SplitEncoder:
             if records and self._encoder.findings:
                 hint += ", or use other data or another chat template"
             raise UserError("; ".join([problem, *self.describe_findings()]), hint)
-        self.digests.append(hash_arrays(map(unpack_example, examples.values())))
+        self.digests.append(hash_arrays(map(unpack_example, examples)))
         return examples
 
     def _iter_encoded(self, name: str, records: Records) -> Iterator[EncodedRecord]:
         for start in range(0, len(records), RECORDS_PER_CALL):
             batch = records[start : start + RECORDS_PER_CALL]
-            yield from self._encode_batch(batch)
+            yield from self._encoder.encode(batch)
             if start:
                 get_active_reporter().progress(
                     start + len(batch), len(records), f"tokenizing the {name} examples"
                 )
-
-    def _encode_batch(self, records: Records) -> list[EncodedRecord]:
-        return self._encoder.encode(records)
 
     def _pack(self, encoded: EncodedRecord) -> NDArray[np.int32]:
         ids_T = encoded.input_ids[: self._settings.seq_len]

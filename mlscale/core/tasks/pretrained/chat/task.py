@@ -21,7 +21,6 @@ from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data
-from mlscale.core.tasks.pretrained.chat.legacy import check_relabeling, choose_split_encoder
 from mlscale.core.tasks.pretrained.chat.splits import ChatSettings, tokenize_splits, unpack_example
 from mlscale.core.tasks.pretrained.chat.template_files import replace_chat_template
 from mlscale.core.tasks.pretrained.token_cache import find_cache_file, load_tokens
@@ -80,8 +79,7 @@ def build_chat_task(
     """Read and tokenize fine-tuning records, or load them from the cache.
 
     Raises:
-        UserError: A record is malformed, a split has no example with a target, or the labels of a
-            resumed run need a correction that `--relabel` has not allowed.
+        UserError: A record is malformed, or a split has no example with a target.
     """
     tokenizer = model.load_tokenizer()
     template_notes = []
@@ -100,15 +98,13 @@ def build_chat_task(
         seed=seed if max_train else 0,
         selection=selection,
     )
-    encoder_type = choose_split_encoder(options)
     stored_P, summary = load_tokens(
-        _find_chat_cache_file(settings, tokenizer, encoder_type.__name__),
-        functools.partial(tokenize_splits, settings, tokenizer, encoder_type),
+        _find_chat_cache_file(settings, tokenizer),
+        functools.partial(tokenize_splits, settings, tokenizer),
     )
     return_freed_memory()  # the parsed records
     train_lengths, test_lengths = summary["lengths"]
     notes = [*template_notes, *summary["notes"]]
-    notes += check_relabeling(summary["num_corrected"], relabel=options.relabel)
     if options.chat_template is not None and summary["has_completions"]:
         notes.append(
             WarningNote(
@@ -119,7 +115,7 @@ def build_chat_task(
         )
     if "strftime_now" in str(tokenizer.chat_template):
         notes.append(f"the chat template's date is {settings.today} (--template-date)")
-    elif options.template_date and options.rules.checks_template_date:
+    elif options.template_date:
         notes.append("--template-date has no effect: the chat template does not read the date")
     definition = Task(
         model=functools.partial(model.build, objective),
@@ -139,10 +135,10 @@ def build_chat_task(
     )
 
 
-def _find_chat_cache_file(settings: ChatSettings, tokenizer: Any, rules: str) -> Path | None:
+def _find_chat_cache_file(settings: ChatSettings, tokenizer: Any) -> Path | None:
     paths = list_record_files(settings.data)
     if settings.test_data is not None:
         paths += list_record_files(settings.test_data, held_out=True)
     rendering = tokenizer.chat_template, tokenizer.special_tokens_map, transformers.__version__
     locations = [path.absolute() for path in paths]  # the cached notes describe their directory
-    return find_cache_file(paths, tokenizer, [settings, rules, locations, *rendering])
+    return find_cache_file(paths, tokenizer, [settings, locations, *rendering])

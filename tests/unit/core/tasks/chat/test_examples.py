@@ -62,7 +62,6 @@ def test_records_end_with_the_end_token_and_splits_stay_apart(load):
     for task in (load("set", seq_len=4), load("set", seq_len=4, test_data="./set")):
         assert read_words(task, "train") == ["a", "b", "c", "</s>"] * 20
         assert read_words(task, "test") == ["d", "d", "d", "</s>"] * 20
-    assert read_words(load("set", seq_len=4, data_version=1), "train")[:4] == ["d"] * 4
     for data in ("set/train.jsonl", "chats.jsonl"):
         Path("link.jsonl").unlink(missing_ok=True)
         Path("link.jsonl").symlink_to(data)

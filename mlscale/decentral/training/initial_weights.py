@@ -1,0 +1,118 @@
+"""`--continue-from`: all replicas start from the mean model of another run's last checkpoint.
+
+Shape letters: N replicas of that run.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import TYPE_CHECKING, Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+
+from mlscale.core.errors import UserError
+from mlscale.core.runs.checkpoints import CHECKPOINT_TENSORS_FILE
+from mlscale.core.tasks.continuation import (
+    RESTART_HINT,
+    TOKEN_ROWS_NAME,
+    check_weights_fit,
+    list_checkpoints,
+    track_checkpoints,
+)
+from mlscale.decentral.training.mean_model import CheckpointStates, average_buffer
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from mlscale.decentral.training.setup import TrainingSetup
+    from mlscale.decentral.training.trainer import Replicas
+
+    Shapes = dict[str, tuple[int, ...]]
+
+ELASTIC_PARAMETERS_KEY = "shared/outer"
+
+
+@torch.no_grad()
+def load_initial_weights(setup: TrainingSetup, replicas: Replicas) -> None:
+    """Load the parameters and buffers of `--continue-from`, if it is given, into new replicas.
+
+    Raises:
+        UserError: That run has no readable checkpoint, or one of another model.
+    """
+    if setup.config.continue_from is None:
+        return
+    states = list_checkpoints(setup.config.continue_from)
+    # An elastic checkpoint has no step, and is named after its round.
+    steps = {path: state.get("step", int(path.name)) for path, state in states.items()}
+    checkpoints = [path for path, step in steps.items() if step == max(steps.values())]
+    track_checkpoints(checkpoints)
+    first = checkpoints[0]
+    key, shape = _find_flat_parameters(first)
+    stored = CheckpointStates(checkpoints, len(checkpoints), stacked=len(shape) == 2)
+
+    shapes = dict(zip(replicas.layout.names, replicas.layout.shapes, strict=True))
+    stored_shapes = _read_layout(states[first]) or _infer_layout(replicas, shape[-1], first)
+    parts = _locate(shapes)
+    stored_parts = _locate(stored_shapes)
+    for name in check_weights_fit(shapes, stored_shapes, first):
+        values_N = stored.read(key, stored_parts[name])
+        replicas.x[..., parts[name]].copy_(average_buffer(values_N))
+
+    buffers = replicas.buffers()
+    for name, buffer in buffers.items():
+        if values_N := stored.read_buffer(name):
+            mean = average_buffer(values_N)
+            is_stacked = replicas.x.ndim == 2
+            buffers[name] = mean.expand(len(buffer), *mean.shape) if is_stacked else mean
+    replicas.load_buffers(buffers)
+
+
+def _find_flat_parameters(checkpoint: Path) -> tuple[str, list[int]]:
+    """Return the key and the shape of a checkpoint's flat parameters."""
+    try:
+        with safe_open(checkpoint / CHECKPOINT_TENSORS_FILE, framework="pt") as file:
+            keys = file.keys()
+            key = ELASTIC_PARAMETERS_KEY if ELASTIC_PARAMETERS_KEY in keys else "x"
+            return key, file.get_slice(key).get_shape()
+    except (OSError, SafetensorError) as error:
+        raise UserError(f"{checkpoint} is not a readable checkpoint: {error}") from None
+
+
+def _read_layout(state: Mapping[str, Any]) -> Shapes:
+    """Return the shapes of the flat parameters from the result of `describe_parameters`."""
+    return {
+        name: tuple(map(int, re.findall(r"\d+", description)))
+        for name, description in state.get("parameters", ())
+        if description != "frozen"
+    }
+
+
+def _infer_layout(replicas: Replicas, num_values: int, checkpoint: Path) -> Shapes:
+    """Return the layout of a checkpoint without names, as releases up to 0.2.0 wrote.
+
+    They trained no token rows, and froze no towers.
+    """
+    model, _ = replicas.get_parameter_sets()[0]
+    trainable = zip(replicas.layout.names, replicas.layout.shapes, strict=True)
+    for layout in (
+        {name: shape for name, shape in trainable if TOKEN_ROWS_NAME not in name},
+        {name: tuple(param.shape) for name, param in model.named_parameters()},
+    ):
+        if sum(map(math.prod, layout.values())) == num_values:
+            return layout
+    raise UserError(
+        f"the {num_values:,} weights of {checkpoint} do not fit the model", RESTART_HINT
+    )
+
+
+def _locate(shapes: Shapes) -> dict[str, slice]:
+    """Return the position of each parameter in the flat vector."""
+    parts = {}
+    start = 0
+    for name, shape in shapes.items():
+        parts[name] = slice(start, start + math.prod(shape))
+        start = parts[name].stop
+    return parts
