@@ -94,7 +94,7 @@ class Workload:
         self.task = load_task(config)
         self.train_data = self.task.train.take(np.arange(len(self.task.train)))
         self.test_data = self.task.test.take(np.arange(len(self.task.test)))
-        self.probe_steps = math.ceil(config.epochs * len(self.task.train) / config.batch)
+        self.probe_steps = math.ceil(config.epochs * len(self.task.train) / config.batch_size)
 
     def train(
         self, batch: int, lr: float, seed: int, max_steps: int
@@ -215,7 +215,9 @@ def main() -> None:
     """Test the forecast on both tasks, with both schedules."""
     parse_arguments(argparse.ArgumentParser(description=__doc__))
     torch.set_num_threads(1)
-    shared = ProbeConfig(batch=PROBE_BATCH_SIZE, micro_batch=16, evaluations=1, device="cpu")
+    shared = ProbeConfig(
+        batch_size=PROBE_BATCH_SIZE, micro_batch_size=16, evaluations=1, device="cpu"
+    )
     text_task = f"{__file__}:make_text_task"
     configs = {
         "digits": replace(shared, task="digits", epochs=1 if IS_TINY else 10),

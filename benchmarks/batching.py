@@ -30,7 +30,7 @@ MICRO_BATCH_SIZES = (1,) if IS_TINY else (1, 4, 16)
 
 
 def make_batching(
-    task: TrainingTask, micro_batch: int, *, measures: bool, every: int = 1
+    task: TrainingTask, micro_batch_size: int, *, measures: bool, every: int = 1
 ) -> Batching:
     """Create a new model and optimizer, wrapped in a `Batching`."""
     model = task.make_model(0)
@@ -39,15 +39,15 @@ def make_batching(
         model,
         optimizer,
         controller=FixedBatchSize(measures=measures),
-        micro_batch=micro_batch,
-        first_batch=MICRO_BATCHES_PER_STEP * micro_batch,
+        micro_batch_size=micro_batch_size,
+        first_batch=MICRO_BATCHES_PER_STEP * micro_batch_size,
         measure_every=every,
     )
 
 
-def time_steps(task: TrainingTask, batching: Batching, micro_batch: int, steps: int) -> float:
+def time_steps(task: TrainingTask, batching: Batching, micro_batch_size: int, steps: int) -> float:
     """Return the CPU time of `steps` optimizer steps, in seconds."""
-    batch = task.get_batch(torch.arange(micro_batch).numpy())
+    batch = task.get_batch(torch.arange(micro_batch_size).numpy())
     start_s = time.process_time()
     for _ in range(steps * MICRO_BATCHES_PER_STEP):
         task.compute_loss(batching._model, batch).backward()  # type: ignore[no-untyped-call]
@@ -64,20 +64,20 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=4)
     arguments = parse_arguments(parser, rounds=1, steps=1)
     torch.set_num_threads(1)
-    task = make_task("text-gpt", max_train=64)
+    task = make_task("text-gpt", max_train_samples=64)
     print(f"{sum(param.numel() for param in task.make_model(0).parameters()):,} parameters")
-    for micro_batch in MICRO_BATCH_SIZES:
+    for micro_batch_size in MICRO_BATCH_SIZES:
         for every in (1, 10):
-            plain = make_batching(task, micro_batch, measures=False)
-            measured = make_batching(task, micro_batch, measures=True, every=every)
-            steps = max(arguments.steps, every) if micro_batch < 16 or every == 1 else every
+            plain = make_batching(task, micro_batch_size, measures=False)
+            measured = make_batching(task, micro_batch_size, measures=True, every=every)
+            steps = max(arguments.steps, every) if micro_batch_size < 16 or every == 1 else every
             methods = {
-                "plain": partial(time_steps, task, plain, micro_batch, steps),
-                "measured": partial(time_steps, task, measured, micro_batch, steps),
+                "plain": partial(time_steps, task, plain, micro_batch_size, steps),
+                "measured": partial(time_steps, task, measured, micro_batch_size, steps),
             }
             seconds = alternate(methods, arguments.rounds, num_warmup_rounds=1)
             print(
-                f"micro-batches of {micro_batch:2}, measured every {every:2} steps: "
+                f"micro-batches of {micro_batch_size:2}, measured every {every:2} steps: "
                 f"{format_ratios(seconds['measured'], seconds['plain'], '.3f')}",
                 flush=True,
             )

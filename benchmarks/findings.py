@@ -92,7 +92,7 @@ def run_interlocking(run: RunStudy) -> None:
     the inverse of the predicted time, in complete 1F1B runs, and zero if a run misses the target or
     diverges. The margin is 0.1.
     """
-    tiny = {"seeds": 4, "lrs": [0.02], "epochs": 1, "max_train": 8, "batch_size": 4}
+    tiny = {"seeds": 4, "lrs": [0.02], "epochs": 1, "max_train_samples": 8, "batch_size": 4}
     tiny |= {"task": "digits-resnet8", "split_points": [1, 2, 3], "target_loss": 100.0}
     result = run("interlock.bench", "findings_text_rates", tiny=tiny)
     config = from_dict(BenchConfig, result.config, where="result.json")
@@ -142,7 +142,7 @@ def run_simigrad(run: RunStudy) -> None:
     config = from_dict(StudyConfig, result.config, where="result.json")
     seeds = get_seeds(config)[config.tuning_seeds :]
     (simigrad,) = (row for row in result.tables["methods"] if row["method"] in config.controllers)
-    batch_size = round(simigrad["mean_batch"] / config.micro_batch) * config.micro_batch
+    batch_size = round(simigrad["mean_batch"] / config.micro_batch_size) * config.micro_batch_size
     baselines = run(
         "batch.study",
         preset,
@@ -193,7 +193,14 @@ def run_ada(run: RunStudy) -> None:
     paper's claim. In a pilot with two seeds, the effect had a standard deviation of about 0.1, so
     ten seeds give an interval of about 0.07 on each side.
     """
-    tiny = {"task": "digits", "n": [9], "seeds": 2, "lrs": [0.03], "epochs": 3, "max_train": 144}
+    tiny = {
+        "task": "digits",
+        "n": [9],
+        "seeds": 2,
+        "lrs": [0.03],
+        "epochs": 3,
+        "max_train_samples": 144,
+    }
     result = run("decentral.bench", "findings_convergence", tiny=tiny)
     rows = {(row["n"], row["graph"]): row for row in result.tables["targets"]}
     for cost in ("steps", "bytes"):

@@ -124,17 +124,17 @@ def build_mlp(num_layers: int) -> nn.Module:
 @cache
 def load_text_task(batch_size: int) -> TrainingTask:
     """Load the text task once, so that forked stages inherit it."""
-    return make_task("text-gpt", max_train=NUM_BATCHES * batch_size)
+    return make_task("text-gpt", max_train_samples=NUM_BATCHES * batch_size)
 
 
 def build_benchmark_pipeline(config: TrainConfig, *, computes: bool) -> PipelineSetup:
     """Build a two-stage GPT if `computes` is set, and otherwise a tiny MLP for emulated times."""
     if computes:
-        text = load_text_task(config.batch)
+        text = load_text_task(config.batch_size)
         return PipelineSetup(
             config, dataclasses.replace(text, build=partial(ByteGPT, 128, num_layers=4)), (3,), 6
         )
-    digits = make_task("digits", max_train=NUM_BATCHES * config.batch)
+    digits = make_task("digits", max_train_samples=NUM_BATCHES * config.batch_size)
     task = dataclasses.replace(digits, build=partial(build_mlp, config.stages))
     return PipelineSetup(config, task, tuple(range(1, config.stages)), config.stages)
 
@@ -211,7 +211,13 @@ def measure_period_s(config: TrainConfig, unit_s: float) -> tuple[float, float, 
 def compare_real_compute(num_rounds: int, strategies: list[str]) -> None:
     """Print each strategy's time per batch for a two-stage GPT."""
     single_process = TrainConfig(
-        strategy="end-to-end", stages=2, batch=16, micro_batches=1, epochs=1, lr=0.01, engine="one"
+        strategy="end-to-end",
+        stages=2,
+        batch_size=16,
+        micro_batches=1,
+        epochs=1,
+        lr=0.01,
+        engine="one",
     )
     torch.set_num_threads(1)
     load_text_task(single_process.batch)
@@ -229,7 +235,7 @@ def compare_real_compute(num_rounds: int, strategies: list[str]) -> None:
     for name, times in periods.items():
         period = {
             "one": 6.0,
-            "local": simulate_pipeline(2, 1, num_parts=4, head=HEAD_TIME).period,
+            "local": simulate_pipeline(2, 1, num_parts=4, head_time=HEAD_TIME).period,
         }
         predicted = compute_1f1b_period(2, 4) / period.get(name, compute_1f1b_period(2, 4))
         wall, cpu_ms, busiest_ms = (1e3 * median(column) for column in zip(*times, strict=True))
@@ -272,7 +278,7 @@ def main() -> None:
                 strategy=name,
                 stages=stages,
                 micro_batches=num_micro_batches,
-                batch=32,
+                batch_size=32,
                 epochs=1,
                 lr=0.01,
             )
@@ -283,7 +289,7 @@ def main() -> None:
             if name not in BASELINE_STRATEGIES:
                 reach = parse_strategy_reach(name, stages)
                 predicted = simulate_pipeline(
-                    stages, reach, num_parts=num_micro_batches, head=HEAD_TIME
+                    stages, reach, num_parts=num_micro_batches, head_time=HEAD_TIME
                 ).period
             row = f"{measured:.2f} | {predicted:.2f} | {measured / predicted:.2f}"
             print(f"| {stages} | {name} | {num_micro_batches} | {row} |", flush=True)

@@ -46,7 +46,7 @@ def measure_peaks(shape: str) -> tuple[int, list[int]]:
         (directory / "model").mkdir()
         num_parameters = write_model(directory / "model", shape, is_random=True)
         (directory / "train.txt").write_text("a b c d " * (NUM_TOKENS // 4))
-        (directory / "config.json").write_text('{"silence_limit_s": 3600}')  # for a busy CPU
+        (directory / "config.json").write_text('{"timeout": 3600}')  # for a busy CPU
         (directory / "test.txt").write_text("d c b a " * (NUM_TOKENS // 4))
         arguments = [sys.executable, "-m", "mlscale", "interlock", "train", *OPTIONS.split()]
         command = subprocess.Popen(arguments, cwd=directory, stdout=subprocess.DEVNULL)

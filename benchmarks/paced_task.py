@@ -40,7 +40,7 @@ def build_model() -> nn.Module:
 
 def make_task() -> mlscale.Task:
     """Return the task."""
-    builtin = make_builtin_task(BUILT_IN_TASK, max_train=NUM_TRAIN_EXAMPLES)
+    builtin = make_builtin_task(BUILT_IN_TASK, max_train_samples=NUM_TRAIN_EXAMPLES)
     train, test = (
         TensorDataset(*split.take(np.arange(len(split)))) for split in (builtin.train, builtin.test)
     )

@@ -29,7 +29,11 @@ def main() -> None:
     # The schedule counts micro-batches, because the number of optimizer steps is not known yet.
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * len(loader))
     batching = Batching(
-        model, optimizer, controller="noise-scale", micro_batch=MICRO_BATCH_SIZE, max_batch=512
+        model,
+        optimizer,
+        controller="noise-scale",
+        micro_batch_size=MICRO_BATCH_SIZE,
+        max_batch_size=512,
     )
 
     for epoch in range(1, EPOCHS + 1):

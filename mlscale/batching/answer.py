@@ -100,7 +100,7 @@ def answer_study(document: Document) -> str:
     """Compare the controllers with the best fixed batch size, and say which method saves steps."""
     config = document["config"]
     rows = {row["method"]: row for row in document["tables"]["methods"]}
-    methods = [f"{FIXED_BATCH_NAME_PREFIX}{size}" for size in config["fixed"]]
+    methods = [f"{FIXED_BATCH_NAME_PREFIX}{size}" for size in config["fixed_batch_sizes"]]
     methods += config["controllers"]
     incomplete = [
         name for name in methods if name not in rows or len(rows[name]["seeds"]) < config["seeds"]

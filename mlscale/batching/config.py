@@ -44,11 +44,10 @@ class TrainingRecipe(TaskOptions):
 
     task: str = task_option("digits-cnn")
     epochs: int = opt(20, help="Number of training epochs.", ge=1, section="Optimization")
-    micro_batch: int = opt(
+    micro_batch_size: int = opt(
         8,
         help="Number of examples per forward and backward pass.",
         ge=1,
-        cli_name="micro-batch-size",
         section="Batch size",
     )
     optimizer: Literal["sgd", "adamw"] = opt(
@@ -98,31 +97,28 @@ class TrainConfig(TrainingRecipe, SeededConfig):
         section="Batch size",
     )
     simigrad_target: float = _simigrad_target_option()
-    batch: int = opt(
+    batch_size: int = opt(
         16,
         help="Initial batch size, in examples.",
         ge=1,
-        cli_name="batch-size",
         section="Batch size",
     )
     lr: float = opt(
         0.05, help="Peak learning rate at the initial batch size.", gt=0, section="Optimization"
     )
-    min_batch: int | None = opt(
+    min_batch_size: int | None = opt(
         None,
         help=(
             "Minimum batch size. Default: two micro-batches, or one if the controller does not "
             "measure gradient noise."
         ),
         ge=1,
-        cli_name="min-batch-size",
         section="Batch size",
     )
-    max_batch: int | None = opt(
+    max_batch_size: int | None = opt(
         DEFAULT_MAX_BATCH_SIZE,
         help="Maximum batch size, in examples. With --model, the default suits the dataset's size.",
         ge=1,
-        cli_name="max-batch-size",
         section="Batch size",
     )
     keep_beta2: bool = opt(
@@ -155,11 +151,10 @@ class TrainConfig(TrainingRecipe, SeededConfig):
 class ProbeConfig(TrainingRecipe, SeededConfig):
     """Config of `mlscale batch probe`."""
 
-    batch: int = opt(
+    batch_size: int = opt(
         64,
         help="Batch size of the measured training run.",
         ge=2,
-        cli_name="batch-size",
         section="Batch size",
     )
     lr: float = opt(0.05, help="Peak learning rate.", gt=0, section="Optimization")
@@ -191,9 +186,10 @@ class ProbeConfig(TrainingRecipe, SeededConfig):
         validate_fields(self)
         self.check_task_options()
         check_device_name(self.device)
-        if self.batch < 2 * self.micro_batch:
+        if self.batch_size < 2 * self.micro_batch_size:
             raise UserError(
-                f"--batch-size {self.batch} is less than two micro-batches of {self.micro_batch}",
+                f"--batch-size {self.batch_size} is less than two micro-batches of "
+                f"{self.micro_batch_size}",
                 "measuring gradient noise requires at least two micro-batches; lower "
                 "--micro-batch-size",
             )
@@ -203,10 +199,9 @@ class ProbeConfig(TrainingRecipe, SeededConfig):
 class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
     """Config of `mlscale batch study`."""
 
-    fixed: tuple[int, ...] = opt(
+    fixed_batch_sizes: tuple[int, ...] = opt(
         DEFAULT_FIXED_BATCH_SIZES,
         help="Comma-separated fixed batch sizes to use as baselines.",
-        cli_name="fixed-batch-sizes",
         metavar="N,N",
         ge=1,
         section="Batch size",
@@ -224,24 +219,22 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
     lrs: tuple[float, ...] = lrs_option((0.02, 0.05, 0.15))
     tuning_seeds: int | None = tuning_seeds_option()
     seeds: int = seeds_option(5, per="configuration")
-    max_batch: int | None = opt(
+    max_batch_size: int | None = opt(
         DEFAULT_MAX_BATCH_SIZE,
         help=(
             "Maximum batch size that a controller can choose. With --model, the default suits "
             "the dataset's size."
         ),
-        cli_name="max-batch-size",
         ge=1,
         section="Batch size",
     )
-    tolerance: float = opt(
+    loss_margin: float = opt(
         0.02,
         help=(
             "Largest acceptable relative increase in test loss, for the recommendation and the "
             "target loss."
         ),
         ge=0,
-        cli_name="loss-margin",
         may_change=True,
     )
     log_to: TrackerNames = log_to_option()
@@ -251,7 +244,7 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
         validate_fields(self)
         self.check_task_options()
         check_device_name(self.device)
-        for flag, values in (("fixed-batch-sizes", self.fixed), ("lrs", self.lrs)):
+        for flag, values in (("fixed-batch-sizes", self.fixed_batch_sizes), ("lrs", self.lrs)):
             if not values or len(set(values)) != len(values):
                 raise UserError(
                     f"--{flag} requires one or more distinct values, got {list(values)}"
@@ -262,12 +255,12 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
 
 def make_tiny_train_config() -> TrainConfig:
     """Return the `tiny` preset of `batch train`, which finishes in seconds."""
-    return TrainConfig(task="digits", epochs=2, max_train=400)
+    return TrainConfig(task="digits", epochs=2, max_train_samples=400)
 
 
 def make_tiny_probe_config() -> ProbeConfig:
     """Return the `tiny` preset of `batch probe`."""
-    return ProbeConfig(task="digits", epochs=2, max_train=400, branch_seeds=2)
+    return ProbeConfig(task="digits", epochs=2, max_train_samples=400, branch_seeds=2)
 
 
 def make_tiny_study_config() -> StudyConfig:
@@ -275,8 +268,8 @@ def make_tiny_study_config() -> StudyConfig:
     return StudyConfig(
         task="digits",
         epochs=2,
-        max_train=400,
-        fixed=(16, 64),
+        max_train_samples=400,
+        fixed_batch_sizes=(16, 64),
         lrs=(0.05,),
         seeds=2,
         controllers=("noise-scale", "seesaw"),
@@ -291,9 +284,9 @@ def make_image_findings_config() -> StudyConfig:
     return StudyConfig(
         task="fashion_mnist-mlp",
         epochs=5,
-        micro_batch=32,
+        micro_batch_size=32,
         evaluations=5,
-        fixed=(64, 128, 256, 512),
+        fixed_batch_sizes=(64, 128, 256, 512),
         controllers=FINDINGS_CONTROLLERS,
         lrs=(0.01, 0.03, 0.1, 0.3),
         tuning_seeds=1,
@@ -309,9 +302,9 @@ def make_long_image_findings_config() -> StudyConfig:
     return replace(
         make_image_findings_config(),
         epochs=40,
-        fixed=(64,),
+        fixed_batch_sizes=(64,),
         controllers=("simigrad:0.2",),
-        max_batch=4_096,
+        max_batch_size=4_096,
         lrs=(0.001, 0.003, 0.01, 0.03, 0.1, 0.3),
         seed=1000,
         seeds=17,
@@ -323,12 +316,12 @@ def make_text_findings_config() -> StudyConfig:
     """Return the preset that tests the controllers with a byte-level GPT."""
     return StudyConfig(
         task="text-gpt-deep",
-        max_train=8_192,
+        max_train_samples=8_192,
         epochs=3,
-        micro_batch=16,
+        micro_batch_size=16,
         optimizer="adamw",
         evaluations=1,
-        fixed=(32, 64, 128),
+        fixed_batch_sizes=(32, 64, 128),
         controllers=FINDINGS_CONTROLLERS,
         lrs=(0.007, 0.02),
         tuning_seeds=1,
@@ -344,16 +337,16 @@ FINETUNE_RECIPE = {
     "evaluations": 6,
 }
 """Defaults of all `mlscale batch` commands with `--model`."""
-TRAIN_FINETUNE_DEFAULTS = {**FINETUNE_RECIPE, "lr": 5e-5, "max_batch": None}
-PROBE_FINETUNE_DEFAULTS = {**FINETUNE_RECIPE, "lr": 5e-5, "batch": 32, "branch_seeds": 3}
+TRAIN_FINETUNE_DEFAULTS = {**FINETUNE_RECIPE, "lr": 5e-5, "max_batch_size": None}
+PROBE_FINETUNE_DEFAULTS = {**FINETUNE_RECIPE, "lr": 5e-5, "batch_size": 32, "branch_seeds": 3}
 STUDY_FINETUNE_DEFAULTS = {
     **FINETUNE_RECIPE,
     "evaluations": 12,  # the resolution of the steps and samples to the target loss
     "lrs": [3e-5, 1e-4],
-    "fixed": [16, 64],
+    "fixed_batch_sizes": [16, 64],
     "controllers": ["noise-scale", "simigrad"],
     "seeds": 3,
-    "max_batch": None,
+    "max_batch_size": None,
 }
 
 TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": make_tiny_train_config}

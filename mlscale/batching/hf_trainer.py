@@ -94,10 +94,10 @@ class BatchingTrainer(Trainer):
     Args:
         *args: Positional arguments of `Trainer`.
         controller: A `Controller`, its class, `FILE.py:CLASS`, or a name, e.g. "noise-scale:2".
-        first_batch: Initial global batch size in examples. Default: `min_batch`.
-        min_batch: Minimum global batch size. Default: two micro-batches, or one if the
+        first_batch: Initial global batch size in examples. Default: `min_batch_size`.
+        min_batch_size: Minimum global batch size. Default: two micro-batches, or one if the
             controller does not measure gradient noise.
-        max_batch: Maximum global batch size. Default: 64 times the initial batch size.
+        max_batch_size: Maximum global batch size. Default: 64 times the initial batch size.
         lr_rule: Learning rate scaling rule: none, root (or sqrt), linear or adascale.
         keep_beta2: Whether to rescale Adam's beta2 to keep its half-life in samples constant.
         measure_every: Number of optimizer steps between gradient noise measurements.
@@ -128,8 +128,8 @@ class BatchingTrainer(Trainer):
         *args: Any,
         controller: str | Controller | type[Controller] = "noise-scale",
         first_batch: int | None = None,
-        min_batch: int | None = None,
-        max_batch: int | None = None,
+        min_batch_size: int | None = None,
+        max_batch_size: int | None = None,
         lr_rule: LrRule = "root",
         keep_beta2: bool = False,
         measure_every: int = 1,
@@ -144,12 +144,12 @@ class BatchingTrainer(Trainer):
             make_controller(controller),
             num_ranks=self.args.world_size,
             first_batch=first_batch,
-            min_batch=min_batch,
-            max_batch=max_batch,
+            min_batch_size=min_batch_size,
+            max_batch_size=max_batch_size,
             lr_rule=lr_rule,
             keep_beta2=keep_beta2,
         )
-        self.plan = self._make_plan(micro_batch=self.args.train_batch_size)
+        self.plan = self._make_plan(micro_batch_size=self.args.train_batch_size)
         self.decisions: list[dict[str, Any]] = []
         self._measure_every = measure_every
         self._batch = _PendingBatch()
@@ -188,9 +188,12 @@ class BatchingTrainer(Trainer):
 
     def _inner_training_loop(self, batch_size: int | None = None, *args: Any, **kwargs: Any) -> Any:
         self._check_supported()
-        micro_batch = batch_size or self.args.train_batch_size
-        if self.plan.steps or self.plan.samples_per_round != micro_batch * self.args.world_size:
-            self.plan = self._make_plan(micro_batch=micro_batch)
+        micro_batch_size = batch_size or self.args.train_batch_size
+        if (
+            self.plan.steps
+            or self.plan.samples_per_round != micro_batch_size * self.args.world_size
+        ):
+            self.plan = self._make_plan(micro_batch_size=micro_batch_size)
         self.decisions = []
         self._skipped = SkippedStepCounter()
         with self._train_scope, self._batch_scope, self._step_scope:

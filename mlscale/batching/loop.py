@@ -83,12 +83,12 @@ class Batching:
         optimizer: An optimizer, a list of optimizers, or a `Gossip`. Its learning rate applies to
             the first batch size. With a `Gossip`, all batch sizes are per replica.
         controller: A `Controller`, its class, `FILE.py:CLASS`, or a name, e.g. "noise-scale:2".
-        micro_batch: Nominal number of samples per micro-batch. At 1, all batch sizes count
+        micro_batch_size: Nominal number of samples per micro-batch. At 1, all batch sizes count
             micro-batches.
-        first_batch: Initial global batch size. Default: `min_batch`.
-        min_batch: Minimum global batch size. Default: two micro-batches, or one if the
+        first_batch: Initial global batch size. Default: `min_batch_size`.
+        min_batch_size: Minimum global batch size. Default: two micro-batches, or one if the
             controller does not measure gradient noise.
-        max_batch: Maximum global batch size. Default: 64 times the initial batch size.
+        max_batch_size: Maximum global batch size. Default: 64 times the initial batch size.
         lr_rule: Learning rate scaling rule: none, root (or sqrt), linear or adascale.
         keep_beta2: Whether to rescale Adam's beta2 to keep its half-life in samples constant.
         max_grad_norm: Maximum global L2 norm of the optimizers' gradients. Default: no clipping.
@@ -109,7 +109,7 @@ class Batching:
         >>> from mlscale.batching import Batching
         >>> model = nn.Linear(4, 1)
         >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        >>> batching = Batching(model, optimizer, micro_batch=8, first_batch=16)
+        >>> batching = Batching(model, optimizer, micro_batch_size=8, first_batch=16)
         >>> for inputs in torch.randn(2, 8, 4):
         ...     model(inputs).square().mean().backward()
         ...     print("optimizer step:", batching.step())
@@ -123,10 +123,10 @@ class Batching:
         optimizer: Optimizer | Sequence[Optimizer] | DecentralizedOptimizer,
         *,
         controller: str | Controller | type[Controller] = "noise-scale",
-        micro_batch: int = 1,
+        micro_batch_size: int = 1,
         first_batch: float | None = None,
-        min_batch: float | None = None,
-        max_batch: float | None = None,
+        min_batch_size: float | None = None,
+        max_batch_size: float | None = None,
         lr_rule: LrRule = "root",
         keep_beta2: bool = False,
         max_grad_norm: float | None = None,
@@ -159,16 +159,16 @@ class Batching:
             self._num_ranks = sharding.mesh.size()
         self.plan = BatchPlan(
             make_controller(controller),
-            micro_batch=micro_batch,
+            micro_batch_size=micro_batch_size,
             num_ranks=self._num_ranks,
             first_batch=first_batch,
-            min_batch=min_batch,
-            max_batch=max_batch,
+            min_batch_size=min_batch_size,
+            max_batch_size=max_batch_size,
             lr_rule=lr_rule,
             keep_beta2=keep_beta2,
         )
         self._model = model
-        self._micro_batch = micro_batch
+        self._micro_batch_size = micro_batch_size
         self._scaler = scaler
         self._max_grad_norm = max_grad_norm
         self._measure_every = measure_every
@@ -215,7 +215,7 @@ class Batching:
         self._check_open()
         _, terms = self._announced = self._parse_counts(samples, weight)
         if self._fsdp is not None:
-            loss = loss * (terms / self._micro_batch)
+            loss = loss * (terms / self._micro_batch_size)
             self._fsdp.backward_weight = terms
         try:
             torch.autograd.backward(loss if self._scaler is None else self._scaler.scale(loss))
@@ -230,7 +230,8 @@ class Batching:
 
         Args:
             samples: Number of examples or tokens that the micro-batch's loss is the mean of, in
-                the unit of `micro_batch`. 0 discards the gradient. Default: `micro_batch`.
+                the unit of `micro_batch_size`. 0 discards the gradient.
+                Default: `micro_batch_size`.
             weight: Number of terms that the loss is the mean of, if batch sizes have another unit,
                 e.g. tokens when `samples` counts sequences. 0 discards the gradient.
 
@@ -255,7 +256,7 @@ class Batching:
             loss_scale=self._loss_scale,
             measure=self._measures,
             weight=terms,
-            multiplier=float(self._micro_batch) if is_weighted else terms,
+            multiplier=float(self._micro_batch_size) if is_weighted else terms,
         )
         if self._accumulator.num_micro_batches < self.plan.parts:
             return False
@@ -295,7 +296,7 @@ class Batching:
         """Return a micro-batch's size and weight, which `backward` may have received already."""
         if self._announced is not None and samples is None and weight is None:
             return self._announced
-        count = float(self._micro_batch) if samples is None else parse_sample_count(samples)
+        count = float(self._micro_batch_size) if samples is None else parse_sample_count(samples)
         terms = count if weight is None or not count else parse_sample_count(weight, "weight")
         if self._announced not in (None, (count, terms)):
             raise UserError(
@@ -424,7 +425,9 @@ def accelerated(accelerator: Any, model: nn.Module, optimizer: Any, **settings: 
         >>> accelerator = Accelerator(cpu=True)
         >>> model = nn.Linear(4, 1)
         >>> model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
-        >>> batching = accelerated(accelerator, model, optimizer, micro_batch=8, first_batch=16)
+        >>> batching = accelerated(
+        ...     accelerator, model, optimizer, micro_batch_size=8, first_batch=16
+        ... )
         >>> for inputs in torch.randn(2, 8, 4):
         ...     accelerator.backward(model(inputs).square().mean())
         ...     print("optimizer step:", batching.step())

@@ -17,14 +17,16 @@ def make_training_estimator(
     config: TrainingRecipe, task: TrainingTask, device: str
 ) -> Estimator[TrainingRecipe]:
     """Measure the task and return the estimator. Only the micro-batch size affects the memory."""
-    footprint = measure_task(task, config, device, config.micro_batch)
+    footprint = measure_task(task, config, device, config.micro_batch_size)
 
     def estimate(recipe: TrainingRecipe) -> list[Allocation]:
         num_copies = 2 + footprint.count_optimizer_states(recipe.optimizer, recipe.momentum)
         model_bytes = footprint.count_model_bytes(recipe, num_copies)
         return [
             Allocation("the model and its optimizer", model_bytes, device=device),
-            footprint.estimate_activations(recipe, recipe.micro_batch, device, "micro_batch"),
+            footprint.estimate_activations(
+                recipe, recipe.micro_batch_size, device, "micro_batch_size"
+            ),
             *estimate_loader_workers(recipe),
         ]
 

@@ -37,12 +37,12 @@ class BatchPlan:
 
     Args:
         controller: Chooses the next batch size.
-        micro_batch: Samples per micro-batch. At 1, all batch sizes count micro-batches.
+        micro_batch_size: Samples per micro-batch. At 1, all batch sizes count micro-batches.
         num_ranks: Number of data-parallel ranks.
         first_batch: Initial batch size. Default: the minimum batch size.
-        min_batch: Minimum batch size. Default: two micro-batches, or one if the controller does not
-            measure gradient noise.
-        max_batch: Maximum batch size. Default: 64 times the initial batch size.
+        min_batch_size: Minimum batch size. Default: two micro-batches, or one if the controller
+            does not measure gradient noise.
+        max_batch_size: Maximum batch size. Default: 64 times the initial batch size.
         lr_rule: Learning rate multiplier when the batch is s times its initial size: 1 (none),
             sqrt(s) (root), s (linear) or the AdaScale gain.
         keep_beta2: Whether to rescale Adam's beta2 to keep its half-life in samples constant.
@@ -55,46 +55,55 @@ class BatchPlan:
         self,
         controller: Controller,
         *,
-        micro_batch: float = 1,
+        micro_batch_size: float = 1,
         num_ranks: int = 1,
         first_batch: float | None = None,
-        min_batch: float | None = None,
-        max_batch: float | None = None,
+        min_batch_size: float | None = None,
+        max_batch_size: float | None = None,
         lr_rule: LrRule = "root",
         keep_beta2: bool = False,
     ) -> None:
         check_type("controller", controller, Controller, "a name or a Controller instance")
         check_type("keep_beta2", keep_beta2, bool, "True or False")
-        check_positive("micro_batch", micro_batch)
-        bounds = {"first_batch": first_batch, "min_batch": min_batch, "max_batch": max_batch}
+        check_positive("micro_batch_size", micro_batch_size)
+        bounds = {
+            "first_batch": first_batch,
+            "min_batch_size": min_batch_size,
+            "max_batch_size": max_batch_size,
+        }
         for name, bound in bounds.items():
             if bound is not None:
                 check_positive(name, bound)
         self.controller = controller
         self.keep_beta2 = keep_beta2
         self.lr_rule = _parse_lr_rule(lr_rule)
-        self.samples_per_round = micro_batch * num_ranks  # samples in one micro-batch per rank
+        self.samples_per_round = micro_batch_size * num_ranks  # samples in one micro-batch per rank
         self._num_ranks = num_ranks
-        smallest_batch = 2 * micro_batch if controller.measures else micro_batch
-        if min_batch is not None and min_batch < smallest_batch:
+        smallest_batch = 2 * micro_batch_size if controller.measures else micro_batch_size
+        if min_batch_size is not None and min_batch_size < smallest_batch:
             raise UserError(
-                f"min_batch={min_batch:g} is less than "
+                f"min_batch_size={min_batch_size:g} is less than "
                 f"{'two micro-batches' if controller.measures else 'a micro-batch'} of "
-                f"{micro_batch:g}",
+                f"{micro_batch_size:g}",
                 "raise the minimum batch size or use smaller micro-batches",
             )
-        first = first_batch if first_batch is not None else min_batch or smallest_batch
-        low = min_batch if min_batch is not None else smallest_batch
-        high = max_batch if max_batch is not None else max(DEFAULT_MAX_BATCH_GROWTH * first, low)
+        first = first_batch if first_batch is not None else min_batch_size or smallest_batch
+        low = min_batch_size if min_batch_size is not None else smallest_batch
+        high = (
+            max_batch_size
+            if max_batch_size is not None
+            else max(DEFAULT_MAX_BATCH_GROWTH * first, low)
+        )
         if not low <= first <= high:
             raise UserError(
                 f"the initial batch size {first:g} is not between the minimum {low:g} and the "
                 f"maximum {high:g}",
                 "choose batch sizes with minimum <= initial <= maximum",
             )
-        if max_batch is not None and max_batch < self.samples_per_round:
+        if max_batch_size is not None and max_batch_size < self.samples_per_round:
             raise UserError(
-                f"max_batch={max_batch:g} is less than one micro-batch of {micro_batch:g} on each "
+                f"max_batch_size={max_batch_size:g} is less than one micro-batch of "
+                f"{micro_batch_size:g} on each "
                 f"of {num_ranks} ranks"
             )
         # Bounds on the number of micro-batches per rank

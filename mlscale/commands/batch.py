@@ -42,7 +42,10 @@ STUDY_METRICS = MetricSet(
     higher=("{method}/accuracy",),
     lower=("{method}/test_loss",),
     placeholders=lambda config: {
-        "method": [*(f"fixed {size}" for size in config["fixed"]), *config["controllers"]]
+        "method": [
+            *(f"fixed {size}" for size in config["fixed_batch_sizes"]),
+            *config["controllers"],
+        ]
     },
     conditions=TASK_CONDITIONS,
     worst_values=at_least_zero("{method}/accuracy"),

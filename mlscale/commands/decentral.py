@@ -40,7 +40,7 @@ def _select_variant(invocation: Invocation[GraphsConfig]) -> Invocation[GraphsCo
     """With `--plot`, select the variant that writes a run directory."""
     return (
         replace(invocation, command=DECENTRAL_GRAPH_PLOTS_COMMAND)
-        if invocation.config.draw
+        if invocation.config.plot
         else invocation
     )
 

@@ -14,7 +14,7 @@ from mlscale.interlock.config import (
     TrainConfig,
 )
 
-FINETUNING_DEFAULTS = {"optimizer": "adamw", "epochs": 3, "batch": 16}
+FINETUNING_DEFAULTS = {"optimizer": "adamw", "epochs": 3, "batch_size": 16}
 """The defaults of `--model` runs, apart from their learning rates."""
 
 

@@ -34,7 +34,9 @@ MEMORY_HINTS = {
     "quant.diff": "use --device cpu",
     "quant.probe": "lower --batch-tokens or --seq-len",
     "quant.quantize": "lower --batch-tokens or --seq-len",
-    "quant.recipe": 'lower --batch-size, or "micro_batch" in a --config file to keep the batch',
+    "quant.recipe": (
+        'lower --batch-size, or "micro_batch_size" in a --config file to keep the batch'
+    ),
     "quant.survey": "lower --batch-tokens or --seq-len",
     "walk.train": "lower --num-envs",
 }
@@ -44,7 +46,7 @@ def get_memory_hint(command_name: str, config: object) -> str:
     """Return the advice for a command that ran out of memory with the given configuration."""
     hint = MEMORY_HINTS.get(command_name, DEFAULT_HINT)
     if isinstance(config, TaskOptions):
-        has_micro_batches = hasattr(config, "micro_batch") and _MICRO_BATCH not in hint
+        has_micro_batches = hasattr(config, "micro_batch_size") and _MICRO_BATCH not in hint
         with contextlib.suppress(MlscaleError, MemoryError):  # the hint is useful without them
             if flags := _list_model_flags(config, has_micro_batches=has_micro_batches):
                 hint += f"; or add any of {', '.join(flags)}"

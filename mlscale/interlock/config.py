@@ -48,14 +48,13 @@ class PlanConfig(SeededConfig):
         ge=1,
         le=64,
     )
-    head: float = opt(
+    head_time: float = opt(
         0.3,
         help="Compute time of an auxiliary head, relative to one stage's forward pass of a batch.",
         ge=0,
         le=100,
-        cli_name="head-time",
     )
-    hop: float = opt(
+    transfer_time: float = opt(
         0.0,
         help=(
             "Transfer time between adjacent stages, relative to one stage's forward pass of a "
@@ -63,7 +62,6 @@ class PlanConfig(SeededConfig):
         ),
         ge=0,
         le=100,
-        cli_name="transfer-time",
     )
 
 
@@ -74,7 +72,7 @@ class TrainingRecipe(TaskOptions):
     __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
 
     task: str = task_option("digits-resnet8")
-    cut: tuple[int, ...] = opt(
+    split_points: tuple[int, ...] = opt(
         (),
         help=(
             "Comma-separated layer counts after which the network is split into stages. Default: "
@@ -82,7 +80,6 @@ class TrainingRecipe(TaskOptions):
         ),
         metavar="N,N",
         ge=1,
-        cli_name="split-points",
         section="Pipeline",
     )
     head_layers: int = opt(
@@ -98,11 +95,10 @@ class TrainingRecipe(TaskOptions):
         section="Pipeline",
     )
     epochs: int = opt(10, help="Number of training epochs.", ge=1, section="Optimization")
-    batch: int = opt(
+    batch_size: int = opt(
         64,
         help="Batch size per optimizer step.",
         ge=1,
-        cli_name="batch-size",
         section="Optimization",
     )
     optimizer: Literal["sgd", "adamw"] = opt(
@@ -132,18 +128,16 @@ class TrainConfig(TrainingRecipe, SeededConfig):
         section="Pipeline",
     )
     micro_batches: int = opt(2, help="Number of micro-batches per batch.", ge=1, section="Pipeline")
-    finish: str | None = opt(
+    final_strategy: str | None = opt(
         None,
         help="Strategy to switch to for the final epochs, e.g. end-to-end. Default: no switch.",
-        cli_name="final-strategy",
         section="Pipeline",
     )
-    finish_at: float = opt(
+    switch_at: float = opt(
         0.5,
         help="Fraction of the epochs after which training switches to --final-strategy.",
         ge=0,
         le=1,
-        cli_name="switch-at",
         section="Pipeline",
     )
     local_loss_weight: float | None = opt(
@@ -193,7 +187,7 @@ class TrainConfig(TrainingRecipe, SeededConfig):
     checkpoint_every_s: float = checkpoint_interval_option(
         300.0, help="Seconds between checkpoints within an epoch.", gt=0, flag=False
     )
-    silence_limit_s: float = heartbeat_timeout_option(
+    timeout: float = heartbeat_timeout_option(
         600.0, help="Heartbeat timeout in seconds, after which a stage counts as failed."
     )
     log_to: TrackerNames = log_to_option(section="Execution")
@@ -203,17 +197,17 @@ class TrainConfig(TrainingRecipe, SeededConfig):
         validate_fields(self)
         self.check_task_options()
         check_device_name(self.device)
-        for strategy in (self.strategy, self.finish):
+        for strategy in (self.strategy, self.final_strategy):
             if strategy is not None:
                 parse_strategy_reach(strategy, self.stages)
-        if self.batch % self.micro_batches:
+        if self.batch_size % self.micro_batches:
             raise UserError(
-                f"--batch-size {self.batch} is not divisible by --micro-batches "
+                f"--batch-size {self.batch_size} is not divisible by --micro-batches "
                 f"{self.micro_batches}",
                 "use --batch-size "
-                f"{self.batch - self.batch % self.micro_batches or self.micro_batches}",
+                f"{self.batch_size - self.batch_size % self.micro_batches or self.micro_batches}",
             )
-        if self.strategy in BASELINE_STRATEGIES and (self.finish or self.engine == "one"):
+        if self.strategy in BASELINE_STRATEGIES and (self.final_strategy or self.engine == "one"):
             raise UserError(
                 f"--strategy {self.strategy} does not support --final-strategy or --engine one",
                 "use --strategy end-to-end, which computes the same gradients",
@@ -224,21 +218,16 @@ class TrainConfig(TrainingRecipe, SeededConfig):
                 f"{self.micro_batches}",
                 f"use --micro-batches {self.stages}, or --strategy gpipe",
             )
-        if self.cut and len(self.cut) != self.stages - 1:
+        if self.split_points and len(self.split_points) != self.stages - 1:
             raise UserError(
                 f"--split-points requires {self.stages - 1} values for {self.stages} stages, got "
-                f"{len(self.cut)}"
+                f"{len(self.split_points)}"
             )
-
-    @property
-    def timeout_s(self) -> float:
-        """The heartbeat timeout, stored as `silence_limit_s`."""
-        return self.silence_limit_s
 
     def get_reach(self, epoch: int) -> int:
         """Return the n of the n-wise strategy that trains a zero-based epoch."""
-        is_finishing = epoch >= self.finish_at * self.epochs
-        strategy = self.finish if is_finishing and self.finish else self.strategy
+        is_finishing = epoch >= self.switch_at * self.epochs
+        strategy = self.final_strategy if is_finishing and self.final_strategy else self.strategy
         return parse_strategy_reach(strategy, self.stages)
 
     @property
@@ -302,7 +291,7 @@ class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
         ge=1,
         section="Pipeline",
     )
-    head: float = opt(
+    head_time: float = opt(
         0.3,
         help="Compute time of an auxiliary head, relative to one stage's forward pass.",
         ge=0,
@@ -349,7 +338,7 @@ class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
         return TrainConfig(
             **self.get_recipe(),
             strategy=first,
-            finish=finish[0] if finish else None,
+            final_strategy=finish[0] if finish else None,
             local_loss_weight=self.local_loss_weight if weight is None else weight,
             stages=self.stages,
             lr=lr,
@@ -362,7 +351,12 @@ class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
 def make_tiny_bench_config() -> BenchConfig:
     """Return a small benchmark preset that finishes in seconds."""
     return BenchConfig(
-        strategies=("local", "end-to-end"), epochs=2, max_train=400, batch=32, lrs=(0.06,), seeds=2
+        strategies=("local", "end-to-end"),
+        epochs=2,
+        max_train_samples=400,
+        batch_size=32,
+        lrs=(0.06,),
+        seeds=2,
     )
 
 
@@ -371,9 +365,9 @@ def make_image_findings_config() -> BenchConfig:
     return BenchConfig(
         task="fashion_mnist-resnet8",
         strategies=("local", "pairwise", "pairwise@1", "end-to-end"),
-        max_train=20_000,
+        max_train_samples=20_000,
         epochs=1,
-        batch=32,
+        batch_size=32,
         lrs=(0.02, 0.06, 0.2, 0.6),
         tuning_seeds=1,
     )
@@ -384,10 +378,10 @@ def make_text_findings_config() -> BenchConfig:
     return BenchConfig(
         task="text-gpt-deep",
         strategies=("local", "pairwise", "end-to-end"),
-        cut=(3, 5, 7),  # two blocks per stage
+        split_points=(3, 5, 7),  # two blocks per stage
         epochs=2,
         evaluations_per_epoch=3,
-        batch=64,
+        batch_size=64,
         optimizer="adamw",
         lrs=(0.02, 0.05),
         tuning_seeds=1,
@@ -422,7 +416,7 @@ BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {
 
 def make_tiny_config() -> TrainConfig:
     """Return a small training preset that finishes in seconds."""
-    return TrainConfig(epochs=2, max_train=400, batch=32)
+    return TrainConfig(epochs=2, max_train_samples=400, batch_size=32)
 
 
 TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": make_tiny_config}

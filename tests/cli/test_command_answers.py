@@ -190,7 +190,7 @@ def test_batch_study_turns_a_loss_reduction_into_a_change():
         ("fixed 8", SEEDS, summary(2), 90, "best fixed", None),
         ("cabs", SEEDS, summary(2.03), 40, "worse", summary(-0.03, 0.02)),
     )
-    config = {"fixed": [8], "controllers": ["cabs"], "seeds": 2}
+    config = {"fixed_batch_sizes": [8], "controllers": ["cabs"], "seeds": 2}
     choice = {"method": "cabs", "best": "fixed 8", "margin": 0.02, "noninferiority": "inconclusive"}
     text = answer("batch.study", config=config, methods=rows, recommendation=choice)
     assert "significantly higher for cabs (+0.030," in text

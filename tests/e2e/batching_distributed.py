@@ -99,7 +99,7 @@ def check_gossip(rank: int, world_size: int) -> None:
     for algorithm in ("atc", "awc", "allreduce"):
         models = make_linear(), make_linear()
         gossip, plain = (Gossip(m, sgd(m.parameters()), algorithm=algorithm) for m in models)
-        batching = Batching(models[0], gossip, max_batch=2, max_grad_norm=0.5)
+        batching = Batching(models[0], gossip, max_batch_size=2, max_grad_norm=0.5)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             for x in data:

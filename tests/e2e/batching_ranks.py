@@ -21,7 +21,7 @@ from mlscale.core.system.native_output import discard_native_stdout
 MICRO_BATCH, FIRST_BATCH, NUM_MICRO_BATCHES = 4, 24, 120
 
 
-def train(rank: int, num_ranks: int, max_batch: int) -> dict[str, Any]:
+def train(rank: int, num_ranks: int, max_batch_size: int) -> dict[str, Any]:
     """Train on the same sequence of micro-batches for any number of ranks."""
     torch.manual_seed(0)
     network = nn.Sequential(nn.Linear(5, 8), nn.Tanh(), nn.Linear(8, 3))
@@ -32,10 +32,10 @@ def train(rank: int, num_ranks: int, max_batch: int) -> dict[str, Any]:
         model,
         optimizer,
         controller=NoiseScale(2.0),
-        micro_batch=MICRO_BATCH,
+        micro_batch_size=MICRO_BATCH,
         first_batch=FIRST_BATCH,
-        min_batch=FIRST_BATCH,
-        max_batch=max_batch,
+        min_batch_size=FIRST_BATCH,
+        max_batch_size=max_batch_size,
         log=records.append,
     )
     rng = torch.Generator().manual_seed(1)

@@ -177,7 +177,7 @@ class OutOfRangeAgent(NoopAgent):
 def test_eval_completes_other_games_when_agent_fails_on_one(agent, message, tmp_path):
     (tmp_path / "bad.py").write_text(FAILING_AGENTS_SOURCE)
     limit_s = 5 if agent == "HangingAgent" else 600
-    (tmp_path / "brief.json").write_text(json.dumps({"silence_limit_s": limit_s}))
+    (tmp_path / "brief.json").write_text(json.dumps({"timeout": limit_s}))
     arguments = [
         "--agent",
         f"bad:{agent}",

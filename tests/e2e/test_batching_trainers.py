@@ -77,8 +77,8 @@ def make_trainer(output_dir: Path, **settings):
         train_dataset=RecordingDataset(),
         controller=CyclingController(),
         first_batch=2 * MICRO_BATCH,
-        min_batch=2 * MICRO_BATCH,
-        max_batch=7 * MICRO_BATCH,
+        min_batch_size=2 * MICRO_BATCH,
+        max_batch_size=7 * MICRO_BATCH,
     )
 
 
@@ -141,8 +141,8 @@ def test_accelerated_uses_planned_batch_sizes() -> None:
         model,
         optimizer,
         controller=CyclingController(),
-        micro_batch=MICRO_BATCH,
-        max_batch=7 * MICRO_BATCH,
+        micro_batch_size=MICRO_BATCH,
+        max_batch_size=7 * MICRO_BATCH,
         log=records.append,
     )
     for _ in range(2):

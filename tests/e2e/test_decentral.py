@@ -91,10 +91,10 @@ def test_process_and_simulation_engines_give_same_parameters(
     settings: dict[str, Any] = {
         "gpus": 4,
         "epochs": 1,
-        "batch": 32,
-        "max_train": 640,
+        "batch_size": 32,
+        "max_train_samples": 640,
         "algorithm": algorithm,
-        "codec": "quantise",
+        "codec": "quantize",
     }
     from_processes = train_and_load_parameters(
         TrainConfig(engine="processes", **settings), tmp_path / "apart"
@@ -114,7 +114,7 @@ def test_process_and_simulation_engines_give_same_parameters(
 
 @pytest.mark.parametrize("engine", ["processes", "simulate"])
 def test_gossip_on_complete_graph_equals_large_batch_training(engine: str, tmp_path: Path) -> None:
-    config = TrainConfig(graph="complete", gpus=4, epochs=2, batch=32, engine=engine)  # type: ignore[arg-type]
+    config = TrainConfig(graph="complete", gpus=4, epochs=2, batch_size=32, engine=engine)  # type: ignore[arg-type]
     mixed_NP = train_and_load_parameters(config, tmp_path / "run")
     sgd = functools.partial(torch.optim.SGD, momentum=0.9, weight_decay=config.weight_decay)
     weights = train_plain_loop(config, sgd, torch.nn.functional.cross_entropy)
@@ -210,7 +210,7 @@ def test_train_writes_result_metrics_model_and_last_two_checkpoints(reference_ru
 def test_lost_rank_stops_training_with_one_error_line(
     signal_number: signal.Signals, cause: str, tmp_path: Path
 ) -> None:
-    (tmp_path / "limit.json").write_text('{"silence_limit_s": 12.0}')
+    (tmp_path / "limit.json").write_text('{"timeout": 12.0}')
     arguments = [
         "--gpus",
         "4",
@@ -323,7 +323,7 @@ def test_diverged_training_keeps_earlier_checkpoints(
 ) -> None:
     from mlscale.core.errors import WorkFailed
 
-    config = TrainConfig(gpus=2, epochs=5, batch=64, engine="simulate")
+    config = TrainConfig(gpus=2, epochs=5, batch_size=64, engine="simulate")
     monkeypatch.setattr(
         "mlscale.decentral.training.setup.TrainingSetup.get_lr",
         lambda self, step: 0.1 if step < 25 else 1e30,
@@ -422,7 +422,7 @@ def test_train_invalid_input_exits_2_without_run_directory(
 
 
 def test_exported_model_is_mean_of_replicas(tmp_path: Path) -> None:
-    config = TrainConfig(gpus=3, epochs=1, batch=64, graph="ring", engine="simulate")
+    config = TrainConfig(gpus=3, epochs=1, batch_size=64, graph="ring", engine="simulate")
     x_NP = train_and_load_parameters(config, tmp_path / "run")
     model = load_file(tmp_path / "run" / "model.safetensors")
     layout = ParameterLayout.from_model(load_task(TrainConfig()).make_model(0))

@@ -35,7 +35,7 @@ def test_all_reduce_in_processes_matches_plain_loop(tmp_path: Path) -> None:
         task=case_reference("irregular_large"),
         algorithm="allreduce",
         gpus=2,
-        batch=4,
+        batch_size=4,
         epochs=1,
         weight_decay=0.1,
         max_grad_norm=0.3,
@@ -47,7 +47,9 @@ def test_all_reduce_in_processes_matches_plain_loop(tmp_path: Path) -> None:
 
 
 def test_processes_with_loader_workers_match_simulation(tmp_path: Path) -> None:
-    config = TrainConfig(task=task_reference("classification"), gpus=3, batch=4, epochs=2, judged=2)
+    config = TrainConfig(
+        task=task_reference("classification"), gpus=3, batch_size=4, epochs=2, judged=2
+    )
     records, weights = train(replace(config, loader_workers=1), tmp_path / "processes")
     simulated = train(replace(config, engine="simulate"), tmp_path / "simulate")
     torch.testing.assert_close(weights, simulated[1])
@@ -89,8 +91,8 @@ def test_kill_and_ctrl_c_within_an_epoch_resume_exactly(tmp_path: Path, run_cli)
 
 @pytest.mark.nightly
 def test_torchrun_failure_keeps_a_checkpoint_within_the_epoch(tmp_path: Path) -> None:
-    config = TrainConfig(task=case_reference("crashing"), gpus=2, batch=4, epochs=2, lr=0.01)
-    (tmp_path / "often.json").write_text('{"checkpoint_every_s": 0, "batch": 4, "epochs": 2}')
+    config = TrainConfig(task=case_reference("crashing"), gpus=2, batch_size=4, epochs=2, lr=0.01)
+    (tmp_path / "often.json").write_text('{"checkpoint_every_s": 0, "batch_size": 4, "epochs": 2}')
     launch = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     launch += ["--nproc-per-node", "2", "-m", "mlscale", "decentral", "train", "--lr", "0.01"]
     launch += ["--task", config.task, "--config", "often.json", "--out", "run"]

@@ -102,8 +102,7 @@ def test_documented_lighthouse_keeps_replica_with_long_round(start, coordinator)
     manual = (Path(__file__).parents[2] / "docs/reference/slow_links.md").read_text()
     (command,) = re.findall("^torchft_lighthouse .*", manual, re.MULTILINE)
     assert (
-        f"--join_timeout_ms {1000 * PEER_TIMEOUT_FRACTION * TrainConfig().silence_limit_s:.0f}"
-        in command
+        f"--join_timeout_ms {1000 * PEER_TIMEOUT_FRACTION * TrainConfig().timeout:.0f}" in command
     )
     assert f"--heartbeat_timeout_ms {1000 * MAX_HEARTBEAT_TIMEOUT_S:.0f}" in command
     env = os.environ | {"TORCHFT_USE_OTEL": "false", "RUST_LOG": "error"}

@@ -33,10 +33,10 @@ pytestmark = [
 
 IDS = torch.tensor([[START_ID, 5, 6, 7, END_ID, 9]])
 COMMAND_OPTIONS = {
-    "batch.train": {"batch": 4, "micro_batch": 2},
-    "decentral.train": {"batch": 4, "gpus": 2, "engine": "simulate"},
+    "batch.train": {"batch_size": 4, "micro_batch_size": 2},
+    "decentral.train": {"batch_size": 4, "gpus": 2, "engine": "simulate"},
     "interlock.train": {
-        "batch": 3, "micro_batches": 1, "stages": 2, "engine": "one", "strategy": "local",
+        "batch_size": 3, "micro_batches": 1, "stages": 2, "engine": "one", "strategy": "local",
     },
 }  # fmt: skip
 COVERING_CASES = [("qwen3_5", 2), ("qwen3_5", None), ("mistral3", 2), ("gemma3", None)]

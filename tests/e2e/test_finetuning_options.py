@@ -41,7 +41,7 @@ REVIEWS = [("so " * (k % 4) + f"{k}", ("red", "green", "blue")[k % 3]) for k in 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config(TaskOptions, SeededConfig):
     task: str = "transformers"
-    batch: int = 2
+    batch_size: int = 2
 
 
 def write_table(name, rows):
@@ -95,8 +95,8 @@ def save_encoder(model_type):
 def test_adapters_reproduce_their_test_loss_in_peft_without_mlscale():
     pytest.importorskip("peft")
     save_encoder("bert")
-    replicas = {"command": "decentral.train", "gpus": 2, "engine": "simulate", "batch": 4}
-    stages = {"command": "interlock.train", "stages": 2, "engine": "one", "batch": 4}
+    replicas = {"command": "decentral.train", "gpus": 2, "engine": "simulate", "batch_size": 4}
+    stages = {"command": "interlock.train", "stages": 2, "engine": "one", "batch_size": 4}
     runs = {
         "plain": ("base", "dialogues.csv", NAMED),
         "chat": ("base", "dialogues.csv", NAMED | {"chat_template": "chat.jinja"}),
@@ -279,7 +279,7 @@ def test_saving_an_adapter_that_servers_reject_shows_the_merge_command(
     pytest.importorskip("peft")
     save_checkpoint(model_type, Path("chat"), is_base=is_base)
     write_conversations(Path("chats.jsonl"))
-    options = {"command": "decentral.train", "gpus": 2, "engine": "simulate", "batch": 4}
+    options = {"command": "decentral.train", "gpus": 2, "engine": "simulate", "batch_size": 4}
     result = train("run", "chats.jsonl", model="chat", test_data=None, **options if is_base else {})
     (note,) = (note for note in result.notes if "llama.cpp" in note)
     assert problem in note

@@ -27,7 +27,7 @@ def train(device, name, codec=None):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     if name == "batching":
         model = torch.nn.parallel.DistributedDataParallel(model)
-        step = Batching(model, optimizer, first_batch=4, max_batch=4).step
+        step = Batching(model, optimizer, first_batch=4, max_batch_size=4).step
     else:
         options = {"graph": "ring", "form": "lazy", "inner_steps": 2, "group": group}
         gossip = Gossip(model, optimizer, algorithm=name, codec=codec or "sign", **options)
@@ -44,7 +44,7 @@ def train(device, name, codec=None):
 
 results = {}
 cases = [(name,) for name in ("awc", "sgp", "tracking", "choco", "allreduce", "batching")]
-for case in [*cases, ("choco", "top-k"), ("choco", "quantise")]:
+for case in [*cases, ("choco", "top-k"), ("choco", "quantize")]:
     counts, weight = train(f"cuda:{rank}", *case)
     results[":".join(case)] = counts | {"error": float((weight - train("cpu", *case)[1]).norm())}
 if rank == 0:
@@ -62,7 +62,7 @@ def test_steps_on_emulated_gpus_match_cpu_with_few_synchronizations(tmp_path: Pa
     results = json.loads(completed.stdout.splitlines()[-1])
     for name, result in results.items():
         # Stochastic rounding uses the device's generator.
-        assert result["error"] < (1e-2 if name == "choco:quantise" else 1e-6), name
+        assert result["error"] < (1e-2 if name == "choco:quantize" else 1e-6), name
         if name == "batching":  # two micro-batches, one optimizer step
             assert result["syncs"] == 3
         else:

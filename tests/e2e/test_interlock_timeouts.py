@@ -29,7 +29,7 @@ TIMEOUTS_S = {"processes": 12, "torchrun": 7}
 @contextlib.contextmanager
 def start_pipeline(directory, launcher, **faults):
     """Yield the command's process, or one process per rank with a store like torchrun's."""
-    config = json.dumps({"silence_limit_s": TIMEOUTS_S[launcher]})
+    config = json.dumps({"timeout": TIMEOUTS_S[launcher]})
     (directory / "timeout.json").write_text(config, encoding="utf-8")
     environments = [{}]
     if launcher == "torchrun":

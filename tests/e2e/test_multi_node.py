@@ -32,7 +32,7 @@ class TwoNodeLaunch:
         for node in self.directories:
             node.mkdir()
             (node / "text.txt").write_text(CORPUS_TEXT)
-            (node / "timeout.json").write_text('{"silence_limit_s": 2}')
+            (node / "timeout.json").write_text('{"timeout": 2}')
 
     def start(self, rank, *args, **variables):
         env = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(self.store.port), "RANK": str(rank)}

@@ -56,7 +56,7 @@ def test_two_host_training_matches_single_host_and_preserves_existing_run(hosts)
 @pytest.mark.nightly
 def test_two_host_training_times_out_on_both_ranks_after_network_failure(hosts, tmp_path):
     alpha, beta = hosts
-    (tmp_path / "timeout.json").write_text('{"silence_limit_s": 15}')
+    (tmp_path / "timeout.json").write_text('{"timeout": 15}')
     ranks = start_ranks(
         hosts, *TRAIN_ARGS, "--epochs", "100000", "--config", tmp_path / "timeout.json"
     )

@@ -20,7 +20,7 @@ def measure_cosines(dtype: torch.dtype | None) -> list[float]:
         model,
         torch.optim.SGD(model.parameters(), lr=0.0),
         controller=FixedBatchSize(measures=True),
-        micro_batch=32,
+        micro_batch_size=32,
         first_batch=128,
         scaler=scaler,
         log=records.append,

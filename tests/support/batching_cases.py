@@ -97,7 +97,7 @@ def train_loop(case: Case, network: nn.Module, rank: int, world_size: int) -> li
         model,
         optimizer,
         controller=case.controller,
-        micro_batch=4,
+        micro_batch_size=4,
         first_batch=8 * world_size,
         max_grad_norm=MAX_GRAD_NORM,
         measure_every=case.measure_every,

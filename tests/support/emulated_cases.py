@@ -385,11 +385,14 @@ ENCODER = {
 }
 FLOAT32 = {"number_format": "float32"}
 CONFIGS = {
-    "rollout": {"rollout": {"steps": 16, "batch": 16, "epochs": 1}, "checkpoint_every_frames": 256},
+    "rollout": {
+        "rollout": {"steps": 16, "batch_size": 16, "epochs": 1},
+        "checkpoint_every_frames": 256,
+    },
     "replay": {
-        "learn": {"start_steps": 32, "batch": 4},
+        "learn": {"start_steps": 32, "batch_size": 4},
         "explore": {"only_steps": 32},
-        "mbe": {"hidden": 16, "window": 16, "fit_from_steps": 48, "batch": 8},
+        "mbe": {"hidden": 16, "window": 16, "fit_from_steps": 48, "batch_size": 8},
         "checkpoint_every_frames": 320,
     },
     "encoder": ENCODER | FLOAT32,

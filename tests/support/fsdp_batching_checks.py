@@ -39,7 +39,9 @@ def train(
     model: nn.Module, sizes: str, num_steps: int = 7, **settings: Any
 ) -> list[dict[str, Any]]:
     records: list[dict[str, Any]] = []
-    batching = Batching(model, make_optimizer(model), micro_batch=6, log=records.append, **settings)
+    batching = Batching(
+        model, make_optimizer(model), micro_batch_size=6, log=records.append, **settings
+    )
     feed(model, batching, range(num_steps), sizes)
     with torch.no_grad():  # evaluation leaves the root module unsharded
         model(*make_batch([0], 0))
@@ -113,7 +115,7 @@ def check_mixed_precision(mesh: Any) -> None:
 def check_scaler_skips_overflow_in_one_shard(mesh: Any) -> None:
     model, scaler = shard(Network(dtype=torch.float32), mesh), torch.amp.GradScaler("cpu")
     batching = Batching(
-        model, make_optimizer(model), micro_batch=6, scaler=scaler, **get_fixed_settings()
+        model, make_optimizer(model), micro_batch_size=6, scaler=scaler, **get_fixed_settings()
     )
     for step in range(4):
         ids, labels = make_batch([dist.get_rank()], step, "ranks")
@@ -148,7 +150,7 @@ def check_parameters_added_between_batches(mesh: Any) -> None:
     for model in (DistributedDataParallel(models[0]), shard(models[1], mesh)):
         network = getattr(model, "module", model)
         optimizer = make_optimizer(network.head)
-        batching = Batching(model, optimizer, first_batch=mesh.size(), max_batch=mesh.size())
+        batching = Batching(model, optimizer, first_batch=mesh.size(), max_batch_size=mesh.size())
         feed(model, batching, range(1))
         network.blocks[0].bias.requires_grad_(True)
         optimizer.add_param_group({"params": list(network.blocks.parameters())})

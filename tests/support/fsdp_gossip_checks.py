@@ -111,7 +111,7 @@ def check_algorithms_match_unsharded(mesh: Any) -> None:
 
 
 def check_stochastic_codec_is_close_to_unsharded(mesh: Any) -> None:
-    pair = make_pair(mesh, algorithm="choco", codec="quantise")
+    pair = make_pair(mesh, algorithm="choco", codec="quantize")
     for gossip in pair:
         train(gossip, mesh, range(2))
     assert_same_weights(pair[0].model, pair[1].model, 3e-3)
@@ -130,7 +130,7 @@ def check_top_k_selects_exactly_k_among_ties(mesh: Any) -> None:
 
 
 def check_rank_without_parameters(mesh: Any) -> None:
-    cases = [("choco", codec) for codec in ("top-k", "sign", "quantise")]
+    cases = [("choco", codec) for codec in ("top-k", "sign", "quantize")]
     for algorithm, codec in [*cases, ("sgp", "sign"), ("allreduce", "sign")]:
         models = []
         for is_sharded in (True, False):
@@ -143,7 +143,7 @@ def check_rank_without_parameters(mesh: Any) -> None:
             model(x).sin().mean().backward()
             gossip.step(max_grad_norm=0.5)
             models.append(model)
-        assert_same_weights(*models, 3e-3 if codec == "quantise" else 1e-7)
+        assert_same_weights(*models, 3e-3 if codec == "quantize" else 1e-7)
 
 
 def check_resume(mesh: Any) -> None:
@@ -197,10 +197,10 @@ def check_batching(mesh: Any) -> None:
         batching = Batching(
             gossip.model,
             gossip,
-            micro_batch=6,
+            micro_batch_size=6,
             first_batch=size,
-            max_batch=size,
-            min_batch=size,
+            max_batch_size=size,
+            min_batch_size=size,
             max_grad_norm=0.5,
         )
         for step in range(3):

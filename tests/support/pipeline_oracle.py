@@ -15,16 +15,16 @@ def train_plain_loop(config):
         model.parameters(), config.lr, momentum=0.9, weight_decay=config.weight_decay
     )
     starts = [
-        epoch * len(task.train) + batch * config.batch
+        epoch * len(task.train) + batch * config.batch_size
         for epoch in range(config.epochs)
-        for batch in range(len(task.train) // config.batch)
+        for batch in range(len(task.train) // config.batch_size)
     ]
     for step, start in enumerate(starts):
         optimizer.param_groups[0]["lr"] = config.lr * compute_warmup_decay_factor(
             (step + 0.5) / len(starts), warmup=config.warmup, decay=config.schedule
         )
         optimizer.zero_grad()
-        task.compute_loss(model, task.get_batch(order.take(start, config.batch))).backward()
+        task.compute_loss(model, task.get_batch(order.take(start, config.batch_size))).backward()
         if config.max_grad_norm is not None:
             torch.nn.utils.clip_grad_norm_(model.parameters(), config.max_grad_norm)
         optimizer.step()

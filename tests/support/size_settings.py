@@ -39,9 +39,9 @@ ATARI = {
     "rnd.hidden": ([30_000] * 2, RND),
     "rnd.features": (10**7, RND),
 }
-TEXTS = {"task": "{task}", "max_train": None}
+TEXTS = {"task": "{task}", "max_train_samples": None}
 LANGUAGE_MODEL = {"model": "{wide_model}", "task": "transformers", "data": "{corpus}"}
-SEQ_LEN = (4_096, {**LANGUAGE_MODEL, "max_train": None})
+SEQ_LEN = (4_096, {**LANGUAGE_MODEL, "max_train_samples": None})
 
 SIZES = {
     "atari.train": ATARI,
@@ -87,35 +87,38 @@ SIZES = {
     "decentral.train": {
         **TASK,
         "gpus": PROCESSES,
-        "batch": (10_000, TEXTS),
+        "batch_size": (10_000, TEXTS),
         "k0": (20_000, {"graph": "ada", "gpus": 20_000, "engine": "simulate"}),
         "seq_len": SEQ_LEN,
     },
     "decentral.bench": {
         **TASK,
         **SWEEP,
-        "n": ([1_000], {"replicas": "processes", "graphs": ["ring"], "max_train": None}),
-        "batch": (10_000, TEXTS),
+        "n": (
+            [1_000],
+            {"replica_engine": "processes", "graphs": ["ring"], "max_train_samples": None},
+        ),
+        "batch_size": (10_000, TEXTS),
         "seq_len": SEQ_LEN,
     },
-    "batch.train": {**TASK, "micro_batch": (10_000, TEXTS), "seq_len": SEQ_LEN},
+    "batch.train": {**TASK, "micro_batch_size": (10_000, TEXTS), "seq_len": SEQ_LEN},
     "batch.probe": {
         **TASK,
-        "micro_batch": (10_000, {**TEXTS, "batch": 10**30}),
+        "micro_batch_size": (10_000, {**TEXTS, "batch_size": 10**30}),
         "seq_len": SEQ_LEN,
     },
-    "batch.study": {**TASK, **SWEEP, "micro_batch": (10_000, TEXTS), "seq_len": SEQ_LEN},
+    "batch.study": {**TASK, **SWEEP, "micro_batch_size": (10_000, TEXTS), "seq_len": SEQ_LEN},
     "interlock.train": {
         **TASK,
         "stages": PROCESSES,
-        "batch": (40_000, TEXTS),
+        "batch_size": (40_000, TEXTS),
         "seq_len": SEQ_LEN,
     },
     "interlock.bench": {
         **TASK,
         **SWEEP,
         "stages": 10**7,
-        "batch": (40_000, TEXTS),
+        "batch_size": (40_000, TEXTS),
         "seq_len": SEQ_LEN,
     },
     "quant.probe": {
@@ -131,7 +134,7 @@ SIZES = {
     "quant.recipe": {
         **SWEEP,
         "batch": 200_000,
-        "micro_batch": (200_000, {"batch": 200_000}),
+        "micro_batch_size": (200_000, {"batch": 200_000}),
         "layers": 10**5,
         "width": 8_192,
         "length": 10**6,
@@ -160,7 +163,7 @@ OTHER_SETTINGS = {
         rl.watch:episodes qd.run:episodes qd.study:episodes stop_at_record
     """,
     "a schedule or an interval": """
-        checkpoint_every_s checkpoint_every_steps checkpoint_every_frames silence_limit_s
+        checkpoint_every_s checkpoint_every_steps checkpoint_every_frames timeout
         explore.only_steps explore.linear_steps learn.priority_beta_steps learn.start_steps
         rollout.cooldown_steps
         learn.train_every_steps learn.target_every_steps mbe.fit_every_steps mbe.fit_from_steps
@@ -170,17 +173,19 @@ OTHER_SETTINGS = {
     """,
     "a maximum that selects from the input, or that splits it": """
         check_sequences
-        max_train train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
+        max_train_samples
+        train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
         passage_chars validation_chars validation_sequences measured_sequences micro_batches
         quant.probe:sequences quant.quantize:sequences quant.survey:sequences tuning_seeds
         evaluations_per_epoch min_replicas round_seconds eval_offset
-        learn.minibatches cut heads shard_gb target_mb target_bpw
+        learn.minibatches split_points heads shard_gb target_mb target_bpw
         eval_chunk_size emitter_batch_size
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
-        decentral.train:micro_batch decentral.bench:micro_batch data.inspect:seq_len
+        decentral.train:micro_batch_size decentral.bench:micro_batch_size data.inspect:seq_len
     """,
     "a batch size that is accumulated from micro-batches": """
-        batch.train:batch batch.probe:batch min_batch max_batch fixed branches
+        batch.train:batch_size batch.probe:batch_size
+        min_batch_size max_batch_size fixed_batch_sizes branches
     """,
     "valid only for Atari": "rl.train:learn.shift_pixels rl.study:learn.shift_pixels",
     "not a size": "seed ranks_per_nic",
@@ -192,7 +197,7 @@ REAL_VALUED = """
     ridge gate_mse line_sigma gene_bounds bounds offset kl clip entropy first_noise warm_start_noise
     tracking turning bouncing rolling tilt jerks changes torques strides stride_s clearance
     clearance_target slip base_height base_height_target collisions scan_x scan_y home_pose
-    stiffness damping outer_lr weight_decay weight_decays alpha compute_ms tolerance head
+    stiffness damping outer_lr weight_decay weight_decays alpha compute_ms head_time
     simigrad_target straggler_speed target_loss
     local_loss_weight loss_margin target_kl floor_db head_weight min_threshold
 """

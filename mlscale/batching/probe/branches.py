@@ -51,7 +51,7 @@ class BatchSizeBranches:
         self._start = self._round_to_micro_batches(config.branch_at * last_step)
         requested = self._round_to_micro_batches(config.branch_epochs * len(task.train))
         self._length = min(requested, last_step - self._start)
-        largest = max(self._multiples) * config.batch
+        largest = max(self._multiples) * config.batch_size
         if largest > self._length:
             longer = "--branch-epochs" if requested == self._length else "--epochs"
             report_oversized_batch(
@@ -76,7 +76,7 @@ class BatchSizeBranches:
         state = self._train_trunk()
         for order in range(first_order, self._config.branch_seeds):
             for multiple in self._multiples:
-                record = {"branch": multiple * self._config.batch, "order": order}
+                record = {"branch": multiple * self._config.batch_size, "order": order}
                 metrics = self._train_branch(state, multiple, order)
                 self._run.log({**record, "branch_samples": self._length, **metrics})
 
@@ -105,7 +105,7 @@ class BatchSizeBranches:
         """Return the test metrics of one branch, which are None if it diverges."""
         config = self._config
         num_sizes = len(self._multiples)
-        label = f"branch with batch size {multiple * config.batch}"
+        label = f"branch with batch size {multiple * config.batch_size}"
         earlier = (order * num_sizes + self._multiples.index(multiple)) * self._length
 
         def report_progress() -> None:
@@ -116,7 +116,7 @@ class BatchSizeBranches:
         with self._make_trainer(multiple) as trainer:
             trainer.load_state_dict(*state)
             trainer.data_seed = derive_seed(config.seed, "branch", order)
-            trainer.batching.plan.batch = float(multiple * config.batch)
+            trainer.batching.plan.batch = float(multiple * config.batch_size)
             trainer.until = self._start + self._length
             try:
                 _train_to_end(trainer, report_progress)
@@ -126,7 +126,7 @@ class BatchSizeBranches:
             return trainer.evaluate_test_set()
 
     def _round_to_micro_batches(self, samples: float) -> int:
-        return max(1, int(samples / self._config.micro_batch)) * self._config.micro_batch
+        return max(1, int(samples / self._config.micro_batch_size)) * self._config.micro_batch_size
 
 
 def _train_to_end(trainer: AdaptiveBatchTrainer, on_progress: Callable[[], None]) -> None:

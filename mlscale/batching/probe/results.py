@@ -91,9 +91,9 @@ def build_probe_result(
     noise = estimate_noise_by_segment(measured)
     median = compute_median_noise_scale(noise)
     steps = sum("steps" in record for record in run.records)
-    rows = forecast_batch_sizes(config.batch, steps, [row["noise_scale"] for row in noise])
+    rows = forecast_batch_sizes(config.batch_size, steps, [row["noise_scale"] for row in noise])
     branches = compare_branches(
-        [record for record in run.records if "branch" in record], config.batch, metrics.custom
+        [record for record in run.records if "branch" in record], config.batch_size, metrics.custom
     )
     return Result(
         study=run.study,
@@ -103,7 +103,7 @@ def build_probe_result(
             **metrics.collect_final(run.records),
         },
         protocol={
-            "batch_size": config.batch,
+            "batch_size": config.batch_size,
             "data": data_name,
             "learning_rate": config.lr,
             "median_noise_scale": (

@@ -56,8 +56,8 @@ def make_train_config(config: ProbeConfig) -> TrainConfig:
         **config.get_recipe(),
         controller="fixed",
         seed=config.seed,
-        batch=config.batch,
+        batch_size=config.batch_size,
         lr=config.lr,
-        max_batch=config.batch * max((1, *config.branches)),
+        max_batch_size=config.batch_size * max((1, *config.branches)),
         checkpoint_every_s=config.checkpoint_every_s,
     )

@@ -48,7 +48,7 @@ SINGLE_WORKER_CAVEAT = (
 def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
     """Define the sweep over learning rates and methods (fixed batch sizes, then controllers)."""
     methods = [
-        *(f"{FIXED_BATCH_NAME_PREFIX}{batch}" for batch in config.fixed),
+        *(f"{FIXED_BATCH_NAME_PREFIX}{batch}" for batch in config.fixed_batch_sizes),
         *config.controllers,
     ]
     return SeedSweep(
@@ -83,7 +83,7 @@ def compare_methods(
     findings: dict[str, str] = {}
     if fixed_rows:
         baseline = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
-        _add_baseline_comparison(rows, baseline, config.tolerance)
+        _add_baseline_comparison(rows, baseline, config.loss_margin)
         for row in rows:
             if row not in fixed_rows:
                 row["nearest_fixed"] = compare_with_nearest_fixed(row, fixed_rows)
@@ -101,13 +101,14 @@ def compare_methods(
             "learning_rates": list(config.lrs),
             "seeds": config.seeds,
             "chosen": describe_lr_selection(config.seeds, config.tuning_seeds),
-            "quality": f"final loss of the best fixed batch size plus {100 * config.tolerance:g}%",
+            "quality": "final loss of the best fixed batch size "
+            f"plus {100 * config.loss_margin:g}%",
             "confidence_interval": INTERVAL_METHOD,
         },
         tables={
             "methods": rows,
             "findings": findings,
-            "recommendation": recommend_method(rows, config.tolerance, config.seeds),
+            "recommendation": recommend_method(rows, config.loss_margin, config.seeds),
         },
         status=status,
     )

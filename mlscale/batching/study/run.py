@@ -107,26 +107,28 @@ def run(config: StudyConfig, run: Run) -> Result:
 
 def _drop_oversized_defaults(config: StudyConfig, task: TrainingTask, run: Run) -> StudyConfig:
     """Omit the default fixed batch sizes that exceed a custom task's dataset."""
-    fitting = tuple(size for size in config.fixed if size <= len(task.train))
-    is_default = config.fixed == DEFAULT_FIXED_BATCH_SIZES[: len(config.fixed)]
-    if not (task.is_custom and is_default and fitting) or fitting == config.fixed:
+    fitting = tuple(size for size in config.fixed_batch_sizes if size <= len(task.train))
+    is_default = (
+        config.fixed_batch_sizes == DEFAULT_FIXED_BATCH_SIZES[: len(config.fixed_batch_sizes)]
+    )
+    if not (task.is_custom and is_default and fitting) or fitting == config.fixed_batch_sizes:
         return config
     run.note(f"skipping fixed batch sizes that exceed the {len(task.train):,} training examples")
-    return replace(config, fixed=fitting)
+    return replace(config, fixed_batch_sizes=fitting)
 
 
 def _configure_method(
     config: StudyConfig, method: str, task: TrainingTask, run: Run
 ) -> TrainConfig:
     """Return a method's validated settings. Controllers start at the smallest fixed batch size."""
-    fixed_sizes = {f"{FIXED_BATCH_NAME_PREFIX}{size}": size for size in config.fixed}
-    batch_size = fixed_sizes.get(method, min(config.fixed))
+    fixed_sizes = {f"{FIXED_BATCH_NAME_PREFIX}{size}": size for size in config.fixed_batch_sizes}
+    batch_size = fixed_sizes.get(method, min(config.fixed_batch_sizes))
     settings = TrainConfig(
         **config.get_recipe(),
         controller="fixed" if method in fixed_sizes else method,
         simigrad_target=config.simigrad_target,
-        batch=batch_size,
-        max_batch=config.max_batch and max(config.max_batch, batch_size),
+        batch_size=batch_size,
+        max_batch_size=config.max_batch_size and max(config.max_batch_size, batch_size),
     )
     controller = resolve_controller(settings.controller_spec, 1)
     return fit_batch_sizes(settings, task, controller, run, "--fixed-batch-sizes")

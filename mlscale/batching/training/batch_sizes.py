@@ -25,13 +25,13 @@ def count_training_samples(config: TrainingRecipe, task: TrainingTask) -> int:
     Raises:
         UserError: The task has fewer examples than a micro-batch.
     """
-    if len(task.train) < config.micro_batch:
+    if len(task.train) < config.micro_batch_size:
         raise UserError(
             f"{config.task_label} has {len(task.train)} training examples, fewer than a "
-            f"micro-batch of {config.micro_batch}",
+            f"micro-batch of {config.micro_batch_size}",
             _suggest_more_data(config, "--micro-batch-size and the batch size"),
         )
-    return config.epochs * len(task.train) // config.micro_batch * config.micro_batch
+    return config.epochs * len(task.train) // config.micro_batch_size * config.micro_batch_size
 
 
 def fit_batch_sizes(
@@ -54,43 +54,46 @@ def fit_batch_sizes(
         UserError: The batch sizes are inconsistent, or too large for a custom task's dataset.
     """
     count_training_samples(config, task)
-    batch = config.batch
-    micro_batch = config.micro_batch
+    batch = config.batch_size
+    micro_batch_size = config.micro_batch_size
     num_examples = len(task.train)
-    if batch < micro_batch * (2 if controller.measures else 1):
+    if batch < micro_batch_size * (2 if controller.measures else 1):
         smallest = "two micro-batches" if controller.measures else "a micro-batch"
         reason = "measuring gradient noise requires at least two; " if controller.measures else ""
         example = f", e.g. --micro-batch-size {batch // 2}" if batch > 1 else ""
         raise UserError(
-            f"{flag} {batch} is less than {smallest} of {micro_batch}",
+            f"{flag} {batch} is less than {smallest} of {micro_batch_size}",
             f"{reason}lower --micro-batch-size or raise {flag}{example}",
         )
     if batch > num_examples:
         problem = f"{flag} {batch} exceeds the {num_examples:,} training examples"
         report_oversized_batch(task, run, problem, _suggest_more_data(config, flag))
-    if config.max_batch is not None and batch > config.max_batch:
+    if config.max_batch_size is not None and batch > config.max_batch_size:
         raise UserError(
-            f"{flag} {batch} exceeds the maximum batch size {config.max_batch}",
+            f"{flag} {batch} exceeds the maximum batch size {config.max_batch_size}",
             "raise --max-batch-size",
         )
 
-    max_batch = config.max_batch
-    if max_batch is None:
-        max_batch = max(2 * batch, min(DEFAULT_MAX_BATCH_SIZE, num_examples // MIN_STEPS_PER_EPOCH))
+    max_batch_size = config.max_batch_size
+    if max_batch_size is None:
+        max_batch_size = max(
+            2 * batch, min(DEFAULT_MAX_BATCH_SIZE, num_examples // MIN_STEPS_PER_EPOCH)
+        )
     if task.is_custom:  # a larger batch would only repeat examples
-        max_batch = min(max_batch, num_examples)
+        max_batch_size = min(max_batch_size, num_examples)
     plan = BatchPlan(
         controller,
-        micro_batch=micro_batch,
+        micro_batch_size=micro_batch_size,
         first_batch=batch,
-        min_batch=config.min_batch,
-        max_batch=max(batch, max_batch),
+        min_batch_size=config.min_batch_size,
+        max_batch_size=max(batch, max_batch_size),
     )
     if plan.batch != batch:
         run.note(f"{flag} {batch} is rounded to {plan.batch:.0f}, a multiple of --micro-batch-size")
-    if max_batch != config.max_batch and config.controller != "fixed":
+    if max_batch_size != config.max_batch_size and config.controller != "fixed":
         run.note(
-            f"the maximum batch size is {max_batch // micro_batch * micro_batch:,}, to suit "
+            "the maximum batch size is "
+            f"{max_batch_size // micro_batch_size * micro_batch_size:,}, to suit "
             f"{num_examples:,} training examples"
         )
     if config.lr_rule == "adascale" and config.controller != "fixed" and not controller.measures:
@@ -98,7 +101,7 @@ def fit_batch_sizes(
             f"{config.controller} does not measure gradient noise, so --lr-rule adascale leaves "
             "its learning rate unscaled"
         )
-    return replace(config, max_batch=max(batch, max_batch))
+    return replace(config, max_batch_size=max(batch, max_batch_size))
 
 
 def report_oversized_batch(task: TrainingTask, run: Run, problem: str, hint: str) -> None:
@@ -113,7 +116,7 @@ def report_oversized_batch(task: TrainingTask, run: Run, problem: str, hint: str
 
 
 def _suggest_more_data(config: TrainingRecipe, flags: str) -> str:
-    if config.max_train is not None:
+    if config.max_train_samples is not None:
         return f"lower {flags}, or raise --max-train-samples"
     split = "; a lower --seq-len splits a text into more examples" if config.model else ""
     return f"lower {flags}, or use more data{split}"

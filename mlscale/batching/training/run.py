@@ -69,7 +69,7 @@ def train_and_save(
 
     def report_progress() -> None:
         plan = trainer.batching.plan
-        parts = [f"batch size {plan.parts * config.micro_batch:,}"]
+        parts = [f"batch size {plan.parts * config.micro_batch_size:,}"]
         if run.records and (loss := run.records[-1].get("loss")) is not None:
             parts.append(f"loss {loss:.3g}")
         if trainer.is_evaluating:

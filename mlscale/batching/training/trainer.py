@@ -121,10 +121,10 @@ class AdaptiveBatchTrainer:
             self.model,
             optimizer,
             controller=controller or resolve_controller(config.controller_spec, self.last_step),
-            micro_batch=config.micro_batch,
-            first_batch=config.batch,
-            min_batch=config.min_batch,
-            max_batch=config.max_batch,
+            micro_batch_size=config.micro_batch_size,
+            first_batch=config.batch_size,
+            min_batch_size=config.min_batch_size,
+            max_batch_size=config.max_batch_size,
             lr_rule=config.lr_rule,
             keep_beta2=config.keep_beta2,
             max_grad_norm=config.max_grad_norm,
@@ -222,7 +222,7 @@ class AdaptiveBatchTrainer:
     def _train_batch(self) -> Iterator[None]:
         """Run one backward pass per micro-batch, and step the optimizer."""
         config = self._config
-        size = self._config.micro_batch
+        size = self._config.micro_batch_size
         num_micro_batches = min(self.batching.plan.parts, (self.until - self.step) // size)
         middle = self.step + num_micro_batches * size / 2
         lr = config.lr * compute_warmup_decay_factor(
@@ -270,7 +270,7 @@ class AdaptiveBatchTrainer:
 
     def _load_micro_batch(self) -> Batch:
         if self._micro_batches is None:  # starting the loader does not count as training time
-            size = self._config.micro_batch
+            size = self._config.micro_batch_size
             seed = self.data_seed
             order = EpochSampler(len(self._task.train), seed)
             self._micro_batches = self._loader.iterate(

@@ -61,7 +61,7 @@ def run_lora(device: str, dtype: Any = "float32") -> Iterator[Quantity]:
             dtype=dtype,
             device=device,
         )
-        task = load_pretrained_task(options, max_train=None, seed=0)
+        task = load_pretrained_task(options, max_train_samples=None, seed=0)
         model = task.make_model(0, device)
         batch = task.get_batch(np.arange(BATCH_SIZE)).to(device)
     params = {key: param for key, param in model.named_parameters() if param.requires_grad}

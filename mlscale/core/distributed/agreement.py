@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 PER_HOST_SETTINGS = frozenset(
-    {"checkpoint_every_s", "compile", "data_dir", "device", "silence_limit_s", "tensorboard"}
+    {"checkpoint_every_s", "compile", "data_dir", "device", "timeout", "tensorboard"}
     | {"gradient_checkpointing", "loader_workers", "log_to", "threads", "trust"}
 )
 """Settings that do not change what is computed. The content of `data_dir` is checked as input."""

@@ -38,7 +38,7 @@ JOIN_REQUEST_KEY = "mlscale/request"
 JOIN_REPLY_KEY = "mlscale/reply"
 HEARTBEAT_INTERVAL_S = 1.0
 MAX_LISTED_RANKS = 4
-RANK_TIMEOUT_HINT = "check that machine's log; silence_limit_s in a --config file sets the timeout"
+RANK_TIMEOUT_HINT = "check that machine's log; to wait longer, raise timeout in a --config file"
 
 
 class RankSession:

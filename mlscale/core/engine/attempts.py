@@ -137,7 +137,7 @@ class JobAttempts:
             self.job,
             WorkFailed(
                 f"the job sent no heartbeat for {limit_s:g} s",
-                "the job is hung or a step is too slow; raise silence_limit_s in a --config file",
+                "the job is hung or a step is too slow; raise timeout in a --config file",
             ),
         )
 

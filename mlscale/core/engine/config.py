@@ -45,7 +45,7 @@ class JobSettings:
         help="Number of training runs to execute in parallel. Default: one per GPU or CPU core."
     )
     engine: EngineName = engine_option()
-    silence_limit_s: float = heartbeat_timeout_option(600.0)
+    timeout: float = heartbeat_timeout_option(600.0)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -31,7 +31,7 @@ def make_job_engine(
         threads_per_worker=threads_per_worker,
         processes_per_job=processes_per_job,
         gpus_per_job=gpus_per_job,
-        heartbeat_timeout_s=settings.silence_limit_s,
+        heartbeat_timeout_s=settings.timeout,
         preload=preload,
     )
 

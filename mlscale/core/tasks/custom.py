@@ -55,7 +55,7 @@ NUM_HASHED_VALUES = 16
 MAX_LISTED_MODULES = 3
 
 
-def load_custom_task(reference: str, *, max_train: int | None, seed: int) -> TrainingTask:
+def load_custom_task(reference: str, *, max_train_samples: int | None, seed: int) -> TrainingTask:
     """Call the function that `--task` names, and validate the task that it returns.
 
     Raises:
@@ -70,18 +70,18 @@ def load_custom_task(reference: str, *, max_train: int | None, seed: int) -> Tra
             f"--task {reference} must return an mlscale.Task, got {type(definition).__name__}",
             "return mlscale.Task(model=factory, train=dataset, test=dataset)",
         )
-    return prepare_task(definition, reference, max_train=max_train, seed=seed)
+    return prepare_task(definition, reference, max_train_samples=max_train_samples, seed=seed)
 
 
 def prepare_task(
-    definition: Task, name: str, *, max_train: int | None = None, seed: int = 0
+    definition: Task, name: str, *, max_train_samples: int | None = None, seed: int = 0
 ) -> TrainingTask:
     """Validate a task on a few examples, and convert it to the form that the studies use.
 
     Args:
         definition: The user's task.
         name: The task's name in results.
-        max_train: Size of the random training subset. Default: all training examples.
+        max_train_samples: Size of the random training subset. Default: all training examples.
         seed: Seed for sampling the subset.
 
     Raises:
@@ -118,7 +118,7 @@ def prepare_task(
             "are not reproducible; use the global generator of torch, NumPy or random"
         )
     assert isinstance(task.train, CollatedDataset)  # noqa: S101
-    subset = replace(task.train, indices=sample_subset_indices(len(train), max_train, seed))
+    subset = replace(task.train, indices=sample_subset_indices(len(train), max_train_samples, seed))
     return replace(task, train=subset, notes=tuple(notes))
 
 

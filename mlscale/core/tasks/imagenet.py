@@ -115,7 +115,7 @@ def _make_dataset(
 
 
 def make_imagenet_task(
-    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+    name: str, *, data_dir: Path | None, max_train_samples: int | None, seed: int
 ) -> TrainingTask:
     """Create the classification task for ImageNet, or for images in train/CLASS and val/CLASS.
 
@@ -127,7 +127,7 @@ def make_imagenet_task(
         UserError: The images are unavailable, or the splits have different classes.
     """
     train, test, source = _load_from_hub() if data_dir is None else _load_from_directory(data_dir)
-    indices = sample_subset_indices(len(train.labels_N), max_train, seed)
+    indices = sample_subset_indices(len(train.labels_N), max_train_samples, seed)
     make_train = partial(_make_dataset, train, indices)
     make_test = partial(_make_dataset, test, np.arange(len(test.labels_N)), MODEL_INPUT_SIZE)
     return TrainingTask(

@@ -33,7 +33,7 @@ CIFAR_CROP_PADDING = 4
 
 
 def make_digits_task(
-    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+    name: str, *, data_dir: Path | None, max_train_samples: int | None, seed: int
 ) -> TrainingTask:
     """Create the classification task for (1, 8, 8) digit images with pixels scaled to [0, 1].
 
@@ -51,7 +51,7 @@ def make_digits_task(
         "digits-resnet8": partial(make_cifar_resnet, 1, 1, 10),
     }
     loaded = load_digits()
-    keep = sample_subset_indices(len(loaded.train), max_train, seed)
+    keep = sample_subset_indices(len(loaded.train), max_train_samples, seed)
     train = LabeledImages(loaded.train.pixels_NCHW[keep], loaded.train.labels_N[keep])
     return TrainingTask(
         name=name,
@@ -65,7 +65,7 @@ def make_digits_task(
 
 
 def make_fashion_mnist_task(
-    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+    name: str, *, data_dir: Path | None, max_train_samples: int | None, seed: int
 ) -> TrainingTask:
     """Create the Fashion-MNIST classification task, with images of shape (1, 28, 28).
 
@@ -81,13 +81,13 @@ def make_fashion_mnist_task(
         name,
         load_fashion_mnist(data_dir),
         networks[name],
-        keep=(max_train, seed),
+        keep=(max_train_samples, seed),
         vmap_safe=name != "fashion_mnist-resnet8",
     )
 
 
 def make_cifar10_task(
-    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+    name: str, *, data_dir: Path | None, max_train_samples: int | None, seed: int
 ) -> TrainingTask:
     """Create the CIFAR-10 classification task, with images of shape (3, 32, 32).
 
@@ -103,7 +103,7 @@ def make_cifar10_task(
         name,
         load_cifar10(data_dir),
         build,
-        keep=(max_train, seed),
+        keep=(max_train_samples, seed),
         vmap_safe=small,
         augment=RandomCropAndFlip(CIFAR_CROP_PADDING),
     )

@@ -184,11 +184,10 @@ class TaskOptions:
         None, help="Directory that contains a built-in task's dataset.", section=DATA_SECTION
     )
     encoding: str | None = encoding_option(section=DATA_SECTION)
-    max_train: int | None = opt(
+    max_train_samples: int | None = opt(
         None,
         help="Maximum number of training examples. Default: all.",
         ge=1,
-        cli_name="max-train-samples",
         section=DATA_SECTION,
     )
 

@@ -27,7 +27,7 @@ class TaskFactory(Protocol):
     """Signature of a function that creates the tasks of one family."""
 
     def __call__(
-        self, name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+        self, name: str, *, data_dir: Path | None, max_train_samples: int | None, seed: int
     ) -> TrainingTask:
         """Create the task called `name`. See `make_task`."""
 
@@ -83,7 +83,7 @@ def make_task(
     name: str,
     *,
     data_dir: Path | None = None,
-    max_train: int | None = None,
+    max_train_samples: int | None = None,
     seed: int = 0,
 ) -> TrainingTask:
     """Create a registered task by name and load its data.
@@ -91,7 +91,7 @@ def make_task(
     Args:
         name: A key of `TASKS`.
         data_dir: Dataset directory. Default: an installed package, or else the Hugging Face Hub.
-        max_train: Size of the random training subset. Default: all training examples.
+        max_train_samples: Size of the random training subset. Default: all training examples.
         seed: Seed for sampling the subset.
 
     Raises:
@@ -100,12 +100,12 @@ def make_task(
     if name not in TASKS:
         listing = f"tasks: {', '.join(TASKS)}, or FILE.py:FUNCTION"
         raise make_unknown_name_error("task", name, TASKS, listing=listing)
-    if max_train is not None and max_train < 1:
-        raise UserError(f"a task needs at least one training example, got {max_train}")
+    if max_train_samples is not None and max_train_samples < 1:
+        raise UserError(f"a task needs at least one training example, got {max_train_samples}")
     if data_dir is not None and not data_dir.is_dir():
         raise UserError(f"{data_dir} is not a directory", "set --data-dir to an existing directory")
     make = TASKS[name].load_factory()
-    task = make(name, data_dir=data_dir, max_train=max_train, seed=seed)
+    task = make(name, data_dir=data_dir, max_train_samples=max_train_samples, seed=seed)
     track_digest(f"the data of task {name}", task.source.sha256)
     return task
 
@@ -129,9 +129,11 @@ def load_task(config: TaskOptions, *, lazy: bool = False) -> TrainingTask:
 
 
 def _load_task(config: TaskOptions, *, lazy: bool) -> TrainingTask:
-    settings: Any = config  # The subclass declares `task`, `data_dir`, `max_train` and `seed`.
+    settings: Any = (
+        config  # The subclass declares `task`, `data_dir`, `max_train_samples` and `seed`.
+    )
     name = settings.task
-    subset = {"max_train": settings.max_train, "seed": settings.seed}
+    subset = {"max_train_samples": settings.max_train_samples, "seed": settings.seed}
     if config.model is not None:
         from mlscale.core.tasks.pretrained.load import load_pretrained_task
 
@@ -143,7 +145,7 @@ def _load_task(config: TaskOptions, *, lazy: bool) -> TrainingTask:
     else:
         return make_task(name, data_dir=settings.data_dir, **subset)
     track_digest(f"the data of task {task.name}", task.source.sha256)
-    examples_per_pass = getattr(settings, "micro_batch", None) or settings.batch
+    examples_per_pass = getattr(settings, "micro_batch_size", None) or settings.batch_size
     return replace(
         task,
         max_eval_batch_size=EVAL_BATCH_SIZE_MULTIPLIER * examples_per_pass,

@@ -104,7 +104,7 @@ def compute_bits_per_byte(mean_loss: float) -> dict[str, float]:
 
 
 def make_byte_lm_task(
-    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+    name: str, *, data_dir: Path | None, max_train_samples: int | None, seed: int
 ) -> TrainingTask:
     """Create a next-byte prediction task. See `make_task` for the arguments.
 
@@ -128,7 +128,7 @@ def make_byte_lm_task(
         )
         for part, texts in (("training", loaded.train), ("test", loaded.test))
     )
-    train.keep(sample_subset_indices(len(train), max_train, seed))
+    train.keep(sample_subset_indices(len(train), max_train_samples, seed))
     return TrainingTask(
         name=name,
         notes=loaded.notes,
@@ -151,7 +151,7 @@ def compute_perplexity(mean_loss: float) -> dict[str, float]:
 
 
 def make_word_lm_task(
-    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+    name: str, *, data_dir: Path | None, max_train_samples: int | None, seed: int
 ) -> TrainingTask:
     """Create the WikiText-2 next-word prediction task. See `make_task` for the arguments.
 
@@ -163,7 +163,7 @@ def make_word_lm_task(
         make_token_blocks([text_P], WORD_SEQ_LEN, split=part, unit="words", source=loaded.source)
         for part, text_P in (("training", loaded.train_P), ("test", loaded.test_P))
     )
-    train.keep(sample_subset_indices(len(train), max_train, seed))
+    train.keep(sample_subset_indices(len(train), max_train_samples, seed))
     num_words = len(loaded.vocabulary)
     return TrainingTask(
         name=name,

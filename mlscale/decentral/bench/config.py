@@ -115,10 +115,9 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         metavar="LOSS",
         section="Comparison",
     )
-    replicas: EngineName = opt(
+    replica_engine: EngineName = opt(
         "simulate",
         help="Simulate all replicas of a run in one process, or run one process per replica.",
-        cli_name="replica-engine",
         section="Execution",
     )
     weights: WeightingRuleName = mixing_weights_option(flag=False)
@@ -147,7 +146,7 @@ class BenchConfig(TrainingRecipe, SweepSettings):
             )
         if len(set(self.lrs)) != len(self.lrs):
             raise UserError(f"--lrs requires distinct values, got {list(self.lrs)}")
-        if self.replicas == "processes" and self.engine == "ray":
+        if self.replica_engine == "processes" and self.engine == "ray":
             raise UserError(
                 "--replica-engine processes runs on this machine and does not support --engine ray",
                 "use --engine local, or --replica-engine simulate",
@@ -185,7 +184,7 @@ class BenchConfig(TrainingRecipe, SweepSettings):
             "gpus": n,
             "seed": seed,
             "epochs": epochs,
-            "engine": self.replicas,
+            "engine": self.replica_engine,
             "weights": self.weights if graph else "default",
             "form": self.form if graph else "plain",
             "judged": self.judged,
@@ -208,9 +207,9 @@ def make_tiny_bench_config() -> BenchConfig:
         n=(4,),
         seeds=3,
         epochs=4,
-        batch=8,
+        batch_size=8,
         lr=0.2,
-        max_train=256,
+        max_train_samples=256,
     )
 
 
@@ -221,7 +220,7 @@ def make_findings_bench_config() -> BenchConfig:
         graphs=("exp", "ring", ADA_GRAPH_NAME),
         n=(8, 64, 1008),
         epochs=12,
-        batch=8,
+        batch_size=8,
         lr=0.004,
         lr_scaling="sqrt",
         warmup_epochs=2.0,
@@ -244,7 +243,9 @@ def make_convergence_bench_config() -> BenchConfig:
 
 def make_imagenet_bench_config() -> BenchConfig:
     """Return the preset that compares Ada with all-reduce in the standard ImageNet recipe."""
-    return BenchConfig(**IMAGENET_RECIPE, graphs=(ADA_GRAPH_NAME,), replicas="processes", judged=8)
+    return BenchConfig(
+        **IMAGENET_RECIPE, graphs=(ADA_GRAPH_NAME,), replica_engine="processes", judged=8
+    )
 
 
 BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {

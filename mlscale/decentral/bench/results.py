@@ -63,7 +63,7 @@ def build_bench_result(
     protocol = {
         "task": config.task_label,
         "seeds": config.seeds,
-        "replica_engine": config.replicas,
+        "replica_engine": config.replica_engine,
         "lr": None if config.lrs else config.lr,
         "lr_scaling": config.lr_scaling,
         "split": config.split,

@@ -183,7 +183,7 @@ def make_bench_engine(
     """
     num_replicas = max(config.n)
     largest = config.training(BASELINE_ALGORITHM, None, num_replicas, seed=config.seed, epochs=1)
-    num_processes = num_replicas if config.replicas == "processes" else 1
+    num_processes = num_replicas if config.replica_engine == "processes" else 1
     if config.engine == "local":  # the jobs of a Ray cluster check their own machines
         config = replace(config, device=choose_device(largest))
     engine = make_job_engine(
@@ -193,7 +193,7 @@ def make_bench_engine(
     estimate_replicas = make_replica_estimator(setup, engine.device or "cpu")
 
     def estimate(bench: BenchConfig) -> Iterable[Allocation]:
-        sizes = {name: getattr(bench, name) for name in ("batch", "seq_len", "loader_workers")}
+        sizes = {name: getattr(bench, name) for name in ("batch_size", "seq_len", "loader_workers")}
         return estimate_replicas(override(largest, gpus=max(bench.n), **sizes))
 
     return fit_sweep(

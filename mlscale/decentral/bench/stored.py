@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 BENCH_STUDY = "decentral.bench"
 TRAIN_STUDY = "decentral.train"
-IGNORED_OPTIONS = {"seed", "data_dir", "device", "silence_limit_s"} | {
+IGNORED_OPTIONS = {"seed", "data_dir", "device", "timeout"} | {
     "checkpoint_every_s",
     "encoding",
     "gradient_checkpointing",

@@ -102,9 +102,9 @@ def compute_training_length(config: BenchConfig, task: TrainingTask, n: int) -> 
     setup = build_training_setup(
         config.training(BASELINE_ALGORITHM, None, n, seed=config.seed, epochs=config.epochs), task
     )
-    seen = n * setup.batch * setup.steps_per_epoch
+    seen = n * setup.batch_size * setup.steps_per_epoch
     epochs = max(1, round(config.epochs * len(setup.task.train) / seen))
-    return TrainingLength(n, setup.batch, setup.steps_per_epoch, epochs)
+    return TrainingLength(n, setup.batch_size, setup.steps_per_epoch, epochs)
 
 
 def build_bench_cells(

@@ -35,5 +35,5 @@ class CompressionCodec(Protocol):
 CODECS: dict[str, CompressionCodec] = {
     "top-k": TopKCodec(),
     "sign": SignCodec(),
-    "quantise": QSGDCodec(),
+    "quantize": QSGDCodec(),
 }

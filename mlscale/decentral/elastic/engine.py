@@ -61,7 +61,7 @@ class ElasticEngine:
         keep_freed_memory()
         replica.resume()
         self._num_reported_changes = len(self.membership_changes)
-        limit_s = PEER_TIMEOUT_FRACTION * self._setup.config.timeout_s
+        limit_s = PEER_TIMEOUT_FRACTION * self._setup.config.timeout
         self._run.reporter = watchdog = Watchdog(self._run.reporter, limit_s)
         with defer_interrupts() as interrupts:
 
@@ -91,7 +91,7 @@ class ElasticEngine:
         run = self._run
         replica = self._replica
         config = setup.config
-        timeout_s = setup.config.timeout_s
+        timeout_s = setup.config.timeout
         coordinator = parse_coordinator(config.coordinator or "")
         address = config.address or ""
         peers = PeerGroup(

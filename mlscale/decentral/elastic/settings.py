@@ -19,7 +19,7 @@ PER_REPLICA_SETTINGS = (
     "address",
     "coordinator",
     "min_replicas",
-    "micro_batch",
+    "micro_batch_size",
     "template_date",  # the digest of the examples covers it
     "continue_from",  # its checkpoints are compared as input
     "judged",
@@ -38,9 +38,9 @@ def get_run_settings(setup: TrainingSetup, model: nn.Module) -> dict[str, Any]:
             settings[name] = ANY_PATH
     if is_file_reference(config.task):
         settings["task"] = f"{ANY_PATH}:{config.task.rpartition(':')[2]}"
-    micro_batch = min(config.micro_batch or setup.batch, setup.batch)
+    micro_batch_size = min(config.micro_batch_size or setup.batch_size, setup.batch_size)
     if any(isinstance(module, BATCH_NORM_TYPES) and module.training for module in model.modules()):
-        settings["--micro-batch-size, on which batch norm depends,"] = micro_batch
+        settings["--micro-batch-size, on which batch norm depends,"] = micro_batch_size
     elif any(isinstance(note, BatchDivisionNote) for note in setup.task.notes):
-        settings["--micro-batch-size, on which this task depends,"] = micro_batch
+        settings["--micro-batch-size, on which this task depends,"] = micro_batch_size
     return settings

@@ -79,7 +79,7 @@ class Synchronizer:
             WorkFailed: The round could not be ended within the timeout.
         """
         self._work = work
-        timeout_s = self._config.timeout_s
+        timeout_s = self._config.timeout
         self._buffer_update = (
             self._replica.state.buffers.encode_update() if work.num_batches else b""
         )

@@ -40,10 +40,9 @@ class GraphsConfig(SeededConfig):
         help="Form of the mixing matrix: plain W, lazy (I + W) / 2, or damped (1 - a) I + a W.",
     )
     damping: float = opt(0.5, help="Damping factor a of --form damped, in (0, 1].", gt=0, le=1)
-    draw: bool = opt(
+    plot: bool = opt(
         False,
         help="Plot each topology in a run directory. --out DIR implies this.",
-        cli_name="plot",
     )
 
     def __post_init__(self) -> None:

@@ -42,7 +42,7 @@ REPLICA_PRELOAD_MODULES = (
 """Modules that replica processes preload: the worker, what optimizers import, and Pillow."""
 AlphaConvention = Literal["total", "per-class"]
 DEFAULT_ALPHA = 0.5
-CodecName = Literal["top-k", "sign", "quantise"]
+CodecName = Literal["top-k", "sign", "quantize"]
 SLOW_LINKS_SECTION = "Slow links (local and diloco)"
 ELASTIC_SECTION = "Elastic training (local and diloco)"
 DEFAULT_ELASTIC_REPLICAS = 2
@@ -93,14 +93,11 @@ class TrainingRecipe(SeededConfig, TaskOptions):
         flag=False,
     )
     epochs: int = opt(30, help="Number of training epochs.", ge=1, section="Optimization")
-    batch: int = opt(
-        16, help="Batch size per replica.", ge=1, cli_name="batch-size", section="Optimization"
-    )
-    micro_batch: int | None = opt(
+    batch_size: int = opt(16, help="Batch size per replica.", ge=1, section="Optimization")
+    micro_batch_size: int | None = opt(
         None,
         help="Examples per forward and backward pass, for gradient accumulation. Default: all.",
         ge=1,
-        cli_name="micro-batch-size",
         section="Optimization",
     )
     optimizer: Literal["sgd", "adam", "adamw"] = opt(
@@ -193,11 +190,10 @@ class TrainingRecipe(SeededConfig, TaskOptions):
         flag=False,
         may_change=True,
     )
-    silence_limit_s: float = opt(
+    timeout: float = opt(
         600.0,
         help="Heartbeat timeout in seconds, after which a process counts as failed.",
         gt=0,
-        cli_name="timeout",
         metavar="SECONDS",
         may_change=True,
         section="Execution",
@@ -338,11 +334,6 @@ class TrainConfig(TrainingRecipe):
         return None if options.is_default and not self.elastic else options
 
     @property
-    def timeout_s(self) -> float:
-        """The heartbeat timeout, stored as `silence_limit_s`."""
-        return self.silence_limit_s
-
-    @property
     def max_evaluated_replicas(self) -> int:
         """The maximum number of replicas to evaluate, stored as `judged`."""
         return self.judged
@@ -369,10 +360,10 @@ class TrainConfig(TrainingRecipe):
                 raise UserError(f"{flag} redistributes the data, so it requires --split iid")
         if self.round_seconds and self.inner_steps:
             raise UserError("--round-seconds replaces --inner-steps", "use only one of them")
-        if self.round_seconds and self.silence_limit_s < MIN_TIMEOUT_IN_ROUNDS * self.round_seconds:
+        if self.round_seconds and self.timeout < MIN_TIMEOUT_IN_ROUNDS * self.round_seconds:
             raise UserError(
                 f"--round-seconds {self.round_seconds:g} is too long for --timeout "
-                f"{self.silence_limit_s:g}",
+                f"{self.timeout:g}",
                 f"use --timeout {MIN_TIMEOUT_IN_ROUNDS * self.round_seconds:g} or more",
             )
 
@@ -402,7 +393,7 @@ FINETUNING_DEFAULTS = {
     "weight_decay": 0.01,
     "max_grad_norm": 1.0,
     "epochs": 3,
-    "batch": 8,
+    "batch_size": 8,
 }
 """The defaults of `--model` runs."""
 _get_task_defaults = make_task_defaults(FINETUNING_DEFAULTS)
@@ -434,13 +425,13 @@ def list_preloaded_modules(config: TrainConfig) -> tuple[str, ...]:
 
 def make_tiny_config() -> TrainConfig:
     """Return a two-replica preset that trains in seconds."""
-    return TrainConfig(gpus=2, epochs=2, batch=64)
+    return TrainConfig(gpus=2, epochs=2, batch_size=64)
 
 
 IMAGENET_RECIPE: dict[str, Any] = {
     "task": "imagenet",
     "epochs": 90,
-    "batch": 32,
+    "batch_size": 32,
     "optimizer": "sgd",
     "momentum": 0.9,
     "nesterov": True,

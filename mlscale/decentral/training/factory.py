@@ -43,7 +43,7 @@ def build_rank_trainer(
     load_initial_weights(setup, replica)
     if config.algorithm == "allreduce" and config.gpus > 1 and isinstance(mixer, ProcessMixer):
         algorithm = BucketedAllReduce(replica, mixer, is_uniform=not task.is_custom)
-        if config.micro_batch:  # a gradient is complete only after the last micro-batch
+        if config.micro_batch_size:  # a gradient is complete only after the last micro-batch
             replica.members[0].on_gradient = None
         return _build_trainer(setup, replica, algorithm)
     return _build_trainer(setup, replica, _make_algorithm(setup, replica, mixer))
@@ -56,7 +56,7 @@ def build_simulated_trainer(
     config = setup.config
     task = setup.task
     replicas: Replicas
-    if task.is_custom or config.micro_batch or config.dtype != "float32":
+    if task.is_custom or config.micro_batch_size or config.dtype != "float32":
         seeds = [derive_seed(config.seed, "dropout", rank) for rank in range(config.gpus)]
         models = _build_models(setup, device)
         replicas = ModuleReplicas(
@@ -76,7 +76,7 @@ def build_simulated_trainer(
 
 
 def _make_splitter(setup: TrainingSetup) -> Callable[[Batch], list[Batch]] | None:
-    size = setup.config.micro_batch
+    size = setup.config.micro_batch_size
     return functools.partial(setup.task.split_batch, size=size) if size else None
 
 

@@ -266,7 +266,7 @@ class MeanModel:
         config = self._setup.config
         task = self._setup.task
         count = min(BATCH_NORM_CALIBRATION_EXAMPLES, len(task.train))
-        size = self._setup.batch if task.is_custom else BATCH_NORM_CALIBRATION_BATCH_SIZE
+        size = self._setup.batch_size if task.is_custom else BATCH_NORM_CALIBRATION_BATCH_SIZE
         indices = np.linspace(0, len(task.train) - 1, count).astype(np.int64)
         # Shuffle: image directories are sorted by class, and each batch should cover all classes.
         indices = make_rng(config.seed, "statistics").permutation(indices)

@@ -49,7 +49,7 @@ def make_replica_estimator(
     It counts weights, gradients, activations, and the state of the algorithm and of a built-in
     optimizer, but not communication buffers. Given a `model`, it omits the activations.
     """
-    footprint = measure_task(setup.task, setup.config, device, setup.batch, model)
+    footprint = measure_task(setup.task, setup.config, device, setup.batch_size, model)
     algorithm = make_algorithm(
         setup.config.algorithm, torch.zeros(2), SimulatedMixer(setup.get_mixing)
     )
@@ -60,12 +60,12 @@ def make_replica_estimator(
 
     def estimate(config: TrainConfig) -> list[Allocation]:
         num_simulated = config.gpus if config.engine == "simulate" else 1
-        batch_size = min(config.batch, footprint.num_examples // setup.config.gpus)
-        batch_size = min(batch_size, config.micro_batch or batch_size)
+        batch_size = min(config.batch_size, footprint.num_examples // setup.config.gpus)
+        batch_size = min(batch_size, config.micro_batch_size or batch_size)
         num_bytes = footprint.count_model_bytes(config, num_simulated * num_copies)
         replicas = [
             Allocation("the replicas and their optimizers", num_bytes, REPLICA_SETTINGS, device),
-            footprint.estimate_activations(config, batch_size, device, "batch"),
+            footprint.estimate_activations(config, batch_size, device, "batch_size"),
             *estimate_loader_workers(config),
         ]
         if world is not None:

@@ -92,9 +92,9 @@ class RoundTrainer:
 
     def _make_request(self, position: int) -> BatchRequest:
         setup = self._setup
-        start = self.schedule.epoch * len(setup.task.train) + position * setup.batch
+        start = self.schedule.epoch * len(setup.task.train) + position * setup.batch_size
         seed = derive_seed(setup.config.seed, "transforms", start)
-        return BatchRequest(self._sampler.take(start, setup.batch), seed)
+        return BatchRequest(self._sampler.take(start, setup.batch_size), seed)
 
 
 class TimedEpochLoop(EpochLoop):

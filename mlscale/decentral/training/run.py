@@ -268,7 +268,7 @@ def build_protocol(setup: TrainingSetup) -> dict[str, Any]:
         "dtype": config.dtype,
         "optimizer": "Task.optimizer" if setup.task.optimizer else config.optimizer,
         "lr": config.lr,
-        "batch_size_per_replica": setup.batch,
+        "batch_size_per_replica": setup.batch_size,
         "steps_per_epoch": setup.steps_per_epoch,
         "train_examples": sum(map(len, setup.parts)),
         "test_examples": len(setup.task.test),

@@ -76,7 +76,7 @@ class TrainingSetup:
     config: TrainConfig
     task: TrainingTask
     parts: Sequence[NDArray[np.int64]]
-    batch: int
+    batch_size: int
     steps_per_epoch: int
     topology: TopologySchedule
     warnings: tuple[str, ...]
@@ -196,7 +196,7 @@ def build_training_setup(config: TrainConfig, task: TrainingTask | None = None) 
                 f"rename it, e.g. to 'test_{name}'",
             )
     parts = partition_examples(config, task)
-    batch, steps = compute_batch_size_and_steps(parts, config.batch)
+    batch, steps = compute_batch_size_and_steps(parts, config.batch_size)
     topology = build_topology_schedule(config, steps)
     warnings = check_schedule_compatible(config.algorithm, [graph for _, graph in topology.stages])
     warnings += _warn_about_unused_options(config, config.epochs * steps)

@@ -167,7 +167,7 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[Strategy
                 config.stages,
                 reach,
                 num_parts=num_micro_batches,
-                head=config.head,
+                head_time=config.head_time,
                 num_batches=WARMUP_BATCHES + 1,
             )
             period = timeline.period

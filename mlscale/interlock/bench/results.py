@@ -176,7 +176,7 @@ def compare_strategies_with_1f1b(
             "learning_rates": list(config.lrs),
             "chosen": describe_lr_selection(config.seeds, config.tuning_seeds),
             "speed-up": f"predicted relative to 1F1B with {config.micro_batches} micro-batches and "
-            f"one worker per stage; an auxiliary head costs {config.head:g} of a forward pass",
+            f"one worker per stage; an auxiliary head costs {config.head_time:g} of a forward pass",
             "confidence_interval": INTERVAL_METHOD,
             "local_loss_weight": config.local_loss_weight,
             "target_loss": DEFAULT_TARGET_LOSS

@@ -18,7 +18,7 @@ def predict_time(strategy: str, config: BenchConfig, epochs: float) -> float:
             config.stages,
             parse_strategy_reach(name, config.stages),
             num_parts=config.micro_batches,
-            head=config.head,
+            head_time=config.head_time,
         ).period
         for name in parse_method(strategy).strategies
     )

@@ -44,7 +44,7 @@ def estimate_task_costs(
     config: TrainConfig, task: TrainingTask, model: nn.Module, layers: Sequence[nn.Module]
 ) -> list[float]:
     """Estimate each layer's cost on a micro-batch, or for a large `--model` on a few tokens."""
-    example = load_example_inputs(task, config.batch // config.micro_batches)
+    example = load_example_inputs(task, config.batch_size // config.micro_batches)
     if config.model and "input_ids" in example:
         num_tokens = example["input_ids"].numel()
         num_parameters = sum(param.numel() for param in model.parameters())

@@ -45,7 +45,11 @@ def run(config: PlanConfig, run: Run) -> Result:
         for reach in [*range(1, min(MAX_PLANNED_N_WISE, stages - 1) + 1), stages]:
             for num_micro_batches in config.micro_batches:
                 timeline = simulate_pipeline(
-                    stages, reach, num_parts=num_micro_batches, head=config.head, hop=config.hop
+                    stages,
+                    reach,
+                    num_parts=num_micro_batches,
+                    head_time=config.head_time,
+                    transfer_time=config.transfer_time,
                 )
                 rows.append(
                     {
@@ -55,7 +59,7 @@ def run(config: PlanConfig, run: Run) -> Result:
                         "period": timeline.period,
                         "speedup": 3 * stages / timeline.period,
                         "busy": sum(timeline.utilization) / stages,
-                        "one_f_one_b_from": compute_1f1b_break_even(stages, reach, config.head)
+                        "one_f_one_b_from": compute_1f1b_break_even(stages, reach, config.head_time)
                         if 1 < reach < stages
                         else None,
                     }
@@ -64,8 +68,8 @@ def run(config: PlanConfig, run: Run) -> Result:
         study=run.study,
         protocol={
             "unit": "one stage's forward pass of a full batch",
-            "head_time": config.head,
-            "transfer_time": config.hop,
+            "head_time": config.head_time,
+            "transfer_time": config.transfer_time,
             "speed-up": "relative to end-to-end training on one worker, without pipelining",
         },
         tables={"strategies": rows},

@@ -52,8 +52,8 @@ def simulate_pipeline(
     reach: int,
     *,
     num_parts: int = 1,
-    head: float = 0.3,
-    hop: float = 0.0,
+    head_time: float = 0.3,
+    transfer_time: float = 0.0,
     num_batches: int = 12,
 ) -> PipelineTimeline:
     """Simulate n-wise training in a pipeline whose stages run ready tasks by priority.
@@ -62,11 +62,11 @@ def simulate_pipeline(
         num_stages: K.
         reach: n.
         num_parts: The number of micro-batches M.
-        head: The forward and backward time of an auxiliary head for a full batch.
-        hop: The transfer time of one micro-batch between adjacent stages.
+        head_time: The forward and backward time of an auxiliary head for a full batch.
+        transfer_time: The transfer time of one micro-batch between adjacent stages.
         num_batches: The number of simulated batches, including the warmup.
     """
-    pipeline = PipelineSimulator(num_stages, reach, num_parts, head, hop)
+    pipeline = PipelineSimulator(num_stages, reach, num_parts, head_time, transfer_time)
     for batch in range(num_batches):
         for part in range(num_parts):
             pipeline.workers[0].enqueue(make_forward_task(batch, part))
@@ -83,15 +83,15 @@ class PipelineSimulator:
     """
 
     def __init__(
-        self, num_stages: int, reach: int, num_parts: int, head: float, hop: float
+        self, num_stages: int, reach: int, num_parts: int, head_time: float, transfer_time: float
     ) -> None:
         self._routes = compute_gradient_routes(num_stages, reach)
         self.workers = [StageQueue(route) for route in self._routes]
         self._num_micro_batches = num_parts
-        self._transfer_time = hop
+        self._transfer_time = transfer_time
         self._durations = {
             "forward": FORWARD_TIME,
-            "head": head,
+            "head": head_time,
             "pass": INPUT_GRAD_TIME,
             "weights": FULL_BACKWARD_TIME,
         }

@@ -63,7 +63,7 @@ class StageCheckpoints:
         Raises:
             MissingRankError: Another stage exited, or wrote nothing within the timeout.
         """
-        timeout_s = self._pipeline.config.timeout_s
+        timeout_s = self._pipeline.config.timeout
         with contextlib.closing(self._iter_save(learner, num_steps)) as chunks:
             yield from iter_until_all_finish(chunks, transport.monitor, timeout_s)
 

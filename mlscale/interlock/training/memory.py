@@ -39,7 +39,7 @@ def make_pipeline_estimator(
 
     The stages are assumed to be equally large, which gives a lower bound for the largest one.
     """
-    footprint = measure_task(task, config, device, config.batch, has_micro_batches=False)
+    footprint = measure_task(task, config, device, config.batch_size, has_micro_batches=False)
     if config.engine == "processes" and config.device in ("auto", "cuda"):
         device = device.partition(":")[0]  # The stages are spread over all GPUs.
     # A process holds one stage, or as many as a gradient passes through. The benchmark includes
@@ -51,7 +51,7 @@ def make_pipeline_estimator(
     def estimate(candidate: TrainConfig | BenchConfig) -> list[Allocation]:
         num_copies = 2 + footprint.count_optimizer_states(candidate.optimizer, momentum=0)
         model_bytes = footprint.count_model_bytes(candidate, num_copies)
-        size = min(candidate.batch, footprint.num_examples)
+        size = min(candidate.batch_size, footprint.num_examples)
         size //= 1 if is_bench else candidate.micro_batches
         size = size * (reach if is_single else 1) // config.stages
         allocations = [
@@ -60,7 +60,7 @@ def make_pipeline_estimator(
                 model_bytes // (1 if is_single else config.stages),
                 device=device,
             ),
-            footprint.estimate_activations(candidate, size, device, "batch"),
+            footprint.estimate_activations(candidate, size, device, "batch_size"),
         ]
         if num_processes := _count_processes(candidate):
             allocations = in_workers(allocations, num_processes)
@@ -109,7 +109,11 @@ class _StageSizes:
         self._device = device
         self._layers = pipeline.build_network().layers
         self._footprint = measure_task(
-            pipeline.task, pipeline.config, device, pipeline.config.batch, has_micro_batches=False
+            pipeline.task,
+            pipeline.config,
+            device,
+            pipeline.config.batch_size,
+            has_micro_batches=False,
         )
         self.layer_sizes = [_count_bytes([layer], 1) for layer in self._layers]
 
@@ -125,8 +129,8 @@ class _StageSizes:
         if (task.outputs_per_example or 0) > task.num_classes:  # a copy of the model's own head
             head_size = sum(param.numel() for param in self._layers[-1].parameters())
             head_bytes = num_copies * FLOAT32_BYTES * head_size
-        size = min(candidate.batch, footprint.num_examples) // candidate.micro_batches
-        activations = footprint.estimate_activations(candidate, size, self._device, "batch")
+        size = min(candidate.batch_size, footprint.num_examples) // candidate.micro_batches
+        activations = footprint.estimate_activations(candidate, size, self._device, "batch_size")
         stages = []
         for index, indices in enumerate(pipeline.layer_ranges):
             num_bytes = _count_bytes(self._layers[indices.start : indices.stop], num_copies)

@@ -88,7 +88,7 @@ def train_in_processes(
             WORKER_ENTRY_POINT,
             [{**payload, "stage_device": device} for device in placement.devices],
             StageCollector(observer, Path(directory), config.stages, start_epoch),
-            timeout_s=config.timeout_s,
+            timeout_s=config.timeout,
             preload=list_preloaded_modules(),
             on_interrupt=observer.announce_stop,
         )
@@ -146,9 +146,9 @@ def train_stage(payload: Mapping[str, Any], finished: Sequence[Record]) -> Itera
 
     learner = yield from call_with_heartbeats(load_stage)
     yield from wait_until_all_loaded(payload)
-    init_local_process_group(payload, device if payload["uses_nccl"] else "cpu", config.timeout_s)
+    init_local_process_group(payload, device if payload["uses_nccl"] else "cpu", config.timeout)
     runner = make_stage_runner(pipeline, learner)
-    timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.timeout_s)
+    timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.timeout)
     logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
     for event in train_steps(pipeline, [learner], runner, start_step, timer):
         yield Progress({"step": event.num_steps})

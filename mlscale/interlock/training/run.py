@@ -181,7 +181,7 @@ def prepare_pipeline(
     start_step = find_resume_step(pipeline, run)
     if start_step:
         run.note(f"resuming from the checkpoint of {describe_checkpoint(pipeline, start_step)}")
-    num_dropped = len(pipeline.task.train) % config.batch
+    num_dropped = len(pipeline.task.train) % config.batch_size
     if num_dropped:
         run.note(
             f"the last {num_dropped} examples of each epoch are dropped: they do not fill a batch"
@@ -195,7 +195,10 @@ def _find_split_points(config: TrainConfig, directory: Path) -> list[int]:
         return _read_split_points(directory)
     checkpoints = find_last_checkpoints(config.continue_from)
     split_points = _read_split_points(config.continue_from)
-    if len(checkpoints) != config.stages or list(config.cut or split_points) != split_points:
+    if (
+        len(checkpoints) != config.stages
+        or list(config.split_points or split_points) != split_points
+    ):
         raise UserError(
             f"{config.continue_from} has {len(checkpoints)} stages, split at {split_points}",
             "pass its config.json as --config",
@@ -248,7 +251,7 @@ def build_result(pipeline: PipelineSetup, run: Run, status: RunStatus) -> Result
             "task": config.task_label,
             "data": task.source.name,
             "strategy": config.strategy,
-            "final_strategy": config.finish,
+            "final_strategy": config.final_strategy,
             "local_loss_weight": config.local_loss_weight,
             "layers_in_stages": list(map(len, pipeline.layer_ranges)),
             "micro_batches": config.micro_batches,

@@ -116,7 +116,7 @@ class PipelineSetup(NamedTuple):
     @property
     def num_batches(self) -> int:
         """The number of batches per epoch. An incomplete last batch is dropped."""
-        return len(self.task.train) // self.config.batch
+        return len(self.task.train) // self.config.batch_size
 
     @property
     def num_steps(self) -> int:
@@ -138,11 +138,11 @@ class PipelineSetup(NamedTuple):
         config = self.config
         num_examples = len(self.task.train)
         order = EpochSampler(num_examples, config.seed)
-        size = config.batch // config.micro_batches
+        size = config.batch_size // config.micro_batches
         for step in range(start_step, self.num_steps):
             epoch, batch = divmod(step, self.num_batches)
-            start = epoch * num_examples + batch * config.batch
-            for offset in range(start, start + config.batch, size):
+            start = epoch * num_examples + batch * config.batch_size
+            for offset in range(start, start + config.batch_size, size):
                 seed = derive_seed(config.seed, "augment", offset)
                 yield BatchRequest(order.take(offset, size), seed)
 
@@ -226,7 +226,7 @@ def build_pipeline_setup(
     """
     task = task or load_task(config, lazy=True)
     config = apply_task_lr(config, task)
-    if len(task.train) < config.batch:
+    if len(task.train) < config.batch_size:
         raise UserError(
             f"{task.name} has {len(task.train)} training examples, fewer than the batch size",
             f"use --batch-size {len(task.train)} or smaller",
@@ -250,7 +250,7 @@ def build_pipeline_setup(
     trace = None
     if config.model and isinstance(layers[0], TransformerSlice):
         trace = layers[0].structure.describe_trace()
-    split_points = split_points or config.cut
+    split_points = split_points or config.split_points
     costs = []
     if not split_points and config.stages <= len(layers):
         costs = estimate_task_costs(config, task, model, layers)

@@ -77,7 +77,7 @@ def join_stage_process_group(
         get_shared_settings(config),
         check_config=lambda: check_torchrun_config(config, world),
         device=config.device,
-        timeout_s=config.timeout_s,
+        timeout_s=config.timeout,
     )
 
 
@@ -181,7 +181,7 @@ def train_torchrun_stage(
                     if needs_whole_model(pipeline) or event.num_steps == pipeline.num_steps:
                         _gather_weights(pipeline, learner, bodies, transport, run)
                     logging = () if world.rank else observer.iter_log_epoch(event.epoch, reports)
-                    run_until_all_finish(logging, world, config.timeout_s)
+                    run_until_all_finish(logging, world, config.timeout)
         if world.local_size == world.size:  # the stages' timestamps come from one clock
             for rank, trace in enumerate(session.all_gather(runner.trace)):
                 write_trace(observer.traces, rank, trace)

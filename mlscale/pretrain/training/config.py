@@ -189,7 +189,7 @@ class RunConfig(CorpusConfig):
         section="Execution",
     )
     checkpoint_every_s: float = checkpoint_interval_option(300.0, ge=0, section="Execution")
-    silence_limit_s: float = opt(
+    timeout: float = opt(
         1_800.0,
         help="Timeout in seconds when waiting for another rank under torchrun.",
         gt=0,

@@ -247,7 +247,7 @@ def join_training_group(config: RunConfig) -> Iterator[TrainingGroup]:
         "pretrain.run",
         settings,
         choose_device=functools.partial(select_rank_device, config.device, world),
-        timeout_s=config.silence_limit_s,
+        timeout_s=config.timeout,
     ) as session:
         yield (FsdpGroup if config.sharded else DdpGroup)(session)
 

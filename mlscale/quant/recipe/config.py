@@ -112,7 +112,7 @@ class RecipeConfig(SeededConfig, JobSettings):
     vocabulary: int | None = opt(
         None, help="Vocabulary size of the model. Default: the tokenizer's.", ge=2, flag=False
     )
-    micro_batch: int | None = opt(
+    micro_batch_size: int | None = opt(
         None,
         help="Micro-batch size for gradient accumulation. Default: the whole batch.",
         ge=1,
@@ -234,13 +234,13 @@ def make_410m_config() -> RecipeConfig:
         length=2048,
         vocabulary=50_304,
         batch=256,
-        micro_batch=8,
+        micro_batch_size=8,
         steps=15_600,
         lr=3e-4,
         warmup_frac=0.02,
         validation_sequences=512,
         measured_sequences=32,
-        silence_limit_s=3600.0,
+        timeout=3600.0,
     )
 
 

@@ -111,7 +111,7 @@ def estimate_memory_bytes(config: RecipeConfig, number_format: str) -> float:
 
     Source: Korthikanti et al. 2022 (arXiv 2205.05198) for the 16-bit activation memory of a block.
     """
-    num_tokens = (config.micro_batch or config.batch) * config.length
+    num_tokens = (config.micro_batch_size or config.batch) * config.length
     dtype_factor = 2 if number_format == "float32" else 1
     activations = (
         ACTIVATION_BYTES_PER_FEATURE * dtype_factor * config.layers * config.width * num_tokens

@@ -126,7 +126,7 @@ class RecipeTrainer:
         torch.manual_seed(derive_seed(self._seed, "dropout", self.step))
         self._optimizer.train()
         loss = 0.0
-        for micro_batch_BT in torch.split(ids_BT, config.micro_batch or config.batch):
+        for micro_batch_BT in torch.split(ids_BT, config.micro_batch_size or config.batch):
             loss_weight = len(micro_batch_BT) / len(ids_BT)
             loss += loss_weight * self._backward(micro_batch_BT, loss_weight)
         self._check_divergence(loss)

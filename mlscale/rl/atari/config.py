@@ -297,7 +297,7 @@ class EvalConfig(ScoringOptions):
         help="Number of worker processes. Default: one per CUDA GPU or CPU core.",
         section="Execution",
     )
-    silence_limit_s: float = heartbeat_timeout_option(120.0)
+    timeout: float = heartbeat_timeout_option(120.0)
     device: str = device_option(
         help=(
             "Device for policy inference: auto, cpu, cuda, cuda:N or mps. "

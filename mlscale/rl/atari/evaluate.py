@@ -195,7 +195,7 @@ def _make_eval_engine(
         config.engine,
         device="cpu" if config.device == "auto" and not may_use_gpu else config.device,
         threads_per_worker=THREADS_PER_WORKER,
-        heartbeat_timeout_s=config.silence_limit_s,
+        heartbeat_timeout_s=config.timeout,
         preload=get_worker_modules(uses_torch=entry.uses_torch),
     )
     engine = make(num_workers=config.workers)

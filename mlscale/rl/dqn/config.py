@@ -124,7 +124,7 @@ class StudyConfig(AgentConfig):
     seeds: int = seeds_option(10, per="agent")
     engine: EngineName = engine_option()
     workers: int | None = workers_option()
-    silence_limit_s: float = heartbeat_timeout_option(120.0)
+    timeout: float = heartbeat_timeout_option(120.0)
     resamples: int = opt(
         10_000,
         help=(

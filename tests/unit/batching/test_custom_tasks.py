@@ -78,7 +78,13 @@ def test_trainer_matches_plain_loop_with_ignored_labels(multiple: int) -> None:
     definition = make_sparse_tagging()
     task = prepare_task(definition, "tagging")
     config = TrainConfig(
-        epochs=1, micro_batch=2, batch=8, lr=0.1, lr_rule="linear", max_grad_norm=0.9, **CONSTANT_LR
+        epochs=1,
+        micro_batch_size=2,
+        batch_size=8,
+        lr=0.1,
+        lr_rule="linear",
+        max_grad_norm=0.9,
+        **CONSTANT_LR,
     )
     records = []
     trainer = train(config, task, records, until=56, controller=FixedBatchSize(multiple))
@@ -109,7 +115,9 @@ def test_trainer_matches_plain_loop_with_ignored_labels(multiple: int) -> None:
 
 def test_trainer_skips_batches_without_labels() -> None:
     task, records = prepare_task(make_sparse_tagging(), "tagging"), []
-    config = TrainConfig(epochs=1, micro_batch=1, batch=2, max_batch=2, evaluations=1)
+    config = TrainConfig(
+        epochs=1, micro_batch_size=1, batch_size=2, max_batch_size=2, evaluations=1
+    )
     trainer = train(config, task, records)
     assert None in [record["loss"] for record in records]
     assert records[-1]["step"] == 64
@@ -124,7 +132,7 @@ def test_noise_scale_counts_examples_when_losses_average_labels() -> None:
         model,
         torch.optim.SGD(model.parameters(), lr=0.0),
         controller=FixedBatchSize(measures=True),
-        micro_batch=4,
+        micro_batch_size=4,
         first_batch=32,
         log=records.append,
     )
@@ -197,7 +205,9 @@ class StatefulModel(nn.Module):
 def test_trainer_resumes_stateful_model_exactly(dtype: str, tmp_path: Path) -> None:
     definition = dataclasses.replace(custom_tasks.classification(), model=StatefulModel)
     task = prepare_task(definition, "stateful")
-    config = TrainConfig(epochs=2, micro_batch=4, batch=8, lr=0.01, evaluations=2, dtype=dtype)
+    config = TrainConfig(
+        epochs=2, micro_batch_size=4, batch_size=8, lr=0.01, evaluations=2, dtype=dtype
+    )
     expected_records, records = [], []
     expected = train(config, task, expected_records)
     save_checkpoint(tmp_path, 1, *train(config, task, records, until=50).state_dict())
@@ -210,7 +220,9 @@ def test_trainer_resumes_stateful_model_exactly(dtype: str, tmp_path: Path) -> N
 
 
 def run_branches(records=(), **settings):
-    config = ProbeConfig(epochs=2, micro_batch=4, batch=8, lr=0.01, branch_seeds=2, **settings)
+    config = ProbeConfig(
+        epochs=2, micro_batch_size=4, batch_size=8, lr=0.01, branch_seeds=2, **settings
+    )
     torch.manual_seed(0)
     task, run = prepare_task(custom_tasks.classification(), "task"), Run("batch.probe", config)
     run.records = list(records)
@@ -240,11 +252,11 @@ def test_probe_branches_are_independent_and_resume() -> None:
     ("settings", "expected"),
     [
         ({}, 64),
-        ({"max_batch": 40}, 40),
-        ({"max_batch": None}, 32),
-        ({"batch": 72}, "--batch-size 72 exceeds the 64 training examples"),
-        ({"batch": 8}, "--batch-size 8 is less than two micro-batches of 8"),
-        ({"batch": 32, "max_batch": 16}, "exceeds the maximum batch size 16"),
+        ({"max_batch_size": 40}, 40),
+        ({"max_batch_size": None}, 32),
+        ({"batch_size": 72}, "--batch-size 72 exceeds the 64 training examples"),
+        ({"batch_size": 8}, "--batch-size 8 is less than two micro-batches of 8"),
+        ({"batch_size": 32, "max_batch_size": 16}, "exceeds the maximum batch size 16"),
     ],
 )
 def test_fit_batch_sizes_suits_the_dataset(settings: dict, expected: int | str) -> None:
@@ -252,7 +264,7 @@ def test_fit_batch_sizes_suits_the_dataset(settings: dict, expected: int | str) 
     task = prepare_task(custom_tasks.regression(), "regression")
     arguments = config, task, resolve_controller("noise-scale", 1), Run("batch.train", config)
     if isinstance(expected, int):
-        assert fit_batch_sizes(*arguments).max_batch == expected
+        assert fit_batch_sizes(*arguments).max_batch_size == expected
     else:
         with pytest.raises(UserError, match=expected):
             fit_batch_sizes(*arguments)

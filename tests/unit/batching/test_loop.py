@@ -52,7 +52,7 @@ def test_batching_steps_match_large_batch_steps() -> None:
         adaptive,
         optimizer,
         controller=ScriptedController(24, 12, 52, 8),
-        micro_batch=4,
+        micro_batch_size=4,
         first_batch=8,
         max_grad_norm=0.3,
         log=records.append,
@@ -76,7 +76,7 @@ def test_noise_estimate_is_invariant_to_clipping_and_loss_scaling() -> None:
         batching = Batching(
             model,
             torch.optim.SGD(model.parameters(), lr=0.0),
-            micro_batch=8,
+            micro_batch_size=8,
             log=records.append,
             **settings,
         )
@@ -113,7 +113,7 @@ def test_measure_every_skips_noise_measurement_between_intervals() -> None:
     model, records = make_network(), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     batching = Batching(
-        model, optimizer, max_batch=2, first_batch=2, measure_every=3, log=records.append
+        model, optimizer, max_batch_size=2, first_batch=2, measure_every=3, log=records.append
     )
     x, y = make_examples(14)
     for number in range(14):
@@ -142,7 +142,7 @@ def test_batching_fails_after_30_consecutive_non_finite_steps() -> None:
 
 def test_batching_load_state_dict_warns_when_world_size_differs() -> None:
     model = make_network()
-    batching = Batching(model, torch.optim.SGD(model.parameters(), lr=0.1), max_batch=64)
+    batching = Batching(model, torch.optim.SGD(model.parameters(), lr=0.1), max_batch_size=64)
     state = {**batching.state_dict(), "num_ranks": 4, "batch": 24.0}
     with pytest.warns(UserWarning, match="saved with 4 processes and loaded with 1"):
         batching.load_state_dict(state)

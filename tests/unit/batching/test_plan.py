@@ -42,7 +42,7 @@ def simulate_mean_batch(
 ) -> float:
     """Return the mean batch size after burn-in, with two micro-batches per step."""
     rng, batches = np.random.default_rng(0), []
-    plan = BatchPlan(controller, first_batch=64, max_batch=100_000)
+    plan = BatchPlan(controller, first_batch=64, max_batch_size=100_000)
     for _ in range(steps):
         half = round(plan.batch) // 2
         plan.record_step(
@@ -70,7 +70,7 @@ def test_noise_scale_controller_converges_with_low_dimensional_noise() -> None:
 def test_simigrad_matches_reference_implementation_update_rule() -> None:
     """Growing from 128 to 78,000 takes 68 updates, and shrinking removes 10%."""
     plan, measured = (
-        BatchPlan(SimiGradController(0.8), first_batch=128, max_batch=10**6),
+        BatchPlan(SimiGradController(0.8), first_batch=128, max_batch_size=10**6),
         NoiseEstimate(0.0, 1.0, 2),
     )
     updates = 0
@@ -91,7 +91,7 @@ def test_noise_scale_converts_cosine_and_norm_test_targets_to_multiples() -> Non
 def test_lr_factor_follows_each_scaling_rule() -> None:
     factors = {}
     for rule in ("none", "root", "linear", "adascale"):
-        plan = BatchPlan(NoiseScale(), micro_batch=8, first_batch=16, lr_rule=rule)
+        plan = BatchPlan(NoiseScale(), micro_batch_size=8, first_batch=16, lr_rule=rule)
         assert plan.lr_factor() == 1
         # Noise 2 at the initial batch size and squared gradient 1: gain (2 + 1) / (2 / 4 + 1)
         plan.record_step(16, NoiseEstimate(1.0, 32.0, 16), lr=1.0)
@@ -101,10 +101,10 @@ def test_lr_factor_follows_each_scaling_rule() -> None:
 
 
 def test_doubling_and_seesaw_follow_their_schedules() -> None:
-    plan = BatchPlan(DoublingBatchSchedule(100), micro_batch=10, first_batch=20)
+    plan = BatchPlan(DoublingBatchSchedule(100), micro_batch_size=10, first_batch=20)
     sizes = [plan.record_step(plan.parts * 10, None, lr=1.0)["batch"] for _ in range(9)]
     assert sizes == [20, 20, 20, 20, 20, 40, 40, 40, 80]
-    plan = BatchPlan(SeesawBatchSchedule(), micro_batch=10, first_batch=20)
+    plan = BatchPlan(SeesawBatchSchedule(), micro_batch_size=10, first_batch=20)
     for lr, batch, factor in ((0.5, 20, 1), (1.0, 20, 1), (0.5, 40, 2**0.5), (0.25, 80, 2)):
         plan.record_step(20, None, lr=lr)
         assert (plan.parts * 10, plan.lr_factor()) == pytest.approx((batch, factor))
@@ -113,12 +113,12 @@ def test_doubling_and_seesaw_follow_their_schedules() -> None:
 def test_batch_plan_resumes_exactly_from_state_dict() -> None:
     rng = np.random.default_rng(0)
     measured = [sample_noise_estimate(rng, 50, 8, 2, 30) for _ in range(40)]
-    plan = BatchPlan(NoiseScale(), micro_batch=2, first_batch=8)
-    other = BatchPlan(NoiseScale(), micro_batch=2, first_batch=8)
+    plan = BatchPlan(NoiseScale(), micro_batch_size=2, first_batch=8)
+    other = BatchPlan(NoiseScale(), micro_batch_size=2, first_batch=8)
     records = [plan.record_step(8, estimate, lr=1.0) for estimate in measured]
     for estimate in measured[:20]:
         other.record_step(8, estimate, lr=1.0)
-    resumed = BatchPlan(NoiseScale(), micro_batch=2, first_batch=8)
+    resumed = BatchPlan(NoiseScale(), micro_batch_size=2, first_batch=8)
     assert resumed.load_state_dict(other.state_dict()) == 1
     assert [resumed.record_step(8, estimate, lr=1.0) for estimate in measured[20:]] == records[20:]
 
@@ -126,16 +126,16 @@ def test_batch_plan_resumes_exactly_from_state_dict() -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"min_batch": 64, "max_batch": 32}, "minimum 64 and the maximum 32"),
-        ({"min_batch": 8}, "less than two micro-batches of 8"),
-        ({"first_batch": 16, "min_batch": 32}, "initial batch size 16"),
+        ({"min_batch_size": 64, "max_batch_size": 32}, "minimum 64 and the maximum 32"),
+        ({"min_batch_size": 8}, "less than two micro-batches of 8"),
+        ({"first_batch": 16, "min_batch_size": 32}, "initial batch size 16"),
     ],
 )
 def test_batch_plan_rejects_inconsistent_bounds(settings: dict[str, float], message: str) -> None:
     with pytest.raises(UserError, match=message):
-        BatchPlan(NoiseScale(), micro_batch=8, **settings)
+        BatchPlan(NoiseScale(), micro_batch_size=8, **settings)
     assert (
-        BatchPlan(FixedBatchSize(), micro_batch=8, min_batch=8).parts == 1
+        BatchPlan(FixedBatchSize(), micro_batch_size=8, min_batch_size=8).parts == 1
     )  # Fixed measures no noise
 
 

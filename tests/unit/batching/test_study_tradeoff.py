@@ -58,9 +58,14 @@ def test_recommendation_has_fewest_steps_within_margin_among_stable_methods(marg
 def test_recommended_command_repeats_first_seed_of_study(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(study, "make_job_engine", lambda *_, **__: InlineEngine())
-    settings = {"task": "digits", "epochs": 1, "max_train": 320, "seeds": 1, "seed": 3}
+    settings = {"task": "digits", "epochs": 1, "max_train_samples": 320, "seeds": 1, "seed": 3}
     config = StudyConfig(
-        **settings, fixed=(16,), controllers=("simigrad",), lrs=(0.03,), momentum=0.5, tolerance=9
+        **settings,
+        fixed_batch_sizes=(16,),
+        controllers=("simigrad",),
+        lrs=(0.03,),
+        momentum=0.5,
+        loss_margin=9,
     )
     run = open_run("batch.study", config, out=tmp_path / "my study")
     result = run.finish(study.run(config, run))

@@ -20,7 +20,7 @@ from mlscale.core.runs.run import Run
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.training.sampler import EpochSampler
 
-CONFIG = TrainConfig(task="digits", max_train=200, epochs=2, evaluations=4)
+CONFIG = TrainConfig(task="digits", max_train_samples=200, epochs=2, evaluations=4)
 
 
 def make_trainer(config: TrainConfig, records: list) -> AdaptiveBatchTrainer:
@@ -107,6 +107,6 @@ def test_compare_methods_excludes_learning_rates_with_diverged_seeds() -> None:
 
 def test_batch_size_must_fit_micro_batch_and_dataset() -> None:
     with pytest.raises(UserError, match="less than two micro-batches"):
-        ProbeConfig(batch=8, micro_batch=8)
+        ProbeConfig(batch_size=8, micro_batch_size=8)
     with pytest.raises(UserError, match="fewer than a micro-batch"):
-        make_trainer(dataclasses.replace(CONFIG, micro_batch=300, batch=600), [])
+        make_trainer(dataclasses.replace(CONFIG, micro_batch_size=300, batch_size=600), [])

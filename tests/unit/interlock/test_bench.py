@@ -139,14 +139,14 @@ def test_bench_config_requires_end_to_end_strategy() -> None:
 
 def test_bench_config_rejects_batch_not_divisible_by_micro_batches() -> None:
     with pytest.raises(UserError, match=r"--batch-size\S* 30"):
-        BenchConfig(batch=30)
+        BenchConfig(batch_size=30)
 
 
 def test_bench_config_sets_local_loss_weight_per_strategy() -> None:
     config = BenchConfig(local_loss_weight=0.25)
     assert config.training("pairwise", 0.1, 0).local_loss_weight == 0.25
     settings = config.training("pairwise+end-to-end@2", 0.1, 0)
-    assert (settings.strategy, settings.finish) == ("pairwise", "end-to-end")
+    assert (settings.strategy, settings.final_strategy) == ("pairwise", "end-to-end")
     assert settings.local_loss_weight == 2
     assert predict_speedup("pairwise@1", config) == predict_speedup("pairwise", config)
     for name in ("pairwise@", "pairwise@-1", "pairwise@nan", "local+local+local"):
@@ -210,7 +210,11 @@ def test_default_command_resumes_a_run_with_the_released_default_strategies(tmp_
 def test_bench_warns_about_trivial_baseline_and_edge_of_learning_rate_grid(monkeypatch) -> None:
     monkeypatch.setattr(bench, "make_job_engine", lambda *args, **kwargs: InlineEngine())
     config = BenchConfig(
-        strategies=("local", "end-to-end"), lrs=(1e-7, 1e-6), seeds=1, epochs=1, max_train=64
+        strategies=("local", "end-to-end"),
+        lrs=(1e-7, 1e-6),
+        seeds=1,
+        epochs=1,
+        max_train_samples=64,
     )
     run = Run("interlock.bench", config)
     bench.run(config, run)

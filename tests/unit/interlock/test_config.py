@@ -20,14 +20,14 @@ from mlscale.interlock.training.setup import build_pipeline_setup
         ({"stages": 1}, "--stages must be at least 2"),
         ({"strategy": "7-wise"}, "7-wise training requires at least 7 stages, got 4"),
         ({"strategy": "sideways"}, "unknown strategy 'sideways'"),
-        ({"finish": "5-wise"}, "5-wise training requires at least 5 stages"),
-        ({"batch": 30, "micro_batches": 4}, "--batch-size 30 is not divisible"),
+        ({"final_strategy": "5-wise"}, "5-wise training requires at least 5 stages"),
+        ({"batch_size": 30, "micro_batches": 4}, "--batch-size 30 is not divisible"),
         ({"strategy": "1f1b"}, "1f1b requires at least as many micro-batches"),
         ({"strategy": "gpipe", "engine": "one"}, "gpipe does not support"),
-        ({"cut": (1, 2)}, "--split-points requires 3 values for 4 stages"),
-        ({"cut": (1, 2, 8)}, "--split-points 1,2,8 is invalid"),
+        ({"split_points": (1, 2)}, "--split-points requires 3 values for 4 stages"),
+        ({"split_points": (1, 2, 8)}, "--split-points 1,2,8 is invalid"),
         ({"task": "text-lstm"}, "cannot split ByteLSTM"),
-        ({"batch": 500}, "fewer than the batch size"),
+        ({"batch_size": 500}, "fewer than the batch size"),
     ],
 )
 def test_pipeline_setup_rejects_invalid_options(settings: dict[str, Any], message: str) -> None:
@@ -36,7 +36,7 @@ def test_pipeline_setup_rejects_invalid_options(settings: dict[str, Any], messag
 
 
 def test_pipeline_split_points_and_initial_weights_are_deterministic() -> None:
-    first, second = (build_pipeline_setup(TrainConfig(max_train=100)) for _ in range(2))
+    first, second = (build_pipeline_setup(TrainConfig(max_train_samples=100)) for _ in range(2))
     assert first.split_points == second.split_points
     weights = [
         next(pipeline.build_network()[0].parameters()).sum().item() for pipeline in (first, second)

@@ -55,8 +55,14 @@ def make_config(tmp_path, model_type="qwen2", stored_bits=None, overrides=None, 
             "base", quantization_config=quantization, device_map={"": "cpu"}, disable_mmap=True
         )
         model.save_pretrained("base")
-    defaults = {"data": "data.jsonl", "stages": 3, "batch": 4, "micro_batches": 2, "epochs": 1}
-    defaults |= {"optimizer": "sgd", "lr": 0.1, "engine": "one", "device": "cpu", "cut": (2, 3)}
+    defaults = {"data": "data.jsonl", "stages": 3, "batch_size": 4, "micro_batches": 2, "epochs": 1}
+    defaults |= {
+        "optimizer": "sgd",
+        "lr": 0.1,
+        "engine": "one",
+        "device": "cpu",
+        "split_points": (2, 3),
+    }
     return TrainConfig(task="transformers", model="base", **defaults | settings)
 
 
@@ -180,7 +186,9 @@ def test_stages_never_compute_all_logits(tmp_path, monkeypatch):
 
 def test_run_that_cannot_fit_names_a_number_of_stages_that_would(tmp_path, monkeypatch):
     sizes = {"num_hidden_layers": 8, "hidden_size": 128, "intermediate_size": 1024}
-    config = make_config(tmp_path, overrides=sizes, stages=2, cut=(), strategy="end-to-end")
+    config = make_config(
+        tmp_path, overrides=sizes, stages=2, split_points=(), strategy="end-to-end"
+    )
     pipeline = build_pipeline_setup(config)
     block_bytes = 8 * sum(
         param.numel() for param in pipeline.build_network().layers[1].parameters()

@@ -32,11 +32,13 @@ def test_simulated_batch_time_with_one_micro_batch_matches_closed_form(
     stages: int, reach: int, head: float
 ) -> None:
     closed = max(2 * reach + 1 + head, 3 * reach)
-    assert simulate_pipeline(stages, reach, head=head).period == pytest.approx(closed, rel=0.02)
+    assert simulate_pipeline(stages, reach, head_time=head).period == pytest.approx(
+        closed, rel=0.02
+    )
 
 
 def test_transfer_time_increases_simulated_pipeline_batch_time() -> None:
-    assert simulate_pipeline(8, 2, hop=0.5).period == pytest.approx(
+    assert simulate_pipeline(8, 2, transfer_time=0.5).period == pytest.approx(
         max(5.3, 6.0) + 2 * 0.5, rel=0.02
     )
 
@@ -52,7 +54,7 @@ def test_end_to_end_pipeline_batch_time_equals_1f1b() -> None:
 
 
 def test_simulated_pipeline_tasks_respect_dependencies_and_do_not_overlap() -> None:
-    timeline = simulate_pipeline(5, 3, num_parts=2, hop=0.1)
+    timeline = simulate_pipeline(5, 3, num_parts=2, transfer_time=0.1)
     by_stage: dict[int, list] = {}
     for event in timeline.tasks:
         by_stage.setdefault(event.stage, []).append(event)

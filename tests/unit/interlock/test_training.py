@@ -31,7 +31,7 @@ def _skip_reports(monkeypatch):
 
 
 def make_config(task, **settings):
-    defaults = {"stages": 3, "batch": 16, "epochs": 2, "engine": "one", "device": "cpu"}
+    defaults = {"stages": 3, "batch_size": 16, "epochs": 2, "engine": "one", "device": "cpu"}
     return TrainConfig(task=task_reference(task), **defaults | settings)
 
 
@@ -50,7 +50,7 @@ def load_weights(path):
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
 def test_training_resumes_exactly_within_an_epoch(dtype, tmp_path, monkeypatch):
     """The task has dropout, random transforms, a frozen first stage and its own optimizer."""
-    config = make_config("classification", dtype=dtype, use_task_lr=True, cut=(1, 2))
+    config = make_config("classification", dtype=dtype, use_task_lr=True, split_points=(1, 2))
     expected = train(config, tmp_path / "full")
     assert expected["protocol"]["learning_rate"] == 0.01
     step = StageTrainer.step
@@ -100,7 +100,9 @@ def test_interlocked_training_clips_the_gradient_of_each_stage(strategy, tmp_pat
 
 
 def test_training_warns_about_exploding_activations(tmp_path):
-    config = make_config("tagging", optimizer="adamw", lr=20.0, cut=(1, 2), local_loss_weight=0)
+    config = make_config(
+        "tagging", optimizer="adamw", lr=20.0, split_points=(1, 2), local_loss_weight=0
+    )
     for _ in range(2):  # the second call only reads the finished run
         result = train(config, tmp_path)
         (note,) = (note for note in result["notes"] if "exploding" in note)
@@ -130,12 +132,12 @@ def test_activation_monitor_remembers_peak_across_resume():
     ],
 )
 def test_local_loss_is_default_for_one_label_per_token(task, settings, weight):
-    pipeline = build_pipeline_setup(make_config(task, cut=(1, 2), **settings))
+    pipeline = build_pipeline_setup(make_config(task, split_points=(1, 2), **settings))
     assert pipeline.config.local_loss_weight == weight
 
 
 def test_stored_run_keeps_local_loss_weight_of_zero(tmp_path):
-    config = make_config("tagging", epochs=1, cut=(1, 2))
+    config = make_config("tagging", epochs=1, split_points=(1, 2))
     stored = train(dataclasses.replace(config, local_loss_weight=0.0), tmp_path)
     run = open_run("interlock.train", config, out=tmp_path)
     assert run.finish(training.run(run.config, run))["protocol"] == stored["protocol"]
@@ -143,7 +145,7 @@ def test_stored_run_keeps_local_loss_weight_of_zero(tmp_path):
 
 def test_bench_job_evaluates_within_epochs_without_changing_training():
     def run_job(evaluations, finished=()):
-        settings = to_dict(make_config("classification", cut=(1, 2)))
+        settings = to_dict(make_config("classification", split_points=(1, 2)))
         payload = {"name": "pairwise", "settings": settings, "split_points": [1, 2]}
         payload |= {"device": "cpu", "model_dir": None, "evaluations_per_epoch": evaluations}
         return [item for item in bench.train_job(payload, finished) if isinstance(item, dict)]
@@ -175,7 +177,7 @@ def test_bench_matches_train_and_saves_models(tmp_path, monkeypatch):
         strategies=("pairwise", "pairwise@1", "end-to-end"),
         stages=3,
         epochs=2,
-        batch=16,
+        batch_size=16,
         lrs=(0.05,),
         seeds=1,
     )

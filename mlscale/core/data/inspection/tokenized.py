@@ -41,7 +41,7 @@ def inspect_with_model(config: InspectConfig) -> DatasetSummary:
         "train_on",
     )
     options = _Options(data=config.path, **{name: getattr(config, name) for name in names})
-    task = load_pretrained_task(options, max_train=None, seed=config.seed)
+    task = load_pretrained_task(options, max_train_samples=None, seed=config.seed)
     size = len(task.train)
     objective = task.notes[0].split()[1]
     summary = DatasetSummary(

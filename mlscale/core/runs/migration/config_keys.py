@@ -14,6 +14,7 @@ from mlscale.core.runs.migration.tables import StudyTable, select_entries
 DQN_STUDIES = ("atari.train", "atari.study", "rl.train", "rl.study")
 
 RENAMED_KEYS: StudyTable[str] = {
+    ("*",): {"silence_limit_s": "timeout"},
     DQN_STUDIES: {"learn.batch": "batch_size", "learn.discount": "gamma"},
     (*DQN_STUDIES, "atari.eval"): {"lanes": "num_envs"},
     (*DQN_STUDIES, "rl.explore"): {"mbe.batch": "batch_size"},
@@ -29,6 +30,22 @@ RENAMED_KEYS: StudyTable[str] = {
     ("walk.train", "walk.study"): {"learn.discount": "gamma"},
     ("walk.train",): {"steps": "num_steps_per_env", "randomise": "randomize"},
     ("walk.study",): {"batch": "batch_size", "split": "num_envs"},
+    ("decentral.train", "decentral.bench", "batch.*", "interlock.train", "interlock.bench"): {
+        "max_train": "max_train_samples"
+    },
+    ("decentral.train", "decentral.bench", "batch.*", "quant.recipe*"): {
+        "micro_batch": "micro_batch_size"
+    },
+    ("decentral.train", "decentral.bench", "batch.train", "batch.probe"): {"batch": "batch_size"},
+    ("decentral.bench",): {"replicas": "replica_engine"},
+    ("decentral.graphs", "decentral.drawings"): {"draw": "plot"},
+    ("batch.train",): {"min_batch": "min_batch_size"},
+    ("batch.train", "batch.study"): {"max_batch": "max_batch_size"},
+    ("batch.study",): {"fixed": "fixed_batch_sizes", "tolerance": "loss_margin"},
+    ("interlock.train", "interlock.bench"): {"batch": "batch_size", "cut": "split_points"},
+    ("interlock.train",): {"finish": "final_strategy", "finish_at": "switch_at"},
+    ("interlock.plan", "interlock.bench"): {"head": "head_time"},
+    ("interlock.plan",): {"hop": "transfer_time"},
 }
 """Today's name of each old dotted key, within the same group."""
 
@@ -42,6 +59,7 @@ RENAMED_CHOICES: StudyTable[Mapping[str, str]] = {
         "mbe.density": {"neighbours": "neighbors"},
     },
     ("rl.train", "rl.study", "rl.explore"): {"mbe.density": {"regularised": "regularized"}},
+    ("decentral.train", "decentral.bench"): {"codec": {"quantise": "quantize"}},
 }
 """Today's spelling of old choices, by today's dotted key."""
 

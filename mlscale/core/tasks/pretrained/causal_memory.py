@@ -124,7 +124,7 @@ def list_memory_remedies(
     if _supports_checkpointing(checkpoint.config):
         remedies.append(Remedy("--gradient-checkpointing", "gradient_checkpointing", True))
     if has_micro_batches:
-        remedies.append(Remedy("--micro-batch-size 1", "micro_batch", 1))
+        remedies.append(Remedy("--micro-batch-size 1", "micro_batch_size", 1))
     if options.dtype == "float32":
         dtype = "float16" if is_bfloat16_emulated(device) else "bfloat16"
         remedies.append(Remedy(f"--dtype {dtype}", "dtype", dtype))

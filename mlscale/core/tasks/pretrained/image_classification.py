@@ -55,7 +55,11 @@ class ProcessedImages:
 
 
 def build_image_classification_task(
-    model: PretrainedModel, objective: str, data: str, options: TaskOptions, max_train: int | None
+    model: PretrainedModel,
+    objective: str,
+    data: str,
+    options: TaskOptions,
+    max_train_samples: int | None,
 ) -> PretrainedTask:
     """List the images, and give the model a head for their classes.
 

@@ -118,11 +118,15 @@ class MaskedSequences:
 
 
 def build_language_modeling_task(
-    model: PretrainedModel, objective: str, data: str, options: TaskOptions, max_train: int | None
+    model: PretrainedModel,
+    objective: str,
+    data: str,
+    options: TaskOptions,
+    max_train_samples: int | None,
 ) -> PretrainedTask:
     """Tokenize the corpus, and hold out its end unless there is separate test data.
 
-    With `max_train`, only the beginning of the corpus is read.
+    With `max_train_samples`, only the beginning of the corpus is read.
 
     Raises:
         UserError: The corpus is unreadable or too short, or the tokenizer has no mask token.
@@ -144,7 +148,11 @@ def build_language_modeling_task(
     corpus, test_corpus = _open_corpora(data, options, is_causal=not is_masked)
 
     fraction = 0.0 if test_corpus else HELD_OUT_FRACTION
-    max_tokens = None if max_train is None else stride * math.ceil(max_train / (1 - fraction))
+    max_tokens = (
+        None
+        if max_train_samples is None
+        else stride * math.ceil(max_train_samples / (1 - fraction))
+    )
     train_P, digest, notes = read(corpus, max_tokens=max_tokens)
     _check_length(train_P, data, stride, min_sequences=1 if test_corpus else 2)
     if test_corpus:
@@ -157,7 +165,7 @@ def build_language_modeling_task(
         split = stride * _count_training_sequences(len(train_P) // stride)
         train_P, test_P = train_P[:split], train_P[split:]
 
-    train_P = train_P if max_train is None else train_P[: max_train * stride]
+    train_P = train_P if max_train_samples is None else train_P[: max_train_samples * stride]
     train: Any = pack(train_P)
     test: Any = pack(test_P)
     notes.append(f"{len(train):,} training and {len(test):,} test sequences of {seq_len} tokens")
@@ -175,7 +183,9 @@ def build_language_modeling_task(
     )
     source = describe_data(data, [digest], "the token IDs of the text", usage)
     selection = (
-        f"the text after {max_train} training sequences" if max_train and fraction else "default"
+        f"the text after {max_train_samples} training sequences"
+        if max_train_samples and fraction
+        else "default"
     )
     return PretrainedTask(definition, tokenizer, source, notes, selection, seq_len, train_P)
 

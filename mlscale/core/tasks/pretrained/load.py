@@ -55,7 +55,7 @@ READER_FLAG_REPLACEMENTS = {
 
 
 def load_pretrained_task(
-    options: TaskOptions, *, max_train: int | None, seed: int, lazy: bool = False
+    options: TaskOptions, *, max_train_samples: int | None, seed: int, lazy: bool = False
 ) -> TrainingTask:
     """Load the model and the data, and validate them together.
 
@@ -95,13 +95,15 @@ def load_pretrained_task(
                 if has_records
                 else TASK_BUILDERS[objective]
             )
-            built = build(model, objective, data, options, max_train)
+            built = build(model, objective, data, options, max_train_samples)
         if objective == "causal-lm":
             task = replace(prepare_causal_task(model, built, options), name=name)
         else:
             factory = _ModelFactory(model, objective, options)
             built = built._replace(definition=replace(built.definition, model=factory))
-            task = prepare_on_short_examples(built, name, max_train=max_train, seed=seed)
+            task = prepare_on_short_examples(
+                built, name, max_train_samples=max_train_samples, seed=seed
+            )
             task = replace(task, notes=(*factory.notes, *task.notes))
         if objective == "masked-lm":
             task = replace(task, export=PretrainedExport(model, objective))

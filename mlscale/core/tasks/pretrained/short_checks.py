@@ -24,7 +24,7 @@ NUM_LEADING_TOKENS = 32
 
 
 def prepare_on_short_examples(
-    built: PretrainedTask, name: str, *, max_train: int | None, seed: int
+    built: PretrainedTask, name: str, *, max_train_samples: int | None, seed: int
 ) -> TrainingTask:
     """Call `prepare_task` with shortened texts, and return the task on the whole ones."""
     collate = built.definition.collate or collate_examples
@@ -33,7 +33,10 @@ def prepare_on_short_examples(
         _collate_short, collate, end_id, has_token_labels=bool(built.max_length)
     )
     task = prepare_task(
-        replace(built.definition, collate=shorten), name, max_train=max_train, seed=seed
+        replace(built.definition, collate=shorten),
+        name,
+        max_train_samples=max_train_samples,
+        seed=seed,
     )
     splits: Any = task.train, task.test
     train, test = (replace(split, collate=collate) for split in splits)

@@ -83,7 +83,11 @@ class TextCollator:
 
 
 def build_text_classification_task(
-    model: PretrainedModel, objective: str, data: str, options: TaskOptions, max_train: int | None
+    model: PretrainedModel,
+    objective: str,
+    data: str,
+    options: TaskOptions,
+    max_train_samples: int | None,
 ) -> PretrainedTask:
     """Read labeled texts, and give the model a head for their labels.
 

@@ -100,7 +100,7 @@ def train_in_processes(
             {
                 "config": to_dict(config),
                 "device": "cpu" if run.device == "cpu" else gpus[rank],
-                "loads_slowly": setup.load_s > SLOW_LOADING_FRACTION * config.timeout_s,
+                "loads_slowly": setup.load_s > SLOW_LOADING_FRACTION * config.timeout,
                 "resume_point": point._asdict(),
                 "parameters": observer.mean_model.parameter_specs,
                 "checkpoints": str(root.absolute()),
@@ -111,7 +111,7 @@ def train_in_processes(
             WORKER_ENTRY_POINT,
             payloads,
             ReplicaCollector(setup, run, observer, root, Path(directory), point.epoch),
-            timeout_s=config.timeout_s,
+            timeout_s=config.timeout,
             preload=list_preloaded_modules(config),
             on_interrupt=functools.partial(run.reporter.note, INTERRUPT_NOTE) if run.path else None,
         )
@@ -250,7 +250,7 @@ def train_rank(
     yield from wait_until_all_loaded(payload)
     loop = _start_replica(setup, payload)
     num_reported = logged_epochs.count
-    last_heartbeat_s = -config.timeout_s
+    last_heartbeat_s = -config.timeout
     for event in _train(setup, loop, logged_epochs, delegate):
         if isinstance(event, dict):
             num_reported += "mean_model" not in event
@@ -258,7 +258,7 @@ def train_rank(
             continue
         # The parent reads nothing while it evaluates, and a full pipe would block this rank.
         is_parent_busy = delegate is None and logged_epochs.count < num_reported
-        interval_s = config.timeout_s / 4 if is_parent_busy else HEARTBEAT_INTERVAL_S
+        interval_s = config.timeout / 4 if is_parent_busy else HEARTBEAT_INTERVAL_S
         if time.monotonic() >= last_heartbeat_s + interval_s:
             last_heartbeat_s = time.monotonic()
             yield Progress({"step": loop.step_number})
@@ -280,7 +280,7 @@ def _start_replica(setup: TrainingSetup, payload: Mapping[str, Any]) -> EpochLoo
     if device.type == "cuda":
         torch.cuda.set_device(device)
     should_stop = config.on_failure == "stop"
-    init_local_process_group(payload, device.type, config.timeout_s, time_out_early=should_stop)
+    init_local_process_group(payload, device.type, config.timeout, time_out_early=should_stop)
     mixer: ProcessMixer
     if should_stop:
         mixer = make_mixer(device, rank, config.gpus, setup.get_mixing, seed=config.seed)
@@ -291,7 +291,7 @@ def _start_replica(setup: TrainingSetup, payload: Mapping[str, Any]) -> EpochLoo
     trainer = build_rank_trainer(setup, rank, mixer, str(device))
     specs = [payload["parameters"], trainer.parameter_specs]
     check_same_tensors(specs, ["the main process", f"rank {rank}"])
-    timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.timeout_s)
+    timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.timeout)
     root = Path(payload["checkpoints"])
     point = ResumePoint(**payload["resume_point"])
     loop = get_epoch_loop_type(setup)(setup, trainer, [rank], timer, ReplicaCheckpoints(root, rank))

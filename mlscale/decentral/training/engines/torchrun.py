@@ -74,7 +74,7 @@ def join_replica_process_group(
         get_shared_settings(config, graph=graph),
         check_config=lambda: check_torchrun_config(config, world),
         device=config.device,
-        timeout_s=config.timeout_s,
+        timeout_s=config.timeout,
     )
 
 

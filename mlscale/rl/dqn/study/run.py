@@ -53,7 +53,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         config.engine,
         num_workers=config.workers,
         threads_per_worker=1,
-        heartbeat_timeout_s=config.silence_limit_s,
+        heartbeat_timeout_s=config.timeout,
         preload=("torch", "gymnasium"),
     )
     engine = fit_sweep(

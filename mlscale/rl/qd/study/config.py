@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 CHEAP_TASKS = ("arm", "sphere", "rastrigin")
 """Tasks that take microseconds per solution. Only these are evaluated during the warm-up."""
-JOB_FIELDS = ("device", "engine", "silence_limit_s", "report", "log_to")
+JOB_FIELDS = ("device", "engine", "timeout", "report", "log_to")
 """Settings of the study as a whole, which its searches do not inherit."""
 
 

@@ -96,7 +96,7 @@ def test_warn_if_lr_at_edge_names_methods(best_lrs, lrs, expected):
 def test_batch_study_warns_until_lr_grid_is_extended(tmp_path, monkeypatch):
     monkeypatch.setattr(batch_study, "make_job_engine", lambda *_, **__: InlineEngine())
     monkeypatch.setattr(batch_study, "fit_sweep", lambda config, run, engine, *_, **__: engine)
-    settings = {"fixed": [32], "controllers": [], "evaluations": 1, "tuning_seeds": 1}
+    settings = {"fixed_batch_sizes": [32], "controllers": [], "evaluations": 1, "tuning_seeds": 1}
     (tmp_path / "settings.json").write_text(json.dumps(settings))
     options = {"preset": "tiny", "config": tmp_path / "settings.json", "micro_batch_size": 32}
 

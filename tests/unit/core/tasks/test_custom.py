@@ -331,7 +331,7 @@ def test_task_function_is_seeded_and_its_errors_are_located(tmp_path):
     file.write_text(TASK_FILE)
 
     def load(name, seed=0):
-        return load_custom_task(f"{file}:{name}", max_train=None, seed=seed)
+        return load_custom_task(f"{file}:{name}", max_train_samples=None, seed=seed)
 
     assert load("seeded").source == load("seeded", seed=1).source
     assert load("unseeded").source != load("unseeded").source

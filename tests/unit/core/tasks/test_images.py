@@ -53,7 +53,7 @@ def test_dataset_take_with_2d_index_returns_batch_per_rank(task: TrainingTask) -
 
 @pytest.mark.parametrize("name", ["digits", "digits-cnn"])
 def test_make_model_is_seeded_and_preserves_global_rng(name: str) -> None:
-    task = make_task(name, max_train=20)
+    task = make_task(name, max_train_samples=20)
     torch.manual_seed(5)
     expected = torch.rand(3)
     torch.manual_seed(5)
@@ -85,7 +85,7 @@ def test_task_loss_averages_over_all_tokens(task: TrainingTask) -> None:
 
 @pytest.mark.parametrize("name", ["digits", "digits-cnn"])
 def test_vmap_gradients_match_per_replica_gradients(name: str) -> None:
-    task = make_task(name, max_train=20)
+    task = make_task(name, max_train_samples=20)
     models = [task.make_model(seed) for seed in range(3)]
     weights, buffers = stack_module_state(models)
     x, y = task.train.take(np.arange(12).reshape(3, 4))
@@ -115,7 +115,7 @@ def test_mlp_reaches_90_percent_accuracy_on_digits(task: TrainingTask) -> None:
 
 
 def test_max_train_subset_is_determined_by_seed() -> None:
-    first, same, other = (make_task("digits", max_train=50, seed=s) for s in (0, 0, 1))
+    first, same, other = (make_task("digits", max_train_samples=50, seed=s) for s in (0, 0, 1))
     index = np.arange(50)
     assert len(first.train) == len(other.train) == 50
     assert len(first.test) == 355
@@ -139,7 +139,7 @@ def test_make_task_rejects_invalid_arguments(tmp_path) -> None:
     with pytest.raises(UserError, match="does not use --data-dir"):
         make_task("digits", data_dir=tmp_path)
     with pytest.raises(UserError, match="at least one training example"):
-        make_task("digits", max_train=0)
+        make_task("digits", max_train_samples=0)
 
 
 @pytest.fixture
@@ -206,7 +206,8 @@ def test_fashion_mnist_task_is_normalized_and_trainable(fashion_mnist_dir: Path,
 
 def test_normalization_uses_full_training_split_with_max_train(fashion_mnist_dir: Path) -> None:
     full, subset = (
-        make_task("fashion_mnist", data_dir=fashion_mnist_dir, max_train=m) for m in (None, 2)
+        make_task("fashion_mnist", data_dir=fashion_mnist_dir, max_train_samples=m)
+        for m in (None, 2)
     )
     assert len(subset.train) == 2
     index = np.arange(4)
@@ -263,7 +264,7 @@ def test_imagenet_reads_image_directory(image_dir: Path) -> None:
     shift, scale = (torch.tensor(v)[:, None, None] for v in (IMAGENET_MEAN, IMAGENET_STD))
     pixels = x_test[0] * scale + shift
     assert -1e-5 < pixels.min() < pixels.max() < 1 + 1e-5
-    subset = make_task("imagenet", data_dir=image_dir, max_train=3, seed=1)
+    subset = make_task("imagenet", data_dir=image_dir, max_train_samples=3, seed=1)
     assert len(subset.train) == len(subset.train.labels) == 3
 
 
@@ -299,10 +300,10 @@ def hub(image_dir: Path, monkeypatch) -> dict[str, datasets.Dataset]:
     return splits
 
 
-@pytest.mark.parametrize("max_train", [None, 4])
-def test_imagenet_from_hub_matches_image_directory(hub, image_dir: Path, max_train) -> None:
+@pytest.mark.parametrize("max_train_samples", [None, 4])
+def test_imagenet_from_hub_matches_image_directory(hub, image_dir: Path, max_train_samples) -> None:
     from_hub, from_files = (
-        make_task("imagenet", data_dir=data_dir, max_train=max_train, seed=1)
+        make_task("imagenet", data_dir=data_dir, max_train_samples=max_train_samples, seed=1)
         for data_dir in (None, image_dir)
     )
     for part in ("train", "test"):
@@ -320,7 +321,7 @@ def test_imagenet_from_hub_matches_image_directory(hub, image_dir: Path, max_tra
 
 def test_imagenet_hash_changes_when_label_changes(hub, monkeypatch) -> None:
     before = make_task("imagenet").source
-    assert make_task("imagenet", max_train=2).source == before
+    assert make_task("imagenet", max_train_samples=2).source == before
     rows = hub["train"].to_list()
     rows[0]["label"] = 1
     other = datasets.Dataset.from_list(rows, hub["train"].features)

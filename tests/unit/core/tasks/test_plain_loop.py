@@ -30,7 +30,7 @@ def make_config(study, seed, *, in_processes):
     common = {"task": task_reference(seed), "epochs": EPOCHS, "use_task_lr": True, "device": "cpu"}
     clipping = {"max_grad_norm": rng.choice([None, 0.3])}
     if study == "batch":
-        sizes = {"batch": BATCH_SIZE, "micro_batch": rng.choice([1, 2, 3, 6])}
+        sizes = {"batch_size": BATCH_SIZE, "micro_batch_size": rng.choice([1, 2, 3, 6])}
         return BatchConfig(controller="fixed", evaluations=2, **sizes, **common, **clipping)
     if study == "decentral":
         replicas = 2 if in_processes else rng.choice([1, 2, 3, 4])
@@ -39,8 +39,8 @@ def make_config(study, seed, *, in_processes):
             graph="complete",
             engine="processes" if in_processes else "simulate",
             gpus=replicas,
-            batch=BATCH_SIZE // replicas,
-            micro_batch=rng.choice([None, 2]),
+            batch_size=BATCH_SIZE // replicas,
+            micro_batch_size=rng.choice([None, 2]),
             **common,
             **clipping,
         )
@@ -48,7 +48,7 @@ def make_config(study, seed, *, in_processes):
         strategy="end-to-end",
         engine="processes" if in_processes else "one",
         stages=2 if in_processes else rng.choice([2, 3]),
-        batch=BATCH_SIZE,
+        batch_size=BATCH_SIZE,
         micro_batches=rng.choice([2, 4, 12]),
         **common,
     )

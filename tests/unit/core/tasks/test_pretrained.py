@@ -25,7 +25,7 @@ SIZES = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config(TaskOptions, SeededConfig):
     task: str = "transformers"
-    batch: int = 2
+    batch_size: int = 2
 
 
 @pytest.fixture(scope="module")
@@ -95,7 +95,7 @@ def test_causal_lm_packs_the_text_and_reports_the_models_own_loss(load):
     assert model.dtype == torch.float32
     expected = reloaded(test, labels=test).loss.item()
     assert evaluate(task, [model])[0]["test_loss"] == pytest.approx(expected)
-    assert len(load("gpt2", "text.txt", max_train=9).train) == 9
+    assert len(load("gpt2", "text.txt", max_train_samples=9).train) == 9
 
 
 def test_corpus_gives_the_same_tokens_in_any_encoding_and_from_the_cache(load, monkeypatch):

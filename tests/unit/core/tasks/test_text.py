@@ -160,14 +160,16 @@ def test_byte_language_model_overfits_one_batch(
 
 
 def test_max_train_subsamples_blocks_and_labels(text_dir: Path) -> None:
-    full, subset = (make_task("text-gpt", data_dir=text_dir, max_train=m) for m in (None, 5))
+    full, subset = (
+        make_task("text-gpt", data_dir=text_dir, max_train_samples=m) for m in (None, 5)
+    )
     assert len(subset.train) == len(subset.train.labels) == 5
     x_all = full.train.take(np.arange(len(full.train)))[0].tolist()
     for number in range(5):
         x, _ = subset.train.take(np.array([number]))
         assert x[0].tolist() in x_all
     assert set(full.train.labels.tolist()) == {0, 1}
-    other = make_task("text-gpt", data_dir=text_dir, max_train=5, seed=1)
+    other = make_task("text-gpt", data_dir=text_dir, max_train_samples=5, seed=1)
     assert not torch.equal(subset.train.take(np.arange(5))[0], other.train.take(np.arange(5))[0])
 
 
@@ -205,7 +207,7 @@ def test_word_task_has_blocks_of_35_words(wikitext_dir: Path) -> None:
     x_test, _ = task.test.take(np.array([0]))
     assert x_test[0, :9].tolist() == [2, 4, 7, 6, 2, 0, 3, 1, 2]
     assert not task.vmap_safe
-    subset = make_task(WORD_TASK, data_dir=wikitext_dir, max_train=2)
+    subset = make_task(WORD_TASK, data_dir=wikitext_dir, max_train_samples=2)
     assert (len(subset.train), subset.num_classes) == (2, 8)
 
 

@@ -65,7 +65,7 @@ def test_algorithm_names_match_registry():
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_subclass_matches_builtin_algorithm_across_checkpoint(name):
     subclass = type("Subclass", (ALGORITHMS[name],), {"__module__": __name__})
-    options = {"inner_steps": 2, "outer_lr": 0.4, "codec": "quantise"}
+    options = {"inner_steps": 2, "outer_lr": 0.4, "codec": "quantize"}
     first = minimize(build(subclass, **options), 3)
     second = minimize(resume(first, build(subclass, **options)), 3)
     expected = minimize(build(name, **options), 6)

@@ -68,7 +68,7 @@ def minimize_quadratics(
     target = torch.arange(num_ranks, dtype=torch.float64).unsqueeze(1)
     prepared = ALGORITHMS[name].prepare_mixing(mixing)
     mixer = SimulatedMixer(lambda step: prepared)
-    algorithm = make_algorithm(name, x, mixer, codec="quantise", **settings)
+    algorithm = make_algorithm(name, x, mixer, codec="quantize", **settings)
     sgd = optimizer([x]) if optimizer else torch.optim.SGD([x], lr=lr)
     x.grad = torch.zeros_like(x)
     for _ in range(steps):
@@ -244,7 +244,7 @@ def test_algorithm_state_dict_resumes_exactly(name: str) -> None:
     def fresh() -> tuple[torch.Tensor, Algorithm]:
         x = torch.zeros(8, 1, dtype=torch.float64)
         mixing = ALGORITHMS[name].prepare_mixing(RING)
-        return x, make_algorithm(name, x, SimulatedMixer(lambda step: mixing), codec="quantise")
+        return x, make_algorithm(name, x, SimulatedMixer(lambda step: mixing), codec="quantize")
 
     uninterrupted, algorithm = fresh()
     steps(uninterrupted, algorithm, 40)

@@ -104,7 +104,7 @@ def test_tuned_bench_equals_plain_benches_at_the_selected_rates(tmp_path, monkey
     monkeypatch.setattr(bench, "make_job_engine", lambda *args, **kwargs: InlineEngine())
     plain = BenchConfig(
         task=task_reference("regression"), algorithms=("local",), n=(2,), seeds=1, epochs=1,
-        batch=16, inner_steps=2,
+        batch_size=16, inner_steps=2,
     )  # fmt: skip
 
     def run_tuned(*lrs):

@@ -13,7 +13,7 @@ from mlscale.decentral.training.setup import build_training_setup
 
 @pytest.mark.slow
 def test_bench_reports_label_skew_of_the_trained_partition():
-    options = {"max_train": 100, "split": "dirichlet", "alpha_convention": "per-class"}
+    options = {"max_train_samples": 100, "split": "dirichlet", "alpha_convention": "per-class"}
     config = BenchConfig(**options, n=(4,), graphs=("ring",), seeds=1, epochs=1, workers=1)
     result = bench.run(config, Run("decentral.bench", config))
 

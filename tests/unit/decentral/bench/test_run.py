@@ -37,7 +37,7 @@ SMALL_CONFIG = BenchConfig(
     n=(4,),
     seeds=3,
     epochs=2,
-    max_train=128,
+    max_train_samples=128,
 )
 
 
@@ -75,7 +75,7 @@ def test_select_evenly_spaced_ranks_returns_expected_ranks() -> None:
 
 
 def test_replicas_are_evaluated_periodically_and_in_last_epoch() -> None:
-    config = TrainConfig(gpus=4, epochs=5, judged=2, judged_every_epochs=2, max_train=64)
+    config = TrainConfig(gpus=4, epochs=5, judged=2, judged_every_epochs=2, max_train_samples=64)
     setup = build_training_setup(config)
     assert [setup.get_evaluated_ranks(epoch) for epoch in range(5)] == [
         [],
@@ -262,7 +262,7 @@ def test_report_rejects_duplicate_empty_and_non_decentral_runs(tmp_path: Path) -
         ({"n": (1,)}, "--n must be at least 2"),
         ({"algorithms": ()}, "--algorithms must list"),
         ({"algorithms": ("act",)}, "'act'"),
-        ({"replicas": "processes", "engine": "ray"}, "--engine ray"),
+        ({"replica_engine": "processes", "engine": "ray"}, "--engine ray"),
     ],
 )
 def test_bench_config_rejects_invalid_options(settings: dict[str, Any], message: str) -> None:
@@ -280,7 +280,7 @@ def test_bench_compares_regression_by_test_loss_and_saves_best_models(
 ) -> None:
     monkeypatch.setattr(bench, "make_job_engine", lambda *args, **kwargs: InlineEngine())
     config = BenchConfig(
-        task=task_reference("regression"), graphs=("ring",), n=(4,), seeds=2, epochs=1, batch=8
+        task=task_reference("regression"), graphs=("ring",), n=(4,), seeds=2, epochs=1, batch_size=8
     )
     run = open_run("decentral.bench", config, out=tmp_path / "run")
     document = run.finish(run_bench(config, run))

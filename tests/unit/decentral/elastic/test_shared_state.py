@@ -36,10 +36,10 @@ def test_shared_buffers_take_weighted_mean_by_name_and_send_only_changes():
 @pytest.mark.parametrize(
     ("task", "change", "is_allowed"),
     [
-        ("digits", {"micro_batch": 4}, True),
-        ("digits", {"batch": 4}, False),
-        ("digits-resnet8", {"micro_batch": 4}, False),
-        ("digits-resnet8", {"micro_batch": 16}, True),
+        ("digits", {"micro_batch_size": 4}, True),
+        ("digits", {"batch_size": 4}, False),
+        ("digits-resnet8", {"micro_batch_size": 4}, False),
+        ("digits-resnet8", {"micro_batch_size": 16}, True),
     ],
 )
 def test_get_run_settings_omits_only_settings_without_effect(task, change, is_allowed):

@@ -311,7 +311,7 @@ def test_algorithms_match_between_process_mixer_and_simulation(
 
     def descend(mixer: GossipMixer, target: torch.Tensor) -> torch.Tensor:
         x = torch.zeros_like(target)
-        algorithm = make_algorithm(name, x, mixer, codec="quantise")
+        algorithm = make_algorithm(name, x, mixer, codec="quantize")
         for _ in range(5):
             algorithm.before_forward()
             g = x - target

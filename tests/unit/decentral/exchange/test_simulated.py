@@ -22,7 +22,9 @@ from mlscale.decentral.training.mean_model import compute_consensus_distance
 if TYPE_CHECKING:
     from pathlib import Path
 
-TINY_CONFIG = TrainConfig(gpus=3, epochs=3, batch=16, max_train=96, engine="simulate", graph="ring")
+TINY_CONFIG = TrainConfig(
+    gpus=3, epochs=3, batch_size=16, max_train_samples=96, engine="simulate", graph="ring"
+)
 
 
 @pytest.mark.parametrize("name", ["ring", "exp", "onepeer", "complete", "star"])
@@ -50,7 +52,7 @@ def test_simulated_mean_counts_all_reduce_traffic() -> None:
 def test_simulated_compression_depends_on_seed_rank_and_step() -> None:
     graph = make_graph("ring", 4)
     x_NP = torch.randn(1, 600).expand(4, 600)
-    codec = CODECS["quantise"]
+    codec = CODECS["quantize"]
     q_NP, _ = SimulatedMixer(graph.at, seed=1).start_encoded(x_NP, 0, codec)
     same_NP, _ = SimulatedMixer(graph.at, seed=1).start_encoded(x_NP, 0, codec)
     assert torch.equal(q_NP, same_NP)
@@ -119,7 +121,13 @@ def test_simulation_is_deterministic_per_seed(tmp_path: Path) -> None:
     logs = []
     for name, seed in (("one", 0), ("same", 0), ("other", 1)):
         config = TrainConfig(
-            gpus=3, epochs=2, batch=16, max_train=96, engine="simulate", graph="exp", seed=seed
+            gpus=3,
+            epochs=2,
+            batch_size=16,
+            max_train_samples=96,
+            engine="simulate",
+            graph="exp",
+            seed=seed,
         )
         run = Run("decentral.train", config, None)
         train.run(config, run)
@@ -130,7 +138,14 @@ def test_simulation_is_deterministic_per_seed(tmp_path: Path) -> None:
 
 def test_ada_traffic_decreases_as_graph_shrinks() -> None:
     config = TrainConfig(
-        gpus=8, epochs=4, batch=4, max_train=96, engine="simulate", graph="ada", k0=7, gamma="2"
+        gpus=8,
+        epochs=4,
+        batch_size=4,
+        max_train_samples=96,
+        engine="simulate",
+        graph="ada",
+        k0=7,
+        gamma="2",
     )
     run = Run("decentral.train", config, None)
     result = train.run(config, run)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 def make_config(task: str, **changes: Any) -> TrainConfig:
-    defaults = {"gpus": 3, "batch": 4, "epochs": 2, "graph": "ring", "engine": "simulate"}
+    defaults = {"gpus": 3, "batch_size": 4, "epochs": 2, "graph": "ring", "engine": "simulate"}
     return TrainConfig(task=task, **(defaults | changes))
 
 
@@ -96,7 +96,7 @@ def test_single_replica_keeps_batch_norm_statistics_of_plain_loop(tmp_path: Path
         make_config(task_reference("classification"), algorithm="tracking", use_task_lr=True),
         make_config(case_reference("normalized"), algorithm="sgp"),
         make_config(case_reference("stateful"), dtype="float16", lr=0.01),
-        make_config("digits", max_train=64),
+        make_config("digits", max_train_samples=64),
     ],
     ids=["dropout", "optimizer", "float16", "augmentation"],
 )
@@ -146,7 +146,7 @@ def test_training_rejects_unsupported_tasks(config: TrainConfig, message: str) -
 
 
 def test_memory_estimate_counts_weights_gradients_and_state() -> None:
-    config = make_config("digits", algorithm="tracking", optimizer="adam", max_train=64)
+    config = make_config("digits", algorithm="tracking", optimizer="adam", max_train_samples=64)
     setup = build_training_setup(config)
     estimate = make_replica_estimator(setup, "cpu", setup.task.make_model(0))
     needed = sum(item.num_copies * item.num_bytes for item in estimate(config))

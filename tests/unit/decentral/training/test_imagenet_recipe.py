@@ -42,7 +42,7 @@ def test_imagenet_preset_step_matches_nesterov_without_batch_norm_decay():
 
 
 def test_imagenet_preset_repartitions_all_examples_in_each_epoch():
-    setup = build_setup(gpus=2, epochs=2, max_train=64)
+    setup = build_setup(gpus=2, epochs=2, max_train_samples=64)
     first, second = (
         [set(item.indices) for item in setup.iter_batch_requests(rank)] for rank in (0, 1)
     )
@@ -56,7 +56,7 @@ def test_imagenet_crops_differ_by_epoch_but_not_by_engine_or_resume(tmp_path):
         data_dir=write_image_directory(tmp_path),
         gpus=2,
         epochs=2,
-        max_train=2,
+        max_train_samples=2,
         reshuffle=False,
     )
     with BatchLoader(setup.task) as loader:

@@ -48,7 +48,7 @@ def test_mean_model_averages_in_chunks_and_recomputes_batch_norm_statistics(
     monkeypatch.setattr(mean_model, "BATCH_NORM_CALIBRATION_BATCH_SIZE", 100)
     monkeypatch.setattr(mean_model, "CHUNK_ELEMENTS", 600)
     monkeypatch.setattr(mean_model, "MIN_CHUNK_WIDTH", 1)
-    config = TrainConfig(gpus=2, max_train=300, seed=1)
+    config = TrainConfig(gpus=2, max_train_samples=300, seed=1)
     setup, model = build_training_setup(config), BatchNormModel()
     observer = EpochEvaluator(setup, Run("decentral.train", config), model)
     x_NP = torch.randn(2, observer.mean_model.layout.num_parameters)
@@ -66,7 +66,7 @@ def test_mean_model_averages_in_chunks_and_recomputes_batch_norm_statistics(
 
 
 def test_final_model_uses_only_replicas_that_finished(tmp_path: Path) -> None:
-    config = TrainConfig(gpus=3, epochs=3, max_train=64)
+    config = TrainConfig(gpus=3, epochs=3, max_train_samples=64)
     for rank, (epoch, value) in enumerate([(3, 1.0), (3, 4.0), (2, 100.0)]):
         directory = tmp_path / "checkpoints" / f"rank-{rank}"
         save_checkpoint(directory, epoch, {"x": torch.full((5,), value)}, {})
@@ -76,7 +76,7 @@ def test_final_model_uses_only_replicas_that_finished(tmp_path: Path) -> None:
 
 
 def test_run_resumed_after_last_epoch_exports_trained_model(tmp_path: Path) -> None:
-    config = TrainConfig(gpus=2, epochs=1, max_train=64, engine="simulate")
+    config = TrainConfig(gpus=2, epochs=1, max_train_samples=64, engine="simulate")
 
     def trained() -> bytes:
         run = open_run("decentral.train", config, out=tmp_path / "run")
@@ -94,7 +94,7 @@ def test_run_resumed_after_last_epoch_exports_trained_model(tmp_path: Path) -> N
 def test_epoch_evaluator_record_matches_manual_computation(
     graph: str, gpus: int, degree: float, tmp_path: Path
 ) -> None:
-    config = TrainConfig(gpus=gpus, graph=graph, max_train=240, batch=8)
+    config = TrainConfig(gpus=gpus, graph=graph, max_train_samples=240, batch_size=8)
     run = Run("decentral.train", config)
     setup = build_training_setup(config)
     observer, steps = EpochEvaluator(setup, run, setup.task.make_model(0)), setup.steps_per_epoch

@@ -90,7 +90,7 @@ def test_train_warns_if_only_some_replicas_are_evaluated() -> None:
 
 
 def test_train_result_contains_last_epoch_metrics_and_protocol() -> None:
-    config = TrainConfig(gpus=2, max_train=40, batch=8, graph="ring")
+    config = TrainConfig(gpus=2, max_train_samples=40, batch_size=8, graph="ring")
     run = Run("decentral.train", config)
     run.records = [{"epoch": 1, "accuracy": 0.2}, {"epoch": 2, "accuracy": 0.4, "gini": 0.1}]
     result = train.build_result(build_training_setup(config), run, "failed")

@@ -20,7 +20,7 @@ from mlscale.decentral.training.setup import (
     select_evenly_spaced_ranks,
 )
 
-SMALL_OPTIONS = {"max_train": 100, "gpus": 4, "batch": 8}
+SMALL_OPTIONS = {"max_train_samples": 100, "gpus": 4, "batch_size": 8}
 
 
 def build_small_setup(**overrides: object) -> TrainingSetup:
@@ -30,7 +30,7 @@ def build_small_setup(**overrides: object) -> TrainingSetup:
 def test_training_setup_gives_replicas_disjoint_shards_and_equal_steps() -> None:
     setup = build_small_setup()
     assert [len(part) for part in setup.parts] == [25] * 4
-    assert (setup.batch, setup.steps_per_epoch) == (8, 3)
+    assert (setup.batch_size, setup.steps_per_epoch) == (8, 3)
     assert sorted(np.concatenate(setup.parts).tolist()) == list(range(100))
     batches = next(setup.load_batches(BatchLoader(setup.task), range(4), 1))
     x_B, y_B = setup.task.train.take(list(setup.iter_batch_requests(2))[1].indices)
@@ -149,7 +149,7 @@ def test_train_config_rejects_invalid_options() -> None:
 
 
 def test_training_setup_collects_compatibility_warnings() -> None:
-    setup = build_small_setup(graph="ring", algorithm="d2", gpus=8, max_train=100)
+    setup = build_small_setup(graph="ring", algorithm="d2", gpus=8, max_train_samples=100)
     (warning,) = setup.warnings
     assert "ring is -1/3" in warning
 
@@ -192,7 +192,7 @@ def test_scale_lr_applies_scaling_rule(rule: Any, expected: float) -> None:
 )
 def test_lr_warmup_is_linear(epoch: float, expected: float) -> None:
     config = TrainConfig(
-        gpus=16, batch=8, lr=0.1, lr_scaling="linear", warmup_epochs=5, schedule="constant"
+        gpus=16, batch_size=8, lr=0.1, lr_scaling="linear", warmup_epochs=5, schedule="constant"
     )
     setup = build_training_setup(config)
     setup = dataclasses.replace(setup, steps_per_epoch=10)

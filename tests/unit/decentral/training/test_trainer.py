@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.batch import Batch
     from mlscale.decentral.training.trainer import Trainer
 
-SMALL_CONFIG = TrainConfig(max_train=64, gpus=4, batch=4, graph="ring", engine="simulate")
+SMALL_CONFIG = TrainConfig(
+    max_train_samples=64, gpus=4, batch_size=4, graph="ring", engine="simulate"
+)
 
 
 def build_small_setup(**changes: Any) -> TrainingSetup:
@@ -80,7 +82,7 @@ def test_trainer_step_with_zero_lr_only_applies_mixing_matrix(algorithm: str) ->
 def test_trainer_resumes_bitwise_from_checkpoint(
     algorithm: str, optimizer: str, tmp_path: Path
 ) -> None:
-    setup = build_small_setup(algorithm=algorithm, optimizer=optimizer, codec="quantise")
+    setup = build_small_setup(algorithm=algorithm, optimizer=optimizer, codec="quantize")
     first = build_simulated_trainer(setup)
     run_steps(setup, first, 0, 5)
     save_checkpoint(tmp_path, 5, *first.state_dict())
@@ -111,7 +113,7 @@ def test_single_replica_matches_plain_training(task: str, max_grad_norm: float |
     setup = build_small_setup(
         task=task,
         gpus=1,
-        batch=16,
+        batch_size=16,
         max_grad_norm=max_grad_norm,
         graph="complete",
         algorithm="local",

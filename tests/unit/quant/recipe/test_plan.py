@@ -48,11 +48,11 @@ def test_410m_preset_has_expected_size_and_token_budget() -> None:
 
 
 def test_memory_estimate_matches_hand_computed_value() -> None:
-    config = RecipeConfig(layers=2, width=8, heads=2, length=4, batch=6, micro_batch=3)
+    config = RecipeConfig(layers=2, width=8, heads=2, length=4, batch=6, micro_batch_size=3)
     rows = 3 * 4
     expected = 20 * count_parameters(config) + 34 * 2 * 8 * rows + 10 * 256 * rows
     assert estimate_memory_bytes(config, "bfloat16") == expected
-    full_batch = dataclasses.replace(config, micro_batch=None)
+    full_batch = dataclasses.replace(config, micro_batch_size=None)
     assert (
         estimate_memory_bytes(full_batch, "bfloat16") - expected == (34 * 2 * 8 + 10 * 256) * rows
     )

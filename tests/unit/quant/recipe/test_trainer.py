@@ -117,7 +117,7 @@ def test_micro_batches_match_full_batch_gradient(
     config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     full_batch = make_trainer(config, tokens)
-    micro_batched = make_trainer(dataclasses.replace(config, micro_batch=3), tokens)
+    micro_batched = make_trainer(dataclasses.replace(config, micro_batch_size=3), tokens)
     for _ in range(2):
         first, second = full_batch.train_step(), micro_batched.train_step()
         assert second.loss == pytest.approx(first.loss, rel=1e-5)

@@ -50,7 +50,7 @@ class ChatSettings(NamedTuple):
     seq_len: int
     train_on_all: bool
     today: date
-    max_train: int | None
+    max_train_samples: int | None
     seed: int
     selection: ColumnSelection | None = None
 
@@ -73,7 +73,9 @@ def tokenize_splits(
     dataset = load_records(settings.data, settings.selection)
     encoder = SplitEncoder(settings, tokenizer)
     train_records, test_records, is_test_columnar = _choose_splits(dataset, settings)
-    train = encoder.encode("training", train_records, settings.max_train, dataset.is_columnar)
+    train = encoder.encode(
+        "training", train_records, settings.max_train_samples, dataset.is_columnar
+    )
     test = encoder.encode("test", test_records, None, is_test_columnar)
     counts = encoder.counts
     seq_len = settings.seq_len

@@ -72,7 +72,7 @@ def build_chat_task(
     objective: str,
     data: str,
     options: TaskOptions,
-    max_train: int | None,
+    max_train_samples: int | None,
     *,
     seed: int,
 ) -> PretrainedTask:
@@ -94,8 +94,8 @@ def build_chat_task(
         seq_len=model.choose_seq_len(options.seq_len, objective, DEFAULT_CHAT_SEQ_LEN),
         train_on_all=options.train_on == "all",
         today=options.get_template_date(),
-        max_train=max_train,
-        seed=seed if max_train else 0,
+        max_train_samples=max_train_samples,
+        seed=seed if max_train_samples else 0,
         selection=selection,
     )
     stored_P, summary = load_tokens(

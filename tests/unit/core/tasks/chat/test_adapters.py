@@ -55,11 +55,11 @@ def test_checkpoints_keep_trained_weights_in_float32_on_a_bfloat16_base(load):
 
     save_base("llama")
     options = {"model": "base", "data": "chats.jsonl", "lora_rank": 2, "dtype": "bfloat16"}
-    options |= {"epochs": 1, "batch": 4, "max_train": 8, "quiet": True}
+    options |= {"epochs": 1, "batch_size": 4, "max_train_samples": 8, "quiet": True}
     mlscale.run(
         "interlock.train", stages=2, strategy="local", engine="one", out="stages", **options
     )
-    mlscale.run("batch.train", micro_batch=2, out="batch", **options)
+    mlscale.run("batch.train", micro_batch_size=2, out="batch", **options)
     for run, prefix in (("stages", "parameter/head"), ("batch", "parameter/")):
         files = Path(run).glob("checkpoints/**/*.safetensors")
         tensors = [item for file in files for item in load_file(file).items()]

@@ -88,17 +88,17 @@ def test_conversations_are_sampled_first_and_tokenized_once(load, tokenizer, mon
     )
     monkeypatch.setattr("mlscale.core.tasks.pretrained.token_cache.MIN_CACHED_BYTES", 0)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    first, second = load(max_train=5), load(max_train=5)
+    first, second = load(max_train_samples=5), load(max_train_samples=5)
     assert sizes == [5, 4]
     assert (first.notes, first.source) == (second.notes, second.source)
     words = read_words(first, "train")
     (file,) = tmp_path.glob("cache/mlscale/*.bin")
     os.truncate(file, 8)
-    assert read_words(load(max_train=5), "train") == words
-    assert read_words(load(max_train=5, seed=1), "train") != words
+    assert read_words(load(max_train_samples=5), "train") == words
+    assert read_words(load(max_train_samples=5, seed=1), "train") != words
     tokenizer.chat_template = TEMPLATE.replace("LAST", REASONING)
     tokenizer.save_pretrained("base")
-    assert "think" in read_words(load(max_train=5), "train")
+    assert "think" in read_words(load(max_train_samples=5), "train")
 
 
 def test_parquet_and_json_give_the_same_tool_calls(load, tokenizer):

@@ -85,7 +85,9 @@ def test_micro_batches_accumulate_the_gradient_of_the_whole_batch(load):
     from safetensors.torch import load_file
 
     for size in (None, 3):
-        train(micro_batch=size, algorithm="allreduce", optimizer="sgd", lr=0.5, out=f"run{size}")
+        train(
+            micro_batch_size=size, algorithm="allreduce", optimizer="sgd", lr=0.5, out=f"run{size}"
+        )
     whole, parts = (load_file(f"run{size}/model/model.safetensors") for size in (None, 3))
     torch.testing.assert_close(whole, parts, atol=1e-6, rtol=1e-4)
     assert not torch.equal(

@@ -60,7 +60,7 @@ def test_run_that_cannot_fit_is_rejected_with_flags_that_fit(load, weight_loads,
         train(lora_rank=2, out="run")
     assert weight_loads == []
     assert re.match(r"add [^,]*--micro-batch-size 1 --dtype bfloat16(,|$)", caught.value.hint)
-    train(lora_rank=2, micro_batch=1, dtype="bfloat16", out="run")
+    train(lora_rank=2, micro_batch_size=1, dtype="bfloat16", out="run")
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,12 @@ def test_memory_hint_lists_only_supported_options(load, monkeypatch, options, is
     write_records("labels.jsonl", [{"text": "a b", "label": k % 2} for k in range(20)])
     mock_gpus(monkeypatch, 1)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation: is_ampere)
-    settings = {"task": "transformers", "model": "base", "data": "chats.jsonl", "micro_batch": 1}
+    settings = {
+        "task": "transformers",
+        "model": "base",
+        "data": "chats.jsonl",
+        "micro_batch_size": 1,
+    }
     hint = get_memory_hint("decentral.train", TrainConfig(**settings | options))
     assert hint.partition("; or add any of ")[2] == flags
 

@@ -49,7 +49,7 @@ class CollectorHarness:
     """A `ReplicaCollector` for three replicas, with a fake evaluator."""
 
     def __init__(self, directory: Path, on_failure: str = "stop", start_epoch: int = 0) -> None:
-        config = TrainConfig(gpus=3, max_train=60, batch=4, on_failure=on_failure)  # type: ignore[arg-type]
+        config = TrainConfig(gpus=3, max_train_samples=60, batch_size=4, on_failure=on_failure)  # type: ignore[arg-type]
         self.root = directory / "checkpoints"
         self.run, self.evaluator = Run("decentral.train", config, directory), FakeEvaluator()
         self.collector = ReplicaCollector(

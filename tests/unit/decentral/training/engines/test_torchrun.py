@@ -72,7 +72,7 @@ def make_run(directory: Path, num_epochs: int, num_logged: int = 0) -> Run:
     """Return a run that has logged `num_logged` epochs."""
     directory.mkdir(exist_ok=True)
     config = TrainConfig(
-        gpus=1, graph="complete", epochs=num_epochs, max_train=32, schedule="constant"
+        gpus=1, graph="complete", epochs=num_epochs, max_train_samples=32, schedule="constant"
     )
     run = Run("decentral.train", config, directory)
     run.records = [{"epoch": epoch + 1} for epoch in range(num_logged)]
