@@ -58,7 +58,9 @@ def run_commands(model: str, directory: Path) -> dict[str, Any]:
 def compare_rules(model: str, tables: dict[str, Any], text: Path) -> None:
     """Print the held-out KL divergence under each rule."""
     checkpoint: Any = load_checkpoint(resolve_model_path(Path(model)))
-    config = ProbeConfig(ckpt=Path(model), text=str(text), sequences=NUM_SEQUENCES, length=SEQ_LEN)
+    config = ProbeConfig(
+        ckpt=Path(model), text=str(text), num_sequences=NUM_SEQUENCES, seq_len=SEQ_LEN
+    )
     prober = Prober(checkpoint.model, load_calibration_data(config, checkpoint))
     layout, rows = Int8Layout(prober, is_exportable=True), tables["layers"]
 

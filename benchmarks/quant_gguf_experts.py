@@ -97,7 +97,7 @@ def main() -> None:
     parser.add_argument("--blocks", type=int, default=6)
     parser.add_argument("--sequences", type=int, default=16)
     args = parse_arguments(parser, model=write_tiny_moe, blocks=1, sequences=2)
-    config = QuantizeConfig(ckpt=args.model, sequences=args.sequences, length=SEQ_LEN)
+    config = QuantizeConfig(ckpt=args.model, num_sequences=args.sequences, seq_len=SEQ_LEN)
     checkpoint = read_checkpoint(config, Run("quant.quantize", config))
     unfuse_experts(model := checkpoint.model)
     prober = Prober(model, load_calibration_data(config, checkpoint, mixed=True))

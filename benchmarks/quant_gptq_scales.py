@@ -52,7 +52,7 @@ class Experiment:
         self.model: Any = checkpoint.model
 
         def load(count: int, *, mixed: bool = False) -> Any:
-            settings: Any = replace(config, sequences=count)
+            settings: Any = replace(config, num_sequences=count)
             return load_calibration_data(settings, checkpoint, mixed=mixed)
 
         num_calibration = num_sets * DEFAULT_NUM_SEQUENCES

@@ -50,8 +50,8 @@ def benchmark_checkpoint(
 ) -> None:
     """Time the probe on one checkpoint and print a Markdown table."""
     path = resolve_model_path(model)
-    config = ProbeConfig(ckpt=path, sequences=sequences, length=length)
-    full = ProbeConfig(ckpt=path, sequences=sequences, length=length, full=True)
+    config = ProbeConfig(ckpt=path, num_sequences=sequences, seq_len=length)
+    full = ProbeConfig(ckpt=path, num_sequences=sequences, seq_len=length, full=True)
     checkpoint = load_checkpoint(path)
     if checkpoint.model is None:
         raise SystemExit(checkpoint.why_no_model)

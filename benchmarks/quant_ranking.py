@@ -290,7 +290,7 @@ def evaluate_checkpoint(checkpoint: str, text: str, args: argparse.Namespace) ->
     """Evaluate the scores on one checkpoint and print a Markdown table."""
     path, model = resolve_model_path(checkpoint), Path(checkpoint).name
     config = ProbeConfig(
-        ckpt=path, text=text, sequences=args.seen + args.unseen, length=args.length
+        ckpt=path, text=text, num_sequences=args.seen + args.unseen, seq_len=args.length
     )
     loaded = load_checkpoint(path)
     if loaded.model is None:

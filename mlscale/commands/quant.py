@@ -95,7 +95,7 @@ PROBE_METRICS = MetricSet(
         "data": _identify_data("protocol.text"),
         "sampling": _read_spread,
         "scheme": f"protocol.{PRIMARY_SCHEME_KEY}",
-        "length": "config.length",
+        "length": "config.seq_len",
     },
     worst_values=at_least_zero("top1", "coverage"),
 )
@@ -116,7 +116,7 @@ QUANTIZE_METRICS = MetricSet(
         "sampling": _read_spread,
         "offset": "config.eval_offset",
         "task": "tables.task.source",
-        "length": "config.length",
+        "length": "config.seq_len",
     },
     worst_values={"top1": 0.0, "task_accuracy": 0.0, "task_accuracy_change": -1.0},
 )
@@ -139,14 +139,14 @@ RECIPE_METRICS = MetricSet(
     placeholders=_list_recipes,
     conditions={
         "data": "protocol.data",
-        **read_conditions("config", "tokenizer", "length", "validation_sequences"),
+        **read_conditions("config", "tokenizer", "seq_len", "validation_sequences"),
     },
     over_seeds=ALL_METRICS,
 )
 RECIPE_PLAN_METRICS = MetricSet(
     lower=("flops_per_training", "flops", "device_days", "memory_{dtype}"),
     neither=("parameters", "tokens", "tokens_per_parameter", "trainings", "sum_of_learning_rates"),
-    placeholders=lambda config: {"dtype": config["formats"]},
+    placeholders=lambda config: {"dtype": config["dtypes"]},
 )
 
 QUANT_PROBE_COMMAND = Command(

@@ -25,7 +25,7 @@ Sampling = Literal["auto", "start", "spread"]
 ModelOutput = Literal["auto", "logits", "scores", "features"]
 
 DATA_OPTIONS = ("text", "text_column", "label_column", "images", "audio")
-TRANSFORMERS_OPTIONS = (*DATA_OPTIONS, "like", "tokenizer", "model_config", "heads")
+TRANSFORMERS_OPTIONS = (*DATA_OPTIONS, "base_model", "tokenizer", "model_config", "num_heads")
 HARDWARE_HELP_SECTION = "Hardware"
 MODEL_HELP_SECTION = "Model"
 DATA_HELP_SECTION = "Calibration data"
@@ -40,7 +40,6 @@ num_sequences_option = partial(
     opt,
     help="Number of calibration sequences.",
     ge=1,
-    cli_name="num-sequences",
     section=DATA_HELP_SECTION,
 )
 
@@ -90,14 +89,13 @@ class CheckpointConfig(ModelExecutionConfig):
     )
     revision: str = revision_option("--ckpt", MODEL_HELP_SECTION)
     subfolder: str = subfolder_option("--ckpt", MODEL_HELP_SECTION)
-    like: str = opt(
+    base_model: str = opt(
         "",
         help=(
             "Base model whose config and tokenizer to use, or torchvision/NAME or timm/NAME. "
             "Default: inferred from the weights."
         ),
         metavar="HUB_ID_OR_DIR",
-        cli_name="base-model",
         section=MODEL_HELP_SECTION,
     )
     tokenizer: str = opt(
@@ -112,11 +110,10 @@ class CheckpointConfig(ModelExecutionConfig):
         metavar="FILE",
         section=MODEL_HELP_SECTION,
     )
-    heads: int | None = opt(
+    num_heads: int | None = opt(
         None,
         help="Number of attention heads. Default: inferred.",
         ge=1,
-        cli_name="num-heads",
         section=MODEL_HELP_SECTION,
     )
     trust: bool = trust_option(section=MODEL_HELP_SECTION)
@@ -126,7 +123,7 @@ class CheckpointConfig(ModelExecutionConfig):
 class TextCalibrationOptions:
     """Config mixin for the calibration text and its batches. Use with `SeededConfig`.
 
-    The subclass declares `sequences` with `num_sequences_option`.
+    The subclass declares `num_sequences` with `num_sequences_option`.
     """
 
     __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
@@ -156,11 +153,10 @@ class TextCalibrationOptions:
         help="Column with the labels or target texts, if they are read. Default: detected.",
         section=DATA_HELP_SECTION,
     )
-    length: int = opt(
+    seq_len: int = opt(
         256,
         help="Length of each calibration sequence, in tokens.",
         ge=2,
-        cli_name="seq-len",
         section=DATA_HELP_SECTION,
     )
     batch_tokens: int = opt(
@@ -269,11 +265,11 @@ class CalibrationSettings(Protocol):
         """The directory of calibration audio."""
 
     @property
-    def sequences(self) -> int:
+    def num_sequences(self) -> int:
         """The number of examples."""
 
     @property
-    def length(self) -> int:
+    def seq_len(self) -> int:
         """The sequence length in tokens."""
 
 

@@ -94,7 +94,7 @@ def test_read_checkpoint_rejects_tokenizer_of_another_vocabulary():
     torch.save(state, "model.pt")
     assert read_with_options("model.pt").tokenizer is None
     with pytest.raises(UserError, match="does not match the embeddings"):
-        read_with_options("model.pt", like=MINILM)
+        read_with_options("model.pt", base_model=MINILM)
 
 
 @pytest.mark.nightly

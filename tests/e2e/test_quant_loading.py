@@ -71,7 +71,7 @@ def test_load_rxnmapper_state_dict_needs_head_count_or_config(
     checkpoint = load_checkpoint(weights_path)
     assert checkpoint.model is None
     assert "--num-heads" in checkpoint.why_no_model
-    checkpoint = load_checkpoint(weights_path, heads=8)
+    checkpoint = load_checkpoint(weights_path, num_heads=8)
     assert type(checkpoint.model) is transformers.AlbertForMaskedLM
     assert any("number of layers (they share weights) 12" in note for note in checkpoint.notes)
     reference = transformers.AlbertForMaskedLM.from_pretrained(
@@ -134,7 +134,7 @@ def test_load_minilm_directory_and_bare_weights_match_transformers(
         == "[CLS] a test [SEP]"
     )
     weights_path = Path(shutil.copy(minilm / "model.safetensors", tmp_path / "weights.pt"))
-    bare = load_checkpoint(weights_path, heads=12)
+    bare = load_checkpoint(weights_path, num_heads=12)
     assert bare.kind == "safetensors"
     assert torch.equal(compute_output(bare.model), compute_output(reference))
 
@@ -156,7 +156,7 @@ def test_load_minilm_from_ddp_and_lightning_checkpoints(minilm: Path, tmp_path: 
     }
     for name, content in wrapped.items():
         torch.save(content, tmp_path / name)
-        checkpoint = load_checkpoint(tmp_path / name, heads=12)
+        checkpoint = load_checkpoint(tmp_path / name, num_heads=12)
         assert torch.equal(compute_output(checkpoint.model), compute_output(model))
 
 

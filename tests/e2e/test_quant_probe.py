@@ -232,7 +232,7 @@ def test_probe_finds_injected_outliers_that_llm_int8_and_smoothquant_fix(smollm2
         "",
         tokenizer=checkpoint.tokenizer,
         vocabulary=get_vocab_size(checkpoint),
-        length=128,
+        seq_len=128,
         num_sequences=2,
     )
     ids_BN = torch.stack(sequences.ids)

@@ -122,22 +122,22 @@ SIZES = {
         "seq_len": SEQ_LEN,
     },
     "quant.probe": {
-        "length": 10**7,
-        "batch_tokens": (10**7, {"sequences": 10**4}),
-        "sweep_sequences": (10**4, {"sequences": 10**4, "sweep": True}),
+        "seq_len": 10**7,
+        "batch_tokens": (10**7, {"num_sequences": 10**4}),
+        "sweep_sequences": (10**4, {"num_sequences": 10**4, "sweep": True}),
     },
-    "quant.survey": {"length": 10**7, "batch_tokens": (10**7, {"sequences": 10**4})},
+    "quant.survey": {"seq_len": 10**7, "batch_tokens": (10**7, {"num_sequences": 10**4})},
     "quant.quantize": {
-        "length": 10**7,
-        "batch_tokens": (10**7, {"sequences": 10**4}),
+        "seq_len": 10**7,
+        "batch_tokens": (10**7, {"num_sequences": 10**4}),
     },
     "quant.recipe": {
         **SWEEP,
-        "batch": 200_000,
-        "micro_batch_size": (200_000, {"batch": 200_000}),
+        "batch_size": 200_000,
+        "micro_batch_size": (200_000, {"batch_size": 200_000}),
         "layers": 10**5,
         "width": 8_192,
-        "length": 10**6,
+        "seq_len": 10**6,
         "vocabulary": 10**7,
     },
     "tokenize.eval": {"resamples": 10**8},
@@ -172,13 +172,14 @@ OTHER_SETTINGS = {
         worker_start_timeout_s
     """,
     "a maximum that selects from the input, or that splits it": """
-        check_sequences
+        num_eval_sequences
         max_train_samples
         train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
         passage_chars validation_chars validation_sequences measured_sequences micro_batches
-        quant.probe:sequences quant.quantize:sequences quant.survey:sequences tuning_seeds
+        quant.probe:num_sequences quant.quantize:num_sequences quant.survey:num_sequences
+        tuning_seeds
         evaluations_per_epoch min_replicas round_seconds eval_offset
-        learn.minibatches split_points heads shard_gb target_mb target_bpw
+        learn.minibatches split_points num_heads shard_gb target_mb target_bpw
         eval_chunk_size emitter_batch_size
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
         decentral.train:micro_batch_size decentral.bench:micro_batch_size data.inspect:seq_len
@@ -193,7 +194,8 @@ OTHER_SETTINGS = {
 """Keys, or COMMAND:KEY, of the integer and unbounded settings that allocate nothing up front."""
 
 REAL_VALUED = """
-    lr lrs adam_eps eps max_grad_norm clips brightness_spread scale success_return relative_ridge
+    lr lrs adam_eps eps max_grad_norm max_grad_norms
+    brightness_spread scale success_return relative_ridge
     ridge gate_mse line_sigma gene_bounds bounds offset kl clip entropy first_noise warm_start_noise
     tracking turning bouncing rolling tilt jerks changes torques strides stride_s clearance
     clearance_target slip base_height base_height_target collisions scan_x scan_y home_pose

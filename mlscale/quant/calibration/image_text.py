@@ -78,23 +78,23 @@ def load_image_text_examples(
     model: Any = checkpoint.model
     processor = _load_processor(checkpoint)
     is_spread = config.sampling == "spread"
-    num_rows = max(config.sequences, MAX_SPREAD_CAPTIONS) if is_spread else config.sequences
+    num_rows = max(config.num_sequences, MAX_SPREAD_CAPTIONS) if is_spread else config.num_sequences
     captioned = _read_captions(config.text, config.text_column, directory, num_rows)
     is_truncated = is_spread and len(captioned) == num_rows
-    captioned = spread_items(captioned)[: config.sequences] if is_spread else captioned
+    captioned = spread_items(captioned)[: config.num_sequences] if is_spread else captioned
     paths = [path for path, _ in captioned] or find_media_files(directory, IMAGE_SUFFIXES, "images")
     if is_spread and not captioned:
         paths = spread_items(paths)
-    notes = describe_too_few_examples(len(paths), config.sequences, "image")
+    notes = describe_too_few_examples(len(paths), config.num_sequences, "image")
     if is_truncated:
         notes.append(f"--sampling spread samples the first {num_rows:,} rows of {config.text}")
     if getattr(processor.image_processor, "do_image_splitting", False):
         processor.image_processor.do_image_splitting = False
         notes.append("images are not split into tiles, which would multiply the memory needed")
-    images = [_downscale(read_image(path)) for path in paths[: config.sequences]]
+    images = [_downscale(read_image(path)) for path in paths[: config.num_sequences]]
     prompts = [_encode_prompt(processor, image, model) for image in images]
     num_prompt_tokens = max(len(prompt[INPUT_IDS_KEY]) for prompt in prompts)
-    length = min(config.length, get_max_length(checkpoint) - num_prompt_tokens)
+    length = min(config.seq_len, get_max_length(checkpoint) - num_prompt_tokens)
     if length < 1:
         raise UserError(
             f"an image and its prompt take {num_prompt_tokens:,} tokens, which leaves no room for "
@@ -288,7 +288,7 @@ def _read_passages(
         text,
         tokenizer=tokenizer,
         vocabulary=get_vocab_size(checkpoint),
-        length=length + len(prefix) + len(suffix),
+        seq_len=length + len(prefix) + len(suffix),
         num_sequences=count,
         columns=select_columns(config),
         sampling=config.sampling,

@@ -97,21 +97,31 @@ def _load_for_modality(
     is_spread = config.sampling == "spread"
     if modality == "images":
         examples = load_calibration_images(
-            config.images, checkpoint, config.sequences, is_spread=is_spread
+            config.images, checkpoint, config.num_sequences, is_spread=is_spread
         )
     elif modality == "audio":
         examples = load_calibration_audio(
-            config.audio, checkpoint, config.sequences, seed=config.seed, is_spread=is_spread
+            config.audio, checkpoint, config.num_sequences, seed=config.seed, is_spread=is_spread
         )
     elif needs_targets and (
         pairs := load_text_pairs(
-            config.text, checkpoint, config.length, config.sequences, columns, is_spread=is_spread
+            config.text,
+            checkpoint,
+            config.seq_len,
+            config.num_sequences,
+            columns,
+            is_spread=is_spread,
         )
     ):
         return pairs
     elif is_sequence_classifier(checkpoint) and (
         pairs := load_sentence_pairs(
-            config.text, checkpoint, config.length, config.sequences, columns, is_spread=is_spread
+            config.text,
+            checkpoint,
+            config.seq_len,
+            config.num_sequences,
+            columns,
+            is_spread=is_spread,
         )
     ):
         examples = pairs

@@ -86,31 +86,31 @@ def load_text_calibration_data(
     tokenizer = checkpoint.tokenizer
     settings = get_text_settings(checkpoint.config)
     max_length = get_max_length(checkpoint)
-    length = min(config.length, max_length)
+    seq_len = min(config.seq_len, max_length)
     sequences = None
     if tokenizer is None and not config.text:
         check_sizes(config, partial(_estimate_generated_tokens, max_length=max_length))
     if tokenizer is None and not config.text and is_causal_lm(checkpoint.model):
         sequences = sample_sequences(
-            checkpoint.model, config.sequences, length, seed=config.seed, reporter=reporter
+            checkpoint.model, config.num_sequences, seq_len, seed=config.seed, reporter=reporter
         )
     if tokenizer is not None and not config.text and mixed:
         content = CalibrationText(*load_mixed_text())
-        sequences = _split_text("", content, tokenizer, length, config.sequences, "start")
+        sequences = _split_text("", content, tokenizer, seq_len, config.num_sequences, "start")
         _check_ids(sequences, get_vocab_size(checkpoint))
     sequences = sequences or load_sequences(
         config.text,
         tokenizer=tokenizer,
         vocabulary=get_vocab_size(checkpoint),
-        length=length,
-        num_sequences=config.sequences,
+        seq_len=seq_len,
+        num_sequences=config.num_sequences,
         pad_id=settings.get("pad_token_id"),
         columns=select_columns(config),
         seed=config.seed,
         sampling=config.sampling,
         per_record=is_sequence_classifier(checkpoint) and not config.pack_rows,
     )
-    if max_length < config.length:
+    if max_length < config.seq_len:
         note = f"sequences are limited to {max_length:,} tokens, the model's maximum length"
         sequences = replace(sequences, notes=(*sequences.notes, note))
     if not type(checkpoint.model).__name__.endswith(MASKED_LM_SUFFIXES):
@@ -133,8 +133,8 @@ def is_sequence_classifier(checkpoint: Checkpoint) -> bool:
 
 
 def _estimate_generated_tokens(config: CalibrationSettings, *, max_length: int) -> list[Allocation]:
-    num_bytes = config.sequences * min(config.length, max_length) * torch.int64.itemsize
-    settings = ("sequences", "check_sequences", "eval_offset", "length")
+    num_bytes = config.num_sequences * min(config.seq_len, max_length) * torch.int64.itemsize
+    settings = ("num_sequences", "num_eval_sequences", "eval_offset", "seq_len")
     return [Allocation("the calibration tokens", num_bytes, settings)]
 
 
@@ -150,7 +150,7 @@ def load_sequences(
     *,
     tokenizer: Any | None,
     vocabulary: int | None,
-    length: int,
+    seq_len: int,
     num_sequences: int,
     pad_id: int | None = None,
     seed: int = 0,
@@ -165,7 +165,7 @@ def load_sequences(
             IDs. "" selects the default text, or random IDs if there is no tokenizer.
         tokenizer: The checkpoint's Transformers tokenizer.
         vocabulary: Vocabulary size of the model; None if unknown.
-        length: Sequence length, including special tokens.
+        seq_len: Sequence length, including special tokens.
         num_sequences: Number of sequences to load.
         pad_id: Padding ID in a `.npy` file. Negative IDs always count as padding.
         seed: Seed for random IDs.
@@ -179,21 +179,21 @@ def load_sequences(
     sampling = sampling if text else "start"
     is_spread = sampling == "spread"
     if text.endswith(".npy"):
-        sequences = _from_ids(Path(text), length, num_sequences, pad_id, is_spread=is_spread)
+        sequences = _from_ids(Path(text), seq_len, num_sequences, pad_id, is_spread=is_spread)
     elif tokenizer is None:
-        sequences = _sample_random_tokens(text, vocabulary, length, num_sequences, seed)
+        sequences = _sample_random_tokens(text, vocabulary, seq_len, num_sequences, seed)
     else:
         content = read_calibration_text(
             text,
             tokenizer,
-            length * num_sequences,
+            seq_len * num_sequences,
             columns,
-            spread_length=length if is_spread else None,
+            spread_length=seq_len if is_spread else None,
         )
         if per_record and content.has_records:
-            sequences = _tokenize_records(content, tokenizer, length, num_sequences, sampling)
+            sequences = _tokenize_records(content, tokenizer, seq_len, num_sequences, sampling)
         else:
-            sequences = _split_text(text, content, tokenizer, length, num_sequences, sampling)
+            sequences = _split_text(text, content, tokenizer, seq_len, num_sequences, sampling)
         if per_record and text and not content.has_records:
             sequences = replace(sequences, notes=(*sequences.notes, PACKED_LINES_NOTE))
     _check_ids(sequences, vocabulary)
@@ -231,19 +231,19 @@ def clear_targets(sequences: CalibrationData, note: str) -> CalibrationData:
     return replace(sequences, targets=targets, notes=(*sequences.notes, note))
 
 
-def _get_content_length(length: int, num_special_tokens: int) -> int:
-    if length <= num_special_tokens:
+def _get_content_length(seq_len: int, num_special_tokens: int) -> int:
+    if seq_len <= num_special_tokens:
         raise UserError(
-            f"--seq-len {length} leaves no room for text after {num_special_tokens} special tokens"
+            f"--seq-len {seq_len} leaves no room for text after {num_special_tokens} special tokens"
         )
-    return length - num_special_tokens
+    return seq_len - num_special_tokens
 
 
 def _tokenize_records(
-    content: CalibrationText, tokenizer: Any, length: int, num_sequences: int, sampling: Sampling
+    content: CalibrationText, tokenizer: Any, seq_len: int, num_sequences: int, sampling: Sampling
 ) -> CalibrationData:
     prefix, suffix = get_special_token_ids(tokenizer)
-    content_length = _get_content_length(length, len(prefix + suffix))
+    content_length = _get_content_length(seq_len, len(prefix + suffix))
     records = content.passages[:num_sequences]
     rows = [tokenize_prefix(record, tokenizer, content_length + 1) for record in records]
     notes = [*content.notes, *describe_too_few_examples(len(rows), num_sequences, "row")]
@@ -263,12 +263,12 @@ def _split_text(
     text: str,
     content: CalibrationText,
     tokenizer: Any,
-    length: int,
+    seq_len: int,
     num_sequences: int,
     sampling: Sampling,
 ) -> CalibrationData:
     prefix, suffix = get_special_token_ids(tokenizer)
-    content_length = _get_content_length(length, len(prefix + suffix))
+    content_length = _get_content_length(seq_len, len(prefix + suffix))
     ids, method, selection_notes = select_tokens(
         content, tokenizer, content_length, num_sequences, sampling
     )
@@ -282,7 +282,7 @@ def _split_text(
     if len(ids) < content_length:
         notes.append(
             f"{describe_text_option(text)} has only {len(ids)} tokens: using one sequence of that "
-            f"length instead of {length}"
+            f"length instead of {seq_len}"
         )
         content_length = len(ids)
     chunks = [
@@ -301,14 +301,14 @@ def _split_text(
 
 
 def _from_ids(
-    path: Path, length: int, num_sequences: int, pad_id: int | None, *, is_spread: bool
+    path: Path, seq_len: int, num_sequences: int, pad_id: int | None, *, is_spread: bool
 ) -> CalibrationData:
-    candidates, source = read_token_ids(path, length, pad_id, is_spread=is_spread)
-    usable = (row_N for row_N in candidates if len(row_N) >= min(MIN_SEQUENCE_TOKENS, length))
+    candidates, source = read_token_ids(path, seq_len, pad_id, is_spread=is_spread)
+    usable = (row_N for row_N in candidates if len(row_N) >= min(MIN_SEQUENCE_TOKENS, seq_len))
     rows = list(itertools.islice(usable, min(num_sequences, sys.maxsize)))
     if not rows:
         raise UserError(
-            f"{path} has no sequence of {min(MIN_SEQUENCE_TOKENS, length)} tokens or more",
+            f"{path} has no sequence of {min(MIN_SEQUENCE_TOKENS, seq_len)} tokens or more",
             "each row must be a sequence of token IDs, padded with negative values if necessary",
         )
     return CalibrationData(
@@ -332,7 +332,7 @@ def _describe_shortfall(num_available: int, num_requested: int) -> list[str]:
 
 
 def _sample_random_tokens(
-    text: str, vocabulary: int | None, length: int, num_sequences: int, seed: int
+    text: str, vocabulary: int | None, seq_len: int, num_sequences: int, seed: int
 ) -> CalibrationData:
     if text:
         raise UserError(
@@ -346,7 +346,7 @@ def _sample_random_tokens(
             "pass token IDs with --text ids.npy",
         )
     rng = torch.Generator().manual_seed(seed)
-    ids_BN = torch.randint(vocabulary, (num_sequences, length), generator=rng)
+    ids_BN = torch.randint(vocabulary, (num_sequences, seq_len), generator=rng)
     source = DataSource(
         name="random tokens",
         origin=f"sampled uniformly from {vocabulary:,} token IDs, seed {seed}",

@@ -84,7 +84,7 @@ def probe_model(
         full=full,
         sweep=sweep,
         target_kl=target_kl,
-        floor_db=min_sqnr_db,
+        min_sqnr_db=min_sqnr_db,
         keep_budget=keep_budget,
         model_factory=IN_MEMORY_KIND,
         model_output=model_output,

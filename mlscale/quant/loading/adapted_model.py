@@ -74,7 +74,7 @@ def load_with_adapter(
         return merge_adapter(identify_model(contents, overrides, run.note), adapter)
 
     # Load the base model's weights and config.
-    name = _get_base_name(source, adapter, overrides.like)
+    name = _get_base_name(source, adapter, overrides.base_model)
     run.note(
         f"{source.path} is a LoRA adapter; loading its base model {sanitize_for_display(name)}"
     )
@@ -87,7 +87,7 @@ def load_with_adapter(
     config_file = overrides.model_config
     if config_file is None and (source.folder / CLASSIFIER_CONFIG_FILE).is_file():
         config_file = source.folder / CLASSIFIER_CONFIG_FILE
-    config = find_config(base.path, base_weights.settings, config_file, overrides.heads)
+    config = find_config(base.path, base_weights.settings, config_file, overrides.num_heads)
     if config.model_type is None:
         raise UserError(
             f"the base model {sanitize_for_display(name)} has no config.json", BASE_MODEL_HINT
@@ -126,7 +126,7 @@ def load_with_adapter(
     tokenizer = overrides.tokenizer
     if not tokenizer and has_tokenizer(source.folder):
         tokenizer = str(source.folder)
-    method = "given by --base-model" if overrides.like else "named by the adapter"
+    method = "given by --base-model" if overrides.base_model else "named by the adapter"
     checkpoint = checkpoint.with_identification(base_model=name, base_model_method=method)
     checkpoint = merge_adapter(replace(checkpoint, base_folder=base.folder), adapter)
     return PreprocessorResolver(HubFiles(run.note), contents, tokenizer, "", None).attach(
@@ -149,9 +149,9 @@ def _suggest_other_base_model() -> Iterator[None]:
         raise
 
 
-def _get_base_name(source: WeightsFile, adapter: LoraAdapter, like: str) -> str:
+def _get_base_name(source: WeightsFile, adapter: LoraAdapter, base_model: str) -> str:
     """Return the path or Hub ID of the base model."""
-    name = like or adapter.settings.get("base_model_name_or_path")
+    name = base_model or adapter.settings.get("base_model_name_or_path")
     if not isinstance(name, str) or not name:
         raise UserError(f"the adapter {source.path} does not name its base model", BASE_MODEL_HINT)
     if Path(name).exists():  # Transformers then ignores the revision
@@ -165,7 +165,7 @@ def _get_base_name(source: WeightsFile, adapter: LoraAdapter, like: str) -> str:
             f"the base model {sanitize_for_display(name)} of {source.path} was not found",
             BASE_MODEL_HINT,
         )
-    revision = "" if like else str(adapter.settings.get("revision") or "")
+    revision = "" if base_model else str(adapter.settings.get("revision") or "")
     return qualify_model_name(repository, revision, "")
 
 

@@ -76,12 +76,12 @@ class ModelConfigInfo:
 
 
 def find_config(
-    path: Path, embedded: Mapping[str, Any], config: Path | None, heads: int | None
+    path: Path, embedded: Mapping[str, Any], config: Path | None, num_heads: int | None
 ) -> ModelConfigInfo:
     """Find a checkpoint's config: the user's file, a file next to it, or its embedded values.
 
     Raises:
-        UserError: The user's file is unreadable, or `heads` contradicts the config.
+        UserError: The user's file is unreadable, or `num_heads` contradicts the config.
     """
     config_info = _read_user_config(config) if config else _find_adjacent_config(path)
     if config_info is None:
@@ -90,9 +90,10 @@ def find_config(
         merged = {**embedded, **config_info.settings}
         config_info = _make_config_info(merged, config_info.source, is_config=False)
     stated = parse_architecture_hints(config_info.settings, None).heads
-    if heads and config_info.is_config and stated and stated != heads:
+    if num_heads and config_info.is_config and stated and stated != num_heads:
         raise UserError(
-            f"--num-heads {heads} contradicts {config_info.source}, which has {stated} attention "
+            f"--num-heads {num_heads} contradicts {config_info.source}, which has {stated} "
+            "attention "
             "heads",
             "omit --num-heads, or pass a different --model-config FILE",
         )
@@ -296,14 +297,16 @@ class ArchitectureHints:
     layers: int | None = None
 
 
-def parse_architecture_hints(settings: Mapping[str, Any], heads: int | None) -> ArchitectureHints:
+def parse_architecture_hints(
+    settings: Mapping[str, Any], num_heads: int | None
+) -> ArchitectureHints:
     """Read architecture hints from a config under any of their common names.
 
-    If `heads` is given, it overrides the config's number of attention heads.
+    If `num_heads` is given, it overrides the config's number of attention heads.
     """
     settings = get_text_settings(settings)
     return ArchitectureHints(
-        heads=heads or _get_positive_int(settings, NUM_HEADS_KEYS),
+        heads=num_heads or _get_positive_int(settings, NUM_HEADS_KEYS),
         norm_eps=_get_positive_float(settings, NORM_EPS_KEYS),
         rotary_base=_get_positive_float(settings, ROPE_BASE_KEYS),
         activation=next(

@@ -194,7 +194,7 @@ def _find_dtype(settings: Mapping[str, Any], state: Mapping[str, Tensor]) -> str
 def build_checkpoint(
     contents: CheckpointContents,
     config: ModelConfigInfo,
-    heads: int | None,
+    num_heads: int | None,
     *,
     skip_reason: str = "",
 ) -> Checkpoint:
@@ -203,7 +203,7 @@ def build_checkpoint(
     Args:
         contents: The checkpoint's tensors.
         config: The config or hyperparameters that are known.
-        heads: Number of attention heads, if the config does not state it.
+        num_heads: Number of attention heads, if the config does not state it.
         skip_reason: If not empty, no model is built, for this reason.
 
     Raises:
@@ -212,7 +212,7 @@ def build_checkpoint(
     config = replace(
         config, declares_quantization=config.declares_quantization and not contents.weights_note
     )
-    architecture = find_architecture(config, contents.tensors, heads)
+    architecture = find_architecture(config, contents.tensors, num_heads)
     if skip_reason:
         built = ModelBuildResult(model=None, failure_reason=skip_reason)
         model_notes = list[str]()

@@ -67,8 +67,8 @@ def read_checkpoint(
     source = locate_checkpoint(config.ckpt, run, config.revision, config.subfolder)
     overrides = ModelOverrides(
         model_config=config.model_config,
-        heads=config.heads,
-        like=config.like,
+        num_heads=config.num_heads,
+        base_model=config.base_model,
         tokenizer=config.tokenizer,
     )
     if source.format == "gguf":
@@ -83,10 +83,10 @@ def read_checkpoint(
         elif weights_only:
             contents = validate_weights(source, weights)
             config_info = find_config(
-                source.path, contents.settings, config.model_config, config.heads
+                source.path, contents.settings, config.model_config, config.num_heads
             )
             checkpoint = build_checkpoint(
-                contents, config_info, config.heads, skip_reason=WEIGHTS_ONLY_REASON
+                contents, config_info, config.num_heads, skip_reason=WEIGHTS_ONLY_REASON
             )
         else:
             checkpoint = _identify(validate_weights(source, weights), overrides, run)
@@ -109,13 +109,13 @@ def read_checkpoint(
 
 def _identify(contents: CheckpointContents, overrides: ModelOverrides, run: Run) -> Checkpoint:
     """Build the model with Transformers, or else with torchvision or timm."""
-    if is_vision_architecture(overrides.like):
-        if overrides != ModelOverrides(like=overrides.like):
+    if is_vision_architecture(overrides.base_model):
+        if overrides != ModelOverrides(base_model=overrides.base_model):
             raise UserError(
-                f"--base-model {overrides.like} defines the whole model",
+                f"--base-model {overrides.base_model} defines the whole model",
                 "omit --model-config, --num-heads and --tokenizer",
             )
-        return build_named_architecture(contents, overrides.like)
+        return build_named_architecture(contents, overrides.base_model)
     checkpoint = identify_model(contents, overrides, run.note)
     if checkpoint.model is None and overrides == ModelOverrides():
         return identify_vision_model(checkpoint, contents)
@@ -126,7 +126,7 @@ def load_checkpoint(
     path: Path,
     *,
     config: Path | None = None,
-    heads: int | None = None,
+    num_heads: int | None = None,
     trust: bool = False,
     max_eager_bytes: int | None = None,
     max_memory: str = "",
@@ -136,7 +136,7 @@ def load_checkpoint(
     Args:
         path: A file or directory.
         config: A config.json, or a directory with one, to use instead of the checkpoint's own.
-        heads: Number of attention heads, if no config states it.
+        num_heads: Number of attention heads, if no config states it.
         trust: Whether to run the code that a pickle refers to.
         max_eager_bytes: Size above which the weights stay on disk. Default: no limit.
         max_memory: Value of `--max-memory`, which a GGUF file that cannot stay on disk must fit.
@@ -144,18 +144,18 @@ def load_checkpoint(
     Raises:
         UserError: The checkpoint cannot be read, or the arguments contradict it.
     """
-    if heads is not None and heads < 1:
+    if num_heads is not None and num_heads < 1:
         raise UserError(
-            f"--num-heads must be at least 1, got {heads}", "pass the number of attention heads"
+            f"--num-heads must be at least 1, got {num_heads}", "pass the number of attention heads"
         )
     source = locate_weights(path)
     if source.format == "gguf":
-        overrides = ModelOverrides(model_config=config, heads=heads)
+        overrides = ModelOverrides(model_config=config, num_heads=num_heads)
         return _load_gguf(source, overrides, max_eager_bytes, max_memory)
     weights = read_weights(source, trust=trust, max_eager_bytes=max_eager_bytes)
     contents = validate_weights(source, weights)
-    config_info = find_config(source.path, contents.settings, config, heads)
-    checkpoint = build_checkpoint(contents, config_info, heads)
+    config_info = find_config(source.path, contents.settings, config, num_heads)
+    checkpoint = build_checkpoint(contents, config_info, num_heads)
     tokenizer, notes = read_tokenizer(checkpoint.folder, get_vocab_size(checkpoint))
     checkpoint = replace(checkpoint, tokenizer=tokenizer)
     notes += get_tokenizer_notes(tokenizer)

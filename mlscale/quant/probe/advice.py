@@ -65,7 +65,7 @@ def write_quantization_advice(
         The `advice` table, and the layers of `KEEP_FILE`.
     """
     target = config.target_kl
-    floor_db = config.floor_db
+    min_sqnr_db = config.min_sqnr_db
 
     @functools.cache
     def select_for_budget(scheme: str) -> list[str]:
@@ -98,16 +98,16 @@ def write_quantization_advice(
     kept_names = set(keep)
     for row in rows:
         row["keep"] = row["name"] in kept_names
-        if row["keep"] and floor_db is None:
+        if row["keep"] and min_sqnr_db is None:
             row["remedy"] = "keep"
 
     # Build each tool's skip list. The tools do not offer the cheaper remedies.
     def select_skipped(scheme: str) -> list[str]:
         if target is not None:
             return keep
-        if floor_db is None:
+        if min_sqnr_db is None:
             return select_for_budget(scheme)
-        names = find_layers_below_sqnr(by_rank, scheme, floor_db)
+        names = find_layers_below_sqnr(by_rank, scheme, min_sqnr_db)
         expanded = expand_to_fused_groups(names, groups)
         if len(expanded) > len(names):
             run.note(
@@ -198,10 +198,10 @@ REMEDIES_BY_COST: tuple[tuple[Remedy, str], ...] = (
 """(remedy, scheme) pairs in order of increasing inference cost."""
 
 
-def choose_remedy(sqnr_db: Mapping[str, float | None], floor_db: float | None) -> Remedy:
-    """Return the cheapest remedy that raises a layer's output SQNR to `floor_db`, or "keep"."""
+def choose_remedy(sqnr_db: Mapping[str, float | None], min_sqnr_db: float | None) -> Remedy:
+    """Return the cheapest remedy that raises a layer's output SQNR to `min_sqnr_db`, or "keep"."""
     for name, scheme in REMEDIES_BY_COST:
-        if floor_db is None or _meets_threshold(sqnr_db.get(scheme), floor_db):
+        if min_sqnr_db is None or _meets_threshold(sqnr_db.get(scheme), min_sqnr_db):
             return name
     return "keep"
 
@@ -226,12 +226,12 @@ QUANTIZATION_TOOLS = {
 }
 
 
-def find_layers_below_sqnr(rows: Sequence[LayerRow], scheme: str, floor_db: float) -> list[str]:
-    """Return the names of the layers whose output SQNR under `scheme` is below `floor_db`."""
+def find_layers_below_sqnr(rows: Sequence[LayerRow], scheme: str, min_sqnr_db: float) -> list[str]:
+    """Return the names of the layers whose output SQNR under `scheme` is below `min_sqnr_db`."""
     return [
         row["name"]
         for row in rows
-        if row["sqnr_db"] and not _meets_threshold(get_layer_sqnr(row, scheme), floor_db)
+        if row["sqnr_db"] and not _meets_threshold(get_layer_sqnr(row, scheme), min_sqnr_db)
     ]
 
 
@@ -244,8 +244,8 @@ def get_layer_sqnr(row: LayerRow, scheme: str) -> float | None:
     return ratios[scheme]
 
 
-def _meets_threshold(sqnr_db: float | None, floor_db: float) -> bool:
-    return sqnr_db is not None and not math.isnan(sqnr_db) and sqnr_db >= floor_db
+def _meets_threshold(sqnr_db: float | None, min_sqnr_db: float) -> bool:
+    return sqnr_db is not None and not math.isnan(sqnr_db) and sqnr_db >= min_sqnr_db
 
 
 def get_skip_modules(names: Sequence[str], coverage: LayerCoverage) -> list[str]:

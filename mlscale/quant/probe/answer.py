@@ -67,7 +67,7 @@ def summarize_probe_briefly(document: Document) -> Iterator[SummaryBlock]:
     tables = document["tables"]
     protocol = document["protocol"]
     config = document["config"]
-    asks_for_more = config["full"] or config["sweep"] or config["floor_db"] is not None
+    asks_for_more = config["full"] or config["sweep"] or config["min_sqnr_db"] is not None
     if "recommendation" not in tables or asks_for_more or config["target_kl"]:
         yield from summarize_probe(document)
         return

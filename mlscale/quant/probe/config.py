@@ -25,7 +25,7 @@ ANALYSIS_HELP_SECTION = "Analysis"
 class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     """Configuration of `mlscale quant probe`."""
 
-    sequences: int = num_sequences_option(
+    num_sequences: int = num_sequences_option(
         8, help="Number of calibration sequences, images or --model-factory batches."
     )
     full: bool = opt(
@@ -62,14 +62,13 @@ class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
         metavar="NATS",
         section=ANALYSIS_HELP_SECTION,
     )
-    floor_db: float | None = opt(
+    min_sqnr_db: float | None = opt(
         None,
         help=(
             "Recommend remedies for the layers whose output SQNR is below this value, e.g. 25, "
             "instead of spending --keep-budget."
         ),
         metavar="DB",
-        cli_name="min-sqnr-db",
         section=ANALYSIS_HELP_SECTION,
     )
     weights_only: bool = opt(
@@ -83,10 +82,10 @@ class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
         """Validate the field values and reject incompatible options."""
         validate_fields(self)
         self.check_execution_options()
-        if self.sweep and self.sweep_sequences > self.sequences:
+        if self.sweep and self.sweep_sequences > self.num_sequences:
             raise UserError(
                 f"--sweep-sequences ({self.sweep_sequences}) must not exceed --num-sequences "
-                f"({self.sequences})"
+                f"({self.num_sequences})"
             )
         self.check_module_options()
         if self.model_factory:
@@ -103,13 +102,13 @@ class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     @property
     def uses_budget(self) -> bool:
         """Whether `keep_budget` selects the layers to keep in 16 bits."""
-        return self.floor_db is None and self.target_kl is None
+        return self.min_sqnr_db is None and self.target_kl is None
 
 
 def make_tiny_preset() -> ProbeConfig:
     """Return a smoke-test preset that runs in seconds. The checkpoint defaults to `model.pt`."""
     return ProbeConfig(
-        ckpt=Path("model.pt"), sequences=2, length=64, batch_tokens=128, sweep_sequences=1
+        ckpt=Path("model.pt"), num_sequences=2, seq_len=64, batch_tokens=128, sweep_sequences=1
     )
 
 

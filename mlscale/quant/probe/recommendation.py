@@ -68,10 +68,12 @@ def select_evaluation_data(
     if unused := indices[num_used:][:MAX_HELD_OUT_EXAMPLES]:
         return EvaluationData(examples, unused)
     is_pipe = config.text == "-" or Path(config.text).is_fifo()
-    if not (config.model_factory or is_pipe) and len(indices) == config.sequences:
-        count = config.sequences + min(config.sequences, NUM_ADDITIONAL_EXAMPLES)
+    if not (config.model_factory or is_pipe) and len(indices) == config.num_sequences:
+        count = config.num_sequences + min(config.num_sequences, NUM_ADDITIONAL_EXAMPLES)
         try:
-            longer = load_calibration_data(dataclasses.replace(config, sequences=count), checkpoint)
+            longer = load_calibration_data(
+                dataclasses.replace(config, num_sequences=count), checkpoint
+            )
         except UserError:  # e.g. an invalid record after the requested ones
             longer = examples
         added = longer.inputs[len(indices) :]
@@ -236,7 +238,7 @@ def format_quantize_command(config: ProbeConfig, data: EvaluationData, *options:
     num_others = len(data.examples.inputs) - len(data.indices)
     if num_others and data.examples.kind not in ("text", "ids"):  # these depend on their number
         arguments += ["--num-sequences", str(num_others)]
-    if len(data.indices) != QuantizeConfig(ckpt=config.ckpt).check_sequences:
+    if len(data.indices) != QuantizeConfig(ckpt=config.ckpt).num_eval_sequences:
         arguments += ["--num-eval-sequences", str(len(data.indices))]
     if data.indices.start:
         arguments += ["--eval-offset", str(data.indices.start)]

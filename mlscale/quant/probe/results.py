@@ -66,7 +66,7 @@ def build_layer_rows(
     outputs: OutputSqnrPass,
     scores: Mapping[str, float],
     *,
-    floor_db: float | None,
+    min_sqnr_db: float | None,
     weights: Sequence[WeightStatsRow] = (),
 ) -> list[LayerRow]:
     """Build the `layers` table: one row per linear layer, in model order.
@@ -76,7 +76,7 @@ def build_layer_rows(
         calibration: Input statistics from the first pass.
         outputs: Output SQNR from the second pass.
         scores: Sensitivity score of each layer; higher is more sensitive.
-        floor_db: SQNR threshold below which a layer needs a remedy, if there is one.
+        min_sqnr_db: SQNR threshold below which a layer needs a remedy, if there is one.
         weights: The `weights` table, whose spectral norms are reused.
     """
     weight_rows = {row["name"]: row for row in weights}
@@ -105,7 +105,7 @@ def build_layer_rows(
             "rank_score": scores[name],
             "rank": ranks[name],
             "kl": None,
-            "remedy": choose_remedy(sqnr_db, floor_db) if sqnr_db else None,
+            "remedy": choose_remedy(sqnr_db, min_sqnr_db) if sqnr_db else None,
             "keep": False,
         }
         rows.append(row)

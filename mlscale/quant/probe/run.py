@@ -125,7 +125,7 @@ def load_model_and_data(
     checkpoint, examples = load_model(
         config,
         run,
-        num_batches=config.sequences,
+        num_batches=config.num_sequences,
         max_eager_bytes=placement.max_eager_bytes,
         weights_only=config.weights_only,
     )
@@ -143,8 +143,8 @@ def _describe_workload(
     config: ProbeConfig, checkpoint: Checkpoint, examples: CalibrationData | None
 ) -> Workload:
     """Describe the work on the examples, or on the largest ones that the config allows."""
-    batch_tokens = max(config.batch_tokens, config.length)
-    length = config.length
+    batch_tokens = max(config.batch_tokens, config.seq_len)
+    length = config.seq_len
     if examples is not None:
         batch_tokens = count_batch_tokens(examples, config.batch_tokens)
         length = count_batch_tokens(examples, 1)
@@ -220,7 +220,7 @@ def probe_model(
         calibration,
         outputs,
         ranking.scores,
-        floor_db=config.floor_db,
+        min_sqnr_db=config.min_sqnr_db,
         weights=weights["weights"],
     )
     additivity = None

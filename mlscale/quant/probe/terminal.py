@@ -149,7 +149,7 @@ def _summarize_outliers(tables: dict[str, Any]) -> Iterator[SummaryBlock]:
 
 def _summarize_advice(document: Document) -> Iterator[SummaryBlock]:
     advice = document["tables"]["advice"]
-    threshold_db = document["config"]["floor_db"]
+    threshold_db = document["config"]["min_sqnr_db"]
     counts = ", ".join(f"{name} {count}" for name, count in sorted(advice["remedies"].items()))
     if threshold_db is not None:
         yield f"remedies to reach {threshold_db:g} dB SQNR: {counts}"

@@ -92,9 +92,9 @@ def note_few_predictions(
     variation = probed.variation.summarize()
     if variation is None or predicts_per_token(examples, variation):
         return
-    may_have_more = examples.num_examples == config.sequences and examples.kind != "batches"
-    if may_have_more and not is_default_data(config) and config.sequences < MIN_PREDICTIONS:
-        count = format_count(config.sequences, "example")
+    may_have_more = examples.num_examples == config.num_sequences and examples.kind != "batches"
+    if may_have_more and not is_default_data(config) and config.num_sequences < MIN_PREDICTIONS:
+        count = format_count(config.num_sequences, "example")
         run.note(
             f"the metrics and any quality gate use only {count}; for precise values, pass e.g. "
             "--num-sequences 256 --sampling spread"
@@ -116,10 +116,10 @@ def _load_enough_examples(
     """Take examples from all over the user's data, which is often sorted by class."""
     if config.model_factory or config.text == "-" or Path(config.text).is_fifo():
         return examples
-    count = max(config.sequences, MIN_PREDICTIONS)
+    count = max(config.num_sequences, MIN_PREDICTIONS)
     try:
         return load_calibration_data(
-            dataclasses.replace(config, sequences=count, sampling="spread"), checkpoint
+            dataclasses.replace(config, num_sequences=count, sampling="spread"), checkpoint
         )
     except UserError:  # e.g. an invalid record after the requested ones
         return examples

@@ -150,7 +150,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
         ),
         flag=False,
     )
-    sequences: int | None = num_sequences_option(
+    num_sequences: int | None = num_sequences_option(
         None,
         help=(
             f"Number of calibration sequences. Default: {DEFAULT_NUM_SEQUENCES}; for GGUF, more if "
@@ -166,14 +166,13 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
         metavar="FILE",
         section="Evaluation",
     )
-    check_sequences: int = opt(
+    num_eval_sequences: int = opt(
         4,
         help=(
             "Number of held-out sequences, images or --model-factory batches for comparing the "
             "quantized and unquantized models."
         ),
         ge=0,
-        cli_name="num-eval-sequences",
         section="Evaluation",
     )
     eval_offset: int = opt(
@@ -231,7 +230,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
                 f"--scheme {self.scheme} cannot be combined with {flags[0]}",
                 f"{flags[0]} selects the precision of each layer; remove it or --scheme",
             )
-        if self.target_kl and not self.check_sequences:
+        if self.target_kl and not self.num_eval_sequences:
             raise UserError(
                 "--target-kl needs held-out sequences to measure the KL divergence",
                 "set --num-eval-sequences to at least 1",
@@ -289,7 +288,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
 def make_tiny_config() -> QuantizeConfig:
     """Return the "tiny" preset, which runs in seconds on `model.pt` by default."""
     return QuantizeConfig(
-        ckpt=Path("model.pt"), sequences=2, length=64, batch_tokens=128, check_sequences=1
+        ckpt=Path("model.pt"), num_sequences=2, seq_len=64, batch_tokens=128, num_eval_sequences=1
     )
 
 

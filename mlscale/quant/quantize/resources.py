@@ -37,7 +37,7 @@ def describe_workload(
     data: tuple[CalibrationData, CalibrationData] | None = None,
 ) -> Workload:
     """Describe the work on the evaluation and calibration data, or on the largest data allowed."""
-    batch_tokens = max(config.batch_tokens, config.length)
+    batch_tokens = max(config.batch_tokens, config.seq_len)
     if data is not None:
         batch_tokens = max(count_batch_tokens(examples, config.batch_tokens) for examples in data)
     task_tokens = count_batch_tokens(task.examples, EVAL_BATCH_TOKENS) if task else 0

@@ -190,7 +190,8 @@ def _load_model(
 def _count_examples(config: QuantizeConfig) -> int:
     """Return the number of examples to load for calibration and evaluation together."""
     return (
-        max(config.sequences or DEFAULT_NUM_SEQUENCES, config.eval_offset) + config.check_sequences
+        max(config.num_sequences or DEFAULT_NUM_SEQUENCES, config.eval_offset)
+        + config.num_eval_sequences
     )
 
 
@@ -209,7 +210,7 @@ def _load_task(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> Eval
     columns = select_columns(config)
     if not config.task:
         return None
-    task = read_eval_task(config.task, checkpoint, config.length, columns)
+    task = read_eval_task(config.task, checkpoint, config.seq_len, columns)
     for note in task.examples.notes:
         run.note(note)
     return task
@@ -219,12 +220,12 @@ def _load_examples(
     config: QuantizeConfig, checkpoint: Checkpoint, batches: UserBatches | None, run: Run
 ) -> tuple[CalibrationData, CalibrationData]:
     """Load the examples and split them into held-out evaluation data and calibration data."""
-    num_sequences = config.sequences or DEFAULT_NUM_SEQUENCES
+    num_sequences = config.num_sequences or DEFAULT_NUM_SEQUENCES
     is_calibrated = config.uses_gptq or config.scheme in CALIBRATED_SCHEMES
     pack_rows = config.pack_rows or is_calibrated  # A few short rows are too few tokens.
 
     def load(count: int, *, mixed: bool = False) -> CalibrationData:
-        settings: Any = dataclasses.replace(config, sequences=count, pack_rows=pack_rows)
+        settings: Any = dataclasses.replace(config, num_sequences=count, pack_rows=pack_rows)
         return load_calibration_data(settings, checkpoint, run.reporter, mixed=mixed)
 
     examples = batches or load(_count_examples(config))
@@ -238,7 +239,7 @@ def _load_examples(
             f"{describe_sequences(examples.inputs)}",
             "lower --eval-offset, or provide more data",
         )
-    held_out = indices[config.eval_offset :][: config.check_sequences]
+    held_out = indices[config.eval_offset :][: config.num_eval_sequences]
     evaluation = examples.select(held_out)
     calibration = examples.select([i for i in indices if i not in held_out][:num_sequences])
     if config.uses_gptq and not config.text and examples.kind == "text":
@@ -250,8 +251,8 @@ def _load_examples(
             run.note("the text is too short to hold out evaluation data, so calibration reuses it")
     if is_calibrated:
         run.note(_describe_stage("calibration", calibration, num_sequences))
-    if len(evaluation.inputs) < config.check_sequences:
-        run.note(_describe_stage("evaluation", evaluation, config.check_sequences))
+    if len(evaluation.inputs) < config.num_eval_sequences:
+        run.note(_describe_stage("evaluation", evaluation, config.num_eval_sequences))
     return evaluation, calibration
 
 

@@ -89,7 +89,7 @@ def format_factor_level(factor: str, value: Any) -> str:
 def get_control_condition(config: RecipeConfig) -> RecipeCondition:
     """Return the control recipe, which uses the first value of each factor."""
     return RecipeCondition(
-        config.weight_decays[0], config.clips[0], config.dropouts[0], config.formats[0]
+        config.weight_decays[0], config.max_grad_norms[0], config.dropouts[0], config.dtypes[0]
     )
 
 
@@ -105,12 +105,12 @@ def make_ablation_axes(config: RecipeConfig) -> dict[str, tuple[RecipeCondition,
     )
     return {
         "weight decay": tuple(
-            RecipeCondition(value, config.clips[-1], dropout, number_format)
+            RecipeCondition(value, config.max_grad_norms[-1], dropout, number_format)
             for value in config.weight_decays
         ),
         "clipping": tuple(
             RecipeCondition(config.weight_decays[-1], value, dropout, number_format)
-            for value in config.clips
+            for value in config.max_grad_norms
         ),
         "dropout": tuple(
             RecipeCondition(decay, clip, value, number_format) for value in config.dropouts
@@ -118,7 +118,7 @@ def make_ablation_axes(config: RecipeConfig) -> dict[str, tuple[RecipeCondition,
         "number format": tuple(
             RecipeCondition(value, clip, dropout, dtype)
             for value in config.weight_decays[:2]
-            for dtype in config.formats
+            for dtype in config.dtypes
         ),
     }
 
@@ -133,7 +133,7 @@ def make_conditions(config: RecipeConfig) -> tuple[RecipeCondition, ...]:
             itertools.starmap(
                 RecipeCondition,
                 itertools.product(
-                    config.weight_decays, config.clips, config.dropouts, config.formats
+                    config.weight_decays, config.max_grad_norms, config.dropouts, config.dtypes
                 ),
             )
         )

@@ -36,7 +36,7 @@ class RecipeConfig(SeededConfig, JobSettings):
         metavar="NUMBERS",
         section="Recipes",
     )
-    clips: tuple[float, ...] = opt(
+    max_grad_norms: tuple[float, ...] = opt(
         (1.0, 0.0),
         help=(
             "Comma-separated gradient clipping norms to compare; 0 disables clipping. The first "
@@ -44,7 +44,6 @@ class RecipeConfig(SeededConfig, JobSettings):
         ),
         ge=0,
         metavar="NUMBERS",
-        cli_name="max-grad-norms",
         section="Recipes",
     )
     dropouts: tuple[float, ...] = opt(
@@ -55,11 +54,10 @@ class RecipeConfig(SeededConfig, JobSettings):
         metavar="NUMBERS",
         section="Recipes",
     )
-    formats: tuple[DtypeName, ...] = opt(
+    dtypes: tuple[DtypeName, ...] = opt(
         ("bfloat16", "float32", "float16"),
         help="Comma-separated training dtypes to compare. The first is the control.",
         metavar="NAMES",
-        cli_name="dtypes",
         section="Recipes",
     )
     grid: Literal["axes", "full"] = opt(
@@ -74,11 +72,10 @@ class RecipeConfig(SeededConfig, JobSettings):
     steps: int = opt(
         1200, help="Number of optimizer steps per training run.", ge=1, section="Training"
     )
-    batch: int = opt(
+    batch_size: int = opt(
         8,
         help="Number of sequences per optimizer step.",
         ge=1,
-        cli_name="batch-size",
         section="Training",
     )
     layers: int = opt(2, help="Number of transformer blocks.", ge=1, section="Model")
@@ -105,10 +102,10 @@ class RecipeConfig(SeededConfig, JobSettings):
     keep_models: bool = opt(
         False, help="Save the trained models for `quant probe` and `quant quantize`."
     )
-    heads: int = opt(
+    num_heads: int = opt(
         4, help="Number of attention heads; must divide the hidden size.", ge=1, flag=False
     )
-    length: int = opt(64, help="Sequence length in tokens.", ge=2, flag=False)
+    seq_len: int = opt(64, help="Sequence length in tokens.", ge=2, flag=False)
     vocabulary: int | None = opt(
         None, help="Vocabulary size of the model. Default: the tokenizer's.", ge=2, flag=False
     )
@@ -134,20 +131,19 @@ class RecipeConfig(SeededConfig, JobSettings):
         """Validate the fields, the factor lists and the model shape."""
         validate_fields(self)
         check_device_name(self.device)
-        for name in ("weight_decays", "clips", "dropouts", "formats"):
+        for name in ("weight_decays", "max_grad_norms", "dropouts", "dtypes"):
             values = getattr(self, name)
             if not values or len(set(values)) != len(values):
                 raise InvalidOptionError(
                     (name,),
                     "must have at least one value and no duplicates",
                     has_flag=True,
-                    cli_name=self.__dataclass_fields__[name].metadata.get("cli_name"),
                 )
-        if self.width % self.heads:
+        if self.width % self.num_heads:
             raise UserError(
                 f"--width {self.width} is not divisible by the number of attention heads "
-                f"({self.heads})",
-                f"choose a multiple of {self.heads} for --width",
+                f"({self.num_heads})",
+                f"choose a multiple of {self.num_heads} for --width",
             )
         if (
             self.vocabulary is not None
@@ -167,7 +163,7 @@ class RecipeConfig(SeededConfig, JobSettings):
     @property
     def tokens(self) -> int:
         """Number of tokens processed by one training run."""
-        return self.steps * self.batch * self.length
+        return self.steps * self.batch_size * self.seq_len
 
     @property
     def record_steps(self) -> int:
@@ -180,14 +176,14 @@ def make_tiny_config() -> RecipeConfig:
     return RecipeConfig(
         weight_decays=(0.1, 0.001),
         dropouts=(0.0, 0.1),
-        formats=("bfloat16",),
+        dtypes=("bfloat16",),
         seeds=2,
         steps=20,
-        batch=4,
+        batch_size=4,
         layers=1,
         width=16,
-        heads=2,
-        length=32,
+        num_heads=2,
+        seq_len=32,
         lr=0.03,
         validation_sequences=16,
         measured_sequences=8,
@@ -208,7 +204,7 @@ def make_findings_config() -> RecipeConfig:
     return RecipeConfig(
         weight_decays=(0.1, 0.001),
         dropouts=(0.0,),
-        formats=("float32",),
+        dtypes=("float32",),
         grid="full",
         seeds=6,
         steps=2400,
@@ -230,10 +226,10 @@ def make_410m_config() -> RecipeConfig:
     return RecipeConfig(
         layers=24,
         width=1024,
-        heads=16,
-        length=2048,
+        num_heads=16,
+        seq_len=2048,
         vocabulary=50_304,
-        batch=256,
+        batch_size=256,
         micro_batch_size=8,
         steps=15_600,
         lr=3e-4,

@@ -72,7 +72,7 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
                 yield {**names, **item}
 
         # Evaluate quantization on held-out text
-        windows = tokens.get_validation_windows(config.validation_sequences, config.length)
+        windows = tokens.get_validation_windows(config.validation_sequences, config.seq_len)
         windows_WT = torch.from_numpy(windows).to(device)
         float_model = trainer.build_float32_model()
         losses = evaluate_quantization(
@@ -87,7 +87,7 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
 
     # Measure activations and weights
     stat_windows = torch.from_numpy(
-        tokens.get_validation_windows(config.measured_sequences, config.length)
+        tokens.get_validation_windows(config.measured_sequences, config.seq_len)
     )
     statistics = compute_model_statistics(float_model, stat_windows.to(device))
     if payload["model_dir"] is not None:

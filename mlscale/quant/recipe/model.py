@@ -38,10 +38,10 @@ def make_model(config: RecipeConfig, vocab_size: int, *, dropout: float, seed: i
     """
     model_config = GPT2Config(
         vocab_size=vocab_size,
-        n_positions=config.length,
+        n_positions=config.seq_len,
         n_embd=config.width,
         n_layer=config.layers,
-        n_head=config.heads,
+        n_head=config.num_heads,
         activation_function="gelu",
         embd_pdrop=dropout,
         attn_pdrop=dropout,

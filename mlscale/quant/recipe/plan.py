@@ -39,7 +39,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
             "device_days": Metric(total / ASSUMED_FLOPS_PER_S / SECONDS_PER_DAY, "days", 1),
             **{
                 f"memory_{name}": Metric(estimate_memory_bytes(config, name), "estimated bytes", 1)
-                for name in config.formats
+                for name in config.dtypes
             },
             "sum_of_learning_rates": Metric(sum_learning_rates(config), "sum over steps", 1),
         },
@@ -84,7 +84,7 @@ def count_parameters(config: RecipeConfig) -> int:
     """
     width = config.width
     block = 12 * width**2 + 13 * width
-    outside_blocks = (2 * config.num_words + config.length + 2) * width
+    outside_blocks = (2 * config.num_words + config.seq_len + 2) * width
     return config.layers * block + outside_blocks
 
 
@@ -94,7 +94,7 @@ def estimate_flops_per_token(config: RecipeConfig) -> float:
     Only matmuls are counted, at two FLOPs per multiply-add: 12 D^2 per block, 2 D T for attention
     over all positions, and D V for the LM head.
     """
-    block = 12 * config.width**2 + 2 * config.width * config.length
+    block = 12 * config.width**2 + 2 * config.width * config.seq_len
     weights = config.layers * block + config.width * config.num_words
     return 2.0 * TRAINING_FLOPS_MULTIPLIER * weights
 
@@ -111,7 +111,7 @@ def estimate_memory_bytes(config: RecipeConfig, number_format: str) -> float:
 
     Source: Korthikanti et al. 2022 (arXiv 2205.05198) for the 16-bit activation memory of a block.
     """
-    num_tokens = (config.micro_batch_size or config.batch) * config.length
+    num_tokens = (config.micro_batch_size or config.batch_size) * config.seq_len
     dtype_factor = 2 if number_format == "float32" else 1
     activations = (
         ACTIVATION_BYTES_PER_FEATURE * dtype_factor * config.layers * config.width * num_tokens

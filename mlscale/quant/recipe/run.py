@@ -70,7 +70,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
     models_dir = run.path / MODELS_DIR if config.keep_models and run.path is not None else None
     if models_dir is not None:
         _save_validation_ids(
-            models_dir, tokens.get_validation_windows(config.measured_sequences, config.length)
+            models_dir, tokens.get_validation_windows(config.measured_sequences, config.seq_len)
         )
 
     # One job per condition and seed

@@ -41,11 +41,13 @@ class TokenizedCorpus:
     train: NDArray[np.integer[Any]]
     validation: NDArray[np.integer[Any]]
 
-    def sample_batch(self, step: int, *, seed: int, batch: int, length: int) -> NDArray[np.int64]:
+    def sample_batch(
+        self, step: int, *, seed: int, batch_size: int, seq_len: int
+    ) -> NDArray[np.int64]:
         """Sample the training batch (B, T + 1) for a step, determined by the seed and the step."""
         rng = make_rng(seed, "batch", step)
-        starts_B = rng.integers(0, len(self.train) - length, batch)
-        index_BT = starts_B[:, None] + np.arange(length + 1)
+        starts_B = rng.integers(0, len(self.train) - seq_len, batch_size)
+        index_BT = starts_B[:, None] + np.arange(seq_len + 1)
         return np.asarray(self.train[index_BT], np.int64)
 
     def get_validation_windows(self, max_windows: int, length: int) -> NDArray[np.int64]:
@@ -70,7 +72,7 @@ def score_bigram_baseline(
     num_pairs = len(tokens.train) - 1
     starts_N = np.linspace(0, num_pairs - 1, min(num_pairs, MAX_BIGRAM_TOKENS)).astype(np.intp)
     train_N2 = np.asarray(tokens.train[starts_N[:, None] + np.arange(2)], np.int64)
-    windows_WT = tokens.get_validation_windows(config.validation_sequences, config.length)
+    windows_WT = tokens.get_validation_windows(config.validation_sequences, config.seq_len)
     validation_N2 = np.stack([windows_WT[:, :-1], windows_WT[:, 1:]], -1).reshape(-1, 2)
     return score_bigram_table(train_N2, validation_N2, vocab_size)
 
@@ -108,10 +110,10 @@ def load_tokens(
             )
         vocab_size = config.vocabulary
     for split, ids_P in (("training", train), ("validation", validation)):
-        if len(ids_P) < config.length + 2:
+        if len(ids_P) < config.seq_len + 2:
             raise UserError(
                 f"the {split} split has {len(ids_P)} tokens, too few for a sequence length of "
-                f"{config.length}",
+                f"{config.seq_len}",
                 f"the text was read from the {loaded.source.origin}",
             )
     return TokenizedCorpus(train, validation), vocab_size, loaded.source

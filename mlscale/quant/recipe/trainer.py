@@ -120,13 +120,13 @@ class RecipeTrainer:
         """
         config = self._config
         ids = self._tokens.sample_batch(
-            self.step, seed=self._seed, batch=config.batch, length=config.length
+            self.step, seed=self._seed, batch_size=config.batch_size, seq_len=config.seq_len
         )
         ids_BT = torch.from_numpy(ids).to(self._device)
         torch.manual_seed(derive_seed(self._seed, "dropout", self.step))
         self._optimizer.train()
         loss = 0.0
-        for micro_batch_BT in torch.split(ids_BT, config.micro_batch_size or config.batch):
+        for micro_batch_BT in torch.split(ids_BT, config.micro_batch_size or config.batch_size):
             loss_weight = len(micro_batch_BT) / len(ids_BT)
             loss += loss_weight * self._backward(micro_batch_BT, loss_weight)
         self._check_divergence(loss)

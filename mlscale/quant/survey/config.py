@@ -42,7 +42,7 @@ class SurveyConfig(ModelExecutionConfig, TextCalibrationOptions):
         may_change=True,
         section=MODEL_HELP_SECTION,
     )
-    sequences: int = num_sequences_option(8)
+    num_sequences: int = num_sequences_option(8)
     trust: bool = trust_option(section=MODEL_HELP_SECTION)
     report: bool = report_option()
 
@@ -61,7 +61,7 @@ class SurveyConfig(ModelExecutionConfig, TextCalibrationOptions):
 
 def make_tiny_config() -> SurveyConfig:
     """Return a smoke-test preset that runs in seconds. The checkpoint defaults to `model.pt`."""
-    return SurveyConfig(ckpts=(Path("model.pt"),), sequences=2, length=64, batch_tokens=128)
+    return SurveyConfig(ckpts=(Path("model.pt"),), num_sequences=2, seq_len=64, batch_tokens=128)
 
 
 def make_findings_config() -> SurveyConfig:

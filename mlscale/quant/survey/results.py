@@ -90,15 +90,15 @@ def build_survey_result(config: SurveyConfig, run: Run) -> Result:
     return Result(
         study=run.study,
         metrics={
-            f"{row['model']}/{metric}": Metric(value, unit, config.sequences)
+            f"{row['model']}/{metric}": Metric(value, unit, config.num_sequences)
             for row in rows
             for metric, unit in METRIC_UNITS.items()
             if (value := row[metric]) is not None
         },
         protocol={
             "data": data,
-            "sequences": config.sequences,
-            "length": config.length,
+            "sequences": config.num_sequences,
+            "length": config.seq_len,
             **METRIC_DEFINITIONS,
         },
         tables={

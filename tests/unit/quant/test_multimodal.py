@@ -25,7 +25,9 @@ VISION_PREFIXES = ("model.vision_tower.", "model.multi_modal_projector.")
 
 
 def run(command: str, ckpt: Path, out: Path, **options: Any) -> Any:
-    return mlscale.run(f"quant {command}", ckpt=ckpt, out=out, sequences=2, length=16, **options)
+    return mlscale.run(
+        f"quant {command}", ckpt=ckpt, out=out, num_sequences=2, seq_len=16, **options
+    )
 
 
 def list_vision_linears(model: Any) -> set[str]:
@@ -80,7 +82,12 @@ def test_export_reloads_and_generates_from_an_image(
     images = save_images(tmp_path / "images")
     options = {"images": images} if with_images else {"keep": ["model.vision_tower"]}
     result = run(
-        "quantize", tmp_path / name, tmp_path / "run", scheme="w8a8", check_sequences=1, **options
+        "quantize",
+        tmp_path / name,
+        tmp_path / "run",
+        scheme="w8a8",
+        num_eval_sequences=1,
+        **options,
     )
     quantized = {row["name"] for row in result.tables["layers"]}
     vision = {layer for layer in quantized if layer.startswith(VISION_PREFIXES)}
@@ -108,7 +115,11 @@ def test_gptq_calibrates_llava_on_the_features_that_it_uses(
 ) -> None:
     """LLaVA reads the second-to-last vision block, so that stack's outputs cannot be replayed."""
     save_checkpoint("llava", tmp_path / "llava")
-    options = {"images": save_images(tmp_path / "images"), "scheme": "gptq", "check_sequences": 1}
+    options = {
+        "images": save_images(tmp_path / "images"),
+        "scheme": "gptq",
+        "num_eval_sequences": 1,
+    }
     cached = run("quantize", tmp_path / "llava", tmp_path / "cached", **options)
     monkeypatch.setattr("mlscale.quant.analysis.prober.Prober.replayable_stacks", [])
     recomputed = run("quantize", tmp_path / "llava", tmp_path / "recomputed", **options)

@@ -46,6 +46,13 @@ RENAMED_KEYS: StudyTable[str] = {
     ("interlock.train",): {"finish": "final_strategy", "finish_at": "switch_at"},
     ("interlock.plan", "interlock.bench"): {"head": "head_time"},
     ("interlock.plan",): {"hop": "transfer_time"},
+    ("quant.probe", "quant.quantize", "quant.survey"): {"sequences": "num_sequences"},
+    ("quant.probe", "quant.quantize", "quant.survey", "quant.recipe*"): {"length": "seq_len"},
+    ("quant.probe", "quant.quantize", "quant.recipe*"): {"heads": "num_heads"},
+    ("quant.probe", "quant.quantize"): {"like": "base_model"},
+    ("quant.probe",): {"floor_db": "min_sqnr_db"},
+    ("quant.quantize",): {"check_sequences": "num_eval_sequences"},
+    ("quant.recipe*",): {"batch": "batch_size", "clips": "max_grad_norms", "formats": "dtypes"},
 }
 """Today's name of each old dotted key, within the same group."""
 

@@ -42,8 +42,8 @@ class PreprocessorResolver:
         files: Finds files of Hub repositories.
         contents: The checkpoint's tensors.
         tokenizer: The value of `--tokenizer`, or an empty string.
-        like: The value of `--base-model`, or an empty string.
-        like_folder: The directory of `--base-model`.
+        base_model: The value of `--base-model`, or an empty string.
+        base_model_dir: The directory of `--base-model`.
 
     Raises:
         UserError: `tokenizer` is neither a path nor an available Hub ID.
@@ -54,12 +54,14 @@ class PreprocessorResolver:
         files: HubFiles,
         contents: CheckpointContents,
         tokenizer: str,
-        like: str,
-        like_folder: Path | None,
+        base_model: str,
+        base_model_dir: Path | None,
     ) -> None:
         self._files = files
         self._contents = contents
-        self._like = None if like_folder is None else (f"--base-model {like}", like_folder)
+        self._base_model = (
+            None if base_model_dir is None else (f"--base-model {base_model}", base_model_dir)
+        )
         self._tokenizer = None
         if tokenizer:
             self._tokenizer = (f"--tokenizer {tokenizer}", files.resolve(tokenizer, "--tokenizer"))
@@ -83,7 +85,7 @@ class PreprocessorResolver:
         if not is_vision_language_model(checkpoint.model) or has_processor(with_tokenizer.folder):
             return with_tokenizer
         # The tokenizer came without a processor, which images and the export need.
-        for directory in (*([self._like[1]] if self._like else []), checkpoint.folder):
+        for directory in (*([self._base_model[1]] if self._base_model else []), checkpoint.folder):
             if has_processor(directory):
                 merged = merge_processor_files(with_tokenizer.folder, directory)
                 return replace(with_tokenizer, preprocessing_folder=merged)
@@ -92,8 +94,8 @@ class PreprocessorResolver:
     def _attach_tokenizer(self, checkpoint: Checkpoint, base: BaseModelEntry | None) -> Checkpoint:
         if self._tokenizer:
             return self._attach_named(checkpoint, *self._tokenizer)
-        if self._like and has_tokenizer(self._like[1]):
-            return self._attach_named(checkpoint, *self._like)
+        if self._base_model and has_tokenizer(self._base_model[1]):
+            return self._attach_named(checkpoint, *self._base_model)
         tokenizer, notes = read_tokenizer(checkpoint.folder, get_vocab_size(checkpoint))
         if tokenizer is None:
             return self._attach_from_catalog(checkpoint.with_notes(*notes), base)
@@ -152,7 +154,10 @@ class PreprocessorResolver:
         if self._tokenizer:
             name = type(checkpoint.model).__name__
             raise UserError(f"--tokenizer was given, but the input of {name} is not text")
-        sources = [*([self._like] if self._like else []), (LOCAL_FILES_SOURCE, checkpoint.folder)]
+        sources = [
+            *([self._base_model] if self._base_model else []),
+            (LOCAL_FILES_SOURCE, checkpoint.folder),
+        ]
         for source, directory in sources:
             if (directory / PREPROCESSOR_FILE).is_file():
                 return _with_preprocessing_dir(checkpoint, directory, source)

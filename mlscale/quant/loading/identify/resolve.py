@@ -60,8 +60,8 @@ class ModelOverrides:
     """Model properties that the user specified on the command line."""
 
     model_config: Path | None = None
-    heads: int | None = None
-    like: str = ""
+    num_heads: int | None = None
+    base_model: str = ""
     tokenizer: str = ""
 
 
@@ -79,18 +79,22 @@ def identify_model(
         UserError: An override cannot be read or does not fit the weights.
     """
     files = HubFiles(note)
-    like_folder = files.resolve(overrides.like, "--base-model") if overrides.like else None
-    preprocessing = PreprocessorResolver(
-        files, contents, overrides.tokenizer, overrides.like, like_folder
+    base_model_dir = (
+        files.resolve(overrides.base_model, "--base-model") if overrides.base_model else None
     )
-    resolver = _Resolver(contents, overrides.heads, files, preprocessing)
-    if like_folder is not None and overrides.model_config is None:
-        return resolver.build_from_base_model(overrides.like, like_folder)
+    preprocessing = PreprocessorResolver(
+        files, contents, overrides.tokenizer, overrides.base_model, base_model_dir
+    )
+    resolver = _Resolver(contents, overrides.num_heads, files, preprocessing)
+    if base_model_dir is not None and overrides.model_config is None:
+        return resolver.build_from_base_model(overrides.base_model, base_model_dir)
 
-    config = find_config(contents.path, contents.settings, overrides.model_config, overrides.heads)
+    config = find_config(
+        contents.path, contents.settings, overrides.model_config, overrides.num_heads
+    )
     config = demote_script_arguments(config)
     if config.model_type or overrides.model_config:
-        checkpoint = build_checkpoint(contents, config, overrides.heads)
+        checkpoint = build_checkpoint(contents, config, overrides.num_heads)
         if not checkpoint.has_foreign_config:
             return preprocessing.attach(checkpoint)
         note(checkpoint.why_no_model)
@@ -102,12 +106,12 @@ class _Resolver:
     def __init__(
         self,
         contents: CheckpointContents,
-        heads: int | None,
+        num_heads: int | None,
         files: HubFiles,
         preprocessing: PreprocessorResolver,
     ) -> None:
         self._contents = contents
-        self._heads = heads
+        self._heads = num_heads
         self._files = files
         self._preprocessing = preprocessing
         self._scores: HeadCountScores | None = None

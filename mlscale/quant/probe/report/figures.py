@@ -193,7 +193,7 @@ def plot_sqnr_by_scheme(
     *,
     schemes: Sequence[str],
     key: str,
-    floor_db: float | None,
+    min_sqnr_db: float | None,
 ) -> None:
     """Plot a strip chart of layer SQNR for each scheme, with a tick at the median."""
     axes = figure.subplots()
@@ -208,8 +208,8 @@ def plot_sqnr_by_scheme(
         )
         median = (values[(len(values) - 1) // 2] + values[len(values) // 2]) / 2
         axes.vlines(median, index - 0.38, index + 0.38, color=TEXT_COLOR, linewidth=1.8)
-    if floor_db is not None:
-        axes.axvline(floor_db, color=get_series_style(1).color, linewidth=1.0, linestyle="--")
+    if min_sqnr_db is not None:
+        axes.axvline(min_sqnr_db, color=get_series_style(1).color, linewidth=1.0, linestyle="--")
     axes.set_xlabel("SQNR, dB")
     hide_axes_frame(axes, grid="x")
     _label_scheme_axis(axes, schemes)

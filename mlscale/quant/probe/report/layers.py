@@ -205,14 +205,14 @@ def build_recommendations_section(
     rows: Sequence[LayerRow],
     protocol: Mapping[str, Any],
     *,
-    floor_db: float | None,
+    min_sqnr_db: float | None,
 ) -> list[Section]:
     """Build the section with the recommended remedies and the settings for each tool."""
     if not advice:
         return []
-    blocks: list[Any] = [KeyValueList(_summarize_advice(advice, protocol, floor_db))]
+    blocks: list[Any] = [KeyValueList(_summarize_advice(advice, protocol, min_sqnr_db))]
     if advice["remedies"]:
-        blocks.append(_build_remedies_table(advice["remedies"], floor_db))
+        blocks.append(_build_remedies_table(advice["remedies"], min_sqnr_db))
     kept = [row for row in sort_by_rank(rows) if row["keep"]]
     if kept:
         blocks.append(_build_kept_layers_table(kept))
@@ -226,11 +226,11 @@ def build_recommendations_section(
 
 
 def _summarize_advice(
-    advice: AdviceTable, protocol: Mapping[str, Any], floor_db: float | None
+    advice: AdviceTable, protocol: Mapping[str, Any], min_sqnr_db: float | None
 ) -> dict[str, str]:
     skipped = advice["skip_modules"]
     num_kept = format_count(len(advice["keep"]), "layer")
-    is_sqnr_rule = floor_db is not None and advice["target"] is None
+    is_sqnr_rule = min_sqnr_db is not None and advice["target"] is None
     qualifier = " despite other remedies" if is_sqnr_rule else ""
     facts = {f"keep in 16-bit precision{qualifier}": num_kept}
     if skipped:
@@ -251,10 +251,10 @@ def _summarize_advice(
     return facts
 
 
-def _build_remedies_table(counts: Mapping[str, int], floor_db: float | None) -> SortableTable:
+def _build_remedies_table(counts: Mapping[str, int], min_sqnr_db: float | None) -> SortableTable:
     caption = "The number of layers with each remedy."
-    if floor_db is not None:
-        caption = f"The cheapest remedy that raises each layer's output SQNR to {floor_db:g} dB."
+    if min_sqnr_db is not None:
+        caption = f"The cheapest remedy that raises each layer's output SQNR to {min_sqnr_db:g} dB."
     return SortableTable(
         caption=caption,
         columns=(Column("remedy"), Column("layers", "number", 0), Column("description", "long")),

@@ -105,7 +105,7 @@ def _build_model_sections(
     run: Run, tables: Mapping[str, Any], protocol: Mapping[str, Any]
 ) -> list[Section]:
     rows: list[LayerRow] = tables["layers"]
-    floor_db: float | None = to_dict(run.config).get("floor_db")
+    min_sqnr_db: float | None = to_dict(run.config).get("min_sqnr_db")
     return [
         *build_recommendation_section(tables, protocol),
         *_build_heatmap_section(run, rows, protocol),
@@ -116,8 +116,10 @@ def _build_model_sections(
             (build_sensitive_layers_table(rows, protocol),),
             export_name="the_ten_worst_matrices",
         ),
-        *build_recommendations_section(tables.get("advice"), rows, protocol, floor_db=floor_db),
-        *build_sqnr_distribution_section(run, rows, key="sqnr_db", floor_db=floor_db),
+        *build_recommendations_section(
+            tables.get("advice"), rows, protocol, min_sqnr_db=min_sqnr_db
+        ),
+        *build_sqnr_distribution_section(run, rows, key="sqnr_db", min_sqnr_db=min_sqnr_db),
         *build_activations_section(run, tables.get("sites") or []),
         build_outliers_section(tables.get("outliers") or [], rows, protocol),
         *build_massive_activations_section(

@@ -259,7 +259,7 @@ _END_TO_END_COLUMNS: tuple[ColumnSpec, ...] = (
 
 
 def build_sqnr_distribution_section(
-    run: Run, rows: Sequence[Mapping[str, Any]], *, key: str, floor_db: float | None
+    run: Run, rows: Sequence[Mapping[str, Any]], *, key: str, min_sqnr_db: float | None
 ) -> list[Section]:
     """Build the section on the distribution of layer SQNR under each scheme."""
     schemes = list_measured_schemes(rows, key)
@@ -269,15 +269,15 @@ def build_sqnr_distribution_section(
         run,
         "layer_sqnr_by_scheme",
         functools.partial(
-            plot_sqnr_by_scheme, rows=rows, schemes=schemes, key=key, floor_db=floor_db
+            plot_sqnr_by_scheme, rows=rows, schemes=schemes, key=key, min_sqnr_db=min_sqnr_db
         ),
         height_in=get_scheme_figure_height(len(schemes)),
     )
     caption = (
         "SQNR of each layer under each scheme. Each point is a layer, and ticks mark the medians."
     )
-    if floor_db is not None:
-        caption += f" Layers below the dashed line ({floor_db:g} dB) need a remedy."
+    if min_sqnr_db is not None:
+        caption += f" Layers below the dashed line ({min_sqnr_db:g} dB) need a remedy."
     return [
         Section(
             "SQNR by scheme",

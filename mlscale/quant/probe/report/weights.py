@@ -66,7 +66,7 @@ def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
             (build_lowest_sqnr_table(tables["weights"]),),
             export_name="the_ten_worst_weights",
         ),
-        *build_sqnr_distribution_section(run, rows, key=WEIGHT_SQNR_KEY, floor_db=None),
+        *build_sqnr_distribution_section(run, rows, key=WEIGHT_SQNR_KEY, min_sqnr_db=None),
         Section(
             "All weights",
             (describe_schemes(list_measured_schemes(rows, WEIGHT_SQNR_KEY)), full_table),

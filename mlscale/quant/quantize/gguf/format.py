@@ -263,11 +263,13 @@ class TypedGgufFormat(GgufFormat):
 
 def _select_calibration_size(config: QuantizeConfig, num_tokens: int) -> QuantizeConfig:
     """Fill in the number of calibration sequences, unless it is given or nothing calibrates."""
-    if config.sequences is not None or not config.uses_gptq:
+    if config.num_sequences is not None or not config.uses_gptq:
         return config
     if config.reuse_errors and (size := read_calibration_size(config.reuse_errors)):
-        is_default = config.length == TextCalibrationOptions.length
-        return replace(config, sequences=size[0], length=size[1] if is_default else config.length)
-    length = max(config.length, TextCalibrationOptions.length)
+        is_default = config.seq_len == TextCalibrationOptions.seq_len
+        return replace(
+            config, num_sequences=size[0], seq_len=size[1] if is_default else config.seq_len
+        )
+    length = max(config.seq_len, TextCalibrationOptions.seq_len)
     num_sequences = -(-num_tokens // length)
-    return replace(config, sequences=max(DEFAULT_NUM_SEQUENCES, num_sequences))
+    return replace(config, num_sequences=max(DEFAULT_NUM_SEQUENCES, num_sequences))

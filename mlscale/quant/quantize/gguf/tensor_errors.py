@@ -62,7 +62,9 @@ class TensorErrors:
         """
         if run.path is not None:
             metadata = {"fingerprint": fingerprint, "errors": json.dumps(self.by_name)}
-            metadata["size"] = json.dumps({"sequences": config.sequences, "length": config.length})
+            metadata["size"] = json.dumps(
+                {"sequences": config.num_sequences, "length": config.seq_len}
+            )
             write_safetensors(run.path / TENSOR_ERRORS_FILE, self.gradients.state_dict(), metadata)
             run.add_artifacts([TENSOR_ERRORS_FILE])
 

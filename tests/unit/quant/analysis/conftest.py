@@ -75,7 +75,7 @@ def make_sequences() -> Callable[..., CalibrationData]:
 
     def make(num_sequences: int, length: int) -> CalibrationData:
         return load_sequences(
-            "", tokenizer=None, vocabulary=VOCAB_SIZE, length=length, num_sequences=num_sequences
+            "", tokenizer=None, vocabulary=VOCAB_SIZE, seq_len=length, num_sequences=num_sequences
         )
 
     return make

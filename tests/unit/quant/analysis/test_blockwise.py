@@ -45,7 +45,7 @@ def make_prober(family, num_batches, memory=None):
     for module in model.modules() if memory else ():
         if isinstance(module, nn.Linear | nn.Embedding):
             module.weight = nn.Parameter(to_lazy(module.weight), requires_grad=False)
-    data = load_sequences("", tokenizer=None, vocabulary=48, length=8, num_sequences=num_batches)
+    data = load_sequences("", tokenizer=None, vocabulary=48, seq_len=8, num_sequences=num_batches)
     return Prober(model, data, batch_tokens=8, memory=memory)
 
 

@@ -93,7 +93,7 @@ def test_prober_locates_injected_outliers_that_break_only_w8a8(
     injected = {matrix for matrices in fed.values() for matrix in matrices}
     scores = prober.estimate_sensitivity()
     assert set(rank_layers(scores)[: len(injected)]) == injected
-    rows = build_layer_rows(prober, calibration, outputs, scores, floor_db=25.0)
+    rows = build_layer_rows(prober, calibration, outputs, scores, min_sqnr_db=25.0)
     assert {row["name"] for row in rows if row["remedy"] != "none"} == injected
     for row in rows:
         if row["name"] in injected:

@@ -37,20 +37,20 @@ def load(checkpoint, text="test.csv", **options):
 
 
 def test_classifier_gets_the_tokenizers_encoding_of_each_row(checkpoint):
-    examples = load(checkpoint, length=16)
+    examples = load(checkpoint, seq_len=16)
     expected = TOKENIZER(TEXTS[:8], truncation=True, max_length=16).input_ids
     assert [ids.tolist() for ids in examples.ids] == expected
     assert "truncated 1 text to --seq-len" in examples.notes
 
-    spread = load(checkpoint, sequences=64, sampling="spread")
+    spread = load(checkpoint, num_sequences=64, sampling="spread")
     assert sorted(ids.tolist() for ids in spread.ids) == sorted(TOKENIZER(TEXTS).input_ids)
 
 
 def test_classifier_gets_packed_rows_on_request_or_from_plain_text(checkpoint):
-    packed = load(checkpoint, length=16, pack_rows=True)
-    plain = load(checkpoint, "test.txt", length=16)
+    packed = load(checkpoint, seq_len=16, pack_rows=True)
+    plain = load(checkpoint, "test.txt", seq_len=16)
     assert {len(ids) for ids in packed.ids + plain.ids} == {16}
-    assert packed.source.sha256 != load(checkpoint, length=16).source.sha256
+    assert packed.source.sha256 != load(checkpoint, seq_len=16).source.sha256
     assert any("pass a table" in note for note in plain.notes)
 
 

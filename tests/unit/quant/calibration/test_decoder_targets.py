@@ -49,7 +49,7 @@ def tokenizer() -> Any:
 
 
 def test_generated_targets_match_transformers_greedy_search(model: Any) -> None:
-    texts = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=3)
+    texts = load_sequences("", tokenizer=None, vocabulary=40, seq_len=20, num_sequences=3)
     examples = add_generated_targets(texts, model)
     for inputs, answer_N in zip(examples.inputs, examples.targets, strict=True):
         expected = model.generate(
@@ -65,7 +65,7 @@ def test_generated_targets_match_transformers_greedy_search(model: Any) -> None:
 
 
 def test_generated_targets_are_skipped_without_lm_head() -> None:
-    texts = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=1)
+    texts = load_sequences("", tokenizer=None, vocabulary=40, seq_len=20, num_sequences=1)
     assert add_generated_targets(texts, T5Model(T5Config(**SIZES)).eval()) is texts
 
 

@@ -45,7 +45,12 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def load(root: Path, **options: Any) -> tuple[Any, CalibrationData]:
-    defaults = {"ckpt": root / "gemma3", "images": root / "images", "sequences": 2, "length": 8}
+    defaults = {
+        "ckpt": root / "gemma3",
+        "images": root / "images",
+        "num_sequences": 2,
+        "seq_len": 8,
+    }
     config = ProbeConfig(**(defaults | options))
     checkpoint = read_checkpoint(config, Run("quant.probe", config))
     return checkpoint.model, load_calibration_data(config, checkpoint)
@@ -84,7 +89,7 @@ def test_truncation_keeps_image_tokens_and_their_token_types(root: Path) -> None
 
 def test_passages_repeat_and_fit_the_context_length(root: Path, tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text("w3 " * 100)
-    _, examples = load(root, text=str(tmp_path / "text.txt"), length=512)
+    _, examples = load(root, text=str(tmp_path / "text.txt"), seq_len=512)
     assert [len(ids) for ids in examples.ids] == [128, 128]
     assert set(examples.targets[1][:-1].tolist()) == {10}
 
@@ -94,7 +99,7 @@ def test_state_dict_takes_processor_from_base_model(root: Path, tmp_path: Path) 
     torch.save(model.state_dict(), tmp_path / "model.pt")
     (tmp_path / "tokenizer").mkdir()
     shutil.copy(root / "gemma3" / "tokenizer.json", tmp_path / "tokenizer")
-    options = {"like": str(root / "gemma3"), "tokenizer": str(tmp_path / "tokenizer")}
+    options = {"base_model": str(root / "gemma3"), "tokenizer": str(tmp_path / "tokenizer")}
     _, examples = load(root, ckpt=tmp_path / "model.pt", **options)
     assert all(map(torch.equal, examples.ids, expected.ids))
 

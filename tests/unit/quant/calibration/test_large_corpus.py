@@ -41,7 +41,7 @@ def test_load_sequences_does_not_load_all_token_ids(shape, tmp_path, monkeypatch
     np.save(path, np.arange(2**20).reshape(shape))
     tracemalloc.start()
     data = sequences.load_sequences(
-        str(path), tokenizer=None, vocabulary=64, length=32, num_sequences=2
+        str(path), tokenizer=None, vocabulary=64, seq_len=32, num_sequences=2
     )
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()

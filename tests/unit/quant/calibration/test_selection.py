@@ -38,7 +38,7 @@ def tokenizer():
 @pytest.fixture
 def load(tokenizer):
     def load_ids(path, num_sequences=20, **options):
-        options |= {"tokenizer": tokenizer, "vocabulary": VOCAB_SIZE, "length": LENGTH}
+        options |= {"tokenizer": tokenizer, "vocabulary": VOCAB_SIZE, "seq_len": LENGTH}
         data = load_sequences(str(path), num_sequences=num_sequences, **options)
         return np.stack(data.ids), data
 

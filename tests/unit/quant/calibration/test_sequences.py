@@ -53,7 +53,7 @@ def load_with_defaults(text: str, **changes: Any) -> CalibrationData:
     options: dict[str, Any] = {
         "tokenizer": make_tokenizer(adds_special_tokens=False),
         "vocabulary": 30,
-        "length": 20,
+        "seq_len": 20,
         "num_sequences": 3,
     }
     return load_sequences(text, **(options | changes))
@@ -101,7 +101,7 @@ def test_load_sequences_notes_when_text_is_too_short(text: str) -> None:
 
 
 def test_load_sequences_returns_one_short_sequence_for_short_text(text: str) -> None:
-    sequences = load_with_defaults(text, length=500)
+    sequences = load_with_defaults(text, seq_len=500)
     assert [len(ids_N) for ids_N in sequences.ids] == [200]
     assert "200 tokens: using one sequence of that length instead of 500" in sequences.notes[0]
 
@@ -151,7 +151,7 @@ def test_load_sequences_rejects_unusable_text_files(tmp_path: Path) -> None:
 
 def test_load_sequences_rejects_length_filled_by_special_tokens(text: str) -> None:
     with pytest.raises(UserError, match=r"--seq-len 2 leaves no room.*2 special tokens"):
-        load_with_defaults(text, tokenizer=make_tokenizer(adds_special_tokens=True), length=2)
+        load_with_defaults(text, tokenizer=make_tokenizer(adds_special_tokens=True), seq_len=2)
 
 
 def test_load_sequences_reads_hub_dataset(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -36,7 +36,7 @@ def test_probe_model_matches_command_and_leaves_model_unchanged(tmp_path):
     model.model.rotary_emb = make_llama().model.rotary_emb  # loading builds it in float32
     model.save_pretrained(tmp_path)
     np.save(tmp_path / "ids.npy", pad(sequences, -1).numpy())
-    config = ProbeConfig(ckpt=tmp_path, text=str(tmp_path / "ids.npy"), sequences=3, length=20)
+    config = ProbeConfig(ckpt=tmp_path, text=str(tmp_path / "ids.npy"), num_sequences=3, seq_len=20)
     expected = probe.run(config, Run("quant.probe", config))
 
     model.gradient_checkpointing_enable()

@@ -85,8 +85,8 @@ def check_merged_outputs(wrapped, *, has_full_state=True):
     expected = wrapped(input_ids=IDS)[0]
     torch.save(wrapped.state_dict(), "adapter/full.pt")
     sources = [("adapter", ""), ("adapter/full.pt", "base")][: 1 + has_full_state]
-    for (path, like), max_eager_bytes in itertools.product(sources, (None, 0)):
-        config = ProbeConfig(ckpt=Path(path), like=like)
+    for (path, base_model), max_eager_bytes in itertools.product(sources, (None, 0)):
+        config = ProbeConfig(ckpt=Path(path), base_model=base_model)
         run = Run("quant.probe", config)
         merged = read_checkpoint(config, run, max_eager_bytes=max_eager_bytes).model
         assert type(merged) is type(wrapped.get_base_model())
@@ -139,7 +139,7 @@ def test_read_checkpoint_uses_base_model_option_for_adapter(build_model):
     Path("base").rename("moved")
     with pytest.raises(UserError, match="base model base of adapter was not found"):
         read_with_options("adapter")
-    merged = read_with_options("adapter", like="moved").model
+    merged = read_with_options("adapter", base_model="moved").model
     torch.testing.assert_close(merged(IDS).logits, wrapped(IDS).logits, rtol=1e-4, atol=1e-4)
 
 
@@ -153,7 +153,7 @@ def test_read_checkpoint_suggests_base_model_for_qlora_adapter(build_model):
     with pytest.raises(UserError, match="bitsandbytes") as caught:
         read_with_options("adapter")
     assert "--base-model" in caught.value.hint
-    assert read_with_options("adapter", like="unquantized").model is not None
+    assert read_with_options("adapter", base_model="unquantized").model is not None
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def test_read_checkpoint_rejects_wrong_base_model(change, build_model):
     config = transformers.LlamaConfig(**SIZES | change, intermediate_size=48)
     build_model(transformers.LlamaForCausalLM, config).save_pretrained("other")
     with pytest.raises(UserError, match=r"does not fit|is incompatible"):
-        read_with_options("adapter", like="other")
+        read_with_options("adapter", base_model="other")
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ def test_load_gguf_names_missing_extra(tmp_path: Path, monkeypatch: pytest.Monke
     assert caught.value.hint == shell_quotes("pip install 'mlscale[gguf]'")
 
 
-@pytest.mark.parametrize("given", [{"heads": 4}, {"config": Path("config.json")}])
+@pytest.mark.parametrize("given", [{"num_heads": 4}, {"config": Path("config.json")}])
 def test_load_gguf_rejects_config_overrides(given: dict, tmp_path: Path) -> None:
     path = tmp_path / "model.gguf"
     path.write_bytes(b"GGUF" + bytes(64))

@@ -52,7 +52,7 @@ def test_load_checkpoint_rejects_non_positive_num_heads(
     heads: int, save_checkpoint: Callable[..., Path], state: dict
 ) -> None:
     with pytest.raises(UserError, match=f"--num-heads must be at least 1, got {heads}"):
-        load_checkpoint(save_checkpoint(state), heads=heads)
+        load_checkpoint(save_checkpoint(state), num_heads=heads)
 
 
 def test_load_checkpoint_rejects_non_finite_weights(

@@ -59,7 +59,7 @@ def run(tmp_path, monkeypatch, capsys):
 
 
 def test_select_layers_matches_exhaustive_search_over_fused_groups():
-    data = load_sequences("", tokenizer=None, vocabulary=64, length=8, num_sequences=1)
+    data = load_sequences("", tokenizer=None, vocabulary=64, seq_len=8, num_sequences=1)
     prober = Prober(make_model("LlamaForCausalLM").float(), data)
     layout = Int8Layout(prober, is_exportable=False)
     assert layout.count_extra_bytes(["model.layers.0.mlp.down_proj"]) == 32 * 64 - 4 * 32
@@ -181,7 +181,9 @@ def test_recommendation_states_its_scope_and_its_verdict():
     assert "smoothquant" in describe(8, 2, 1)["better remedy"]
 
 
-@pytest.mark.parametrize("option", [{"floor_db": 0.0}, {"target_kl": 0.1}, {"weights_only": True}])
+@pytest.mark.parametrize(
+    "option", [{"min_sqnr_db": 0.0}, {"target_kl": 0.1}, {"weights_only": True}]
+)
 def test_keep_budget_is_rejected_where_it_has_no_effect(option):
     with pytest.raises(UserError, match="--keep-budget"):
         ProbeConfig(ckpt=Path("model"), keep_budget=5, **option)

@@ -90,7 +90,7 @@ def save_model(tmp_path: Path) -> SaveModel:
 
 
 def run_probe(ckpt: Path, out: Path | None = None, **changes: Any) -> ProbeOutcome:
-    options: dict[str, Any] = {"sequences": 3, "length": 32, "batch_tokens": 64}
+    options: dict[str, Any] = {"num_sequences": 3, "seq_len": 32, "batch_tokens": 64}
     config = ProbeConfig(ckpt=ckpt, **(options | changes))
     run = open_run("quant.probe", config, out=out) if out else Run("quant.probe", config)
     return probe.run(config, run), run
@@ -155,7 +155,7 @@ def test_probe_masked_lm_masks_tokens_when_possible(save_model: SaveModel, tmp_p
 def test_probe_limits_sequence_length_to_model_maximum(
     save_model: SaveModel, name: str, max_length: int
 ) -> None:
-    result, run = run_probe(save_model(name), length=400)
+    result, run = run_probe(save_model(name), seq_len=400)
     assert result.protocol["tokens"]["length"] == max_length
     assert any(f"limited to {max_length} tokens" in note for note in run.notes)
 
@@ -181,7 +181,7 @@ def test_probe_is_deterministic_for_a_seed(save_model: SaveModel) -> None:
 
 
 def test_probe_writes_advice_files_to_run_directory(save_model: SaveModel, tmp_path: Path) -> None:
-    result, run = run_probe(save_model("llama"), tmp_path / "run", floor_db=200.0, report=False)
+    result, run = run_probe(save_model("llama"), tmp_path / "run", min_sqnr_db=200.0, report=False)
     names = [row["name"] for row in sorted(result.tables["layers"], key=lambda row: row["rank"])]
     assert result.tables["advice"]["keep"] == names
     assert all(row["keep"] for row in result.tables["layers"])
@@ -196,7 +196,7 @@ def test_probe_writes_advice_files_to_run_directory(save_model: SaveModel, tmp_p
 
 
 def test_advice_files_all_list_the_task_head(save_model: SaveModel, tmp_path: Path) -> None:
-    run_probe(save_model("classifier"), tmp_path / "run", floor_db=0.0, report=False)
+    run_probe(save_model("classifier"), tmp_path / "run", min_sqnr_db=0.0, report=False)
     files = list((tmp_path / "run" / "advice").iterdir())
     assert len(files) == 4
     for file in files:

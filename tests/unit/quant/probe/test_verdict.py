@@ -99,7 +99,9 @@ def test_coverage_and_verdict_name_a_custom_head_that_was_not_run(tmp_path):
     config.save_pretrained(tmp_path)
     model = nn.ModuleDict({"bert": transformers.BertModel(config), "out": nn.Linear(16, 16)})
     torch.save(model.state_dict(), tmp_path / "model.pt")
-    probe_config = ProbeConfig(ckpt=tmp_path / "model.pt", sequences=2, length=16, report=False)
+    probe_config = ProbeConfig(
+        ckpt=tmp_path / "model.pt", num_sequences=2, seq_len=16, report=False
+    )
     result = run(probe_config, Run("quant.probe", probe_config))
     assert result.metrics["coverage"].value == 0.9
     statement = describe_recommendation(result.tables, result.protocol)["recommendation"]

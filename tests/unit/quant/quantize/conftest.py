@@ -82,7 +82,7 @@ def make_model() -> Callable[[str], Any]:
 @pytest.fixture
 def make_prober() -> Callable[[Any], Prober]:
     def make(model: Any) -> Prober:
-        examples = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=2)
+        examples = load_sequences("", tokenizer=None, vocabulary=40, seq_len=20, num_sequences=2)
         return Prober(model, examples)
 
     return make
@@ -106,7 +106,7 @@ def run_quantize(tmp_path: Path, ids_file: Path) -> Callable[..., tuple[Result, 
         release_mapped_files()
         (model or _build_model(name)).save_pretrained(directory)
         (directory / "vocab.txt").write_text("not a tokenizer, and copied all the same")
-        options = {"text": str(ids_file), "length": 24, "check_sequences": 2} | settings
+        options = {"text": str(ids_file), "seq_len": 24, "num_eval_sequences": 2} | settings
         config = QuantizeConfig(ckpt=directory, **options)
         opened_run = open_run("quant.quantize", config, out=tmp_path / out)
         return quantize.run(config, opened_run), opened_run

@@ -51,7 +51,7 @@ def test_generation_config_comes_from_the_base_model(make_model, tmp_path):
     model.save_pretrained(tmp_path / "base")
     write_files(tmp_path, {"generation_config.json": "of another model"})
     torch.save(model.state_dict(), tmp_path / "model.pt")
-    files = find_auxiliary_files(read(tmp_path / "model.pt", like=str(tmp_path / "base")))
+    files = find_auxiliary_files(read(tmp_path / "model.pt", base_model=str(tmp_path / "base")))
     assert files == {"generation_config.json": tmp_path / "base" / "generation_config.json"}
 
 
@@ -85,7 +85,7 @@ def test_one_of_several_models_is_loaded_whole(used, other, make_model, tmp_path
     first.save_pretrained(tmp_path / "base")
     state = second.state_dict(prefix=other) | first.state_dict(prefix=used)
     torch.save(state, tmp_path / "model.pt")
-    checkpoint = read(tmp_path / "model.pt", like=str(tmp_path / "base"))
+    checkpoint = read(tmp_path / "model.pt", base_model=str(tmp_path / "base"))
     torch.testing.assert_close(checkpoint.model.state_dict(), first.state_dict(), rtol=0, atol=0)
     assert any(f"and not {other[:-1]}" in note for note in checkpoint.notes)
 
@@ -95,7 +95,7 @@ def test_ambiguous_head_is_reported(base_class, make_model, tmp_path):
     model = make_model("bert")
     getattr(transformers, base_class)(model.config).save_pretrained(tmp_path / "base")
     torch.save(model.state_dict(), tmp_path / "model.pt")
-    notes = " ".join(read(tmp_path / "model.pt", like=str(tmp_path / "base")).notes)
+    notes = " ".join(read(tmp_path / "model.pt", base_model=str(tmp_path / "base")).notes)
     assert ("also fit BertForTokenClassification" in notes) == (base_class == "BertForMaskedLM")
 
 

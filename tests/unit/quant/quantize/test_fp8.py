@@ -90,7 +90,7 @@ def test_size_target_uses_fp8_for_its_8_bit_layers(run_quantize):
 
 
 def test_verification_finds_a_loader_that_computes_another_function(run_quantize, ids_file):
-    _, run = run_quantize(scheme="fp8", format="mlscale", check_sequences=0)
+    _, run = run_quantize(scheme="fp8", format="mlscale", num_eval_sequences=0)
 
     def load_with_scaled_output(directory):
         model = load_quantized(directory)

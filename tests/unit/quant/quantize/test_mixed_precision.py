@@ -108,7 +108,7 @@ def test_quantize_config_rejects_conflicting_options(tmp_path: Path) -> None:
         ({"gguf_type": "Q4_K", "format": "gguf", "scheme": "w4-group"}, "--scheme w4-group"),
         ({"gguf_type": "F16", "format": "gguf", "scheme": "gptq"}, "does not apply"),
         ({"reuse_errors": tmp_path, "format": "gguf"}, "--reuse-errors requires"),
-        ({"target_kl": 1.0, "check_sequences": 0}, "--target-kl needs held-out"),
+        ({"target_kl": 1.0, "num_eval_sequences": 0}, "--target-kl needs held-out"),
     ):
         with pytest.raises(UserError, match=message):
             QuantizeConfig(ckpt=tmp_path, **options)

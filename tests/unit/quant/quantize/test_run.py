@@ -172,7 +172,7 @@ def test_quantize_kl_decreases_with_more_layers_kept_in_16_bits(run_quantize: Ru
 def test_quantize_writes_shards_without_evaluation(
     run_quantize: RunQuantize, tmp_path: Path, ids_file: Path
 ) -> None:
-    result, run = run_quantize("llama", shard_gb=1e-5, check_sequences=0)
+    result, run = run_quantize("llama", shard_gb=1e-5, num_eval_sequences=0)
     assert "kl" not in result.metrics
     assert result.tables["model"] is None
     assert "model/model.safetensors.index.json" in run.artifacts
@@ -195,14 +195,14 @@ def test_quantize_without_run_directory_writes_nothing(
     make_model: MakeModel, tmp_path: Path, ids_file: Path
 ) -> None:
     make_model("llama").save_pretrained(tmp_path / "llama")
-    config = QuantizeConfig(ckpt=tmp_path / "llama", text=str(ids_file), length=24)
+    config = QuantizeConfig(ckpt=tmp_path / "llama", text=str(ids_file), seq_len=24)
     run = Run("quant.quantize", config)
     assert quantize.run(config, run).metrics["kl"].value is not None
     assert run.artifacts == []
 
 
 def test_quantize_protocol_records_model_and_token_counts(run_quantize: RunQuantize) -> None:
-    assert QUANTIZE_PRESETS["tiny"]().sequences == 2
+    assert QUANTIZE_PRESETS["tiny"]().num_sequences == 2
     result, _ = run_quantize("gpt2", scheme="smoothquant")
     protocol = json.loads(json.dumps(result.protocol))
     assert protocol["model"] == "GPT2LMHeadModel"
@@ -211,7 +211,7 @@ def test_quantize_protocol_records_model_and_token_counts(run_quantize: RunQuant
 
 
 def test_short_text_is_reused_for_calibration_and_evaluation(run_quantize: RunQuantize) -> None:
-    result, run = run_quantize("gpt2", scheme="smoothquant", check_sequences=4)
+    result, run = run_quantize("gpt2", scheme="smoothquant", num_eval_sequences=4)
     assert result.protocol["calibration"]["num_tokens"] == 96
     assert any("too short to hold out" in note for note in run.notes)
 
@@ -290,14 +290,14 @@ def test_vit_keeps_patch_convolution_to_allow_compressed_tensors(tmp_path: Path)
     vit.save_pretrained(tmp_path / "vit")
     settings = {"image_processor_type": "ViTImageProcessor", "size": {"height": 16, "width": 16}}
     (tmp_path / "vit" / "preprocessor_config.json").write_text(json.dumps(settings))
-    config = QuantizeConfig(ckpt=tmp_path / "vit", sequences=2, check_sequences=2)
+    config = QuantizeConfig(ckpt=tmp_path / "vit", num_sequences=2, num_eval_sequences=2)
     run = open_run("quant.quantize", config, out=tmp_path / "run")
     result = quantize.run(config, run)
     assert result.protocol["format"] == "compressed-tensors"
     assert result.tables["kept"] == ["vit.embeddings.patch_embeddings.projection"]
     assert "model/preprocessor_config.json" in run.artifacts
     mlscale_config = QuantizeConfig(
-        ckpt=tmp_path / "vit", sequences=2, check_sequences=2, format="mlscale"
+        ckpt=tmp_path / "vit", num_sequences=2, num_eval_sequences=2, format="mlscale"
     )
     assert quantize.run(mlscale_config, Run("quant.quantize", mlscale_config)).tables["kept"] == []
 
@@ -310,7 +310,7 @@ def test_select_export_format_uses_mlscale_if_transformers_splits_weights(tmp_pa
     model.save_pretrained(tmp_path)
     settings = {"image_processor_type": "ViTImageProcessor", "size": {"height": 16, "width": 16}}
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(settings))
-    config = QuantizeConfig(ckpt=tmp_path, sequences=1, check_sequences=1)
+    config = QuantizeConfig(ckpt=tmp_path, num_sequences=1, num_eval_sequences=1)
     run = Run("quant.quantize", config)
     assert quantize.run(config, run).protocol["format"] == "mlscale"
     assert "cannot load a quantized Dinov2Model" in "".join(run.notes)

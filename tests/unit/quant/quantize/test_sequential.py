@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def build_prober(model: Any) -> Prober:
-    examples = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=4)
+    examples = load_sequences("", tokenizer=None, vocabulary=40, seq_len=20, num_sequences=4)
     if model.config.is_encoder_decoder:
         examples = add_generated_targets(examples, model)
     return Prober(model, examples)

@@ -19,7 +19,7 @@ def test_quantize_uses_and_exports_tokenizer_json(tmp_path):
     )
     assert load_checkpoint(source).tokenizer(TEXTS)["input_ids"] == expected
     config = QuantizeConfig(
-        ckpt=source, sequences=1, check_sequences=1, length=16, format="mlscale"
+        ckpt=source, num_sequences=1, num_eval_sequences=1, seq_len=16, format="mlscale"
     )
     run = open_run("quant.quantize", config, out=tmp_path / "run")
     run.finish(quantize.run(config, run))

@@ -86,7 +86,7 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
         "embed",
     ),
     "rope base": (
-        COMPRESSED | {"check_sequences": 0},
+        COMPRESSED | {"num_eval_sequences": 0},
         edit_config(lambda settings: settings["rope_parameters"].update(rope_theta=20000.0)),
         "the model output has relative error",
     ),

@@ -31,9 +31,9 @@ def config(text_dir: Path) -> RecipeConfig:
     return RecipeConfig(
         layers=1,
         width=16,
-        heads=2,
-        length=16,
-        batch=4,
+        num_heads=2,
+        seq_len=16,
+        batch_size=4,
         steps=6,
         lr=0.02,
         validation_sequences=8,

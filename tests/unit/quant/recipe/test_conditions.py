@@ -63,14 +63,16 @@ def test_full_grid_contains_each_combination_once() -> None:
     config = RecipeConfig(weight_decays=(0.1, 0.0), dropouts=(0.0, 0.1), grid="full")
     conditions = make_conditions(config)
     combinations = itertools.product(
-        config.weight_decays, config.clips, config.dropouts, config.formats
+        config.weight_decays, config.max_grad_norms, config.dropouts, config.dtypes
     )
     assert {dataclasses.astuple(condition) for condition in conditions} == set(combinations)
     assert len(conditions) == 2 * 2 * 2 * 3
 
 
 def test_single_valued_factors_give_only_the_control_condition() -> None:
-    config = RecipeConfig(weight_decays=(0.1,), clips=(1.0,), dropouts=(0.0,), formats=("float32",))
+    config = RecipeConfig(
+        weight_decays=(0.1,), max_grad_norms=(1.0,), dropouts=(0.0,), dtypes=("float32",)
+    )
     assert make_conditions(config) == (get_control_condition(config),)
 
 

@@ -13,13 +13,13 @@ from mlscale.quant.recipe.config import PRESETS, RecipeConfig
     ("changed", "message"),
     [
         ({"weight_decays": (0.1, 0.1)}, "--weight-decays .*no duplicates"),
-        ({"formats": ()}, "--dtypes .*at least one value"),
-        ({"formats": ("bf16",)}, "--dtypes.*'bf16'"),
+        ({"dtypes": ()}, "--dtypes .*at least one value"),
+        ({"dtypes": ("bf16",)}, "--dtypes.*'bf16'"),
         ({"dropouts": (0.0, 0.99)}, r"--dropouts .*0\.95, got 0\.99"),
         ({"width": 66}, r"--width 66 .*heads \(4\)"),
         ({"vocabulary": 100}, "vocabulary must be at least 256.*got 100"),
         ({"device": "gpu"}, "'gpu'"),
-        ({"clips": (-1.0,)}, r"--max-grad-norms .*0, got -1\.0"),
+        ({"max_grad_norms": (-1.0,)}, r"--max-grad-norms .*0, got -1\.0"),
     ],
 )
 def test_recipe_config_rejects_invalid_value(changed: dict[str, Any], message: str) -> None:
@@ -28,7 +28,7 @@ def test_recipe_config_rejects_invalid_value(changed: dict[str, Any], message: s
 
 
 def test_recipe_config_derives_token_count_log_interval_and_vocab_size() -> None:
-    config = RecipeConfig(steps=7, batch=3, length=5)
+    config = RecipeConfig(steps=7, batch_size=3, seq_len=5)
     assert config.tokens == 105
     assert config.record_steps == 1
     assert RecipeConfig(steps=801).record_steps == 17

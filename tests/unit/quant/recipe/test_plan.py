@@ -16,8 +16,8 @@ from mlscale.quant.recipe.plan import (
 )
 
 SHAPES = [
-    RecipeConfig(layers=1, width=16, heads=2, length=8),
-    RecipeConfig(layers=3, width=24, heads=3, length=32, vocabulary=300),
+    RecipeConfig(layers=1, width=16, num_heads=2, seq_len=8),
+    RecipeConfig(layers=3, width=24, num_heads=3, seq_len=32, vocabulary=300),
 ]
 
 
@@ -31,7 +31,7 @@ def test_count_parameters_matches_model(shape: RecipeConfig) -> None:
 def test_flop_estimate_matches_torch_flop_counter(shape: RecipeConfig) -> None:
     model = make_model(shape, shape.num_words, dropout=0.0, seed=0)
     model.set_attn_implementation("eager")
-    ids_BT = torch.zeros(2, shape.length, dtype=torch.long)
+    ids_BT = torch.zeros(2, shape.seq_len, dtype=torch.long)
     with FlopCounterMode(display=False) as counter:
         compute_next_token_logits(model, ids_BT).sum().backward()
     assert estimate_flops_per_token(shape) * ids_BT.numel() == counter.get_total_flops()
@@ -48,7 +48,9 @@ def test_410m_preset_has_expected_size_and_token_budget() -> None:
 
 
 def test_memory_estimate_matches_hand_computed_value() -> None:
-    config = RecipeConfig(layers=2, width=8, heads=2, length=4, batch=6, micro_batch_size=3)
+    config = RecipeConfig(
+        layers=2, width=8, num_heads=2, seq_len=4, batch_size=6, micro_batch_size=3
+    )
     rows = 3 * 4
     expected = 20 * count_parameters(config) + 34 * 2 * 8 * rows + 10 * 256 * rows
     assert estimate_memory_bytes(config, "bfloat16") == expected

@@ -13,7 +13,7 @@ from mlscale.quant.recipe.results import FINAL_RECORD_METRICS, build_condition_r
 from mlscale.quant.recipe.verdict import summarize_findings
 
 GRID = RecipeConfig(
-    weight_decays=(0.1, 0.001), clips=(1.0, 0.0), dropouts=(0.0,), formats=("bfloat16",)
+    weight_decays=(0.1, 0.001), max_grad_norms=(1.0, 0.0), dropouts=(0.0,), dtypes=("bfloat16",)
 )
 A, B, C, D = (
     RecipeCondition(0.1, 1.0, 0.0, "bfloat16"),

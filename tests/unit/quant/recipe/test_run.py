@@ -40,7 +40,7 @@ class InProcessEngine(InlineEngine):
 @pytest.fixture
 def small_config(config: RecipeConfig) -> RecipeConfig:
     return dataclasses.replace(
-        config, steps=2, dropouts=(0.0,), formats=("float32",), weight_decays=(0.1, 0.0)
+        config, steps=2, dropouts=(0.0,), dtypes=("float32",), weight_decays=(0.1, 0.0)
     )
 
 
@@ -58,7 +58,7 @@ def open_grid(config: RecipeConfig, path: Path) -> Run:
 def test_recipe_sweep_writes_result_report_and_models(
     small_config: RecipeConfig, engine: InProcessEngine, tmp_path: Path
 ) -> None:
-    sweep_config = dataclasses.replace(small_config, keep_models=True, clips=(1.0,))
+    sweep_config = dataclasses.replace(small_config, keep_models=True, max_grad_norms=(1.0,))
     run = open_grid(sweep_config, tmp_path / "run")
     result = recipe.run(sweep_config, run)
     rows = result.tables["conditions"]
@@ -144,7 +144,7 @@ def test_recipe_sweep_notes_high_epoch_count(
 ) -> None:
     (text_dir / "a.txt").write_text("abcdefgh" * 30)
     one_seed = dataclasses.replace(
-        small_config, steps=40, seeds=1, weight_decays=(0.1,), clips=(1.0,)
+        small_config, steps=40, seeds=1, weight_decays=(0.1,), max_grad_norms=(1.0,)
     )
     run = Run("quant.recipe", one_seed)
     recipe.run(one_seed, run)

@@ -19,24 +19,24 @@ def make_counting_corpus(num_tokens: int) -> TokenizedCorpus:
 
 def test_sample_batch_returns_contiguous_spans_determined_by_seed_and_step() -> None:
     tokens = make_counting_corpus(100)
-    batch = tokens.sample_batch(3, seed=1, batch=5, length=7)
+    batch = tokens.sample_batch(3, seed=1, batch_size=5, seq_len=7)
     assert batch.shape == (5, 8)
     assert (np.diff(batch, axis=1) == 1).all()
-    assert (batch == tokens.sample_batch(3, seed=1, batch=5, length=7)).all()
-    assert (batch != tokens.sample_batch(4, seed=1, batch=5, length=7)).any()
-    assert (batch != tokens.sample_batch(3, seed=2, batch=5, length=7)).any()
+    assert (batch == tokens.sample_batch(3, seed=1, batch_size=5, seq_len=7)).all()
+    assert (batch != tokens.sample_batch(4, seed=1, batch_size=5, seq_len=7)).any()
+    assert (batch != tokens.sample_batch(3, seed=2, batch_size=5, seq_len=7)).any()
 
 
 def test_sample_batch_covers_first_and_last_token() -> None:
     tokens = make_counting_corpus(10)
     batches = np.concatenate(
-        [tokens.sample_batch(step, seed=0, batch=4, length=7) for step in range(20)]
+        [tokens.sample_batch(step, seed=0, batch_size=4, seq_len=7) for step in range(20)]
     )
     assert (batches.min(), batches.max()) == (0, 9)
 
 
 @settings(deadline=None)
-@given(num_tokens=st.integers(6, 200), length=st.integers(1, 5), max_windows=st.integers(1, 50))
+@given(num_tokens=st.integers(6, 200), seq_len=st.integers(1, 5), max_windows=st.integers(1, 50))
 def test_validation_windows_do_not_repeat_targets(
     num_tokens: int, length: int, max_windows: int
 ) -> None:

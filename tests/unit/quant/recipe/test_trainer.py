@@ -59,7 +59,7 @@ def test_first_train_step_matches_adamw_and_decays_only_matrices(
     trainer = make_trainer(config, tokens, RecipeCondition(0.5, 0.0, 0.0, "float32"))
     before = copy_weights(trainer)
     model = trainer.build_float32_model()
-    ids = torch.from_numpy(tokens.sample_batch(0, seed=0, batch=4, length=16))
+    ids = torch.from_numpy(tokens.sample_batch(0, seed=0, batch_size=4, seq_len=16))
     loss = F.cross_entropy(
         compute_next_token_logits(model, ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten()
     )

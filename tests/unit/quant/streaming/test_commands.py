@@ -78,13 +78,13 @@ def run_command(module, out, tmp_path, **options):
     options = {
         "ckpt": tmp_path / "model",
         "text": "ids.npy",
-        "sequences": 2,
-        "length": 12,
+        "num_sequences": 2,
+        "seq_len": 12,
     } | options
     config = (
         ProbeConfig(report=False, device="cpu", **options)
         if module is probe
-        else QuantizeConfig(check_sequences=1, device="cpu", **options)
+        else QuantizeConfig(num_eval_sequences=1, device="cpu", **options)
     )
     name = "quant.probe" if module is probe else "quant.quantize"
     run = open_run(name, config, out=tmp_path / out, policy=get_command(name).policy)
@@ -253,7 +253,7 @@ def test_weights_are_streamed_only_if_they_exceed_the_budget(tmp_path, monkeypat
         _, notes = run_command(probe, budget, tmp_path, max_memory=budget)
         assert ("streaming the weights" in notes) == is_streamed
     with pytest.raises(UserError, match="processing one batch") as error:
-        run_command(probe, "long", tmp_path, max_memory="200KB", length=512)
+        run_command(probe, "long", tmp_path, max_memory="200KB", seq_len=512)
     assert "--seq-len" in error.value.hint
 
 
@@ -292,7 +292,7 @@ def test_peak_memory_stays_within_a_budget_smaller_than_the_model(tmp_path):
 import re, mlscale
 options = dict(ckpt="model", text="ids.npy", sequences=1, length=16, max_memory="1GB", device="cpu")
 mlscale.run("quant.probe", out="probe", report=False, **options)
-mlscale.run("quant.quantize", out="quantize", check_sequences=1, **options)
+mlscale.run("quant.quantize", out="quantize", num_eval_sequences=1, **options)
 print(re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[1])
 """
     process = runner.run_python("-c", script, cwd=tmp_path)

@@ -146,7 +146,7 @@ def test_inferred_config_reproduces_saved_model(
     outputs_equal: Callable[..., bool],
 ) -> None:
     model = build_reference_model(name, settings, build_model)
-    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), heads=heads)
+    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), num_heads=heads)
     assert checkpoint.model is not None, checkpoint.why_no_model
     assert checkpoint.family == family
     assert checkpoint.why_no_model == ""
@@ -170,7 +170,7 @@ def test_config_inference_ignores_wrapper_prefixes(
 ) -> None:
     model = build_reference_model(name, LLAMA if name.startswith("Llama") else ENCODER, build_model)
     state = {f"{prefix}{key}": tensor for key, tensor in model.state_dict().items()}
-    checkpoint = load_checkpoint(save_checkpoint({"state_dict": state}), heads=4)
+    checkpoint = load_checkpoint(save_checkpoint({"state_dict": state}), num_heads=4)
     assert outputs_equal(model, checkpoint.model)
 
 
@@ -203,7 +203,7 @@ def test_config_inference_rejects_impossible_num_heads(
     save_checkpoint: Callable[..., Path],
 ) -> None:
     model = build_reference_model(name, settings, build_model)
-    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), heads=heads)
+    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), num_heads=heads)
     assert checkpoint.model is None
     assert reason in checkpoint.why_no_model
 
@@ -212,7 +212,7 @@ def test_config_inference_notes_assumed_defaults(
     build_model: Callable[..., Any], save_checkpoint: Callable[..., Path]
 ) -> None:
     model = build_reference_model("GPTNeoXForCausalLM", ENCODER, build_model)
-    notes = " ".join(load_checkpoint(save_checkpoint(model.state_dict()), heads=4).notes)
+    notes = " ".join(load_checkpoint(save_checkpoint(model.state_dict()), num_heads=4).notes)
     for text in ("norm epsilon 1e-05", "rotary fraction 0.25", "rotary base 10000"):
         assert text in notes
 
@@ -259,7 +259,7 @@ def test_config_inference_accepts_legacy_lm_head_name(
     state = {
         name.replace("lm_head", "embed_out"): tensor for name, tensor in model.state_dict().items()
     }
-    assert outputs_equal(model, load_checkpoint(save_checkpoint(state), heads=4).model)
+    assert outputs_equal(model, load_checkpoint(save_checkpoint(state), num_heads=4).model)
 
 
 def test_config_inference_does_not_tie_lm_head_with_unknown_name(
@@ -267,7 +267,7 @@ def test_config_inference_does_not_tie_lm_head_with_unknown_name(
 ) -> None:
     state = build_reference_model("LlamaForCausalLM", LLAMA, build_model).state_dict()
     state["to_logits.weight"] = state.pop("lm_head.weight")
-    checkpoint = load_checkpoint(save_checkpoint(state), heads=4)
+    checkpoint = load_checkpoint(save_checkpoint(state), num_heads=4)
     assert checkpoint.model is None
     assert "to_logits.weight may be the LM head of a Llama model" in checkpoint.why_no_model
 
@@ -280,7 +280,7 @@ def test_config_inference_loads_decoder_classifier_as_backbone(
     model = build_reference_model(
         "LlamaForSequenceClassification", {**LLAMA, "pad_token_id": 0}, build_model
     )
-    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), heads=4)
+    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), num_heads=4)
     assert type(checkpoint.model).__name__ == "LlamaModel"
     assert outputs_equal(model.model, checkpoint.model)
     assert "1 tensor not part of the model: score.weight" in checkpoint.notes
@@ -291,7 +291,7 @@ def test_config_inference_returns_only_weights_for_unexpected_tensors(
 ) -> None:
     state = build_reference_model("LlamaForCausalLM", LLAMA, build_model).state_dict()
     extra = {**state, "model.layers.1.pre_feedforward_layernorm.weight": torch.ones(32)}
-    checkpoint = load_checkpoint(save_checkpoint(extra), heads=4)
+    checkpoint = load_checkpoint(save_checkpoint(extra), num_heads=4)
     assert checkpoint.model is None
     assert (
         "does not expect the tensors model.layers.1.pre_feedforward_layernorm.weight"
@@ -304,7 +304,7 @@ def test_config_inference_returns_only_weights_for_missing_tensors(
 ) -> None:
     state = build_reference_model("LlamaForCausalLM", LLAMA, build_model).state_dict()
     del state["model.layers.1.mlp.up_proj.weight"]
-    checkpoint = load_checkpoint(save_checkpoint(state), heads=4)
+    checkpoint = load_checkpoint(save_checkpoint(state), num_heads=4)
     assert checkpoint.model is None
     assert "lacks: model.layers.1.mlp.up_proj.weight" in checkpoint.why_no_model
 
@@ -316,7 +316,7 @@ def test_config_inference_detects_gap_in_layer_indices(
         "LlamaForCausalLM", {**LLAMA, "num_hidden_layers": 3}, build_model
     ).state_dict()
     kept = {name: tensor for name, tensor in state.items() if "layers.1." not in name}
-    checkpoint = load_checkpoint(save_checkpoint(kept), heads=4)
+    checkpoint = load_checkpoint(save_checkpoint(kept), num_heads=4)
     assert checkpoint.why_no_model == "layers are missing from the checkpoint: found 2 of 3"
 
 
@@ -327,7 +327,7 @@ def test_config_inference_reports_multiple_models_in_one_file(
     both = {
         f"{part}.{name}": tensor for part in ("query", "passage") for name, tensor in state.items()
     }
-    checkpoint = load_checkpoint(save_checkpoint(both), heads=4)
+    checkpoint = load_checkpoint(save_checkpoint(both), num_heads=4)
     assert checkpoint.why_no_model == "the checkpoint contains several models: query., passage."
 
 
@@ -338,7 +338,7 @@ def test_config_inference_explains_unknown_encoder_decoder(
     heads = {"encoder_attention_heads": 2, "decoder_attention_heads": 2}
     widths = {"encoder_ffn_dim": 16, "decoder_ffn_dim": 16, "max_position_embeddings": 32}
     model = build_reference_model("BartModel", {**small, **heads, **widths}, build_model)
-    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), heads=2)
+    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), num_heads=2)
     assert checkpoint.model is None
     assert "encoder-decoder" in checkpoint.why_no_model
 

@@ -128,7 +128,7 @@ def test_nanogpt_causal_mask_buffers_are_not_treated_as_weights(
     for layer in range(LAYERS):
         mask = torch.ones(POSITIONS, POSITIONS).tril()[None, None]
         state[f"transformer.h.{layer}.attn.bias"] = mask
-    checkpoint = load_checkpoint(save_checkpoint(state), heads=HEADS)
+    checkpoint = load_checkpoint(save_checkpoint(state), num_heads=HEADS)
     with torch.no_grad():
         output = checkpoint.model(input_ids=IDS).logits
     torch.testing.assert_close(output, compute_reference_logits(state, IDS), rtol=1e-5, atol=1e-5)
@@ -142,6 +142,6 @@ def test_nanogpt_with_custom_norm_is_not_loaded_as_gpt2(
         name.replace("ln_1.weight", "ln_1.gain"): tensor
         for name, tensor in random_state(bias=False).items()
     }
-    checkpoint = load_checkpoint(save_checkpoint(state), heads=HEADS)
+    checkpoint = load_checkpoint(save_checkpoint(state), num_heads=HEADS)
     assert checkpoint.model is None
     assert "ln_1" in checkpoint.why_no_model

@@ -103,8 +103,11 @@ def test_identify_model_rejects_match_with_wrong_head_count(
     assert checkpoint.identification.base_model is None
     assert outputs_equal(checkpoint.model, pretrained)
     with pytest.raises(UserError, match=r"has 8 attention heads, .* indicate 4"):
-        hub.read(pretrained.state_dict(), like=str(folder))
-    assert hub.read(pretrained.state_dict(), like=str(folder), heads=8).model.config.n_head == 8
+        hub.read(pretrained.state_dict(), base_model=str(folder))
+    assert (
+        hub.read(pretrained.state_dict(), base_model=str(folder), num_heads=8).model.config.n_head
+        == 8
+    )
 
 
 def test_identify_model_picks_head_count_by_loss_over_weight_structure(
@@ -125,7 +128,7 @@ def test_identify_model_without_evidence_warns_about_assumed_heads(hub, build_mo
     checkpoint = hub.read(state)
     assert checkpoint.identification.heads_method == "weights"
     assert checkpoint.model.config.num_attention_heads == 8
-    assert hub.read(state, heads=2).model.config.num_attention_heads == 2
+    assert hub.read(state, num_heads=2).model.config.num_attention_heads == 2
 
 
 @pytest.mark.parametrize(
@@ -185,7 +188,7 @@ def test_base_model_and_tokenizer_options_override_inference(hub, pretrained):
     hub.publish("acme/chosen", hub.config | {"layer_norm_epsilon": 2e-5})
     hub.make_tokenizer(hub.words[::-1]).backend_tokenizer.save(str(hub.root / "custom.json"))
     checkpoint = hub.read(
-        pretrained.state_dict(), like="acme/chosen", tokenizer=str(hub.root / "custom.json")
+        pretrained.state_dict(), base_model="acme/chosen", tokenizer=str(hub.root / "custom.json")
     )
     assert hub.downloads == ["acme/chosen"]
     assert checkpoint.model.config.layer_norm_epsilon == 2e-5
@@ -200,11 +203,11 @@ def test_base_model_and_tokenizer_options_override_inference(hub, pretrained):
 def test_base_model_option_rejects_other_architecture(change, hub, pretrained):
     hub.publish("acme/other", change if change is BERT else hub.config | change)
     with pytest.raises(UserError, match="--base-model acme/other does not fit"):
-        hub.read(pretrained.state_dict(), like="acme/other")
+        hub.read(pretrained.state_dict(), base_model="acme/other")
 
 
 @pytest.mark.parametrize(
-    ("field", "flag"), [("like", "--base-model"), ("tokenizer", "--tokenizer")]
+    ("field", "flag"), [("base_model", "--base-model"), ("tokenizer", "--tokenizer")]
 )
 def test_overrides_reject_oversized_or_missing_source(field, flag, hub, pretrained):
     folder = hub.publish("acme/large", words=[*hub.words, "extra"])

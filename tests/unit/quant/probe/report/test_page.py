@@ -51,7 +51,7 @@ def count_table_rows(text: str, caption: str) -> int:
 
 
 def render_report(ckpt: Path, out: Path, **changes: Any) -> str:
-    options: dict[str, Any] = {"sequences": 2, "length": 24, "batch_tokens": 48}
+    options: dict[str, Any] = {"num_sequences": 2, "seq_len": 24, "batch_tokens": 48}
     config = ProbeConfig(ckpt=ckpt, **(options | changes))
     probe.run(config, open_run("quant.probe", config, out=out))
     return (out / "report.html").read_text(encoding="utf-8")
@@ -74,7 +74,7 @@ def ckpt(tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 def test_probe_report_contains_all_sections_and_figures(ckpt: Path, tmp_path: Path) -> None:
-    text = render_report(ckpt, tmp_path / "run", heads=4, sweep=True, sweep_sequences=1)
+    text = render_report(ckpt, tmp_path / "run", num_heads=4, sweep=True, sweep_sequences=1)
     assert [title for title in find_headings(text) if title in SECTIONS] == list(SECTIONS)
     assert count_table_rows(text, "All 14 linear layers") == 14
     assert not EXTERNAL_REFERENCE_PATTERN.findall(re.sub(r"xmlns(:\w+)?=\S+", "", text))

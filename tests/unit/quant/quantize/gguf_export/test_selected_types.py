@@ -51,7 +51,7 @@ def make_config(tmp_path_factory):
                 param.data *= 4 / param.shape[-1] ** 0.5 if param.dim() == 2 else 1
             model.save_pretrained(directory / name)
             save_tokenizer(make_backend(style), directory / name)
-        defaults = {"text": str(directory / "text.txt"), "length": 64, "report": False}
+        defaults = {"text": str(directory / "text.txt"), "seq_len": 64, "report": False}
         return QuantizeConfig(ckpt=directory / name, format="gguf", **(defaults | options))
 
     return make
@@ -225,7 +225,7 @@ def test_another_size_reuses_the_errors(make_config, tmp_path, monkeypatch) -> N
     run_config(make_config(target_bpw=7.0), tmp_path / "first")
     assert len({read_file(tmp_path / name) for name in ("first", "second", "fresh")}) == 1
     with pytest.raises(UserError, match="belong to another model, calibration data"):
-        run_config(replace(config, sequences=3), tmp_path / "other")
+        run_config(replace(config, num_sequences=3), tmp_path / "other")
     (tmp_path / "first" / "tensor_errors.bin").write_bytes(b"corrupt")
     with pytest.raises(UserError, match="cannot read"):
         run_config(config, tmp_path / "other")

@@ -40,7 +40,12 @@ def make_config(tmp_path):
         if "gguf_template" not in options:
             path = write_template(tmp_path / "t.gguf", model, tokenizer, **(template or {}))
             options["gguf_template"] = path
-        data = {"text": str(tmp_path / "text.txt"), "length": 64, "sequences": 4, "report": False}
+        data = {
+            "text": str(tmp_path / "text.txt"),
+            "seq_len": 64,
+            "num_sequences": 4,
+            "report": False,
+        }
         return QuantizeConfig(ckpt=tmp_path / "My MoE", format="gguf", **(data | options))
 
     return make
@@ -100,7 +105,7 @@ def test_named_size_with_experts(make_config, tmp_path) -> None:
 @pytest.mark.usefixtures("without_llama_cpp")
 def test_split_streamed_resumed_and_reused_runs_agree(make_config, tmp_path, monkeypatch) -> None:
     model = make_moe(num_hidden_layers=1)
-    config = make_config(model, target_bpw=7.0, sequences=2)
+    config = make_config(model, target_bpw=7.0, num_sequences=2)
     expected, _, data = export(config, tmp_path / "whole")
     assert 0 < expected.metrics["borrowing_experts"].value < 4
     make_config(model, {"type_name": "BF16", "split_max_tensors": 20, "small_first_shard": True})
@@ -119,7 +124,7 @@ def test_split_streamed_resumed_and_reused_runs_agree(make_config, tmp_path, mon
     resumed, _, resumed_data = export(config, tmp_path / "resumed")
     assert (resumed_data, resumed.tables["experts"]) == (data, expected.tables["experts"])
     assert len(calls) == 1 + 2 + 4 + 3 * 4
-    reused = replace(config, sequences=None, length=256, reuse_errors=tmp_path / "whole")
+    reused = replace(config, num_sequences=None, seq_len=256, reuse_errors=tmp_path / "whole")
     assert export(reused, tmp_path / "reused")[2] == data
 
 
@@ -235,7 +240,7 @@ def test_calibration_size_follows_the_width_and_the_active_experts(
     monkeypatch.setattr(Prober, "__init__", report_size)
     monkeypatch.setattr("mlscale.quant.quantize.gguf.activity.TOKENS_PER_FEATURE", 40)
     with pytest.raises(UserError, match=f"^{40 * 64 * 2} tokens"):
-        export(make_config(scheme="gptq", sequences=None, length=256, text=""), tmp_path / "a")
+        export(make_config(scheme="gptq", num_sequences=None, seq_len=256, text=""), tmp_path / "a")
 
 
 @pytest.fixture(scope="module")
@@ -260,9 +265,9 @@ def test_templates_of_the_llama_cpp_converter(
         format="gguf",
         gguf_template=str(converted / f"{name}.gguf"),
         target_bpw=9.0 if name in ("gpt2", "gemma3n") else 4.8,  # they have large copied tensors
-        sequences=4,
-        length=128,
-        check_sequences=1,
+        num_sequences=4,
+        seq_len=128,
+        num_eval_sequences=1,
         streaming="always" if len(name) % 2 else "auto",
         report=False,
     )
