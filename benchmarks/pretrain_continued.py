@@ -147,7 +147,7 @@ def run_mlscale(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
         "init_from": settings["model"],
         "corpus": [settings["train"]],
         "validation": [settings["validation"]],
-        "number_format": settings["dtype"],
+        "dtype": settings["dtype"],
         "device": "cpu",
         "mask_frac": MASKING_RATE,
         "lr": LEARNING_RATE,

@@ -86,7 +86,7 @@ FINETUNE_METRICS = MetricSet(
         *("accuracy", "macro_f1", "micro_f1", "exact_match", "f1", "matthews"),
         *("spearman", "pearson", "span_f1", "span_precision", "span_recall"),
     ),
-    placeholders=lambda config: {"model": ["trained", *config["floors"]]},
+    placeholders=lambda config: {"model": ["trained", *config["baselines"]]},
     conditions={
         **read_conditions("protocol", "data", "kind", "measured_on"),
         "stratify": "config.stratify",

@@ -68,10 +68,9 @@ class CompareConfig(SeededConfig):
     runs: tuple[Path, ...] = opt(
         help="Run directories to compare.", argument=True, metavar="RUN..."
     )
-    over: str | None = opt(
+    x_axis: str | None = opt(
         None,
         help="Logged value to use as the x-axis of the curves, e.g. step or epoch.",
-        cli_name="x-axis",
     )
 
     def __post_init__(self) -> None:
@@ -179,7 +178,7 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
                     "verdict": verdict if direction != "neither" and value != before else "",
                 }
             )
-    return compare_runs(run, config.runs, config.over, differences)
+    return compare_runs(run, config.runs, config.x_axis, differences)
 
 
 def _get_shared_metric_set(

@@ -54,10 +54,10 @@ class EncoderSize(NamedTuple):
             getattr(model.config, "hidden_size", 0),
         )
 
-    def count_token_bytes(self, dtype: str, *, recompute: bool = False) -> int:
+    def count_token_bytes(self, dtype: str, *, gradient_checkpointing: bool = False) -> int:
         """Return the size of the activations of one token."""
         num_values = self.num_layers * ACTIVATIONS_PER_FEATURE
-        if recompute:
+        if gradient_checkpointing:
             num_values = min(num_values, self.num_layers + ACTIVATIONS_PER_FEATURE - 1)
         return num_values * self.width * (FLOAT32_BYTES if dtype == "float32" else 2)
 
@@ -75,7 +75,9 @@ def estimate_pretraining(
     step_tokens = config.step_chars * round(1000 * tokens_per_char) // 1000
     num_tokens = min(config.micro_tokens, step_tokens // world_size)
     model_bytes = size.num_params * ADAM_BYTES_PER_PARAM // (world_size if config.sharded else 1)
-    activation_bytes = num_tokens * size.count_token_bytes(dtype, recompute=config.recompute)
+    activation_bytes = num_tokens * size.count_token_bytes(
+        dtype, gradient_checkpointing=config.gradient_checkpointing
+    )
     return [
         Allocation("the model and its optimizer", model_bytes, device=device),
         Allocation("a batch", step_tokens * STEP_BYTES_PER_TOKEN, ("batch_chars",)),
@@ -92,5 +94,5 @@ def estimate_finetuning(
         Allocation(
             "the model and its optimizer", size.num_params * ADAM_BYTES_PER_PARAM, (), device
         ),
-        Allocation("the activations", activation_bytes, ("batch", "length"), device),
+        Allocation("the activations", activation_bytes, ("batch_size", "length"), device),
     ]

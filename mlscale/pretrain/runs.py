@@ -57,7 +57,7 @@ def resolve_run_dtype(name: str, run: Run, engine: JobEngine | None = None) -> s
     return original
 
 
-def record_dtype(number_format: str, run: Run) -> None:
+def record_dtype(dtype: str, run: Run) -> None:
     """Record the run's dtype. Call this only after all inputs have been validated."""
     if run.path is not None:
-        write_atomic(run.path / DTYPE_FILE, number_format + "\n")
+        write_atomic(run.path / DTYPE_FILE, dtype + "\n")

@@ -170,7 +170,7 @@ def test_exported_model_gives_same_ids_in_sentencepiece(spaces: str, tmp_path: P
         (TokenizerVariant(model="bpe", spaces="prime"), "merges any pair"),
         (TokenizerVariant(model="wordpiece", spaces="default"), "does not support WordPiece"),
         (TokenizerVariant(model="unigram", spaces="removed"), "cannot remove spaces"),
-        (TokenizerVariant(model="unigram", spaces="prime", normalise="nfkc"), "nfkc normalization"),
+        (TokenizerVariant(model="unigram", spaces="prime", normalize="nfkc"), "nfkc normalization"),
     ],
     ids=lambda value: value if isinstance(value, str) else f"{value.model}-{value.spaces}",
 )

@@ -383,7 +383,7 @@ ENCODER = {
     "num_validations": 2,
     "epochs": 0.04,
 }
-FLOAT32 = {"number_format": "float32"}
+FLOAT32 = {"dtype": "float32"}
 CONFIGS = {
     "rollout": {
         "rollout": {"steps": 16, "batch_size": 16, "epochs": 1},
@@ -396,7 +396,9 @@ CONFIGS = {
         "checkpoint_every_frames": 320,
     },
     "encoder": ENCODER | FLOAT32,
-    "recompute": ENCODER | FLOAT32 | {"architecture": "roberta", "dropout": 0.1, "recompute": True},
+    "recompute": ENCODER
+    | FLOAT32
+    | {"architecture": "roberta", "dropout": 0.1, "gradient_checkpointing": True},
     "study": ENCODER | FLOAT32 | {"checkpoint_every_s": 1e-9},
     "finetune": FLOAT32 | {"checkpoint_every_s": 1e-9},
     "one_evaluation": {"evaluations": 1},

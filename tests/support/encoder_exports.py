@@ -51,7 +51,7 @@ TEXTS_WITH_SPECIAL_TOKENS = (
 MLSCALE_KINDS = {
     "bpe": {"model": "bpe"},
     "wordpiece": {"model": "wordpiece"},
-    "unigram": {"model": "unigram", "normalise": "nfkc"},
+    "unigram": {"model": "unigram", "normalize": "nfkc"},
     "bytes": {"model": "bpe", "byte_level": True},
 }
 TOKENIZER_KINDS = (*MLSCALE_KINDS, "sentencepiece", "metaspace", "gpt2", "roberta", "bert")

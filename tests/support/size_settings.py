@@ -150,7 +150,7 @@ SIZES = {
     },
     "pretrain.finetune": {
         **SWEEP,
-        "batch": (10_000, {"train_texts": None}),
+        "batch_size": (10_000, {"max_train_samples": None}),
     },
     "pretrain.study": {**SWEEP, "batch_chars": 10**9},
 }
@@ -158,7 +158,8 @@ SIZES = {
 
 OTHER_SETTINGS = {
     "a run's length, of which only logged records accumulate": """
-        epochs steps frames samples evaluations max_steps max_frames max_episode_steps tune_epochs
+        epochs steps frames samples evaluations max_steps max_frames max_episode_steps
+        finetune_epochs
         branch_epochs branch_seeds learn.epochs learn.updates rollout.epochs mbe.fits_per_action
         rl.watch:episodes qd.run:episodes qd.study:episodes stop_at_record
     """,
@@ -174,14 +175,15 @@ OTHER_SETTINGS = {
     "a maximum that selects from the input, or that splits it": """
         num_eval_sequences
         max_train_samples
-        train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
+        judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
         passage_chars validation_chars validation_sequences measured_sequences micro_batches
         quant.probe:num_sequences quant.quantize:num_sequences quant.survey:num_sequences
         tuning_seeds
         evaluations_per_epoch min_replicas round_seconds eval_offset
         learn.minibatches split_points num_heads shard_gb target_mb target_bpw
         eval_chunk_size emitter_batch_size
-        pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
+        pretrain.predict:batch_size
+        pretrain.run:length pretrain.finetune:length decentral.bench:k0
         decentral.train:micro_batch_size decentral.bench:micro_batch_size data.inspect:seq_len
     """,
     "a batch size that is accumulated from micro-batches": """

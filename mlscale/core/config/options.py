@@ -33,14 +33,12 @@ text_column_option = partial(
     default=None,
     help="Column with the text, or two comma-separated columns for pairs. Default: detected.",
     metavar="NAME",
-    cli_name="text-column",
 )
 label_column_option = partial(
     opt,
     default=None,
     help="Column with the label, or comma-separated 0/1 columns. Default: detected.",
     metavar="NAME",
-    cli_name="label-column",
 )
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 PATH_TEXT_FIELDS = frozenset((
     "agent", "agents", "algorithm", "algorithms", "controller", "controllers", "corpus", "data",
-    "env", "gguf_template", "gold", "graph", "graphs", "init_from", "keep", "labelled", "base_model",
+    "env", "gguf_template", "gold", "graph", "graphs", "init_from", "keep", "labeled", "base_model",
     "model", "model_factory", "parallel", "path", "records", "subfolder", "task", "tasks",
     "test_data", "text", "tokenizer", "validation",
 ))  # fmt: skip

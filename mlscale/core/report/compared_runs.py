@@ -35,14 +35,18 @@ class ComparedRunRow(TypedDict):
 
 
 def compare_runs(
-    run: Run, paths: Sequence[Path], over: str | None, differences: Sequence[Mapping[str, Any]] = ()
+    run: Run,
+    paths: Sequence[Path],
+    x_axis: str | None,
+    differences: Sequence[Mapping[str, Any]] = (),
 ) -> Result:
     """Compare the settings and metrics of several runs, and write a report with their curves.
 
     Args:
         run: The run that receives the report and notes.
         paths: Directories of the runs to compare, which may belong to different studies.
-        over: Logged key to use as the x-axis. Default: the first of `X_AXIS_KEYS` that was logged.
+        x_axis: Logged key to use as the x-axis. Default: the first of `X_AXIS_KEYS` that was
+            logged.
         differences: The change of each metric from the first run, as rows of a table.
 
     Returns:
@@ -54,13 +58,13 @@ def compare_runs(
     stored = [read_run(path) for path in paths]
     labels = _make_run_labels(paths)
     records = [stored_run.read_records() for stored_run in stored]
-    axis = choose_x_axis([record for run_records in records for record in run_records], over)
-    if axis is None and over is not None:
+    axis = choose_x_axis([record for run_records in records for record in run_records], x_axis)
+    if axis is None and x_axis is not None:
         logged = dict.fromkeys(
             name for run_records in records for record in run_records for name in record
         )
         raise UserError(
-            f"cannot plot over {over!r}: these runs did not log it",
+            f"cannot plot over {x_axis!r}: these runs did not log it",
             f"logged keys: {', '.join(logged) or 'none'}",
         )
     curves: dict[str, list[Curve]] = {}

@@ -104,7 +104,7 @@ def read_validation_text(config: RunConfig, run: Run) -> Holdout:
     Raises:
         UserError: The text cannot be read or is empty.
     """
-    is_detected = config.corpus and not config.column
+    is_detected = config.corpus and not config.text_column
     preferred = open_configured_corpus(config, run).column if is_detected else ""
     try:
         corpus = open_configured_corpus(

@@ -50,14 +50,14 @@ class FinetuneConfig(SeededConfig, JobSettings):
         section="Task",
     )
     encoding: str | None = encoding_option(section="Task")
-    text: str | None = text_column_option(section="Task")
+    text_column: str | None = text_column_option(section="Task")
     pair: str | None = opt(
         None,
         help="Name of the second text column, for text-pair tasks.",
         metavar="COLUMN",
         section="Task",
     )
-    label: str | None = label_column_option(section="Task")
+    label_column: str | None = label_column_option(section="Task")
     optional_columns: bool = opt(
         False,
         help="Detect a named column that the table lacks, as `pretrain study` does.",
@@ -86,13 +86,12 @@ class FinetuneConfig(SeededConfig, JobSettings):
         may_change=True,
         section="Comparison",
     )
-    floors: tuple[BaselineName, ...] = opt(
+    baselines: tuple[BaselineName, ...] = opt(
         (),
         help=(
             "Comma-separated baselines to compare with: random-start (no pretraining) and "
             "bag-of-words."
         ),
-        cli_name="baselines",
         metavar="NAMES",
         may_change=True,
         section="Comparison",
@@ -109,17 +108,14 @@ class FinetuneConfig(SeededConfig, JobSettings):
         gt=0,
         section="Training",
     )
-    batch: int = opt(
-        32, help="Number of examples per batch.", ge=1, cli_name="batch-size", section="Training"
-    )
-    train_texts: int | None = opt(
+    batch_size: int = opt(32, help="Number of examples per batch.", ge=1, section="Training")
+    max_train_samples: int | None = opt(
         None,
         help="Maximum number of training examples to use.",
         ge=2,
-        cli_name="max-train-samples",
         section="Task",
     )
-    number_format: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(flag=False)
+    dtype: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(flag=False)
     checkpoint_every_s: float = checkpoint_interval_option(60.0, ge=0, flag=False)
     length: int = opt(
         512,
@@ -146,15 +142,13 @@ class FinetuneConfig(SeededConfig, JobSettings):
         """Validate the fields and reject duplicate baselines."""
         validate_fields(self)
         check_device_name(self.device)
-        if len(set(self.floors)) != len(self.floors):
-            raise InvalidOptionError(
-                ("floors",), "must not contain duplicates", has_flag=True, cli_name="baselines"
-            )
+        if len(set(self.baselines)) != len(self.baselines):
+            raise InvalidOptionError(("baselines",), "must not contain duplicates", has_flag=True)
 
 
 def make_tiny_config() -> FinetuneConfig:
     """Return the `tiny` preset of `pretrain finetune`, with a placeholder model and task."""
-    return FinetuneConfig(ckpt=Path("run"), task="movies", epochs=1, seeds=2, train_texts=256)
+    return FinetuneConfig(ckpt=Path("run"), task="movies", epochs=1, seeds=2, max_train_samples=256)
 
 
 def make_paper_config() -> FinetuneConfig:

@@ -136,7 +136,7 @@ class Finetuner:
             self._trained, task, dropout=config.dropout, seed=seed, use_pretrained=use_pretrained
         )
         self.model = model.to(device)
-        self.steps_per_epoch = -(-len(examples) // config.batch)
+        self.steps_per_epoch = -(-len(examples) // config.batch_size)
         self._total = self.steps_per_epoch * config.epochs
         width = int(self._trained.model.config.hidden_size)
         self._lr = config.lr or REFERENCE_LR * (REFERENCE_HIDDEN_SIZE / width) ** 2
@@ -171,7 +171,7 @@ class Finetuner:
         """Return the example indices of each batch of an epoch, shuffled and grouped by length."""
         rng = make_rng(self._seed, "order", epoch)
         order = rng.permutation(len(self._length_N))
-        size = self._config.batch
+        size = self._config.batch_size
         pools = [
             order[start : start + BATCHES_PER_LENGTH_POOL * size]
             for start in range(0, len(order), BATCHES_PER_LENGTH_POOL * size)
@@ -207,7 +207,7 @@ class Finetuner:
         batch = self._trained.collate(selected, multiple=PAD_TO_MULTIPLE)
         inputs = {key: tensor.to(self._device) for key, tensor in batch.items()}
         device_type = self._device.partition(":")[0]
-        use_bfloat16 = self._config.number_format == "bfloat16"
+        use_bfloat16 = self._config.dtype == "bfloat16"
         with torch.autocast(device_type, torch.bfloat16, enabled=use_bfloat16):
             logits: Tensor = self.model(**inputs).logits
         return logits.float()
@@ -225,8 +225,8 @@ class Finetuner:
         self.model.eval()
         order = np.argsort([len(text.ids_T) for text in texts.texts], kind="stable")
         predictions: dict[int, Any] = {}
-        for start in range(0, len(order), self._config.batch):
-            indices_B = order[start : start + self._config.batch]
+        for start in range(0, len(order), self._config.batch_size):
+            indices_B = order[start : start + self._config.batch_size]
             with torch.no_grad():
                 logits = self._logits(texts, indices_B).cpu().numpy()
             for index, example_logits in zip(indices_B.tolist(), logits, strict=True):

@@ -124,9 +124,9 @@ def load_configured_task(
         UserError: The task cannot be read, or its training split has only one class.
     """
     columns = ColumnSelection(
-        config.text,
+        config.text_column,
         config.pair,
-        config.label,
+        config.label_column,
         is_optional=config.optional_columns,
         is_text_for_corpus=is_text_for_corpus,
     )
@@ -164,12 +164,12 @@ def check_dataset_unchanged(task: LabeledDataset, records: Sequence[Record]) -> 
 
 
 def select_train_examples(task: LabeledDataset, config: FinetuneConfig) -> Sequence[Example]:
-    """Return the training examples, subsampled to `train_texts` independently of the seed."""
-    if config.train_texts is None or config.train_texts >= len(task.train):
+    """Return the training examples, subsampled to `max_train_samples` independently of the seed."""
+    if config.max_train_samples is None or config.max_train_samples >= len(task.train):
         return task.train
     if config.stratify:
-        return sample_stratified(task, config.train_texts)
-    order = make_rng(0, "texts").permutation(len(task.train))[: config.train_texts]
+        return sample_stratified(task, config.max_train_samples)
+    order = make_rng(0, "texts").permutation(len(task.train))[: config.max_train_samples]
     return [task.train[index] for index in sorted(order)]
 
 

@@ -86,9 +86,9 @@ def build_finetune_result(
     records: Sequence[Mapping[str, Any]],
 ) -> Result:
     """Summarize the final `records` as scores, baseline comparisons and class tables."""
-    rows = build_model_rows(records, (PRETRAINED_MODEL, *config.floors))
+    rows = build_model_rows(records, (PRETRAINED_MODEL, *config.baselines))
     predicted = collect_predictions(records)
-    differences = compare_with_baselines(task, records, config.floors)
+    differences = compare_with_baselines(task, records, config.baselines)
     note_diverged_runs(run, sum(len(row["diverged"]) for row in rows))
     protocol = {
         "task": task.name,
@@ -105,7 +105,7 @@ def build_finetune_result(
         "boundary": trained.boundary.name,
         "tokenizer": trained.tokenizer.name,
         "parameters": sum(param.numel() for param in trained.model.parameters()),
-        "number_format": config.number_format,
+        "number_format": config.dtype,
         "confidence_interval": (
             "95% t-interval over seeds, conditional on these evaluation examples"
         ),

@@ -63,14 +63,14 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     """
     # Load the model and the task.
     engine = make_job_engine(config, PRELOADED_MODULES)
-    number_format: Any = resolve_run_dtype(config.number_format, run, engine)
-    config = replace(config, number_format=number_format)
+    dtype: Any = resolve_run_dtype(config.dtype, run, engine)
+    config = replace(config, dtype=dtype)
     trained = load_trained(config.ckpt)
     task = load_configured_task(config)
     check_dataset_unchanged(task, run.records)
     task = _count_truncated(config, trained, task)  # also rejects tokens without an embedding
     estimate = _make_estimator(config, trained, task, engine.device or "cpu")
-    jobs_per_seed = 1 + (RANDOM_INIT_BASELINE in config.floors)
+    jobs_per_seed = 1 + (RANDOM_INIT_BASELINE in config.baselines)
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
     run.note(task.source.format_summary())
     for note in (*trained.notes, *task.notes):
@@ -87,10 +87,10 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     )
     grid = JobGrid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key)
     # Run the unfinished jobs.
-    steps = config.epochs * -(-len(select_train_examples(task, config)) // config.batch)
+    steps = config.epochs * -(-len(select_train_examples(task, config)) // config.batch_size)
 
     def begin() -> None:
-        record_dtype(number_format, run)
+        record_dtype(dtype, run)
 
     outcome = run_sweep(run, grid, engine, unit="step", job_size=steps, begin=begin)
     if checkpoint_dir is not None and not outcome.failures:
@@ -148,11 +148,9 @@ def _make_estimator(
     def estimate(sizes: FinetuneConfig) -> list[Allocation]:
         lengths = [min(len(text.ids_T), sizes.length) for text in texts]
         # A batch is padded to its longest example.
-        length = max(lengths) if sizes.batch >= len(examples) else sum(lengths) // len(lengths)
-        num_tokens = min(sizes.batch, len(examples)) * length
-        return estimate_finetuning(
-            size, num_tokens=num_tokens, dtype=config.number_format, device=device
-        )
+        length = max(lengths) if sizes.batch_size >= len(examples) else sum(lengths) // len(lengths)
+        num_tokens = min(sizes.batch_size, len(examples)) * length
+        return estimate_finetuning(size, num_tokens=num_tokens, dtype=config.dtype, device=device)
 
     return estimate
 
@@ -180,7 +178,7 @@ def make_finetune_jobs(
     settings = to_dict(make_paths_absolute(config))
     jobs: list[Job] = []
     for seed in get_seeds(config):
-        for model in (PRETRAINED_MODEL, *config.floors):
+        for model in (PRETRAINED_MODEL, *config.baselines):
             if model == BAG_OF_WORDS_BASELINE and seed != config.seed:
                 continue
             names: Record = {"model": model, "seed": seed}

@@ -42,10 +42,10 @@ class PredictConfig(SeededConfig):
         help="Second text of a pair, or the name of the column that contains the second texts.",
         metavar="TEXT|COLUMN",
     )
-    text: str | None = text_column_option(
+    text_column: str | None = text_column_option(
         help="Text column, or two comma-separated ones. Default: as in fine-tuning, or detected."
     )
-    batch: int = opt(32, help="Maximum number of texts per batch.", cli_name="batch-size", ge=1)
+    batch_size: int = opt(32, help="Maximum number of texts per batch.", ge=1)
     device: str = device_option(may_change=False)
     file: Path | None = opt(
         None, help="CSV or JSON Lines file to write the predictions to.", flag=False
@@ -88,10 +88,9 @@ class FillConfig(SeededConfig):
         ),
         metavar="RUN",
     )
-    top: int = opt(
+    top_k: int = opt(
         5,
         help="Number of candidate tokens to show for each mask.",
-        cli_name="top-k",
         ge=1,
         le=1_000,
     )

@@ -84,7 +84,7 @@ def open_prediction_inputs(
     """
     if not _is_file(config.texts):
         notes: tuple[str, ...] = ()
-        if config.text is not None:
+        if config.text_column is not None:
             problem = f"--text-column requires a table, but {config.texts[:40]!r} is not a file"
             if " " not in config.texts or Path(config.texts).suffix.lower() in TABLE_SUFFIXES:
                 raise UserError(problem)  # probably a mistyped path
@@ -98,7 +98,7 @@ def open_prediction_inputs(
             yield _read_lines(path, name)
             return
         columns = ColumnSelection(
-            config.text,
+            config.text_column,
             config.pair,
             preferred=tuple((training or {}).get("text_columns", ())),
         )
@@ -138,7 +138,12 @@ def _is_file(text: str) -> bool:
 
 def _has_one_text_per_line(path: Path, name: str, config: PredictConfig) -> bool:
     """Return whether a file has one text per line: a .txt file, or one without a header."""
-    if config.text is not None or path.is_dir() or is_parquet(path) or is_workbook(path, name):
+    if (
+        config.text_column is not None
+        or path.is_dir()
+        or is_parquet(path)
+        or is_workbook(path, name)
+    ):
         return False
     suffixes = [suffix.lower() for suffix in Path(config.texts).suffixes]
     if TEXT_FILE_SUFFIX in suffixes:

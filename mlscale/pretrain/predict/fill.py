@@ -53,8 +53,8 @@ def run(config: FillConfig, run: Run) -> Result:
         with torch.no_grad():
             p_MV = compute_mask_logits(trained, masked).float().softmax(-1)
         parts = masked.split(MASK_PLACEHOLDER)
-        top = min(config.top, p_MV.shape[1])
-        for number, (p_K, ids_K) in enumerate(zip(*p_MV.topk(top), strict=True), 1):
+        top_k = min(config.top_k, p_MV.shape[1])
+        for number, (p_K, ids_K) in enumerate(zip(*p_MV.topk(top_k), strict=True), 1):
             for p, token in zip(p_K.tolist(), ids_K.tolist(), strict=True):
                 before, after = user_mask.join(parts[:number]), user_mask.join(parts[number:])
                 row = {"text": text, "mask": number, "piece": id_to_token.get(token, "")}

@@ -187,12 +187,12 @@ class Predictor:
         num_truncated: Number of texts truncated so far.
     """
 
-    def __init__(self, tuned: LoadedEncoder, *, device: str, batch: int) -> None:
+    def __init__(self, tuned: LoadedEncoder, *, device: str, batch_size: int) -> None:
         model: Any = tuned.model
         self._tuned = tuned
         self._model = model.to(device)
         self._device = device
-        self._batch_size = batch if tuned.specials.pad >= 0 else 1
+        self._batch_size = batch_size if tuned.specials.pad >= 0 else 1
         self._model_config = model.config
         self.kind = infer_prediction_type(model.config)
         self.num_truncated = 0

@@ -48,7 +48,7 @@ def run(config: PredictConfig, run: Run) -> Result:
     tuned = load_tuned(path)
     training = getattr(tuned.model.config, FINETUNE_METADATA_KEY, None)
     with open_prediction_inputs(config, training) as texts, contextlib.ExitStack() as stack:
-        model = Predictor(tuned, device=run.device, batch=config.batch)
+        model = Predictor(tuned, device=run.device, batch_size=config.batch_size)
         for note in (*tuned.notes, *texts.notes):
             run.note(note)
         # Stream predictions to the output file, or keep the first ones for the terminal.
@@ -66,7 +66,7 @@ def run(config: PredictConfig, run: Run) -> Result:
                 write(row.cells, prediction)
             elif len(shown) < MAX_RESULT_PREDICTIONS:
                 shown.append({**dict(zip(("text", "pair"), row.texts, strict=False)), **prediction})
-            if num_predicted % config.batch == 0:
+            if num_predicted % config.batch_size == 0:
                 run.reporter.progress(num_predicted, texts.total, "texts")
     _note_truncation(run, model, texts.total, tuned.max_length, has_output_file=write is not None)
     return Result(

@@ -89,16 +89,13 @@ class StudyConfig(CorpusConfig, JobSettings):
         flag=False,
     )
     passage_chars: int = passage_chars_option()
-    tune_epochs: int = opt(
+    finetune_epochs: int = opt(
         5,
         help="Number of fine-tuning epochs per task.",
-        cli_name="finetune-epochs",
         ge=1,
         section="Training",
     )
-    number_format: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(
-        cli_name="dtype", section="Training"
-    )
+    dtype: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(section="Training")
     plan: bool = opt(
         False, help="Print the planned training runs and a time estimate, without training."
     )
@@ -112,7 +109,7 @@ class StudyConfig(CorpusConfig, JobSettings):
     label_column: str | None = label_column_option(
         help="Column with the label, in the tasks that have it. Default: detected.", section="Grid"
     )
-    train_texts: int | None = opt(
+    max_train_samples: int | None = opt(
         None, help="Maximum number of training examples per fine-tuning task.", ge=2, flag=False
     )
     num_validations: int = opt(
@@ -151,7 +148,7 @@ class StudyConfig(CorpusConfig, JobSettings):
         return RunConfig(
             corpus=self.corpus,
             documents=self.documents,
-            column=self.column,
+            text_column=self.text_column,
             encoding=self.encoding,
             errors=self.errors,
             long_lines=self.long_lines,
@@ -179,14 +176,14 @@ class StudyConfig(CorpusConfig, JobSettings):
             data=data,
             encoding=self.encoding,
             kind=self.kind,
-            text=self.column or None,
-            label=self.label_column,
+            text_column=self.text_column or None,
+            label_column=self.label_column,
             optional_columns=True,
             stratify=self.stratify,
             seed=seed,
             seeds=1,
-            epochs=self.tune_epochs,
-            train_texts=self.train_texts,
+            epochs=self.finetune_epochs,
+            max_train_samples=self.max_train_samples,
             device=self.device,
             checkpoint_every_s=self.checkpoint_every_s,
         )
@@ -207,9 +204,9 @@ def make_tiny_config() -> StudyConfig:
         boundaries=("none", "marker", "binary"),
         seeds=2,
         epochs=0.1,
-        tune_epochs=1,
+        finetune_epochs=1,
         vocab_size=1_000,
-        train_texts=256,
+        max_train_samples=256,
         num_validations=3,
     )
 
@@ -219,10 +216,10 @@ def make_laptop_config() -> StudyConfig:
     return StudyConfig(
         tasks=("movies",),
         boundaries=("none", "marker", "space-token", "binary"),
-        tune_epochs=3,
+        finetune_epochs=3,
         vocab_size=8_000,
         passage_chars=400,
-        train_texts=2_000,
+        max_train_samples=2_000,
         num_validations=8,
     )
 
@@ -241,7 +238,7 @@ def make_findings_config() -> StudyConfig:
 
 def make_equivalence_config() -> StudyConfig:
     """Return the study preset of `benchmarks/word_boundaries.py`, which supplies the data."""
-    return replace(make_findings_config(), seed=1_000, seeds=8, epochs=0.5, tune_epochs=6)
+    return replace(make_findings_config(), seed=1_000, seeds=8, epochs=0.5, finetune_epochs=6)
 
 
 STUDY_PRESETS = {

@@ -204,7 +204,7 @@ class StudySetup:
         cells: The grid cells, each trained with every seed.
         texts: Tokenized corpora, keyed by `GridCell.corpus_name`.
         tasks: Fine-tuning tasks, keyed by their `--tasks` entry.
-        number_format: Activation dtype.
+        dtype: Activation dtype.
         run_dir: Absolute path of the run directory.
     """
 
@@ -212,7 +212,7 @@ class StudySetup:
     cells: Sequence[GridCell]
     texts: Mapping[str, TokenizedCorpus]
     tasks: Mapping[str, LabeledDataset]
-    number_format: str
+    dtype: str
     run_dir: Path
 
     def make_jobs(self) -> list[Job]:
@@ -245,7 +245,7 @@ class StudySetup:
             cell.boundary, cell.scale, seed=seed, tokenizer=get_tokenizer_dir(texts, cell)
         )
         pretraining = {
-            "config": to_dict(settings) | {"number_format": self.number_format},
+            "config": to_dict(settings) | {"dtype": self.dtype},
             "folder": str(directory),
             "text": str(texts / cell.corpus_name),
             "chars": int(settings.epochs * self.texts[cell.corpus_name].chars_D.sum()),
@@ -274,8 +274,10 @@ class StudySetup:
         task = self.tasks[name]
         seed = int(str(names["seed"]))
         settings = make_paths_absolute(self.config.tuning(name, seed=seed, ckpt=directory))
-        if settings.text:  # it may have named the column of the corpus only
-            settings = replace(settings, text=",".join(get_text_columns(task.columns)) or None)
+        if settings.text_column:  # it may have named the column of the corpus only
+            settings = replace(
+                settings, text_column=",".join(get_text_columns(task.columns)) or None
+            )
         checkpoints = (
             directory
             / FINETUNE_CHECKPOINTS_DIR_NAME
@@ -283,7 +285,7 @@ class StudySetup:
         )
         return {
             "names": {**names, "task": task.name, "model": model},
-            "config": to_dict(settings) | {"number_format": self.number_format},
+            "config": to_dict(settings) | {"dtype": self.dtype},
             "data": task.source.sha256,
             "folder": None if model == BAG_OF_WORDS_BASELINE else str(checkpoints),
             "chars": 0 if model == BAG_OF_WORDS_BASELINE else count_finetune_chars(task, settings),

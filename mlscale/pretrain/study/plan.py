@@ -37,7 +37,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     tasks = load_study_tasks(config, run).values()
     task_chars = sum(
         sum(len(example.text) for example in task.train)
-        * min(1.0, (config.train_texts or len(task.train)) / len(task.train))
+        * min(1.0, (config.max_train_samples or len(task.train)) / len(task.train))
         for task in tasks
     )
     num_chars = sum(
@@ -52,7 +52,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
         pretraining = config.epochs * num_chars * (block + settings.mask_frac * head)
         finetuning = (
-            2 * config.tune_epochs * task_chars * block
+            2 * config.finetune_epochs * task_chars * block
         )  # from pretrained and random weights
         flops = (
             num_runs * 2 * FORWARD_PASSES_PER_STEP * (pretraining + finetuning) / CHARS_PER_TOKEN

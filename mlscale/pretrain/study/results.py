@@ -235,7 +235,9 @@ def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Res
         "tasks": {
             name: {
                 "score": task.primary_metric,
-                "learnt_from": min(len(task.train), setup.config.train_texts or len(task.train)),
+                "learnt_from": min(
+                    len(task.train), setup.config.max_train_samples or len(task.train)
+                ),
                 "measured_on": len(task.eval_split),
                 "data": task.source.to_json(),
             }

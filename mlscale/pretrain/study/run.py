@@ -77,13 +77,13 @@ def run(config: StudyConfig, run: Run) -> Result:
             settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
             DocumentSampler(next(iter(texts.values())).chars_D, settings.step_chars, config.seed)
     # Create one job per cell and seed.
-    number_format = resolve_run_dtype(config.number_format, run, engine)
+    dtype = resolve_run_dtype(config.dtype, run, engine)
     setup = StudySetup(
         config=config,
         cells=cells,
         texts=texts,
         tasks=tasks,
-        number_format=number_format,
+        dtype=dtype,
         run_dir=run.path.absolute(),
     )
     jobs = setup.make_jobs()
@@ -102,7 +102,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         engine,
         unit="chars",
         job_size={job.key: count_job_chars(job) for job in jobs},
-        begin=lambda: record_dtype(number_format, run),
+        begin=lambda: record_dtype(dtype, run),
     )
     return outcome.raise_on_failure(build_study_result(run, setup, status=outcome.status))
 
@@ -114,7 +114,7 @@ def _estimate_job(config: StudyConfig, device: str) -> list[Allocation]:
         override(RunConfig(), scale=scale, batch_chars=config.batch_chars),
         EncoderSize.from_scale(scale, 0),
         tokens_per_char=MIN_TOKENS_PER_CHAR,
-        dtype=config.number_format,
+        dtype=config.dtype,
         device=device,
     )
 

@@ -177,9 +177,7 @@ class RunConfig(CorpusConfig):
         le=0.9,
         flag=False,
     )
-    number_format: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(
-        cli_name="dtype", section="Execution"
-    )
+    dtype: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(section="Execution")
     device: str = device_option(section="Execution")
     threads: int | None = opt(
         None,
@@ -202,9 +200,7 @@ class RunConfig(CorpusConfig):
         flag=False,
         may_change=True,
     )
-    recompute: bool = gradient_checkpointing_option(
-        cli_name="gradient-checkpointing", section="Execution"
-    )
+    gradient_checkpointing: bool = gradient_checkpointing_option(section="Execution")
     sharded: bool = opt(
         False,
         help="Shard the model across the torchrun processes with FSDP2.",

@@ -112,14 +112,14 @@ def run(config: RunConfig, run: Run) -> Result:
     keep_freed_memory()
     with join_training_group(config) as group, open_corpus_directory(run) as corpus_dir:
         run.device = group.device
-        number_format = group.broadcast(resolve_run_dtype(config.number_format, run))
+        dtype = group.broadcast(resolve_run_dtype(config.dtype, run))
         # Load the initial model, tokenize the corpus and set up the batches.
         initial = None
         if config.init_from is not None:
             config, initial = _load_initial_model(config, run, group)
         boundary = initial.boundary if initial else get_boundary_method(str(config.boundary))
         # Tokenizing can take long, so the memory is checked before it and, more exactly, after it.
-        _check_memory(config, initial, group, number_format, 0, MIN_TOKENS_PER_CHAR)
+        _check_memory(config, initial, group, dtype, 0, MIN_TOKENS_PER_CHAR)
         tokenizer, corpus = load_tokenizer_and_corpus(
             config, boundary, run, group, corpus_dir, initial=initial
         )
@@ -134,7 +134,7 @@ def run(config: RunConfig, run: Run) -> Result:
             maskable_space_ids=tokenizer.space_ids if initial and initial.library else (),
         )
         _check_memory(
-            config, initial, group, number_format, len(tokenizer.vocabulary), corpus.tokens_per_char
+            config, initial, group, dtype, len(tokenizer.vocabulary), corpus.tokens_per_char
         )
         if corpus.is_unspaced and boundary.sample_mask is sample_whole_word_mask:
             run.note(
@@ -147,14 +147,14 @@ def run(config: RunConfig, run: Run) -> Result:
         objective = _make_objective(
             config, copy.deepcopy(model) if group.is_sharded else model, steps, initial, group
         )
-        if isinstance(objective, ThirdPartyObjective) and number_format == "bfloat16":
-            number_format = _select_third_party_dtype(objective, steps, config, run, group)
+        if isinstance(objective, ThirdPartyObjective) and dtype == "bfloat16":
+            dtype = _select_third_party_dtype(objective, steps, config, run, group)
         protocol: dict[str, Any] = {
             "corpus": corpus.source.to_json(),
             "tokenizer": tokenizer.name,
             "boundary": config.boundary or boundary.name,
             "parameters": sum(param.numel() for param in model.parameters()),
-            "number_format": number_format,
+            "number_format": dtype,
             "processes": group.size,
             "steps": steps.total,
             "steps_per_epoch": steps.per_epoch,
@@ -163,11 +163,11 @@ def run(config: RunConfig, run: Run) -> Result:
             "packed": not isinstance(objective, ThirdPartyObjective) or objective.plan.is_packed,
             "validation_chars": sum(map(len, corpus.held_out)),
         }
-        trainer = MaskedLMTrainer(config, objective.to(group.device), steps, group, number_format)
+        trainer = MaskedLMTrainer(config, objective.to(group.device), steps, group, dtype)
         # Train and export the model.
-        peak_flops = group.size * measure_peak_flops(group.device, DTYPES[number_format])
-        record_dtype(number_format, run)
-        run.reporter.note(describe_compute_setup(number_format, run.device))
+        peak_flops = group.size * measure_peak_flops(group.device, DTYPES[dtype])
+        record_dtype(dtype, run)
+        run.reporter.note(describe_compute_setup(dtype, run.device))
         try:
             with quiet_transformers():
                 PretrainingLoop(
@@ -256,7 +256,7 @@ def _make_objective(
         objective = PretrainingObjective(
             model, has_head=steps.boundary.has_head, head_weight=config.head_weight
         )
-    if config.recompute:
+    if config.gradient_checkpointing:
         enable_activation_checkpointing(model, group.device)
     if config.compile:
         compile_positionwise_modules(model)
@@ -276,7 +276,7 @@ def _select_third_party_dtype(
             objective.token_multiple = PACKED_TOKEN_MULTIPLE
         return "bfloat16"
     message = f"the {objective.model.config.model_type} architecture does not support bfloat16"
-    if config.number_format != "auto":
+    if config.dtype != "auto":
         raise UserError(message, "use --dtype float32")
     run.note(f"using float32: {message}")
     return "float32"

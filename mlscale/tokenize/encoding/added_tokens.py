@@ -118,7 +118,7 @@ class AddedTokenEncoder:
         self._normalizer: Any = tokenizer.backend.normalizer
         self._marker = ""
         if variant is not None:
-            self._normalizer = make_unicode_normalizer(variant.normalise)
+            self._normalizer = make_unicode_normalizer(variant.normalize)
             if variant.marks_starts:
                 self._marker = " " if variant.byte_level else WORD_START_MARKER
         added = tokenizer.backend.get_added_tokens_decoder()

@@ -251,7 +251,9 @@ class CorpusEncodingRun:
             Job(
                 f"from shard {group[0]}",
                 {
-                    "config": to_dict(replace(self._config, tokenizer=tokenizer, column=column)),
+                    "config": to_dict(
+                        replace(self._config, tokenizer=tokenizer, text_column=column)
+                    ),
                     "stream": self.stream,
                     "documents": self.documents,
                     "line_ends": self.line_ends,

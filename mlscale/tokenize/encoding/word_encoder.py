@@ -61,7 +61,7 @@ class WordEncoder:
         self.marks_words = tokenizer.marker not in ("", CONTINUATION_PREFIX)
         self._lead = [] if self.marks_words else self.encode_space(" ")
         self._classifier = CharClassifier(tokenizer.variant.pre_tokenization)
-        form = tokenizer.variant.normalise if has_variant_normalizer(tokenizer) else "none"
+        form = tokenizer.variant.normalize if has_variant_normalizer(tokenizer) else "none"
         self._normalizer = make_unicode_normalizer(form)
         self._marker = WORD_START_MARKER.encode() if tokenizer.marker == WORD_START_MARKER else None
 

@@ -124,7 +124,7 @@ class _ShardReader:
         for data in read_shard(
             self._shard,
             rules=config.rules,
-            column=config.column,
+            column=config.text_column,
             documents=self._documents,
             line_ends=self._line_ends,
             on_progress=self._on_progress,

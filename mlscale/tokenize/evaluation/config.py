@@ -30,11 +30,10 @@ class EvalConfig(CorpusConfig):
         metavar="CORPUS",
     )
     gold: tuple[str, ...] = gold_option()
-    labelled: tuple[str, ...] = opt(
+    labeled: tuple[str, ...] = opt(
         (),
         help="Comma-separated labeled text files, for naive Bayes classification from tokens.",
         metavar="FILES",
-        cli_name="labeled",
     )
     label_column: str | None = label_column_option(
         help="Column with the class in the --labeled files. Default: detected."
@@ -61,7 +60,7 @@ class EvalConfig(CorpusConfig):
     def __post_init__(self) -> None:
         """Validate that at least one tokenizer is given, and that every option applies."""
         validate_fields(self)
-        if self.label_column and not self.labelled:
+        if self.label_column and not self.labeled:
             raise UserError("--label-column requires --labeled")
         if not self.tokenizers:
             raise UserError(

@@ -58,7 +58,7 @@ class TokenizerRow(TypedDict):
     streams: dict[str, dict[str, float]]
     golds: dict[str, dict[str, MetricEstimate]]
     size: NotRequired[int | None]
-    labelled: NotRequired[dict[str, dict[str, Any]]]
+    labeled: NotRequired[dict[str, dict[str, Any]]]
     languages: NotRequired[dict[str, dict[str, Any]]]
 
 

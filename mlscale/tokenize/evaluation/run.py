@@ -52,14 +52,14 @@ def run(config: EvalConfig, run: Run) -> Result:
     tokenizers += make_flota_tokenizers(tokenizers, config.flota, run.note)
     parallel = read_parallel_text(config.parallel) if config.parallel else None
     # The names may be meant for the corpus or another file, and stored runs always name "text".
-    is_optional = bool(config.corpus) or len(config.labelled) > 1 or config.column == "text"
+    is_optional = bool(config.corpus) or len(config.labeled) > 1 or config.text_column == "text"
     columns = ColumnSelection(
-        config.column,
+        config.text_column,
         label=config.label_column,
         is_optional=is_optional,
-        is_text_for_corpus=bool(config.labelled) and names_corpus_column(config),
+        is_text_for_corpus=bool(config.labeled) and names_corpus_column(config),
     )
-    labeled = read_labeled_datasets(config.labelled, columns)
+    labeled = read_labeled_datasets(config.labeled, columns)
     notes = [note for texts in labeled for note in texts.notes]
     for note in (*notes, *(parallel.notes if parallel else ())):
         run.note(note)

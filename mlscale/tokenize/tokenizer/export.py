@@ -99,8 +99,8 @@ def check_exportable(variant: TokenizerVariant) -> None:
         reason = "it does not support WordPiece"
     elif variant.byte_level:
         reason = "it operates on characters, not bytes"
-    elif variant.normalise != "none":
-        reason = f"its {variant.normalise} normalization is different"
+    elif variant.normalize != "none":
+        reason = f"its {variant.normalize} normalization is different"
     elif variant.spaces == "removed":
         reason = "it cannot remove spaces"
     else:

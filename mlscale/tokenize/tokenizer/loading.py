@@ -179,7 +179,7 @@ def parse_variant(metadata: Mapping[str, Any]) -> TokenizerVariant:
         model=metadata["model"],
         spaces=metadata["spaces"],
         byte_level=metadata["byte_level"],
-        normalise=metadata["normalise"],
+        normalize=metadata["normalise"],
         special_tokens=tuple(metadata.get("special_tokens", ())),
         pre_tokenization=metadata.get("pre_tokenization", 1),
     )

@@ -55,7 +55,7 @@ def serialize_tokenizer(
                 "model": variant.model,
                 "spaces": variant.spaces,
                 "byte_level": variant.byte_level,
-                "normalise": variant.normalise,
+                "normalise": variant.normalize,
                 "special_tokens": list(variant.special_tokens),
                 "pre_tokenization": variant.pre_tokenization,
                 "punctuation_is_word": True,

@@ -46,7 +46,7 @@ class TokenizerVariant:
             "removed" drops them, and "code" is GPT-2's byte-level pipeline, which keeps runs of
             whitespace together.
         byte_level: Whether text is converted to bytes first, so that no input is unknown.
-        normalise: Unicode normalization form applied to the text.
+        normalize: Unicode normalization form applied to the text.
         special_tokens: Custom special tokens, whose IDs follow those of the built-in ones.
         pre_tokenization: Version of the patterns that split text into words.
     """
@@ -54,7 +54,7 @@ class TokenizerVariant:
     model: SubwordModel
     spaces: SpaceTreatment
     byte_level: bool = False
-    normalise: UnicodeNormalization = "none"
+    normalize: UnicodeNormalization = "none"
     special_tokens: tuple[str, ...] = ()
     pre_tokenization: int = PRE_TOKENIZATION_VERSION
 
@@ -86,7 +86,7 @@ class TokenizerVariant:
         keeps_spaces = self.spaces in ("prime", "code") or (
             self.marks_starts and not self.special_tokens
         )
-        return self.normalise == "none" and keeps_spaces
+        return self.normalize == "none" and keeps_spaces
 
     def with_spaces(self) -> TokenizerVariant:
         """Return the variant with the same vocabulary that keeps spaces, if there is one."""
@@ -139,7 +139,7 @@ def _build_model(variant: TokenizerVariant, vocabulary: Vocabulary) -> Any:
 
 def build_normalizer(variant: TokenizerVariant) -> Normalizer | None:
     """Build a variant's normalizer: Unicode normalization, then word-start markers."""
-    form = make_unicode_normalizer(variant.normalise)
+    form = make_unicode_normalizer(variant.normalize)
     steps = [form] if form else []
     if variant.marks_starts:
         steps.append(normalizers.Prepend(" " if variant.byte_level else WORD_START_MARKER))

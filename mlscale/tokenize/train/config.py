@@ -24,8 +24,8 @@ class VocabularyConfig(CorpusConfig):
     byte_level: bool = opt(
         False, help="Train a byte-level tokenizer, so that no input maps to the unknown token."
     )
-    normalise: Literal["none", "nfc", "nfkc"] = opt(
-        "none", help="Unicode normalization form applied to all text.", cli_name="normalize"
+    normalize: Literal["none", "nfc", "nfkc"] = opt(
+        "none", help="Unicode normalization form applied to all text."
     )
     coverage: float = opt(
         0.9995,

@@ -123,7 +123,7 @@ def make_variants(
             model=model,  # type: ignore[arg-type]
             spaces=spaces,  # type: ignore[arg-type]
             byte_level=config.byte_level or spaces == "code",
-            normalise=config.normalise,
+            normalize=config.normalize,
             special_tokens=special_tokens,
         )
         for model, spaces in itertools.product(dict.fromkeys(models), treatments)

@@ -291,7 +291,7 @@ def count_block_words(
     """Count the words in blocks of lines from the corpus `name`; see `count_corpus_words`."""
     make_counts = partial(
         WordCounts,
-        config.normalise,
+        config.normalize,
         special_tokens=special_tokens,
         counts_segments=counts_segments,
     )

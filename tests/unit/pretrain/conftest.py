@@ -87,7 +87,7 @@ def config(write_tokenizer_dir: Callable[[str], Path], tmp_path: Path, text: str
         length=64,
         micro_tokens=500,
         threads=1,
-        number_format="float32",
+        dtype="float32",
         device="cpu",
         dropout=0.1,
         num_validations=2,

@@ -41,7 +41,7 @@ class CorpusConfig(SeededConfig):
         argument=True,
         metavar="CORPUS",
     )
-    column: str = text_column_option(default="", section="Corpus reading")
+    text_column: str = text_column_option(default="", section="Corpus reading")
     encoding: str | None = encoding_option(section="Corpus reading")
     errors: DecodeErrorMode = opt(
         "strict",

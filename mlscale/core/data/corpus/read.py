@@ -247,7 +247,7 @@ def open_configured_corpus(
     corpus = open_corpus(
         config.corpus,
         rules=config.rules,
-        column=config.column,
+        column=config.text_column,
         preferred_column=preferred_column,
         split=split,
         on_progress=lambda num_read, total: run.reporter.progress(
@@ -262,9 +262,9 @@ def open_configured_corpus(
 
 def names_corpus_column(config: CorpusConfig) -> bool:
     """Return whether `--text-column` is given for a corpus that has columns."""
-    if not config.column or not config.corpus:
+    if not config.text_column or not config.corpus:
         return False
-    corpus = open_corpus(config.corpus, rules=config.rules, column=config.column)
+    corpus = open_corpus(config.corpus, rules=config.rules, column=config.text_column)
     return bool(corpus.hub) or any(map(has_records, corpus.paths))
 
 

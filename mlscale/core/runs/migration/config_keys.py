@@ -53,6 +53,20 @@ RENAMED_KEYS: StudyTable[str] = {
     ("quant.probe",): {"floor_db": "min_sqnr_db"},
     ("quant.quantize",): {"check_sequences": "num_eval_sequences"},
     ("quant.recipe*",): {"batch": "batch_size", "clips": "max_grad_norms", "formats": "dtypes"},
+    ("tokenize.train", "tokenize.eval", "tokenize.compare", "tokenize.encode"): {
+        "column": "text_column"
+    },
+    ("tokenize.train", "tokenize.compare"): {"normalise": "normalize"},
+    ("tokenize.eval",): {"labelled": "labeled"},
+    ("pretrain.run", "pretrain.study*"): {"column": "text_column"},
+    ("pretrain.run", "pretrain.study*", "pretrain.finetune"): {"number_format": "dtype"},
+    ("pretrain.run",): {"recompute": "gradient_checkpointing"},
+    ("pretrain.finetune", "pretrain.predict"): {"text": "text_column", "batch": "batch_size"},
+    ("pretrain.finetune", "pretrain.study*"): {"train_texts": "max_train_samples"},
+    ("pretrain.finetune",): {"label": "label_column", "floors": "baselines"},
+    ("pretrain.fill",): {"top": "top_k"},
+    ("pretrain.study*",): {"tune_epochs": "finetune_epochs"},
+    ("runs.compare",): {"over": "x_axis"},
 }
 """Today's name of each old dotted key, within the same group."""
 

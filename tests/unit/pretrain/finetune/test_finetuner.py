@@ -68,7 +68,7 @@ def make_encoder(write_tokenizer_dir: Callable[[str], Path]) -> Callable[[str], 
     return build
 
 
-CONFIG = FinetuneConfig(ckpt=Path("x"), task="x", lr=0.01, batch=8, epochs=4, dropout=0.0)
+CONFIG = FinetuneConfig(ckpt=Path("x"), task="x", lr=0.01, batch_size=8, epochs=4, dropout=0.0)
 
 
 def make_finetuner(
@@ -153,7 +153,7 @@ def test_finetuned_logits_are_independent_of_batch_padding(
 def test_finetuner_lr_has_linear_warmup_and_decay(
     make_encoder: Callable[..., LoadedEncoder],
 ) -> None:
-    config = dataclasses.replace(CONFIG, lr=1.0, batch=24, warmup_frac=0.25)
+    config = dataclasses.replace(CONFIG, lr=1.0, batch_size=24, warmup_frac=0.25)
     finetuner = make_finetuner(make_encoder("none"), make_synthetic_task("classes"), config)
     lrs = []
     for _ in range(8):

@@ -61,7 +61,7 @@ def test_finetune_runs_only_added_seeds_and_baselines(
     first = run_finetune(config, tmp_path / "tuned")
     assert EXECUTED_JOBS == ["trained, seed 0"]
     assert first.protocol["measured_on"] == "test"
-    more = dataclasses.replace(config, seeds=2, floors=("random-start", "bag-of-words"))
+    more = dataclasses.replace(config, seeds=2, baselines=("random-start", "bag-of-words"))
     result = run_finetune(more, tmp_path / "tuned")
     assert EXECUTED_JOBS == [
         "random-start, seed 0",

@@ -70,7 +70,7 @@ def test_stratify_applies_to_validation_split_of_given_train_file_and_to_sample(
     tmp_path: Path,
 ) -> None:
     write_task(tmp_path / "test.csv", {"a": 5})
-    config = write_task(tmp_path / "train.csv", CLASS_SIZES, stratify=True, train_texts=21)
+    config = write_task(tmp_path / "train.csv", CLASS_SIZES, stratify=True, max_train_samples=21)
     task = load_configured_task(config)
     assert count_labels(task.test) == {"a": 5}
     assert count_labels(task.dev) == {"a": 20, "b": 10, "c": 1, "d": 1, "e": 1, "f": 1}

@@ -22,7 +22,7 @@ def model(write_model_dir: Callable[[str], Path]) -> Path:
 
 
 def fill_masks(directory: Path | None, text: str) -> list[dict[str, object]]:
-    config = FillConfig(texts=(text,), ckpt=directory, top=3)
+    config = FillConfig(texts=(text,), ckpt=directory, top_k=3)
     return list(run(config, Run("pretrain.fill", config)).tables["fillings"])
 
 
@@ -69,7 +69,7 @@ def test_fill_with_third_party_model_matches_pipeline(mask: str, tmp_path: Path)
     BertForMaskedLM(model_config).save_pretrained(tmp_path)
     (tmp_path / "vocab.txt").write_text("\n".join(vocabulary))
     (tmp_path / "tokenizer_config.json").write_text('{"tokenizer_class": "BertTokenizer"}')
-    config = FillConfig(texts=(f"read the book {mask}, un",), ckpt=tmp_path, top=len(vocabulary))
+    config = FillConfig(texts=(f"read the book {mask}, un",), ckpt=tmp_path, top_k=len(vocabulary))
     rows = run(config, Run("pretrain.fill", config)).tables["fillings"]
     fill_mask: Any = pipeline("fill-mask", str(tmp_path), top_k=len(vocabulary))
     expected = fill_mask("read the book [MASK], un")

@@ -55,7 +55,7 @@ def model(tmp_path: Path) -> Callable[..., Path]:
 
 
 def predict_texts(directory: Path, texts: list[tuple[str, ...]]) -> list[dict[str, Any]]:
-    return Predictor(load_tuned(directory), device="cpu", batch=3).predict(texts)
+    return Predictor(load_tuned(directory), device="cpu", batch_size=3).predict(texts)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,9 @@ def test_tagging_covers_text_longer_than_model_limit(model: Callable[..., Path])
 
 
 def run_predict(texts: object, directory: Path, **settings: Any) -> dict[str, Any]:
-    config = PredictConfig(model=directory, texts=str(texts), device="cpu", batch=2, **settings)
+    config = PredictConfig(
+        model=directory, texts=str(texts), device="cpu", batch_size=2, **settings
+    )
     return dict(run(config, Run("pretrain.predict", config)).tables)
 
 

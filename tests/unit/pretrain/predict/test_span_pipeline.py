@@ -53,7 +53,7 @@ def load_pipeline(directory, **kwargs):
 
 
 def assert_same_spans(directory, tagger):
-    predictor = Predictor(load_tuned(directory), device="cpu", batch=4)
+    predictor = Predictor(load_tuned(directory), device="cpu", batch_size=4)
     predictions = predictor.predict([(text,) for text in TEXTS])
     assert sum(len(prediction["predicted"]) for prediction in predictions) > 10
     for prediction, spans in zip(predictions, tagger(list(TEXTS), batch_size=3), strict=True):

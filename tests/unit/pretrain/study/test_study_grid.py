@@ -65,7 +65,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> StudyC
         boundaries=BOUNDARIES,  # type: ignore[arg-type]
         seeds=1,
         batch_chars=16_000,
-        tune_epochs=1,
+        finetune_epochs=1,
         vocab_size=300,
         num_validations=2,
         device="cpu",
@@ -179,19 +179,19 @@ def test_study_keeps_original_dtype_when_resumed(
         for job in submitted_jobs
         for payload in (job.payload["pretraining"], *job.payload["tunings"])
     ]
-    assert {payload["config"]["number_format"] for payload in payloads if payload} == {"bfloat16"}
+    assert {payload["config"]["dtype"] for payload in payloads if payload} == {"bfloat16"}
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_study_jobs_use_requested_dtype(config, submitted_jobs, tmp_path, dtype) -> None:
-    run_study(dataclasses.replace(config, number_format=dtype), tmp_path / "study")
+    run_study(dataclasses.replace(config, dtype=dtype), tmp_path / "study")
     payloads = [
         payload
         for job in submitted_jobs
         for payload in (job.payload["pretraining"], *job.payload["tunings"])
     ]
-    assert {payload["config"]["number_format"] for payload in payloads if payload} == {dtype}
+    assert {payload["config"]["dtype"] for payload in payloads if payload} == {dtype}
 
 
 def test_study_job_payloads_use_absolute_paths(

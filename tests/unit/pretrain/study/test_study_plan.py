@@ -27,7 +27,7 @@ def test_plan_counts_training_runs_and_flops(tmp_path: Path) -> None:
         tokenizers=("bpe", "unigram"),
         boundaries=("none", "marker", "binary"),
         seeds=2,
-        tune_epochs=1,
+        finetune_epochs=1,
         vocab_size=872,
     )
     result = run(config, Run("pretrain.study_plan", config))

@@ -66,7 +66,7 @@ def configure(tmp_path: Path, text: str) -> Configure:
         "num_validations": 1,
         "threads": 1,
         "device": "cpu",
-        "number_format": "float32",
+        "dtype": "float32",
     }
     return lambda source, **options: resolve_config(
         PRETRAIN_RUN_COMMAND, {**defaults, "init_from": str(source), **options}

@@ -114,7 +114,7 @@ def test_pretraining_with_activation_checkpointing_gives_same_weights(
     try:
         train(config, tmp_path / "once")
         num_once = len(calls)
-        train(dataclasses.replace(config, recompute=True), tmp_path / "twice")
+        train(dataclasses.replace(config, gradient_checkpointing=True), tmp_path / "twice")
     finally:
         hook.remove()
     assert len(calls) > 2.2 * num_once  # only the layers of training steps are recomputed
@@ -128,7 +128,7 @@ def test_pretraining_with_activation_checkpointing_gives_same_weights(
 def test_resumed_pretraining_keeps_original_dtype(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = dataclasses.replace(config, number_format="auto", epochs=0.2)
+    config = dataclasses.replace(config, dtype="auto", epochs=0.2)
     for device_dtype in ("bfloat16", "float32"):
         monkeypatch.setattr(
             "mlscale.pretrain.runs.resolve_dtype",

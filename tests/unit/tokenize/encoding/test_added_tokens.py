@@ -60,8 +60,8 @@ def join_texts(texts: list[str]) -> bytes:
     pairwise(["bpe", "wordpiece", "unigram"], ["default", "prime", "removed"], [False, True]),
 )
 def test_added_tokens_match_auto_tokenizer(model, spaces, byte_level, tmp_path):
-    normalise = "nfkc" if byte_level == (model == "bpe") else "none"
-    oracle = write_tokenizer(tmp_path, model, spaces, byte_level=byte_level, normalise=normalise)
+    normalize = "nfkc" if byte_level == (model == "bpe") else "none"
+    oracle = write_tokenizer(tmp_path, model, spaces, byte_level=byte_level, normalize=normalize)
     oracle.add_tokens(list(ADDED))
     oracle.add_special_tokens({"additional_special_tokens": ["<d>"]})
     oracle.save_pretrained(tmp_path)

@@ -40,7 +40,7 @@ TEXTS = st.lists(
 
 @cache
 def train_tokenizer(
-    model: str, spaces: str, *, byte_level: bool = False, normalise: UnicodeNormalization = "none"
+    model: str, spaces: str, *, byte_level: bool = False, normalize: UnicodeNormalization = "none"
 ) -> Tokenizer:
     words = WordCounts()
     words.add(TEXT)
@@ -48,7 +48,7 @@ def train_tokenizer(
         model=model,  # type: ignore[arg-type]
         spaces=spaces,  # type: ignore[arg-type]
         byte_level=byte_level,
-        normalise=normalise,
+        normalize=normalize,
     )
     return build_tokenizer(variant, train_vocabulary(variant, words, 560 if byte_level else 70))
 
@@ -82,12 +82,12 @@ def test_bulk_encoder_matches_whole_text_encoding(
     assert_matches_whole_text_encoding(train_tokenizer(model, spaces, byte_level=byte_level), texts)
 
 
-@pytest.mark.parametrize(("spaces", "normalise"), pairwise(SPACES, ["nfc", "nfkc"]))
+@pytest.mark.parametrize(("spaces", "normalize"), pairwise(SPACES, ["nfc", "nfkc"]))
 @given(texts=TEXTS)
 def test_bulk_encoder_matches_tokenizer_with_unicode_normalization(
-    spaces: str, normalise: UnicodeNormalization, texts: list[str]
+    spaces: str, normalize: UnicodeNormalization, texts: list[str]
 ) -> None:
-    assert_matches_whole_text_encoding(train_tokenizer("bpe", spaces, normalise=normalise), texts)
+    assert_matches_whole_text_encoding(train_tokenizer("bpe", spaces, normalize=normalize), texts)
 
 
 def test_bulk_encoder_handles_table_growth_and_long_units() -> None:

@@ -22,7 +22,7 @@ TEXT = "unkind, the kindest; an unkindness\tof the kin\n  e\u0301t\u00e9 x\u2581
 def train_tokenizer(model: str, spaces: str, *, byte_level: bool = False) -> Tokenizer:
     words = WordCounts("nfc")
     words.add(TEXT)
-    variant = TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level, normalise="nfc")  # type: ignore[arg-type]
+    variant = TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level, normalize="nfc")  # type: ignore[arg-type]
     return build_tokenizer(variant, train_vocabulary(variant, words, 560 if byte_level else 75))
 
 

@@ -77,7 +77,7 @@ def test_each_space_treatment_selects_its_browser_pre_tokenizer() -> None:
         (TokenizerVariant(model="bpe", spaces="default"), starts),
         (TokenizerVariant(model="bpe", spaces="default", byte_level=True), starts),
         (
-            TokenizerVariant(model="bpe", spaces="prime", byte_level=True, normalise="nfkc"),
+            TokenizerVariant(model="bpe", spaces="prime", byte_level=True, normalize="nfkc"),
             BPE_VOCAB,
         ),
     )["tokenizers"]
