@@ -51,11 +51,11 @@ def run_clipping(run: RunStudy) -> None:
     """
     result = run("quant.recipe", "findings_clipping", tiny={"seeds": 2, "steps": 10})
     margin = math.log(1.2)
-    (effect,) = (row for row in result.tables["effects"] if row["factor"] == "clip")
+    (effect,) = (row for row in result.tables["effects"] if row["factor"] == "max_grad_norm")
     log_ratios = [math.log(ratio) for ratio in effect["max_abs_ratio"]["values"]]
     print_verdict("no clipping enlarges outliers (log ratio)", log_ratios, margin=margin)
 
-    rows = {(row["weight_decay"], row["clip"]): row for row in result.tables["conditions"]}
+    rows = {(row["weight_decay"], row["max_grad_norm"]): row for row in result.tables["conditions"]}
     unclipped, clipped = (get_values(rows[0.001, clip], "max_abs") for clip in (0.0, 1.0))
     log_ratios = compute_log_ratios(unclipped, clipped)
     print_verdict("the same at weight decay 0.001 (log ratio)", log_ratios, margin=margin)

@@ -22,7 +22,6 @@ from mlscale.core.gates.declarations import (
     read_conditions,
 )
 from mlscale.core.runs.files import RunPolicy
-from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
@@ -94,7 +93,7 @@ PROBE_METRICS = MetricSet(
     conditions={
         "data": _identify_data("protocol.text"),
         "sampling": _read_spread,
-        "scheme": f"protocol.{PRIMARY_SCHEME_KEY}",
+        "scheme": "protocol.headline_scheme",
         "length": "config.seq_len",
     },
     worst_values=at_least_zero("top1", "coverage"),
@@ -124,13 +123,13 @@ DIFF_METRICS = MetricSet(
     higher=("mean_sqnr_change", "least_sqnr_change"),
     lower=("relative_change",),
     neither=("same", "changed", "added", "removed", "reshaped"),
-    conditions=read_conditions("protocol", "compared", PRIMARY_SCHEME_KEY),
+    conditions=read_conditions("protocol", "compared", "headline_scheme"),
 )
 SURVEY_METRICS = MetricSet(
     lower=prefix_names("{model}/", "outlier_features", "max_activation", "kl"),
     placeholders=lambda config: {"model": config["ckpts"]},
     conditions={
-        **read_conditions("protocol", "data", "sequences", "length"),
+        **read_conditions("protocol", "data", "num_sequences", "seq_len"),
         "sampling": _read_spread,
     },
 )

@@ -326,7 +326,7 @@ def test_quant_diff_qualifies_equal_checkpoints_and_compares_probes():
         "same values in their 3 shared tensors, after rounding to float16. The second one lacks "
         "1 tensor."
     )
-    protocol = {"compared": "probes", "judged": "w8a8"}
+    protocol = {"compared": "probes", "headline_scheme": "w8a8"}
     text = answer("quant.diff", {"mean_sqnr_change": 1, "least_sqnr_change": -2}, protocol)
     assert text.endswith("+1.0 dB on average, where higher is better. The largest drop is 2.0 dB.")
     assert answer("quant.diff", {}, protocol).startswith("No layer")
@@ -355,7 +355,7 @@ def test_quant_survey_follows_the_interval_of_the_correlation(half_width, expect
 )
 def test_quant_recipe_reports_failures(seeds, change, expected):
     rows = make_rows(
-        "beside seeds diverged unfinished w8a8_change", ("control", seeds, [2], [], change)
+        "short_label seeds diverged unfinished w8a8_change", ("control", seeds, [2], [], change)
     )
     assert expected in answer("quant.recipe", conditions=rows, effects=[], correlations=[])
 

@@ -135,7 +135,7 @@ def test_quantize_and_diff_json_results_match_schema(capsys: Capture) -> None:
     assert quantized["metrics"]["kl"]["value"] > 0
     diff = quant_json(capsys, "diff", "model.pt", "made")
     assert (diff["study"], diff["protocol"]["compared"]) == ("quant.diff", "tensors")
-    assert diff["protocol"]["second"] == "quantised, smoothquant"
+    assert diff["protocol"]["second"] == "quantized, smoothquant"
 
 
 def test_diff_of_two_probe_runs_lists_every_layer(capsys: Capture, work_dir: Path) -> None:

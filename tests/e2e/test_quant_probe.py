@@ -130,7 +130,7 @@ def test_probe_of_rxnmapper_matches_reference_sqnr(tmp_path: Path) -> None:
     assert mean_sqnr(result, "w4-column") == pytest.approx(19.3, abs=1.5)
     assert 116 in outlier_feature_ids(result)
     assert result["protocol"]["tokens"]["masked"]
-    assert 1 < result["tables"]["model"][0]["exact_perplexity"] < 6  # of 591 tokens
+    assert 1 < result["tables"]["model"][0]["unquantized_perplexity"] < 6  # of 591 tokens
 
 
 @pytest.mark.nightly
@@ -166,7 +166,7 @@ def test_probe_of_rxnfp_matches_reference_sqnr(tmp_path: Path) -> None:
         assert min_sqnr(result, scheme) == pytest.approx(expected[1], abs=4)
     assert outlier_feature_ids(result) == [213]
     assert result["metrics"]["kl"]["value"] < 0.1
-    assert 1 < result["tables"]["model"][0]["exact_perplexity"] < 6  # of 591 tokens
+    assert 1 < result["tables"]["model"][0]["unquantized_perplexity"] < 6  # of 591 tokens
 
 
 @pytest.fixture

@@ -14,7 +14,6 @@ from torch.nn import functional as F
 
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.forward import LazyLogitsOutput
-from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.analysis.variation import VariationAccumulator
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
@@ -38,9 +37,9 @@ if TYPE_CHECKING:
 
 
 OUTPUT_METRIC_NAMES = (
-    "kl", "kl_ci95", "top1", "perplexity", "exact_perplexity", "perplexity_change",
+    "kl", "kl_ci95", "top1", "perplexity", "unquantized_perplexity", "perplexity_change",
     "hidden_sqnr_db", "hidden_cosine", "score_error", "score_spread", "box_error",
-    "variation_error", ERROR_KEY,
+    "variation_error", "quantization_error",
 )  # fmt: skip
 
 
@@ -199,12 +198,12 @@ class LogitsComparison(KLDivergenceAccumulator):
             "kl": self.quantization_error,
             "kl_ci95": mean_confidence_interval(self._kl, log_scale=True),
             "top1": float(torch.cat(self._agrees).double().mean()),
-            ERROR_KEY: self.quantization_error,
+            "quantization_error": self.quantization_error,
         }
         if sum(map(len, self._nll)):
             change = perplexity_change(self._reference_nll, self._nll)
             metrics["perplexity"] = float(torch.cat(self._nll).double().mean().exp())
-            metrics["exact_perplexity"] = float(
+            metrics["unquantized_perplexity"] = float(
                 torch.cat(self._reference_nll).double().mean().exp()
             )
             metrics["perplexity_change"] = {"value": change.value, "ci95": change.ci95}
@@ -251,7 +250,7 @@ class HiddenStateComparison:
         return _make_shared_metrics(self.variation) | {
             "hidden_sqnr_db": self._sqnr.db,
             "hidden_cosine": float(torch.cat(self._cosines).double().mean()),
-            ERROR_KEY: self.quantization_error,
+            "quantization_error": self.quantization_error,
         }
 
 
@@ -291,7 +290,7 @@ class ScoreComparison:
         return _make_shared_metrics(self.variation) | {
             "score_error": float(self.quantization_error**0.5),
             "score_spread": None if spread is None else float(spread),
-            ERROR_KEY: self.quantization_error,
+            "quantization_error": self.quantization_error,
         }
 
 

@@ -6,12 +6,7 @@ replaces every non-finite number with None, such as the infinite SQNR of a lossl
 
 from __future__ import annotations
 
-from typing import Any, Final, Literal, NotRequired, TypedDict
-
-ERROR_KEY: Final = "damage"
-"""The stored key of the scalar quantization error, in records and rows."""
-PRIMARY_SCHEME_KEY: Final = "judged"
-"""The stored key, in `protocol`, of the scheme that the headline metrics describe."""
+from typing import Any, Literal, NotRequired, TypedDict
 
 Remedy = Literal["none", "smoothquant", "llm-int8", "keep"]
 """The advice for a layer. Only `--min-sqnr-db` recommends other schemes for single layers."""
@@ -66,16 +61,16 @@ class PerplexityChange(TypedDict):
 class OutputMetrics(TypedDict):
     """End-to-end error of a quantized model. Metrics that do not apply to the output are None.
 
-    `damage` is the scalar quantization error: KL divergence for logits, mean squared error for
-    scores, and relative squared error for hidden states. `variation_error` is the RMSE divided by
-    the outputs' standard deviation between examples.
+    `quantization_error` is the KL divergence for logits, the mean squared error for scores, and
+    the relative squared error for hidden states. `variation_error` is the RMSE divided by the
+    outputs' standard deviation between examples.
     """
 
     kl: float | None
     kl_ci95: tuple[float, float] | None
     top1: float | None
     perplexity: float | None
-    exact_perplexity: float | None
+    unquantized_perplexity: float | None
     perplexity_change: PerplexityChange | None
     hidden_sqnr_db: float | None
     hidden_cosine: float | None
@@ -83,7 +78,7 @@ class OutputMetrics(TypedDict):
     score_spread: float | None
     box_error: float | None
     variation_error: float | None
-    damage: float | None
+    quantization_error: float | None
 
 
 class SchemeErrorRow(OutputMetrics):
@@ -96,9 +91,9 @@ class OutlierFeatureRow(TypedDict):
     """An outlier feature and the fractions of sites and positions in which it is large."""
 
     feature: int
-    share_of_sites: float
-    share_of_positions: float
-    largest_share: float
+    fraction_of_sites: float
+    fraction_of_positions: float
+    max_fraction: float
 
 
 class OutlierRuleRow(TypedDict):
@@ -180,7 +175,7 @@ class CoverageTable(TypedDict):
     covered_weights: int
     missed_weights: int
     share: float
-    left_out: dict[str, int]
+    excluded: dict[str, int]
     unseen: list[str]
     unseen_weights: int
     not_measured: list[UnmeasuredWeightsRow]
@@ -192,7 +187,7 @@ class ErrorAdditivityTable(TypedDict):
     """The `additivity` table: single-layer errors compared with the fully quantized model's."""
 
     sequences: int
-    sum_alone: float
+    sum_over_layers: float
     together: float
     rank_correlation: float | None
     reuses_layers: bool
@@ -201,12 +196,12 @@ class ErrorAdditivityTable(TypedDict):
 class AdviceTable(TypedDict):
     """The `advice` table: the layers to keep in 16-bit precision and the settings of each tool.
 
-    `damage`, `is_below` and `num_measured` describe the search for `--target-kl`, if
+    `quantization_error`, `is_below` and `num_measured` describe the search for `--target-kl`, if
     there was one.
     """
 
     target: float | None
-    damage: NotRequired[float]
+    quantization_error: NotRequired[float]
     is_below: NotRequired[bool]
     num_measured: NotRequired[int]
     keep: list[str]

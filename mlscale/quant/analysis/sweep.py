@@ -21,7 +21,6 @@ from mlscale.quant.analysis.block_replay import (
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
-from mlscale.quant.analysis.rows import ERROR_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -56,7 +55,9 @@ def run_sensitivity_sweep(
     """
     # Load earlier measurements and prepare the batches.
     error_by_layer = {
-        record["linear"]: record[ERROR_KEY] for record in run.records if "linear" in record
+        record["linear"]: record["quantization_error"]
+        for record in run.records
+        if "linear" in record
     }
     subset, _ = prober.examples.split(num_sequences)
     runners = [
@@ -76,7 +77,7 @@ def run_sensitivity_sweep(
         name = row["name"]
         if name not in error_by_layer:
             error_by_layer[name] = measure_error([prober.linears[name]])
-            run.log({"linear": name, ERROR_KEY: error_by_layer[name]})
+            run.log({"linear": name, "quantization_error": error_by_layer[name]})
         run.reporter.progress(number, len(rows), f"sweep: {name}")
         row["kl"] = error_by_layer[name]
     joint_error = measure_error(prober.coverage.linears)
@@ -85,7 +86,7 @@ def run_sensitivity_sweep(
     errors = [error_by_layer[row["name"]] for row in measured]
     return {
         "sequences": len(subset.inputs),
-        "sum_alone": sum(error_by_layer[row["name"]] for row in rows),
+        "sum_over_layers": sum(error_by_layer[row["name"]] for row in rows),
         "together": joint_error,
         "rank_correlation": spearman_correlation(scores, errors),
         "reuses_layers": all(runner.replays_blocks for runner in runners),

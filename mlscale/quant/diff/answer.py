@@ -11,7 +11,6 @@ from mlscale.core.report.answers import (
     join_sentences,
 )
 from mlscale.core.report.numbers import format_count, format_magnitude
-from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 
 if TYPE_CHECKING:
     from mlscale.core.report.summary import Document
@@ -46,7 +45,7 @@ def answer_diff(document: Document) -> str:
 
 def _answer_probes(document: Document) -> str:
     values = get_metric_values(document)
-    scheme = document["protocol"][PRIMARY_SCHEME_KEY]
+    scheme = document["protocol"]["headline_scheme"]
     if "mean_sqnr_change" not in values:
         return join_sentences(f"No layer has a finite {scheme} SQNR in both probe runs")
     layers = format_count(document["metrics"]["mean_sqnr_change"]["n"], "layer")

@@ -195,7 +195,7 @@ def _read_quantized_checkpoint(
     format_names = {version: name for name, version in FORMAT_VERSIONS.items()}
     format_name = format_names.get(description["format"], "mlscale")
     note = f"{path}: weights were dequantized from {format_name}, {description['scheme']}"
-    return CheckpointTensors(f"quantised, {description['scheme']}", stored, stored, (note,))
+    return CheckpointTensors(f"quantized, {description['scheme']}", stored, stored, (note,))
 
 
 def _get_float_tensor_name(layer: str, part: str) -> str:

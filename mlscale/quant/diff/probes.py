@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.runs.migration import migrate_result
-from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.rows import LayerDiffRow, MetricChange, ModelDiffRow
 from mlscale.quant.formatting import format_name_list
 
@@ -80,7 +79,7 @@ def compare_probes(first: Mapping[str, Any], second: Mapping[str, Any]) -> Probe
         UserError: A result does not have the structure that `quant probe` writes.
     """
     try:
-        scheme = str(second["protocol"][PRIMARY_SCHEME_KEY])
+        scheme = str(second["protocol"]["headline_scheme"])
         before = {row["name"]: row for row in first["tables"]["layers"]}
         after = {row["name"]: row for row in second["tables"]["layers"]}
         layers = [

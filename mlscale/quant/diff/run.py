@@ -16,7 +16,6 @@ from mlscale.core.resources.devices import resolve_device
 from mlscale.core.resources.limits import get_available_memory
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result
-from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.diff.checkpoints import read_checkpoint_pair
 from mlscale.quant.diff.probes import compare_probes, is_probe_run, read_probe_result
 from mlscale.quant.diff.tensors import compare_tensors, compute_total_relative_change
@@ -154,7 +153,7 @@ def _diff_probe_runs(config: DiffConfig, run: Run) -> Result:
     return Result(
         study=run.study,
         metrics=metrics,
-        protocol={"compared": "probes", PRIMARY_SCHEME_KEY: scheme, "change": "second minus first"},
+        protocol={"compared": "probes", "headline_scheme": scheme, "change": "second minus first"},
         tables={"layers": diff.layers, "model": diff.model, "only": diff.unmatched},
     )
 

@@ -9,7 +9,6 @@ from mlscale.core.report.summary import (
     SummaryBlock,
     named_table,
 )
-from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -81,7 +80,7 @@ def _format_shape(shape: list[int] | None) -> str:
 
 def _summarize_probe_diff(document: Document) -> Iterator[SummaryBlock]:
     tables = document["tables"]
-    scheme = document["protocol"][PRIMARY_SCHEME_KEY]
+    scheme = document["protocol"]["headline_scheme"]
     metric, title = next(
         (key, title)
         for key, title in MODEL_METRIC_TITLES.items()

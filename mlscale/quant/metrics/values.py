@@ -208,15 +208,15 @@ class OutlierFeature:
 
     Args:
         feature: Feature index.
-        share_of_sites: Fraction of sites at which it is an outlier in any position.
-        share_of_positions: Fraction of positions in which it is an outlier, pooled over sites.
-        largest_share: Highest fraction of positions at any single site.
+        fraction_of_sites: Fraction of sites at which it is an outlier in any position.
+        fraction_of_positions: Fraction of positions in which it is an outlier, pooled over sites.
+        max_fraction: Highest fraction of positions at any single site.
     """
 
     feature: int
-    share_of_sites: float
-    share_of_positions: float
-    largest_share: float
+    fraction_of_sites: float
+    fraction_of_positions: float
+    max_fraction: float
 
 
 class OutlierFeatureCounter:
@@ -276,4 +276,4 @@ class OutlierFeatureCounter:
             )
             for feature in qualifies_I.nonzero().flatten().tolist()
         ]
-        return sorted(features, key=lambda entry: (-entry.share_of_positions, entry.feature))
+        return sorted(features, key=lambda entry: (-entry.fraction_of_positions, entry.feature))

@@ -16,7 +16,6 @@ from mlscale.core.runs.reporter import DetailNote
 from mlscale.core.system.files import to_json
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
-from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.fused import expand_to_fused_groups, split_into_fused_units
 from mlscale.quant.loading.families.gpt2 import NANOGPT_LAYOUT
@@ -92,7 +91,7 @@ def write_quantization_advice(
         keep, selection = _search_for_target(
             target, prober, calibration, [row["name"] for row in by_rank], run
         )
-        advice[ERROR_KEY] = selection.error
+        advice["quantization_error"] = selection.error
         advice["is_below"] = selection.error < target
         advice["num_measured"] = selection.num_measured
     kept_names = set(keep)

@@ -53,13 +53,13 @@ def _describe_change(document: Document) -> str:
     data = _describe_data(document)
     tokens = document["protocol"]["tokens"]
     if tokens["kind"] == "text" and document["protocol"]["output"] != "words":  # a classifier
-        data = format_count(tokens["sequences"], "text")
+        data = format_count(tokens["num_sequences"], "text")
     return f"int8 changes {changed} of the top predictions on {data}. "
 
 
 def _describe_data(document: Document) -> str:
     tokens = document["protocol"]["tokens"]
-    return describe_examples(tokens["kind"], tokens["num_tokens"], tokens["sequences"])
+    return describe_examples(tokens["kind"], tokens["num_tokens"], tokens["num_sequences"])
 
 
 def summarize_probe_briefly(document: Document) -> Iterator[SummaryBlock]:

@@ -12,7 +12,7 @@ from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.analysis.inputs import LARGEST_ROWS_SAMPLE_FRACTION, MAX_INPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME, MAX_OUTPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
-from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY, CoverageTable
+from mlscale.quant.analysis.rows import CoverageTable
 from mlscale.quant.analysis.sensitivity import (
     GRADIENT_RANKING_DESCRIPTION,
     GRADIENT_TOKEN_BUDGET,
@@ -218,7 +218,7 @@ def build_coverage_table(
         "covered_weights": coverage.covered_weights,
         "missed_weights": missed_weights,
         "share": measured / (coverage.covered_weights + missed_weights),
-        "left_out": excluded,
+        "excluded": excluded,
         "unseen": names,
         "unseen_weights": unseen_weights,
         "not_measured": not_measured,
@@ -305,15 +305,15 @@ def build_probe_protocol(
         "text": examples.source.to_json(),
         "tokens": {
             "kind": examples.kind,
-            "sequences": examples.num_examples,
-            "length": max(1, *map(estimate_num_tokens, examples.inputs)),
+            "num_sequences": examples.num_examples,
+            "seq_len": max(1, *map(estimate_num_tokens, examples.inputs)),
             "num_tokens": examples.num_positions,
             "masked": bool(examples.targets)
             and examples.kind != "images"
             and DECODER_INPUT_IDS_KEY not in examples.inputs[0],
         },
         "schemes": list(schemes),
-        PRIMARY_SCHEME_KEY: PRIMARY_SCHEME,
+        "headline_scheme": PRIMARY_SCHEME,
         "ranking": ranking,
         "ranking_warning": _get_ranking_warning(checkpoint, examples),
         "ranking_predicted": GRADIENT_RANKING_DESCRIPTION,

@@ -19,7 +19,6 @@ from mlscale.core.report.summary import (
     to_plain_text,
 )
 from mlscale.core.system.safe_text import escape_control_chars
-from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.layers import build_sensitive_layers_table
 from mlscale.quant.probe.report.recommendation import (
@@ -68,7 +67,7 @@ def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
     protocol = document["protocol"]
     weights = coverage["covered_weights"] + coverage["missed_weights"]
     excluded = ", ".join(
-        f"{reason} {format_compact(size)}" for reason, size in coverage["left_out"].items()
+        f"{reason} {format_compact(size)}" for reason, size in coverage["excluded"].items()
     )
     layers = format_count(coverage["linears"], "linear layer")
     yield (
@@ -79,12 +78,16 @@ def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
         yield f"not quantized: {excluded}"
     yield from summarize_identification(protocol)
     tokens = protocol["tokens"]
-    calibration_data = describe_examples(tokens["kind"], tokens["num_tokens"], tokens["sequences"])
+    calibration_data = describe_examples(
+        tokens["kind"], tokens["num_tokens"], tokens["num_sequences"]
+    )
     if tokens["kind"] == "batches":
-        calibration_data = f"{format_count(tokens['sequences'], 'example')} from --model-factory"
+        calibration_data = (
+            f"{format_count(tokens['num_sequences'], 'example')} from --model-factory"
+        )
     if tokens["kind"] in TOKEN_KIND_PREFIXES:
         calibration_data += (
-            f" in {format_count(tokens['sequences'], 'sequence')} of {tokens['length']}"
+            f" in {format_count(tokens['num_sequences'], 'sequence')} of {tokens['seq_len']}"
         )
     if tokens["kind"] not in UNNAMED_DATA_KINDS:
         calibration_data += f": {protocol['text']['name']}"
@@ -112,7 +115,7 @@ def _summarize_sensitive_layers(document: Document) -> Iterator[SummaryBlock]:
     additivity = tables["additivity"]
     if additivity:
         yield (
-            f"measured error: {_format_number(additivity['sum_alone'])} summed over layers, "
+            f"measured error: {_format_number(additivity['sum_over_layers'])} summed over layers, "
             f"{_format_number(additivity['together'])} with all layers quantized"
         )
         yield f"rank correlation with the ranking: {_format_number(additivity['rank_correlation'])}"
@@ -159,7 +162,7 @@ def _summarize_advice(document: Document) -> Iterator[SummaryBlock]:
         yield (
             f"keeping {format_count(len(keep), 'layer')} in 16-bit {verb} the error below "
             f"{advice['target']:g}: "
-            f"measured {_format_number(advice[ERROR_KEY])}"
+            f"measured {_format_number(advice['quantization_error'])}"
         )
     elif keep and "recommendation" not in document["tables"]:  # older results
         yield f"keep in 16-bit precision: {format_name_list(keep, MAX_LISTED_NAMES)}"

@@ -8,7 +8,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.equivalence import MASKED_LOGIT_MAGNITUDE, relative_error
 
 if TYPE_CHECKING:
@@ -66,8 +65,8 @@ def find_severe_degradation(
         findings.append(f"perplexity rises by {increase:.0%}")
     if logit_error is not None and logit_error >= SEVERE_RELATIVE_ERROR:
         findings.append(f"logits have {logit_error:.0%} relative error")
-    if row["hidden_sqnr_db"] is not None and row[ERROR_KEY] >= SEVERE_RELATIVE_ERROR**2:
-        findings.append(f"hidden states have {row[ERROR_KEY] ** 0.5:.0%} relative error")
+    if row["hidden_sqnr_db"] is not None and row["quantization_error"] >= SEVERE_RELATIVE_ERROR**2:
+        findings.append(f"hidden states have {row['quantization_error'] ** 0.5:.0%} relative error")
     if row["score_spread"] and row["score_error"] >= SEVERE_RELATIVE_ERROR * row["score_spread"]:
         fraction = row["score_error"] / row["score_spread"]
         findings.append(f"the score error is {fraction:.0%} of the scores' standard deviation")

@@ -38,7 +38,7 @@ METRIC_DEFINITIONS = {
     "size_ratio": "output_bytes / input_bytes",
     "bits_per_weight": "8 * bytes / number of parameters, with output_bytes for GGUF",
 }
-MIXED_PRECISION_SCHEME = "bits by matrix"
+MIXED_PRECISION_SCHEME = "mixed precision"
 """Scheme name stored in results when a target selects the bit width of each layer."""
 
 

@@ -15,7 +15,6 @@ from mlscale.core.system.files import DISK_FULL_ERRNOS
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.progress import ProgressCounter
-from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.calibration.columns import select_columns
 from mlscale.quant.calibration.examples import ShortfallNote, describe_sequences, to_truncated_batch
 from mlscale.quant.calibration.load import load_calibration_data
@@ -284,7 +283,7 @@ def _open_block_store(
 
 
 def _note_high_error(config: QuantizeConfig, comparison: Comparison, run: Run) -> None:
-    error = comparison.model_row[ERROR_KEY] if comparison.model_row else None
+    error = comparison.model_row["quantization_error"] if comparison.model_row else None
     if error is not None and config.target_kl and error > config.target_kl:
         run.note(
             f"the quantized model's error, {error:.2g}, exceeds --target-kl {config.target_kl:g}"

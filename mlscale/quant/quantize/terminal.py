@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 
     from mlscale.quant.quantize.rows import SpeedTable, TaskMetricRow, VerificationTable
 
-SCHEME_LABELS = {"bits by matrix": "mixed precision"}
-"""Display labels for stored scheme names."""
 LOAD_INSTRUCTIONS = {
     "mlscale": "saved to model/ in the run directory; load it with "
     "mlscale.quant.load_quantized() or from_pretrained(..., trust_remote_code=True)",
@@ -41,7 +39,7 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     protocol = document["protocol"]
     if "layers" not in tables:
         return
-    scheme = SCHEME_LABELS.get(protocol["scheme"], protocol["scheme"])
+    scheme = protocol["scheme"]
     yield f"{protocol['model']}, {scheme}: {_describe_size(metrics)}"
     if "bytes_per_token" in metrics:
         yield f"{format_bytes(metrics['bytes_per_token']['value'])} read per generated token"

@@ -32,7 +32,7 @@ def answer_recipe(document: Document) -> str:
     if not trained:
         return "Every training run diverged, so no recipe was evaluated."
     exclusions = describe_exclusions(
-        row["beside"] for row in rows if row["diverged"] or row["unfinished"]
+        row["short_label"] for row in rows if row["diverged"] or row["unfinished"]
     )
     differences = [
         Difference.from_summary(format_factor_level(row["factor"], row["level"]), row["w8a8_kl"])
@@ -43,7 +43,7 @@ def answer_recipe(document: Document) -> str:
         "W8A8 KL divergence", "the control's settings", differences, unit=" nats"
     )
     is_confounded = any(
-        (row["measure"], row["damage"]) == ("loss", "w8a8_kl")
+        (row["metric"], row["error_metric"]) == ("loss", "w8a8_kl")
         and get_interval_sign(row["ci95"]) == -1
         for row in tables["correlations"]
     )

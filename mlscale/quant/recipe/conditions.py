@@ -14,17 +14,15 @@ if TYPE_CHECKING:
 
     from mlscale.quant.recipe.config import RecipeConfig
 
-RECIPE_FACTORS = ("weight_decay", "clip", "dropout", "number_format")
+RECIPE_FACTORS = ("weight_decay", "max_grad_norm", "dropout", "dtype")
 """The fields of `RecipeCondition`, in table order."""
 FACTOR_NAMES = {
     "weight_decay": "weight decay",
-    "clip": "clipping",
+    "max_grad_norm": "gradient clipping",
     "dropout": "dropout",
-    "number_format": "number format",
+    "dtype": "dtype",
 }
-"""Name of each factor as stored in results, e.g. as a key of the "verdict" table."""
-DISPLAY_LABELS = {"W4 by column": "W4", "clipping": "gradient clipping", "number format": "dtype"}
-"""Display labels for the stored names of ablation axes and of topics in the "verdict" table."""
+"""Name of each factor in results, e.g. as a key of the "verdict" table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,15 +31,15 @@ class RecipeCondition:
 
     Args:
         weight_decay: Decoupled (AdamW) weight decay, applied to matrices only.
-        clip: Maximum global gradient norm; 0 disables clipping.
+        max_grad_norm: Maximum global gradient norm; 0 disables clipping.
         dropout: Dropout probability for embeddings, attention weights and sublayer outputs.
-        number_format: Dtype of weights and activations: float32, bfloat16 or float16.
+        dtype: Dtype of weights and activations: float32, bfloat16 or float16.
     """
 
     weight_decay: float
-    clip: float
+    max_grad_norm: float
     dropout: float
-    number_format: str
+    dtype: str
 
     @property
     def label(self) -> str:
@@ -72,17 +70,19 @@ def _get_factor_labels(condition: RecipeCondition) -> dict[str, str]:
     """Return a short label for the value of each factor, e.g. "decay 0.1"."""
     return {
         "weight_decay": f"decay {condition.weight_decay:g}",
-        "clip": f"clip {condition.clip:g}" if condition.clip else "no clipping",
+        "max_grad_norm": f"clip {condition.max_grad_norm:g}"
+        if condition.max_grad_norm
+        else "no clipping",
         "dropout": f"dropout {condition.dropout:g}",
-        "number_format": condition.number_format,
+        "dtype": condition.dtype,
     }
 
 
 def format_factor_level(factor: str, value: Any) -> str:
     """Format one value of a factor, e.g. "no clipping" or "weight decay 0.1"."""
-    if factor == "clip" and not value:
+    if factor == "max_grad_norm" and not value:
         return "no clipping"
-    name = {"clip": "clipping at ", "number_format": ""}.get(factor, f"{FACTOR_NAMES[factor]} ")
+    name = {"max_grad_norm": "clipping at ", "dtype": ""}.get(factor, f"{FACTOR_NAMES[factor]} ")
     return f"{name}{value:g}" if isinstance(value, int | float) else f"{name}{value}"
 
 
@@ -100,25 +100,23 @@ def make_ablation_axes(config: RecipeConfig) -> dict[str, tuple[RecipeCondition,
     at the last weight decay (by default, the smallest). Dropout is varied from the control, and the
     dtype at the first two weight decays.
     """
-    decay, clip, dropout, number_format = (
+    decay, clip, dropout, dtype = (
         getattr(get_control_condition(config), name) for name in RECIPE_FACTORS
     )
     return {
         "weight decay": tuple(
-            RecipeCondition(value, config.max_grad_norms[-1], dropout, number_format)
+            RecipeCondition(value, config.max_grad_norms[-1], dropout, dtype)
             for value in config.weight_decays
         ),
-        "clipping": tuple(
-            RecipeCondition(config.weight_decays[-1], value, dropout, number_format)
+        "gradient clipping": tuple(
+            RecipeCondition(config.weight_decays[-1], value, dropout, dtype)
             for value in config.max_grad_norms
         ),
-        "dropout": tuple(
-            RecipeCondition(decay, clip, value, number_format) for value in config.dropouts
-        ),
-        "number format": tuple(
-            RecipeCondition(value, clip, dropout, dtype)
+        "dropout": tuple(RecipeCondition(decay, clip, value, dtype) for value in config.dropouts),
+        "dtype": tuple(
+            RecipeCondition(value, clip, dropout, other_dtype)
             for value in config.weight_decays[:2]
-            for dtype in config.dtypes
+            for other_dtype in config.dtypes
         ),
     }
 

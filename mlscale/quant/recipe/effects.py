@@ -165,8 +165,8 @@ def compute_error_correlations(rows: Sequence[ConditionRow]) -> list[Correlation
             if rho is not None:
                 correlation_rows.append(
                     {
-                        "measure": name,
-                        "damage": kl_metric,
+                        "metric": name,
+                        "error_metric": kl_metric,
                         "conditions": len(trained),
                         "seeds": list(defined),
                         "values": rho["values"],

@@ -28,7 +28,7 @@ def plot_kl_by_recipe(figure: Figure, rows: Sequence[ConditionRow]) -> None:
     style = get_series_style(0)
     control_style = style._replace(color=TEXT_COLOR, marker="D")
     styles = [control_style if row["is_control"] else style for row in rows]
-    labels = [truncate_label(row["beside"], MAX_LABEL_CHARS) for row in rows]
+    labels = [truncate_label(row["short_label"], MAX_LABEL_CHARS) for row in rows]
     for axes, metric in zip(panels, KL_METRICS, strict=True):
         control = next((row[metric] for row in rows if row["is_control"]), None)
         plot_forest(
@@ -70,12 +70,12 @@ def _scatter_recipe(
         alpha=0.3,
         markersize=3,
     )
-    (handles[row["beside"]],) = axes.plot(
+    (handles[row["short_label"]],) = axes.plot(
         factors[0] * x["mean"],
         factors[1] * y["mean"],
         style.marker,
         color=style.color,
-        label=truncate_label(row["beside"], MAX_LABEL_CHARS),
+        label=truncate_label(row["short_label"], MAX_LABEL_CHARS),
     )
 
 
@@ -86,7 +86,7 @@ def plot_training_losses(figure: Figure, rows: Sequence[ConditionRow]) -> None:
         plot_mean_curve(
             axes,
             index,
-            row["beside"],
+            row["short_label"],
             row["curve"]["step"],
             row["curve"]["train_loss"],
             max_label_chars=MAX_LABEL_CHARS,

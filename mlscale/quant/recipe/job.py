@@ -76,7 +76,7 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
         windows_WT = torch.from_numpy(windows).to(device)
         float_model = trainer.build_float32_model()
         losses = evaluate_quantization(
-            float_model, trainer.get_trained_model(), condition.number_format, windows_WT
+            float_model, trainer.get_trained_model(), condition.dtype, windows_WT
         )
         if not math.isfinite(losses["loss"]):
             raise DivergenceError(f"the validation loss is {losses['loss']}")

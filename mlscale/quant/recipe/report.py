@@ -22,7 +22,7 @@ from mlscale.core.report.numbers import (
     get_scaled_mean,
 )
 from mlscale.core.sweeps.report import compute_forest_height_in
-from mlscale.quant.recipe.conditions import DISPLAY_LABELS, format_factor_level
+from mlscale.quant.recipe.conditions import format_factor_level
 from mlscale.quant.recipe.figures import plot_kl_by_recipe, plot_kl_predictors, plot_training_losses
 from mlscale.quant.recipe.quantities import (
     ACTIVATION_SITES,
@@ -70,7 +70,7 @@ def write_report(run: Run, result: Result) -> None:
     trained = [row for row in rows if row["seeds"]]
     sections = [_build_figures_section(run, trained)] if trained else []
     if tables["verdict"]:
-        findings = {DISPLAY_LABELS.get(key, key): text for key, text in tables["verdict"].items()}
+        findings = tables["verdict"]
         sections.append(Section("Findings", (KeyValueList(findings),)))
     if trained:
         sections.append(
@@ -94,7 +94,7 @@ def write_report(run: Run, result: Result) -> None:
             Section(
                 "Correlation with quantization error",
                 (correlations,),
-                export_name="what_ranks_with_damage",
+                export_name="error_correlations",
             )
         )
     if trained:
@@ -211,13 +211,15 @@ def build_conditions_table(rows: Sequence[ConditionRow]) -> SortableTable:
 
 
 def _build_condition_cells(row: ConditionRow) -> tuple[Cell, ...]:
-    decay, clip, dropout = (f"{row[name]:g}" for name in ("weight_decay", "clip", "dropout"))
+    decay, clip, dropout = (
+        f"{row[name]:g}" for name in ("weight_decay", "max_grad_norm", "dropout")
+    )
     cells: list[Cell] = [
         _get_recipe_label(row),
         decay,
-        clip if row["clip"] else None,
+        clip if row["max_grad_norm"] else None,
         dropout,
-        row["number_format"],
+        row["dtype"],
         len(row["seeds"]),
         len(row["diverged"]),
     ]
@@ -285,8 +287,8 @@ def _build_correlations_table(rows: Sequence[CorrelationRow]) -> SortableTable:
         ),
         rows=tuple(
             (
-                METRIC_SPECS[row["measure"]].title.partition(",")[0],
-                METRIC_SPECS[row["damage"]].title.partition(",")[0],
+                METRIC_SPECS[row["metric"]].title.partition(",")[0],
+                METRIC_SPECS[row["error_metric"]].title.partition(",")[0],
                 row["mean"],
                 format_summary_interval(row),
                 row["conditions"],

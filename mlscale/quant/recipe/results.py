@@ -51,9 +51,9 @@ METRIC_DEFINITIONS = {
     "change": "relative change in validation loss compared with the unquantized float32 model",
     "KL": "mean of sum p log(p / q) per position in nats, where p is the unquantized float32 model",
     "weight decay": "decoupled; applied to matrices and embeddings, not to gains and biases",
-    "clipping": "by global gradient norm",
+    "gradient clipping": "by global gradient norm",
     "dropout": "applied to embeddings, attention weights, and attention and MLP outputs",
-    "number format": "dtype of weights, activations and gradients, with float32 master weights; "
+    "dtype": "dtype of weights, activations and gradients, with float32 master weights; "
     "float16 uses loss scaling",
     "measured at": "inputs of the linear layers in the float32 model, averaged over layers",
     "token std": "population standard deviation over features, mean over tokens",
@@ -99,8 +99,8 @@ def build_result(
         "conditions": len(make_conditions(config)),
         "control": get_control_condition(config).label,
         "seeds": config.seeds,
-        "tokens_per_training": config.tokens,
-        "passes": round(epochs, 3),
+        "tokens_per_run": config.tokens,
+        "epochs": round(epochs, 3),
         "sum_of_learning_rates": round(sum_learning_rates(config), 4),
         "model": "Transformers GPT-2 with GELU and an untied LM head",
         "transformers": get_package_version("transformers"),
@@ -111,7 +111,7 @@ def build_result(
         protocol["trivial_baseline"] = baseline.describe()
         warn_if_not_better(
             run,
-            {row["beside"]: row["loss"]["mean"] for row in rows if row["loss"]},
+            {row["short_label"]: row["loss"]["mean"] for row in rows if row["loss"]},
             metric="validation loss",
             baseline=(baseline.name, baseline.test_loss),
             higher_is_better=False,
@@ -171,7 +171,7 @@ def build_condition_rows(
             {
                 **condition.to_dict(),
                 "label": condition.label,
-                "beside": label_relative_to_control(condition, control),
+                "short_label": label_relative_to_control(condition, control),
                 "is_control": condition == control,
                 "axes": [name for name, members in ablation_axes.items() if condition in members],
                 "seeds": list(runs.completed),

@@ -15,12 +15,12 @@ EffectRow: TypeAlias = dict[str, Any]
 class CorrelationRow(TypedDict):
     """The Spearman correlation across conditions between a metric and a KL divergence.
 
-    `measure` and `damage` are the names of the two metrics, and `values` has one entry
+    `metric` and `error_metric` are the names of the two metrics, and `values` has one entry
     per seed.
     """
 
-    measure: str
-    damage: str
+    metric: str
+    error_metric: str
     conditions: int
     seeds: list[int]
     values: list[float]

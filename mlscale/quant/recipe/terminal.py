@@ -11,7 +11,6 @@ from mlscale.core.report.summary import (
     plain_table,
     short_table,
 )
-from mlscale.quant.recipe.conditions import DISPLAY_LABELS
 from mlscale.quant.recipe.report import build_conditions_table
 
 if TYPE_CHECKING:
@@ -39,7 +38,7 @@ def summarize_recipe(document: Document) -> Iterator[SummaryBlock]:
     protocol = document["protocol"]
     yield (
         f"{format_compact(protocol['parameters'])} parameters, "
-        f"{format_compact(protocol['tokens_per_training'])} tokens per run, "
+        f"{format_compact(protocol['tokens_per_run'])} tokens per run, "
         f"{format_count(protocol['seeds'], 'seed')}; the first row is the control"
     )
     yield "div.: seeds that diverged; %: increase in validation loss"
@@ -66,7 +65,7 @@ def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     yield ""
     conditions = plain_table("recipe", "ablations")
     for row in document["tables"]["conditions"]:
-        ablations = (DISPLAY_LABELS.get(axis, axis) for axis in row["axes"])
+        ablations = row["axes"]
         conditions.add_row(row["label"], ", ".join(ablations) or "-")
     yield conditions
 

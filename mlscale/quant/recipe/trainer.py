@@ -90,7 +90,7 @@ class RecipeTrainer:
         self._device = device
         self.step = 0
         model = self._build_model()
-        self._master = MasterWeights(model, condition.number_format)
+        self._master = MasterWeights(model, condition.dtype)
         self._parameters = list(self._master.parameters.values())
         optimizer = build_optimizer(
             "adamw",
@@ -99,9 +99,7 @@ class RecipeTrainer:
             betas=(ADAMW_BETA1, config.beta2),
             fused=True,
         )
-        self._optimizer = ManagedOptimizer(
-            optimizer, [self._master.model.train()], condition.number_format
-        )
+        self._optimizer = ManagedOptimizer(optimizer, [self._master.model.train()], condition.dtype)
         self._scaler = self._optimizer.scaler
 
     def _build_model(self) -> nn.Module:
@@ -136,7 +134,7 @@ class RecipeTrainer:
 
     def _backward(self, ids_BT: Tensor, loss_weight: float) -> float:
         """Accumulate the weighted gradients of a micro-batch and return its mean loss."""
-        with get_matmul_context(self._condition.number_format, self._device):
+        with get_matmul_context(self._condition.dtype, self._device):
             logits_BTV = compute_next_token_logits(self._master.model, ids_BT[:, :-1])
         loss = F.cross_entropy(logits_BTV.float().flatten(0, 1), ids_BT[:, 1:].flatten())
         torch.autograd.backward(self._scaler.scale(loss_weight * loss))
@@ -151,7 +149,7 @@ class RecipeTrainer:
 
     def _optimizer_step(self) -> float | None:
         """Step the optimizer unless the gradients overflowed, and return the gradient norm."""
-        max_norm = self._condition.clip or math.inf
+        max_norm = self._condition.max_grad_norm or math.inf
         norm = float(self._optimizer.unscale_and_clip(max_norm, self._parameters))
         self._optimizer.step(compute_learning_rate(self._config, self.step))
         self._optimizer.zero_grad()

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 DEGRADATION_THRESHOLD = 0.01
 """Relative increase in validation loss that counts as degradation."""
-SCHEME_LABELS = {"w8a8": "W8A8", "w4": "W4 by column"}
+SCHEME_LABELS = {"w8a8": "W8A8", "w4": "W4"}
 """Name of each scheme in the summary, and its key in the stored "verdict" table."""
 DIRECTION_BY_SIGN = {
     1: "higher",
@@ -159,11 +159,11 @@ def _describe_best_predictors(correlation_rows: Sequence[CorrelationRow]) -> str
         candidates = [
             row
             for row in correlation_rows
-            if row["damage"] == kl_metric and row["measure"] != "loss"
+            if row["error_metric"] == kl_metric and row["metric"] != "loss"
         ]
         if candidates:
             best = max(candidates, key=lambda row: abs(float(row["mean"])))
-            title = METRIC_SPECS[best["measure"]].title.partition(",")[0]
+            title = METRIC_SPECS[best["metric"]].title.partition(",")[0]
             parts.append(f"for {name}, {title} {format_mean_with_ci(best)}")
     if not parts:
         return ""
@@ -176,9 +176,9 @@ def _describe_best_predictors(correlation_rows: Sequence[CorrelationRow]) -> str
 def _describe_loss_confound(correlation_rows: Sequence[CorrelationRow]) -> str:
     """Warn if quantization error correlates with validation loss, which confounds the effects."""
     parts = [
-        f"for {SCHEME_LABELS[row['damage'].removesuffix('_kl')]} {format_mean_with_ci(row)}"
+        f"for {SCHEME_LABELS[row['error_metric'].removesuffix('_kl')]} {format_mean_with_ci(row)}"
         for row in correlation_rows
-        if row["measure"] == "loss" and get_interval_sign(row["ci95"]) == -1
+        if row["metric"] == "loss" and get_interval_sign(row["ci95"]) == -1
     ]
     if not parts:
         return ""

@@ -97,8 +97,8 @@ def build_survey_result(config: SurveyConfig, run: Run) -> Result:
         },
         protocol={
             "data": data,
-            "sequences": config.num_sequences,
-            "length": config.seq_len,
+            "num_sequences": config.num_sequences,
+            "seq_len": config.seq_len,
             **METRIC_DEFINITIONS,
         },
         tables={

@@ -23,6 +23,10 @@ _DENSITIES = {"regularised": "regularized", "counts, regularised": "counts, regu
 _VERDICTS = {"not told apart": "not significant", "too few seeds to tell": "too few seeds"}
 _END_REASONS = {"end of the film": "video limit"}
 _ATARI_SCORE_STUDIES = ("atari.eval", "atari.score", "atari.compare")
+_RANKINGS = {
+    "damage predicted by one backward pass": "quantization error predicted from one backward pass"
+}
+_RECIPE_FACTORS = {"clip": "max_grad_norm", "number_format": "dtype"}
 
 RENAMED_RESULT_KEYS: StudyTable[str] = {
     ("*",): {"protocol.interval": "confidence_interval"},
@@ -83,6 +87,44 @@ RENAMED_RESULT_KEYS: StudyTable[str] = {
         "tables.splits.steps": "num_steps_per_env",
     },
     ("walk.train",): {"protocol.robots_x_steps": "num_envs_x_steps"},
+    ("quant.probe", "quant.diff"): {"protocol.judged": "headline_scheme"},
+    ("quant.probe", "quant.quantize"): {
+        "tables.model.damage": "quantization_error",
+        "tables.model.exact_perplexity": "unquantized_perplexity",
+    },
+    ("quant.probe",): {
+        "protocol.tokens.length": "seq_len",
+        "protocol.tokens.sequences": "num_sequences",
+        "tables.additivity.sum_alone": "sum_over_layers",
+        "tables.advice.damage": "quantization_error",
+        "tables.coverage.left_out": "excluded",
+        "tables.outliers.*.largest_share": "max_fraction",
+        "tables.outliers.*.share_of_positions": "fraction_of_positions",
+        "tables.outliers.*.share_of_sites": "fraction_of_sites",
+    },
+    ("quant.quantize",): {
+        "tables.task.output_error.damage": "quantization_error",
+        "tables.task.output_error.exact_perplexity": "unquantized_perplexity",
+        "tables.nearest.damage": "quantization_error",
+        "tables.nearest.exact_perplexity": "unquantized_perplexity",
+    },
+    ("quant.recipe", "quant.recipe_plan"): {
+        "tables.conditions.clip": "max_grad_norm",
+        "tables.conditions.number_format": "dtype",
+    },
+    ("quant.recipe",): {
+        "protocol.clipping": "gradient clipping",
+        "protocol.number format": "dtype",
+        "protocol.passes": "epochs",
+        "protocol.tokens_per_training": "tokens_per_run",
+        "tables.conditions.beside": "short_label",
+        "tables.correlations.damage": "error_metric",
+        "tables.correlations.measure": "metric",
+        "tables.verdict.W4 by column": "W4",
+        "tables.verdict.clipping": "gradient clipping",
+        "tables.verdict.number format": "dtype",
+    },
+    ("quant.survey",): {"protocol.length": "seq_len", "protocol.sequences": "num_sequences"},
 }
 """Today's name of the last key of each path in `result.json`."""
 
@@ -123,12 +165,22 @@ RENAMED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
     },
     ("rl.watch",): {"tables.episodes.end": _END_REASONS},
     ("walk.train",): {"protocol.robot": {"mlscale's own": "built-in"}},
+    ("quant.probe",): {"protocol.ranking": _RANKINGS, "protocol.ranking_predicted": _RANKINGS},
+    ("quant.quantize",): {"protocol.scheme": {"bits by matrix": "mixed precision"}},
+    ("quant.recipe", "quant.recipe_plan"): {
+        "tables.conditions.axes": {"clipping": "gradient clipping", "number format": "dtype"},
+        "tables.effects.factor": _RECIPE_FACTORS,
+    },
 }
 """Today's spelling of the strings at each path in `result.json`."""
 
 REWORDED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
     ("atari.eval", "atari.watch"): {
         "protocol.choice": {r"the best, (.+) at random": r"epsilon-greedy, \1 at random"},
+    },
+    ("quant.diff",): {
+        "protocol.first": {r"quantised, (.+)": r"quantized, \1"},
+        "protocol.second": {r"quantised, (.+)": r"quantized, \1"},
     },
 }
 """Replacements for strings with a variable part, by the pattern that the whole string matches."""
@@ -138,6 +190,8 @@ RENAMED_RECORD_KEYS: StudyTable[str] = {
     ("decentral.train", "decentral.bench"): {"neighbours": "neighbors"},
     ("qd.study",): {"batch": "batch_size"},
     ("walk.study",): {"robots": "num_envs"},
+    ("quant.recipe",): _RECIPE_FACTORS,
+    ("quant.probe",): {"damage": "quantization_error"},
 }
 """Today's name of the last key of each path in a record of `metrics.jsonl`."""
 

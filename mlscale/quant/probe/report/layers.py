@@ -17,7 +17,6 @@ from mlscale.core.report.blocks import (
 from mlscale.core.report.figures import render_figure
 from mlscale.core.report.numbers import format_count, format_fixed, format_magnitude
 from mlscale.core.system.files import to_json
-from mlscale.quant.analysis.rows import ERROR_KEY
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
     build_table,
@@ -116,7 +115,7 @@ def build_ranking_section(
                 "measured sensitivity"
             ),
             "sum of single-layer errors": (
-                f"{format_magnitude(additivity['sum_alone'])} ({metric_name})"
+                f"{format_magnitude(additivity['sum_over_layers'])} ({metric_name})"
             ),
             "error with all layers quantized": format_magnitude(additivity["together"]),
             "sequences used": str(additivity["sequences"]),
@@ -245,7 +244,7 @@ def _summarize_advice(
     facts["error target"] = (
         f"keeping {num_kept} {verb} the end-to-end error below "
         f"{format_magnitude(advice['target'])} "
-        f"({metric_name}): measured {format_magnitude(advice[ERROR_KEY])}, "
+        f"({metric_name}): measured {format_magnitude(advice['quantization_error'])}, "
         f"{format_count(advice['num_measured'], 'candidate set')} evaluated"
     )
     return facts

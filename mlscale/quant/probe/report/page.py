@@ -16,7 +16,6 @@ from mlscale.core.report.numbers import (
 from mlscale.core.runs import environment
 from mlscale.core.runs.results import to_jsonable
 from mlscale.core.system.shell import format_shell_command
-from mlscale.quant.analysis.rows import PRIMARY_SCHEME_KEY
 from mlscale.quant.experts import describe_unreached_experts
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.identification import build_identification_section
@@ -85,7 +84,7 @@ def write_report(run: Run, result: Result) -> None:
         run,
         result,
         title=_format_title(getattr(run.config, "ckpt", None), has_model=has_model),
-        cards=build_metric_cards(metrics, str(protocol.get(PRIMARY_SCHEME_KEY, ""))),
+        cards=build_metric_cards(metrics, str(protocol.get("headline_scheme", ""))),
         sections=(
             *sections,
             build_definitions_section(protocol, has_model=has_model),
@@ -114,7 +113,7 @@ def _build_model_sections(
         Section(
             "Most sensitive layers",
             (build_sensitive_layers_table(rows, protocol),),
-            export_name="the_ten_worst_matrices",
+            export_name="most_sensitive_layers",
         ),
         *build_recommendations_section(
             tables.get("advice"), rows, protocol, min_sqnr_db=min_sqnr_db
@@ -128,7 +127,7 @@ def _build_model_sections(
         Section(
             "All linear layers",
             (build_all_layers_table(rows, protocol),),
-            export_name="all_matrices",
+            export_name="all_layers",
         ),
         *build_ranking_section(run, rows, tables.get("additivity"), protocol),
         *build_coverage_section(tables.get("coverage")),
@@ -138,7 +137,7 @@ def _build_model_sections(
 def _build_heatmap_section(
     run: Run, rows: Sequence[LayerRow], protocol: Mapping[str, Any]
 ) -> list[Section]:
-    scheme = str(protocol.get(PRIMARY_SCHEME_KEY, "w8a8"))
+    scheme = str(protocol.get("headline_scheme", "w8a8"))
     names = [row["name"] for row in rows]
     tooltips = {
         row["name"]: format_layer_tooltip(row, num_rows=len(rows), protocol=protocol)
@@ -216,7 +215,6 @@ PROTOCOL_LABELS = {
     "sqnr": "SQNR",
     "sqnr_rows": "SQNR sampling",
     "input_rows": "input statistics sampling",
-    PRIMARY_SCHEME_KEY: "headline scheme",
     "ranking": "ranked by",
     "outlier_rule": "outlier features",
     "massive_rule": "massive activations",
@@ -280,9 +278,9 @@ def build_coverage_section(table: ProbeCoverageTable | None) -> list[Section]:
         if table["missed_weights"]
         else "none",
     }
-    if table["left_out"]:
+    if table["excluded"]:
         facts["not quantized"] = ", ".join(
-            f"{why}: {format_compact(size)}" for why, size in table["left_out"].items()
+            f"{why}: {format_compact(size)}" for why, size in table["excluded"].items()
         )
     if table["unseen"]:
         facts["not called on the calibration data"] = format_name_list(

@@ -104,7 +104,7 @@ def _add_scope(statement: str, tables: Mapping[str, Any], protocol: Mapping[str,
     measured += sum(
         row["weights"] for row in coverage["not_measured"] if _is_simulated(row, weight_only)
     )
-    embeddings = coverage["left_out"].get("embedding", 0)
+    embeddings = coverage["excluded"].get("embedding", 0)
     is_mostly_embeddings = measured < MIN_NON_EMBEDDING_FRACTION * (total + embeddings)
     if is_mostly_embeddings and not weight_only and protocol["output"] != "words":
         total += embeddings

@@ -187,7 +187,7 @@ def build_end_to_end_section(
 def build_end_to_end_table(rows: Sequence[SchemeErrorRow]) -> SortableTable:
     """Build the table of end-to-end error by scheme, omitting metrics without values."""
     baseline_perplexity = next(
-        (row["exact_perplexity"] for row in rows if row["exact_perplexity"]), None
+        (row["unquantized_perplexity"] for row in rows if row["unquantized_perplexity"]), None
     )
     caption = "End-to-end error with all linear layers quantized."
     if baseline_perplexity is not None:

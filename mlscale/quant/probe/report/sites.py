@@ -94,15 +94,15 @@ def _build_features_table(
 ) -> SortableTable:
     cells = []
     for row in rows:
-        pooled = {entry["feature"]: entry["share_of_positions"] for entry in row["pooled"]}
+        pooled = {entry["feature"]: entry["fraction_of_positions"] for entry in row["pooled"]}
         cells += [
             (
                 f"{entry['feature']}",
                 _format_rule(row),
                 entry["feature"] in pooled,
-                entry["share_of_sites"],
+                entry["fraction_of_sites"],
                 pooled.get(entry["feature"]),
-                entry["largest_share"],
+                entry["max_fraction"],
             )
             for entry in row["any_site"]
         ]

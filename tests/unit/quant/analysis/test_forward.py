@@ -145,7 +145,7 @@ def test_prober_measures_image_and_audio_models(name: str, kind: str, measure: s
     outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=("w8a8",))
     row = whole["w8a8"].row()
     assert row[measure] is not None
-    assert row["damage"] > 0
+    assert row["quantization_error"] > 0
     measured = [stats.db()["w8a8"] for stats in outputs.by_name.values() if stats.noise]
     assert len(measured) > 0.5 * len(prober.linears)
     predicted = prober.estimate_sensitivity()

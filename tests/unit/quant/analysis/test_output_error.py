@@ -57,11 +57,11 @@ def test_logits_comparison_computes_next_token_metrics() -> None:
     comparison.add(make_batch([[0, 1, 0]]), REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
     row = comparison.row()
     assert tuple(row) == OUTPUT_METRIC_NAMES
-    assert row["kl"] == row["damage"] == pytest.approx(sum(EXPECTED_KL) / 3, rel=1e-5)
+    assert row["kl"] == row["quantization_error"] == pytest.approx(sum(EXPECTED_KL) / 3, rel=1e-5)
     # The reference is tied at the first position, so argmax picks the first token.
     assert row["top1"] == pytest.approx(1 / 3)
     reference, quantized = -math.log(0.5) - math.log(0.2), -math.log(0.75) - math.log(0.6)
-    assert row["exact_perplexity"] == pytest.approx(math.exp(reference / 2), rel=1e-5)
+    assert row["unquantized_perplexity"] == pytest.approx(math.exp(reference / 2), rel=1e-5)
     assert row["perplexity"] == pytest.approx(math.exp(quantized / 2), rel=1e-5)
     change = math.exp((quantized - reference) / 2) - 1
     assert row["perplexity_change"]["value"] == pytest.approx(change, rel=1e-5)
@@ -73,7 +73,7 @@ def test_logits_comparison_uses_masked_targets_for_perplexity() -> None:
     targets = [[IGNORE_INDEX, 1, IGNORE_INDEX]]
     comparison.add(make_batch([[0, 0, 0]], targets), REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
     row = comparison.row()
-    assert row["exact_perplexity"] == pytest.approx(1 / 0.8, rel=1e-5)
+    assert row["unquantized_perplexity"] == pytest.approx(1 / 0.8, rel=1e-5)
     assert row["perplexity"] == pytest.approx(1 / 0.4, rel=1e-5)
 
 
@@ -105,7 +105,7 @@ def test_hidden_state_comparison_computes_sqnr_and_cosine() -> None:
     quantized = ForwardOutput("hidden states", torch.tensor([[[3.0, 4.0], [0.0, 1.0]]]))
     comparison.add(make_batch([[0, 0]]), reference, quantized)
     row = comparison.row()
-    assert row["damage"] == pytest.approx(2 / 26)
+    assert row["quantization_error"] == pytest.approx(2 / 26)
     assert row["hidden_sqnr_db"] == pytest.approx(10 * math.log10(13))
     assert row["hidden_cosine"] == pytest.approx(0.5)
     assert row["kl"] is None
@@ -119,7 +119,7 @@ def test_score_comparison_computes_rmse_in_score_units() -> None:
         )
         comparison.add(make_batch([[0, 0]]), *outputs)
     row = comparison.row()
-    assert row["damage"] == pytest.approx(25 / 2)
+    assert row["quantization_error"] == pytest.approx(25 / 2)
     assert row["score_error"] == pytest.approx(math.sqrt(25 / 2))
     assert row["score_spread"] == pytest.approx(math.sqrt(2))
     assert row["kl"] is None

@@ -133,7 +133,7 @@ def test_cached_and_tiled_results_equal_those_of_separate_passes(
     assert tables[0] == tables[1] == tables[2]
     monkeypatch.setattr("mlscale.quant.analysis.output_error.can_tile_logits", lambda head: False)
     expected = prober.compare_outputs(calibration, "w4-group").row()
-    for name in ("kl", "top1", "perplexity", "exact_perplexity"):
+    for name in ("kl", "top1", "perplexity", "unquantized_perplexity"):
         assert tables[0][1][name] == pytest.approx(expected[name], rel=1e-3)
 
 

@@ -105,7 +105,7 @@ def test_sweep_measures_each_layer_once_and_reports_additivity(
     rows, run = make_layer_rows(prober), Run("quant.probe", SeededConfig())
     additivity = run_sensitivity_sweep(prober, calibration, rows, run, 2)
     assert additivity["sequences"] == 2
-    assert additivity["sum_alone"] == pytest.approx(sum(row["kl"] for row in rows))
+    assert additivity["sum_over_layers"] == pytest.approx(sum(row["kl"] for row in rows))
     assert additivity["rank_correlation"] == spearman_correlation(
         [row["rank_score"] for row in rows], [row["kl"] for row in rows]
     )

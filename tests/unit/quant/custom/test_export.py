@@ -136,7 +136,9 @@ def test_printed_command_writes_a_module_with_the_probed_size_and_error(name, bu
     reloaded = load_quantized("out", build(name, seed=2)[0])
     error = compute_error(original, reloaded, batches[2:], "kl" in probe["metrics"])
     assert error == pytest.approx(expected["error"], rel=0.02, abs=1e-7)
-    assert error == pytest.approx(result["tables"]["model"]["damage"], rel=0.02, abs=1e-7)
+    assert error == pytest.approx(
+        result["tables"]["model"]["quantization_error"], rel=0.02, abs=1e-7
+    )
     assert 0 < error < 0.01
 
 

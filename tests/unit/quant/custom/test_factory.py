@@ -130,7 +130,7 @@ def test_model_factory_probe_matches_reference_quantization(capsys, user_module)
     torch.save({"state_dict": state | {"criterion.weight": torch.ones(5)}}, "model.pt")
     result = run_probe(capsys, "conv", "--full", "--sweep")
     assert [row["name"] for row in result["tables"]["layers"]] == ["features.0", "features.3", "fc"]
-    assert result["protocol"]["tokens"]["sequences"] == result["metrics"]["kl"]["n"] == 10
+    assert result["protocol"]["tokens"]["num_sequences"] == result["metrics"]["kl"]["n"] == 10
     assert result["protocol"]["ranking"] == result["protocol"]["ranking_predicted"]
     (row,) = [row for row in result["tables"]["model"] if row["scheme"] == "w8"]
     expected = compute_weight_rounding_kl(user_module["model"], user_module["IMAGES"])

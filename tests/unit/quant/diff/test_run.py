@@ -227,7 +227,7 @@ def write_probe_result(directory: Path, **changes: Any) -> Path:
     document = {
         "study": "quant.probe",
         "status": "complete",
-        "protocol": {"judged": "w8a8", "text": {"sha256": "1"}, "tokens": {"length": 8}},
+        "protocol": {"headline_scheme": "w8a8", "text": {"sha256": "1"}, "tokens": {"seq_len": 8}},
         "tables": {"layers": layers, "model": model},
     }
     for path, value in changes.items():

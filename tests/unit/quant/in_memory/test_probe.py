@@ -27,7 +27,7 @@ from mlscale.quant.probe.config import ProbeConfig
 
 
 def get_perplexity(result):
-    return result.tables["model"][0]["exact_perplexity"]
+    return result.tables["model"][0]["unquantized_perplexity"]
 
 
 @IGNORE_CHECKPOINTING_RENAME

@@ -205,8 +205,8 @@ def test_outlier_feature_needs_both_site_and_position_fractions() -> None:
     features = count_outliers(enough, *rest)
     assert list_features(features) == [2, 0]
     (_, least) = features.pooled()
-    assert (least.share_of_sites, least.share_of_positions) == pytest.approx((0.25, 0.06))
-    assert least.largest_share == pytest.approx(0.24)
+    assert (least.fraction_of_sites, least.fraction_of_positions) == pytest.approx((0.25, 0.06))
+    assert least.max_fraction == pytest.approx(0.24)
 
 
 def test_outlier_at_one_of_five_sites_does_not_qualify() -> None:

@@ -102,7 +102,7 @@ def test_printed_command_reproduces_size_and_error(name, flags, offset, run):
     for key, line in (("recommended", command), ("w8a8", plain)):
         result, expected = run(line, key)[0], table["models"][key]
         assert result["metrics"]["bytes"]["value"] == expected["bytes"]
-        assert result["tables"]["model"]["damage"] == pytest.approx(
+        assert result["tables"]["model"]["quantization_error"] == pytest.approx(
             expected["error"], rel=tolerance
         )
 
@@ -134,7 +134,7 @@ def test_bitsandbytes_settings_follow_its_own_ranking():
     assert tables["advice"]["settings"]["bitsandbytes"]["llm_int8_skip_modules"] == ["2"]
     held_out = probe_model(model, list(x[2:]), model_output="features").tables
     assert tables["recommendation"]["models"]["w8a8"]["error"] == pytest.approx(
-        held_out["model"][0]["damage"]
+        held_out["model"][0]["quantization_error"]
     )
     assert not held_out["recommendation"]["is_held_out"]
 

@@ -122,7 +122,7 @@ def test_probe_causal_lm_fills_all_result_tables(save_model: SaveModel, tmp_path
     assert result.protocol["tokens"]["num_tokens"] == 96
     assert len(tables["sites"]) == 3
     assert tables["coverage"]["share"] == 1.0
-    assert tables["coverage"]["left_out"] == {"embedding": 1280, "output head": 1280}
+    assert tables["coverage"]["excluded"] == {"embedding": 1280, "output head": 1280}
     assert any("text.txt" in note for note in run.notes)
 
 
@@ -156,7 +156,7 @@ def test_probe_limits_sequence_length_to_model_maximum(
     save_model: SaveModel, name: str, max_length: int
 ) -> None:
     result, run = run_probe(save_model(name), seq_len=400)
-    assert result.protocol["tokens"]["length"] == max_length
+    assert result.protocol["tokens"]["seq_len"] == max_length
     assert any(f"limited to {max_length} tokens" in note for note in run.notes)
 
 
@@ -210,7 +210,7 @@ def test_probe_target_kl_keeps_a_subset_of_layers(save_model: SaveModel) -> None
     result, _ = run_probe(ckpt, target_kl=plain / 2)
     advice = result.tables["advice"]
     assert advice["is_below"]
-    assert advice["damage"] < plain / 2
+    assert advice["quantization_error"] < plain / 2
     assert 0 < len(advice["keep"]) < 14
     kept = [row["name"] for row in result.tables["layers"] if row["keep"]]
     assert set(kept) == set(advice["keep"])

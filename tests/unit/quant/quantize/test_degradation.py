@@ -17,7 +17,10 @@ from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_
     [
         ({"kl": 0.2}, {"kl": 0.6}),
         ({"perplexity_change": {"value": 0.3}}, {"perplexity_change": {"value": 1.0}}),
-        ({"hidden_sqnr_db": 10.0, "damage": 0.1}, {"hidden_sqnr_db": 3.0, "damage": 0.5}),
+        (
+            {"hidden_sqnr_db": 10.0, "quantization_error": 0.1},
+            {"hidden_sqnr_db": 3.0, "quantization_error": 0.5},
+        ),
         ({"score_error": 1.0, "score_spread": 5.0}, {"score_error": 3.0, "score_spread": 5.0}),
         ({"measured": "accuracy", "change": -0.02}, {"measured": "accuracy", "change": -0.2}),
         ({"measured": "perplexity", "change": 0.1}, {"measured": "perplexity", "change": 2.0}),

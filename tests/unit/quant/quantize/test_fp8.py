@@ -78,7 +78,9 @@ def test_probe_predicts_the_error_of_its_printed_command(make_model, ids_file, t
     export = run([*arguments, "--eval-offset", "0", "--num-eval-sequences", "4"], "fp8")
     (simulated,) = (row for row in probe["tables"]["model"] if row["scheme"] == "fp8")
     assert export["protocol"]["scheme"] == "fp8"
-    assert export["tables"]["model"]["damage"] == pytest.approx(simulated["damage"], rel=0.05)
+    assert export["tables"]["model"]["quantization_error"] == pytest.approx(
+        simulated["quantization_error"], rel=0.05
+    )
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ def test_target_mb_bounds_model_size(run_quantize: RunQuantize, tmp_path: Path) 
     assert 0.95 * target < result.metrics["bytes"].value / 1e6 <= target
     bits = Counter(row["scheme"] for row in result.tables["layers"])
     assert bits["gptq"] > 0
-    assert result.protocol["scheme"] == "bits by matrix"
+    assert result.protocol["scheme"] == "mixed precision"
     assert sum(
         path.stat().st_size for path in (tmp_path / "target" / "model").glob("*.safetensors")
     )

@@ -52,9 +52,9 @@ def test_ablation_axes_vary_only_their_own_factors() -> None:
         ]
         expected = {
             "weight decay": ["weight_decay"],
-            "clipping": ["clip"],
+            "gradient clipping": ["max_grad_norm"],
             "dropout": ["dropout"],
-            "number format": ["weight_decay", "number_format"],
+            "dtype": ["weight_decay", "dtype"],
         }
         assert varied == expected[name]
 
@@ -98,11 +98,11 @@ def test_relative_label_lists_factors_that_differ_from_control() -> None:
 @pytest.mark.parametrize(
     ("factor", "value", "expected"),
     [
-        ("clip", 0.0, "no clipping"),
-        ("clip", 1.0, "clipping at 1"),
+        ("max_grad_norm", 0.0, "no clipping"),
+        ("max_grad_norm", 1.0, "clipping at 1"),
         ("weight_decay", 0.001, "weight decay 0.001"),
         ("dropout", 0.0, "dropout 0"),
-        ("number_format", "float16", "float16"),
+        ("dtype", "float16", "float16"),
     ],
 )
 def test_format_factor_level_returns_readable_label(

@@ -22,7 +22,13 @@ from mlscale.quant.recipe.run import make_jobs
 from mlscale.quant.recipe.text import load_tokens, write_tokens
 from mlscale.quant.recipe.trainer import RecipeTrainer, StepMetrics
 
-CONTROL = {"weight_decay": 0.1, "clip": 1.0, "dropout": 0.0, "number_format": "bfloat16", "seed": 0}
+CONTROL = {
+    "weight_decay": 0.1,
+    "max_grad_norm": 1.0,
+    "dropout": 0.0,
+    "dtype": "bfloat16",
+    "seed": 0,
+}
 
 
 def make_payload(

@@ -92,14 +92,14 @@ def test_condition_rows_have_means_and_paired_differences(rows: list[dict[str, A
     ]
     # Pairing removes the variance between seeds.
     assert others[1]["difference"]["w8a8_kl"]["ci95"] == pytest.approx((3.44956, 4.88378), abs=1e-4)
-    assert rows[2]["axes"] == ["weight decay", "clipping"]
+    assert rows[2]["axes"] == ["weight decay", "gradient clipping"]
     assert control["curve"] == {"step": [5, 8], "train_loss": [3.0, 3.0]}
 
 
 def test_factor_effects_average_matched_pairs_per_seed(rows: list[dict[str, Any]]) -> None:
     effects = {(row["factor"], row["level"]): row for row in compute_factor_effects(rows)}
-    assert effects.keys() == {("weight_decay", 0.001), ("clip", 0.0)}
-    decay, clip = effects["weight_decay", 0.001], effects["clip", 0.0]
+    assert effects.keys() == {("weight_decay", 0.001), ("max_grad_norm", 0.0)}
+    decay, clip = effects["weight_decay", 0.001], effects["max_grad_norm", 0.0]
     assert (decay["pairs"], clip["pairs"]) == (2, 2)
     # D - A and C - B; then B - A and C - D.
     assert decay["w8a8_kl"]["values"] == [(3 + 3) / 2, (3 + 2.5) / 2, (3 + 3.5) / 2]
@@ -109,7 +109,7 @@ def test_factor_effects_average_matched_pairs_per_seed(rows: list[dict[str, Any]
 
 def test_error_correlations_are_computed_per_seed(rows: list[dict[str, Any]]) -> None:
     correlations = {
-        (row["measure"], row["damage"]): row for row in compute_error_correlations(rows)
+        (row["metric"], row["error_metric"]): row for row in compute_error_correlations(rows)
     }
     crest = correlations["crest", "w8a8_kl"]
     assert crest["values"] == pytest.approx([1.0, 1.0, 0.8])  # seed 2 has A and B swapped
@@ -139,7 +139,10 @@ def test_condition_means_exclude_diverged_and_unfinished_runs() -> None:
     assert c["difference"]["w8a8_kl"] is None
     findings = summarize_findings([a, b, c], compute_factor_effects([a, b, c]), [])
     assert "decay 0.1, no clipping, dropout 0, bfloat16 in 1 of 2 seeds" in findings["diverged"]
-    assert "W8A8 too few seeds for a confidence interval, 4,000.000 (no" in findings["clipping"]
+    assert (
+        "W8A8 too few seeds for a confidence interval, 4,000.000 (no"
+        in findings["gradient clipping"]
+    )
 
 
 def test_condition_rows_without_control_have_no_differences() -> None:
@@ -155,7 +158,7 @@ def test_findings_report_direction_and_size_of_effects(rows: list[dict[str, Any]
     assert "Weight decay 0.001 vs. weight decay 0.1 (2 pairs)" in findings["weight decay"]
     assert "validation loss 0.0000 (no" in findings["weight decay"]
     assert "W8A8 higher, 3,000.000 [" in findings["weight decay"]
-    assert "W4 by column too few seeds for a confidence interval, 0.00 (no" in findings["clipping"]
+    assert "W4 too few seeds for a confidence interval, 0.00 (no" in findings["gradient clipping"]
     assert "by 1% or more in 4 of 4" in findings["W8A8"]
     assert "dropout" not in findings  # not varied
     assert "crest factor 0.93" in findings["predictors"]
@@ -222,7 +225,7 @@ def test_outlier_verdict_uses_geometric_mean_of_ratios_for_each_factor() -> None
             condition,
             seed,
             max_abs=(2.0 ** (seed + 2) if condition in (C, D) else 1.0)
-            * (1.0 if condition.clip else 2.0 ** (seed - 1)),
+            * (1.0 if condition.max_grad_norm else 2.0 ** (seed - 1)),
         )
     ]
     rows = build_condition_rows(records, GRID)

@@ -171,8 +171,8 @@ def test_recipe_plan_counts_runs_tokens_and_flops(small_config: RecipeConfig) ->
     assert values["flops"] == 8 * values["flops_per_training"]
     assert values["device_days"] == pytest.approx(values["flops"] / 1e14 / 86_400)
     assert [row["axes"] for row in result.tables["conditions"]] == [
-        ["dropout", "number format"],
+        ["dropout", "dtype"],
         ["weight decay"],
-        ["weight decay", "clipping"],
-        ["clipping", "number format"],
+        ["weight decay", "gradient clipping"],
+        ["gradient clipping", "dtype"],
     ]

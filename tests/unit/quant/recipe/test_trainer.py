@@ -96,21 +96,21 @@ def test_gradient_clipping_changes_updates_only_above_threshold(
     assert weights_equal(copy_weights(unclipped), copy_weights(loose))
 
 
-@pytest.mark.parametrize("number_format", [nightly("float32"), "bfloat16", "float16"])
+@pytest.mark.parametrize("dtype", [nightly("float32"), "bfloat16", "float16"])
 def test_16_bit_training_tracks_float32_loss(
-    config: RecipeConfig, text_dir: Path, number_format: str
+    config: RecipeConfig, text_dir: Path, dtype: str
 ) -> None:
     from mlscale.quant.recipe.text import load_tokens
 
     config = dataclasses.replace(config, steps=30)
     tokens, _, _ = load_tokens(config)
     losses = {}
-    for name in ("float32", number_format):
+    for name in ("float32", dtype):
         trainer = make_trainer(config, tokens, RecipeCondition(0.1, 1.0, 0.0, name))
         losses[name] = [trainer.train_step().loss for _ in range(30)]
-    assert losses[number_format][-1] < losses[number_format][0] - 1
-    assert losses[number_format] == pytest.approx(losses["float32"], rel=0.02)
-    assert number_format == "float32" or losses[number_format] != losses["float32"]
+    assert losses[dtype][-1] < losses[dtype][0] - 1
+    assert losses[dtype] == pytest.approx(losses["float32"], rel=0.02)
+    assert dtype == "float32" or losses[dtype] != losses["float32"]
 
 
 def test_micro_batches_match_full_batch_gradient(
@@ -165,13 +165,11 @@ def test_trainer_restore_without_checkpoint_starts_at_step_zero(
     assert trainer.step == 0
 
 
-@pytest.mark.parametrize("number_format", ["float32", "bfloat16"])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_train_step_raises_divergence_error_on_nan_loss(
-    config: RecipeConfig, tokens: TokenizedCorpus, number_format: str
+    config: RecipeConfig, tokens: TokenizedCorpus, dtype: str
 ) -> None:
-    trainer = make_trainer(
-        config, tokens, dataclasses.replace(UNREGULARIZED, number_format=number_format)
-    )
+    trainer = make_trainer(config, tokens, dataclasses.replace(UNREGULARIZED, dtype=dtype))
     with torch.no_grad():
         next(trainer.get_trained_model().parameters()).fill_(math.nan)
     with pytest.raises(DivergenceError, match="training loss is nan"):
@@ -182,9 +180,7 @@ def test_float16_trainer_skips_overflowed_steps_until_loss_scale_collapses(
     config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     config = dataclasses.replace(config, steps=100)
-    trainer = make_trainer(
-        config, tokens, dataclasses.replace(UNREGULARIZED, number_format="float16")
-    )
+    trainer = make_trainer(config, tokens, dataclasses.replace(UNREGULARIZED, dtype="float16"))
     before = copy_weights(trainer)
     with torch.no_grad():
         next(trainer.get_trained_model().parameters()).fill_(math.nan)
