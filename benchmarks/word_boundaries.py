@@ -92,7 +92,7 @@ def main() -> None:
         ],
     )
     for row in result.tables["answers"]:
-        pretraining = row["floors"]["random-start"]
+        pretraining = row["baselines"]["random-start"]
         is_valid = pretraining is not None and get_significant_sign(pretraining) == 1
         print(f"{row['task']}, gain of pretraining: {format_gain(pretraining)}")
         for method, gain in row["effects"].items():

@@ -90,7 +90,7 @@ def answer_finetune(document: Document) -> str:
     examples = format_count(tables["measured_texts"], f"{split} example")
     value = format_mean(score, lambda value: format_fixed(value, 3))
     differences = [
-        _make_difference(f"the {row['floor']} baseline", row).negate()
+        _make_difference(f"the {row['baseline']} baseline", row).negate()
         for row in tables["differences"]
     ]
     return join_sentences(
@@ -141,7 +141,7 @@ def answer_study(document: Document) -> str:
     text = describe_differences("task score", "no word boundaries", differences)
     text = text or "The study has no pair of encoders with and without word boundaries"
     omitted = [get_name(row) for row in findings if not row["discriminates"]]
-    omitted += [f"{name} on {get_name(row)}" for row in usable for name in row["left_out"]]
+    omitted += [f"{name} on {get_name(row)}" for row in usable for name in row["excluded"]]
     caveat = (
         f"This omits {format_names(omitted)}, where pretraining was not shown to beat both "
         "baselines"

@@ -77,7 +77,7 @@ def summarize_run(document: Document) -> Iterator[SummaryBlock]:
         origin = f"continued from {escape_control_chars(config['init_from'])}"
     yield (
         f"{protocol.get('architecture') or config['architecture']}, "
-        f"{protocol['parameters'] / 1e6:,.1f} M parameters, {origin}, {protocol['number_format']}"
+        f"{protocol['parameters'] / 1e6:,.1f} M parameters, {origin}, {protocol['dtype']}"
     )
 
 
@@ -89,7 +89,7 @@ def summarize_fill(document: Document) -> Iterator[SummaryBlock]:
         has_single_mask = sum(text.count(spelling) for spelling in MASK_SPELLINGS) == 1
         yield escape_control_chars(text) + ("" if has_single_mask else f" (mask {mask})")
         yield _build_probability_table(
-            (row["probability"], row["piece"], row["filled"]) for row in rows
+            (row["probability"], row["token"], row["filled"]) for row in rows
         )
 
 
@@ -239,7 +239,7 @@ def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
         (
             row["scale"],
             format_compact(row["parameters"]),
-            str(row["trainings"]),
+            str(row["training_runs"]),
             f"{row['flops']:.1e}",
             f"{row['hours']:,.2g}",
         )

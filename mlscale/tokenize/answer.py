@@ -54,10 +54,10 @@ def _describe_f1(document: Document) -> str:
     """Describe the first labeled dataset, which the user asked for, or else the first gold set."""
     first, *others = document["tables"]["tokenizers"]
     protocol = document["protocol"]
-    if dataset := next(iter(protocol["labelled"]), None):
+    if dataset := next(iter(protocol["labeled"]), None):
         metric = f"naive Bayes macro-F1 on {dataset}"
-        score = first["labelled"][dataset]["macro_f1"]
-        changes = [row["labelled"][dataset]["to_first"] for row in others]
+        score = first["labeled"][dataset]["macro_f1"]
+        changes = [row["labeled"][dataset]["to_first"] for row in others]
     elif gold := next(iter(protocol["golds"]), None):
         metric = f"morpheme boundary F1 on {gold}"
         score = first["golds"][gold]["f1"]

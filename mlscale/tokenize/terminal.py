@@ -15,7 +15,6 @@ from mlscale.core.report.summary import (
 )
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.tokenize.evaluation.report import (
-    FINDING_LABELS,
     WHITESPACE_MODE_LABELS,
     build_boundary_table,
     build_text_metrics_table,
@@ -41,7 +40,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     cells = [
         (
             row["name"],
-            f"{row['pieces']:,}",
+            f"{row['vocabulary_size']:,}",
             "lossless" if row["lossless"] else "lossy",
             f"{row['training_s']:.1f} s"
             if row["trained_as"] == row["name"]
@@ -90,8 +89,8 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
         yield ""
     yield f"{protocol['text_words']:,} words, {protocol['text_bytes']:,} bytes"
     yield from _summarize_text(rows, protocol, "the first row")
-    for texts in protocol["labelled"]:
-        scores = [row["labelled"][texts] for row in rows]
+    for texts in protocol["labeled"]:
+        scores = [row["labeled"][texts] for row in rows]
         yield (
             f"\nnaive Bayes macro-F1 on {scores[0]['macro_f1']['n']:,} texts "
             f"of {escape_control_chars(texts)} (%)"
@@ -175,8 +174,7 @@ def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
 def _summarize_finding(finding: MarkerFindingRow) -> Iterator[SummaryBlock]:
     yield f"\n{finding['model']} without word-boundary markers, vocabulary size {finding['size']:,}"
     table = TextTable([TextColumn(), TextColumn()], show_header=False)
-    for key, sentence in finding["sentences"].items():
-        label = FINDING_LABELS.get(key, key)
+    for label, sentence in finding["sentences"].items():
         table.add_row(
             f" {label}",
             escape_control_chars(sentence.replace("\N{NO-BREAK SPACE}", " "), keep="\n"),

@@ -373,7 +373,7 @@ def test_tokenize_eval_flags_compression_by_unknown_tokens():
     text = answer(
         "tokenize.eval",
         {},
-        {"labelled": {}, "golds": {"g": {}}},
+        {"labeled": {}, "golds": {"g": {}}},
         tokenizers=rows,
         differences=[change],
     )
@@ -406,7 +406,7 @@ def test_pretrain_differences_also_need_the_permutation_test(p_value):
         protocol,
         models=models,
         measured_texts=9,
-        differences=[gain | {"floor": "x"}],
+        differences=[gain | {"baseline": "x"}],
     )
     assert text.startswith("On 9 validation examples of t, the fine-tuned model's F1 is 0.800")
     assert ("significantly lower for the x baseline" in text) == (p_value < 0.05)

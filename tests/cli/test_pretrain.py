@@ -19,7 +19,7 @@ from mlscale.pretrain.terminal import (
 def test_summarize_fill_groups_candidates_by_mask(capsys: pytest.CaptureFixture[str]) -> None:
     text = "a [MASK] [MASK]"
     rows = [
-        {"text": text, "mask": mask, "piece": "is", "probability": 0.256, "filled": "filled"}
+        {"text": text, "mask": mask, "token": "is", "probability": 0.256, "filled": "filled"}
         for mask in (1, 1, 2)
     ]
     print_summary(summarize_fill({"tables": {"fillings": rows}}), make_console())
@@ -54,8 +54,8 @@ def test_summarize_finetune_shows_scores_and_baselines(capsys: pytest.CaptureFix
             "models": rows,
             "measured_texts": 2014,
             "differences": [
-                {"floor": "random-start", "mean": 0.15, "ci95": [0.1, 0.2], "p_texts": 1e-4},
-                {"floor": "bag-of-words", "mean": 0.15, "ci95": [0.1, 0.2], "p_texts": 0.0123},
+                {"baseline": "random-start", "mean": 0.15, "ci95": [0.1, 0.2], "p_texts": 1e-4},
+                {"baseline": "bag-of-words", "mean": 0.15, "ci95": [0.1, 0.2], "p_texts": 0.0123},
             ],
             "verdict": "the trained model beats its baselines",
             "classes": [by_class("trained", "good"), by_class("bag-of-words", "good")],

@@ -102,7 +102,7 @@ def test_runs_list_finds_nested_runs_and_skips_corrupt_ones(capsys: Capture) -> 
 
 
 def test_runs_show_prints_result_without_tables(capsys: Capture) -> None:
-    protocol = {"parameters": 2e6, "boundary": "wwm", "tokenizer": "t", "number_format": "float32"}
+    protocol = {"parameters": 2e6, "boundary": "wwm", "tokenizer": "t", "dtype": "float32"}
     run = open_run("pretrain.run", TrainingConfig(), out=Path("r"))
     metrics = {"loss": Metric(4.56, "nats per masked token", 1)}
     run.finish(Result(study="pretrain.run", metrics=metrics, protocol=protocol))

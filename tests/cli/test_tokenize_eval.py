@@ -94,7 +94,7 @@ def test_eval_json_reports_metrics_with_and_without_space_tokens(capsys: Capture
     f1 = [row["golds"]["unimorph"]["f1"]["value"] for row in (default, prime)]
     assert change["rates"]["f1"]["value"] == pytest.approx(f1[1] - f1[0])
     assert prime["languages"]["kept"]["parity"]["de"] > 1
-    assert prime["labelled"]["labels"]["macro_f1"]["value"] == 1
+    assert prime["labeled"]["labels"]["macro_f1"]["value"] == 1
     assert document["protocol"]["golds"]["unimorph"]["origin"] == "gold.tsv"
 
 

@@ -68,9 +68,9 @@ def test_compare_rerun_reuses_trained_tokenizers(tmp_path: Path) -> None:
     ]
     assert {row["golds"]["morphscore"]["f1"]["n"] for row in rows} == {32}
     for word in document["tables"]["words"]:
-        assert {segmentation.replace("|", "") for segmentation in word["cuts"].values()} == {
-            word["word"]
-        }
+        assert {
+            segmentation.replace("|", "") for segmentation in word["segmentations"].values()
+        } == {word["word"]}
     assert 'id="explorer-data"' in (out / "report.html").read_text(encoding="utf-8")
     before = {path: path.stat().st_mtime_ns for path in (out / "tokenizers").rglob("*.json")}
     again = run_compare(out, *flags)
@@ -98,4 +98,4 @@ def test_compare_includes_existing_tokenizers_and_flota(tmp_path: Path) -> None:
     assert (first["name"], first["kind"]) == ("wordpiece-default+flota2", "flota")
     assert (row["name"], row["size"], row["vocabulary_size"]) == ("bpe-prime-1000", None, 1000)
     pairs = {(pair["first"], pair["second"]): pair for pair in document["tables"]["differences"]}
-    assert pairs["wordpiece-prime", "bpe-prime-1000"]["share"] > 0
+    assert pairs["wordpiece-prime", "bpe-prime-1000"]["fraction"] > 0

@@ -83,7 +83,7 @@ def compare_runs(
     rows = _build_rows(stored, labels)
     result = Result(
         study=run.study,
-        protocol={"over": axis},
+        protocol={"x_axis": axis},
         tables={"runs": rows, "differences": list(differences)},
     )
     _write_report(run, result, curves, axis or "")

@@ -27,7 +27,7 @@ from mlscale.core.statistics.comparison import (
     summarize_seeds,
 )
 from mlscale.pretrain.finetune.job import BAG_OF_WORDS_BASELINE, PRETRAINED_MODEL
-from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, unpack
+from mlscale.pretrain.finetune.predictions import unpack
 from mlscale.pretrain.finetune.scores import POOLED_METRICS, compute_primary_metric, count_outcomes
 
 if TYPE_CHECKING:
@@ -81,8 +81,8 @@ class TaskScores:
             if record.get("outcome") != "trained":
                 continue
             statistics = (
-                compute_example_statistics(task, task.eval_split, unpack(record[PREDICTIONS_KEY]))
-                if PREDICTIONS_KEY in record
+                compute_example_statistics(task, task.eval_split, unpack(record["predictions"]))
+                if "predictions" in record
                 else None
             )
             by_seed = self._scores.setdefault(self._key(record, record["model"]), {})

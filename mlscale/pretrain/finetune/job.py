@@ -21,6 +21,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.runs.migration import rename_record
 from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
@@ -181,6 +182,8 @@ def _run_finetune_loop(
     state: dict[str, Any] = {"records": [], "loss": 0.0, "best": {}}
     if checkpoint_dir is not None:
         state = tuner.load_checkpoint(checkpoint_dir) or state
+    if best := state["best"]:
+        best["scores"] = rename_record("pretrain.finetune", best["scores"])
     yield from state["records"]
     dev = tuner.tokenize(task.dev)
     test = tuner.tokenize(task.test) if task.test else None

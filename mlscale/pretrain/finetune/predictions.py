@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-PREDICTIONS_KEY = "told"
-"""Record key under which the packed predictions are stored."""
 Predictions = dict[str, dict[int, list[Any]]]
 """Predictions on the evaluation split, by model and seed."""
 
@@ -33,8 +31,8 @@ def collect_predictions(records: Sequence[Mapping[str, Any]]) -> Predictions:
     """Collect the predictions stored in log records. Records of earlier versions have none."""
     predictions: Predictions = {}
     for record in records:
-        if PREDICTIONS_KEY in record and "outcome" in record:
+        if "predictions" in record and "outcome" in record:
             predictions.setdefault(record["model"], {})[record["seed"]] = unpack(
-                record[PREDICTIONS_KEY]
+                record["predictions"]
             )
     return predictions

@@ -105,7 +105,7 @@ def build_baselines_table(rows: Sequence[BaselineComparisonRow]) -> SortableTabl
         ),
         rows=tuple(
             (
-                row["floor"],
+                row["baseline"],
                 row["mean"],
                 format_summary_interval(row, SCORE_DECIMALS),
                 row.get("p_texts"),

@@ -50,9 +50,9 @@ class ModelScoresRow(TypedDict):
 
 
 class BaselineComparisonRow(ScoreDifference):
-    """The pretrained model's improvement over the baseline `floor` in the metric `score`."""
+    """The pretrained model's improvement over `baseline` in the metric `score`."""
 
-    floor: str
+    baseline: str
     score: str
 
 
@@ -105,7 +105,7 @@ def build_finetune_result(
         "boundary": trained.boundary.name,
         "tokenizer": trained.tokenizer.name,
         "parameters": sum(param.numel() for param in trained.model.parameters()),
-        "number_format": config.dtype,
+        "dtype": config.dtype,
         "confidence_interval": (
             "95% t-interval over seeds, conditional on these evaluation examples"
         ),
@@ -188,7 +188,7 @@ def make_baseline_row(
 ) -> BaselineComparisonRow:
     """Build the result row for the pretrained model's improvement over one baseline."""
     row: BaselineComparisonRow = {
-        "floor": baseline,
+        "baseline": baseline,
         "score": metric,
         "values": difference["values"],
         "mean": difference["mean"],
@@ -229,7 +229,7 @@ def describe_baseline_comparison(differences: Sequence[BaselineComparisonRow]) -
     if not differences:
         return ""
     unbeaten = dict.fromkeys(
-        row["floor"] for row in differences if get_significant_sign(row) in {0, -1}
+        row["baseline"] for row in differences if get_significant_sign(row) in {0, -1}
     )
     if unbeaten:
         return (

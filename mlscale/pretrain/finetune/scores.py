@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import numpy as np
 
 from mlscale.core.data.labeled.tags import are_span_tags, compute_span_metrics, extract_spans
-from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, pack_predictions
+from mlscale.pretrain.finetune.predictions import pack_predictions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -210,7 +210,7 @@ def compute_metrics(
     """
     return {
         **_METRIC_FUNCTIONS[task.kind](task, true, predicted),
-        PREDICTIONS_KEY: pack_predictions(predicted),
+        "predictions": pack_predictions(predicted),
     }
 
 

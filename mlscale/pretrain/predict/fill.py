@@ -57,7 +57,7 @@ def run(config: FillConfig, run: Run) -> Result:
         for number, (p_K, ids_K) in enumerate(zip(*p_MV.topk(top_k), strict=True), 1):
             for p, token in zip(p_K.tolist(), ids_K.tolist(), strict=True):
                 before, after = user_mask.join(parts[:number]), user_mask.join(parts[number:])
-                row = {"text": text, "mask": number, "piece": id_to_token.get(token, "")}
+                row = {"text": text, "mask": number, "token": id_to_token.get(token, "")}
                 filled = _append_token(before, token, trained) + after
                 rows.append({**row, "probability": p, "filled": filled})
     return Result(study=run.study, protocol={"model": path.as_posix()}, tables={"fillings": rows})

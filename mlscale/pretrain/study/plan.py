@@ -61,7 +61,7 @@ def run(config: StudyConfig, run: Run) -> Result:
             {
                 "scale": scale,
                 "parameters": block + head,
-                "trainings": num_runs,
+                "training_runs": num_runs,
                 "flops": flops,
                 "hours": flops / ASSUMED_FLOPS_PER_S / SECONDS_PER_HOUR,
             }
@@ -70,7 +70,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         study=run.study,
         metrics={
             "chars": Metric(num_chars, "characters", 1),
-            "trainings": Metric(sum(row["trainings"] for row in rows), "training runs", 1),
+            "trainings": Metric(sum(row["training_runs"] for row in rows), "training runs", 1),
             "hours": Metric(sum(row["hours"] for row in rows), "estimated hours on one worker", 1),
         },
         protocol={

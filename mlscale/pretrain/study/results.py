@@ -47,7 +47,7 @@ PROTOCOL_DEFINITIONS = {
     "answers": (
         "differences averaged over the discriminating tokenizers within each seed, then over seeds"
     ),
-    "floors": (
+    "baselines": (
         "the baselines: random-start is the same encoder fine-tuned from random weights, and "
         "bag-of-words is a linear model that ignores word order"
     ),
@@ -55,11 +55,11 @@ PROTOCOL_DEFINITIONS = {
         "a tokenizer's pretrained encoders, averaged over its cells within each seed, "
         "significantly beat both baselines"
     ),
-    "clearly": (
+    "significance": (
         "a difference is significant if its 95% CI (variance over seeds plus a bootstrap over "
         "examples) excludes zero and p_texts (permutation test over examples) is at most 0.05"
     ),
-    "over seeds alone": (
+    "over seeds only": (
         "the CIs of scores, of pretraining metrics and of `above` in the cells table; also "
         "differences that involve runs of earlier versions, which stored no predictions"
     ),
@@ -117,8 +117,8 @@ def _build_finding(
         "scale": rows[0]["scale"],
         "score": rows[0]["score"],
         "discriminates": bool(discriminating) or (False if is_decidable else None),
-        "left_out": excluded,
-        "floors": baseline_differences,
+        "excluded": excluded,
+        "baselines": baseline_differences,
         "effects": effects,
         "over_texts": all("p_texts" in diff for diff in differences if diff),
         "answer": _describe_effects(effects, excluded)
@@ -235,7 +235,7 @@ def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Res
         "tasks": {
             name: {
                 "score": task.primary_metric,
-                "learnt_from": min(
+                "num_train_examples": min(
                     len(task.train), setup.config.max_train_samples or len(task.train)
                 ),
                 "measured_on": len(task.eval_split),

@@ -70,8 +70,8 @@ class BoundaryFindingRow(TypedDict):
     Attributes:
         score: Name of the task's primary metric.
         discriminates: Whether any tokenizer beats its baselines; None if there are too few seeds.
-        left_out: Tokenizers that do not beat their baselines, if others do.
-        floors: Improvement over each baseline, over the remaining tokenizers.
+        excluded: Tokenizers that do not beat their baselines, if others do.
+        baselines: Improvement over each baseline, over the remaining tokenizers.
         effects: Each word-boundary method's difference from `none`, over the same tokenizers.
         over_texts: Whether all differences were also tested over evaluation examples.
         answer: The finding as a sentence.
@@ -81,8 +81,8 @@ class BoundaryFindingRow(TypedDict):
     scale: str
     score: str
     discriminates: bool | None
-    left_out: list[str]
-    floors: dict[str, PairedDifference | None]
+    excluded: list[str]
+    baselines: dict[str, PairedDifference | None]
     effects: dict[str, PairedDifference | None]
     over_texts: bool
     answer: str

@@ -154,7 +154,7 @@ def run(config: RunConfig, run: Run) -> Result:
             "tokenizer": tokenizer.name,
             "boundary": config.boundary or boundary.name,
             "parameters": sum(param.numel() for param in model.parameters()),
-            "number_format": dtype,
+            "dtype": dtype,
             "processes": group.size,
             "steps": steps.total,
             "steps_per_epoch": steps.per_epoch,

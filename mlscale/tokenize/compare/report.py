@@ -29,7 +29,6 @@ from mlscale.tokenize.compare.figures import (
 )
 from mlscale.tokenize.compare.results import MODEL_TITLES
 from mlscale.tokenize.evaluation.report import (
-    FINDING_LABELS,
     build_boundary_table,
     build_text_metrics_table,
 )
@@ -98,7 +97,7 @@ def write_report(run: Run, result: Result, tokenizers: Sequence[Tokenizer]) -> N
 def _build_finding_section(finding: MarkerFindingRow) -> Section:
     """Build the section that summarizes the effect of removing one model's markers."""
     title = f"{MODEL_TITLES[finding['model']]} without markers, vocabulary size {finding['size']:,}"
-    sentences = {FINDING_LABELS.get(key, key): text for key, text in finding["sentences"].items()}
+    sentences = finding["sentences"]
     return Section(title, (KeyValueList(sentences),))
 
 
@@ -205,11 +204,11 @@ def _describe_setup(protocol: Mapping[str, Any]) -> dict[str, str]:
 
 def build_example_words_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
     """Build the table of each tokenizer's segmentation of the example words."""
-    names = list(rows[0]["cuts"])
+    names = list(rows[0]["segmentations"])
     return SortableTable(
         caption="Segmentation of each example word when it follows a space.",
         columns=(Column("word"), *(Column(name) for name in names)),
-        rows=tuple((row["word"], *(row["cuts"][name] for name in names)) for row in rows),
+        rows=tuple((row["word"], *(row["segmentations"][name] for name in names)) for row in rows),
     )
 
 
@@ -218,13 +217,13 @@ def build_disagreement_section(rows: Sequence[DisagreementRow]) -> Section:
     return Section(
         "Segmentation differences",
         (_build_disagreement_heatmap(rows), _build_disagreement_table(rows)),
-        export_name="where_two_tokenisers_differ",
+        export_name="tokenizer_differences",
     )
 
 
 def _build_disagreement_heatmap(rows: Sequence[DisagreementRow]) -> HeatMap:
     names = list(dict.fromkeys(name for row in rows for name in (row["first"], row["second"])))
-    fractions = {frozenset((row["first"], row["second"])): row["share"] for row in rows}
+    fractions = {frozenset((row["first"], row["second"])): row["fraction"] for row in rows}
     largest = max(fractions.values()) or 1.0
     return HeatMap(
         caption="Fraction of word occurrences that each pair of tokenizers segments differently.",

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
 MODEL_TITLES = {"bpe": "BPE", "wordpiece": "WordPiece", "unigram": "Unigram"}
 FINDING_SENTENCE_KEYS = {
-    "f1": "boundaries, F1",
-    "prefix_f1": "prefixes, F1",
-    "suffix_f1": "suffixes, F1",
+    "f1": "boundary F1",
+    "prefix_f1": "prefix F1",
+    "suffix_f1": "suffix F1",
 }
 
 
@@ -181,11 +181,11 @@ def _describe_change(
                 sentences[name] = format_metric_change(before, after, rates[rate])
     before, after = (row["streams"]["removed"]["num_tokens"] for row in (default, prime))
     with_spaces = prime["streams"]["kept"]["num_tokens"] / default["streams"]["kept"]["num_tokens"]
-    sentences["tokens"] = (
+    sentences["token count"] = (
         f"{_format_ratio(after / before)} without space tokens, {_format_ratio(with_spaces)} with "
         "them"
     )
-    sentences["there twice"] = (
+    sentences["redundancy"] = (
         f"{format_percent(default['redundancy'])} of tokens are duplicates with markers, "
         f"{format_percent(prime['redundancy']) if prime['redundancy'] else 'none'} without"
     )

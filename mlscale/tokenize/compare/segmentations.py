@@ -109,7 +109,7 @@ class DisagreementRow(TypedDict):
 
     first: str
     second: str
-    share: float
+    fraction: float
     words: list[dict[str, Any]]
 
 
@@ -136,7 +136,7 @@ def build_segmentation_tables(
             {
                 "first": first,
                 "second": second,
-                "share": disagreement.fraction,
+                "fraction": disagreement.fraction,
                 "words": [
                     {
                         "word": frequent.words[index],
@@ -156,7 +156,7 @@ def build_segmentation_tables(
         "words": [
             {
                 "word": word,
-                "cuts": {
+                "segmentations": {
                     name: format_segmentation(tokenizer, word)
                     for name, tokenizer in by_name.items()
                 },

@@ -12,14 +12,6 @@ if TYPE_CHECKING:
     from mlscale.tokenize.evaluation.results import TokenizerRow
 
 WHITESPACE_MODE_LABELS = {"kept": "with", "removed": "without"}
-FINDING_LABELS = {
-    "boundaries, F1": "boundary F1",
-    "prefixes, F1": "prefix F1",
-    "suffixes, F1": "suffix F1",
-    "tokens": "token count",
-    "there twice": "redundancy",
-}
-"""Display label of each stored key of a comparison finding's `sentences`."""
 BOUNDARY_METRIC_COLUMNS = {
     "precision": Column("precision, %", "percent", 1, short="P"),
     "recall": Column("recall, %", "percent", 1, short="R"),

@@ -105,7 +105,7 @@ def run(config: EvalConfig, run: Run) -> Result:
             tokenizers, texts, num_resamples=config.resamples, seed=config.seed
         )
         for row, score in zip(rows, scores, strict=True):
-            row.setdefault("labelled", {})[texts.name] = score
+            row.setdefault("labeled", {})[texts.name] = score
     if parallel is not None:
         for index, tokenizer in enumerate(tokenizers):
             run.reporter.progress(
@@ -123,7 +123,7 @@ def run(config: EvalConfig, run: Run) -> Result:
             "usage": corpus.describe_usage(),
             "text_words": text.num_words,
             "text_bytes": text.num_bytes,
-            "labelled": {texts.name: texts.source.to_json() for texts in labeled},
+            "labeled": {texts.name: texts.source.to_json() for texts in labeled},
             "golds": {gold.name: gold.source.to_json() for gold in golds},
             "compared_with": tokenizers[0].name,
             "renyi_alpha": config.alpha,

@@ -179,7 +179,7 @@ def _save_vocabularies(
                 "name": get_variant_name(variant),
                 "model": variant.model,
                 "spaces": variant.spaces,
-                "pieces": len(vocabulary.pieces),
+                "vocabulary_size": len(vocabulary.pieces),
                 "lossless": variant.is_lossless,
                 "sha256": vocabulary.sha256(),
                 "folder": directories[variant],

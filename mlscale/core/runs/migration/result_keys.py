@@ -125,6 +125,30 @@ RENAMED_RESULT_KEYS: StudyTable[str] = {
         "tables.verdict.number format": "dtype",
     },
     ("quant.survey",): {"protocol.length": "seq_len", "protocol.sequences": "num_sequences"},
+    ("pretrain.fill",): {"tables.fillings.piece": "token"},
+    ("pretrain.finetune",): {"tables.differences.floor": "baseline"},
+    ("pretrain.run", "pretrain.finetune"): {"protocol.number_format": "dtype"},
+    ("pretrain.study",): {
+        "protocol.clearly": "significance",
+        "protocol.floors": "baselines",
+        "protocol.over seeds alone": "over seeds only",
+        "protocol.tasks.*.learnt_from": "num_train_examples",
+        "tables.answers.floors": "baselines",
+        "tables.answers.left_out": "excluded",
+    },
+    ("pretrain.study_plan",): {"tables.scales.trainings": "training_runs"},
+    ("runs.compare",): {"protocol.over": "x_axis"},
+    ("tokenize.eval",): {"protocol.labelled": "labeled", "tables.tokenizers.labelled": "labeled"},
+    ("tokenize.eval", "tokenize.compare"): {"tables.differences.share": "fraction"},
+    ("tokenize.compare",): {
+        "tables.findings.sentences.boundaries, F1": "boundary F1",
+        "tables.findings.sentences.prefixes, F1": "prefix F1",
+        "tables.findings.sentences.suffixes, F1": "suffix F1",
+        "tables.findings.sentences.there twice": "redundancy",
+        "tables.findings.sentences.tokens": "token count",
+        "tables.words.cuts": "segmentations",
+    },
+    ("tokenize.train",): {"tables.vocabularies.pieces": "vocabulary_size"},
 }
 """Today's name of the last key of each path in `result.json`."""
 
@@ -192,6 +216,8 @@ RENAMED_RECORD_KEYS: StudyTable[str] = {
     ("walk.study",): {"robots": "num_envs"},
     ("quant.recipe",): _RECIPE_FACTORS,
     ("quant.probe",): {"damage": "quantization_error"},
+    ("pretrain.finetune", "pretrain.study"): {"told": "predictions"},
+    ("tokenize.train",): {"pieces": "vocabulary_size"},
 }
 """Today's name of the last key of each path in a record of `metrics.jsonl`."""
 

@@ -46,8 +46,8 @@ def test_baseline_differences_are_paired_by_seed() -> None:
     [(None, "too few seeds"), (-0.1, "cannot discriminate"), (0.1, "beats its baselines")],
 )
 def test_baseline_verdict_follows_confidence_intervals(low: float | None, words: str) -> None:
-    sure = {"floor": "random-start", "ci95": (0.2, 0.3)}
-    other = {"floor": "bag-of-words", "ci95": None if low is None else (low, 0.4)}
+    sure = {"baseline": "random-start", "ci95": (0.2, 0.3)}
+    other = {"baseline": "bag-of-words", "ci95": None if low is None else (low, 0.4)}
     assert words in describe_baseline_comparison([sure, other])
 
 

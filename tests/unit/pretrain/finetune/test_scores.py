@@ -35,7 +35,7 @@ def compute_from_counts(task: LabeledDataset, metric: str, *labels: list[Any]) -
 def compute_scores(*arguments: Any) -> dict[str, float]:
     """Return the metrics, after checking and removing the packed predictions."""
     scores = compute_metrics(*arguments)
-    assert unpack(scores.pop("told")) == arguments[2]
+    assert unpack(scores.pop("predictions")) == arguments[2]
     return scores
 
 

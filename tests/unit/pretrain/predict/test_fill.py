@@ -29,12 +29,12 @@ def fill_masks(directory: Path | None, text: str) -> list[dict[str, object]]:
 def test_fill_matches_transformers_tokenization_path(model: Path) -> None:
     native = fill_masks(model, "the [MASK] of numbers")
     assert len(native) == 3
-    assert native[0]["filled"] == f"the {native[0]['piece']} of numbers"
+    assert native[0]["filled"] == f"the {native[0]['token']} of numbers"
     model_config = json.loads((model / "config.json").read_text())
     del model_config["mlscale_boundary"]  # load it as a third-party model
     (model / "config.json").write_text(json.dumps(model_config))
     third_party = fill_masks(model, "the [MASK] of numbers")
-    assert [row["piece"] for row in third_party] == [row["piece"] for row in native]
+    assert [row["token"] for row in third_party] == [row["token"] for row in native]
     torch.testing.assert_close(
         [row["probability"] for row in third_party], [row["probability"] for row in native]
     )
@@ -73,11 +73,11 @@ def test_fill_with_third_party_model_matches_pipeline(mask: str, tmp_path: Path)
     rows = run(config, Run("pretrain.fill", config)).tables["fillings"]
     fill_mask: Any = pipeline("fill-mask", str(tmp_path), top_k=len(vocabulary))
     expected = fill_mask("read the book [MASK], un")
-    assert [row["piece"] for row in rows] == [row["token_str"] for row in expected]
+    assert [row["token"] for row in rows] == [row["token_str"] for row in expected]
     torch.testing.assert_close(
         [row["probability"] for row in rows], [row["score"] for row in expected]
     )
-    filled = {row["piece"]: row["filled"] for row in rows}
+    filled = {row["token"]: row["filled"] for row in rows}
     assert filled["##s"] == "read the books, un"
     assert filled["read"] == "read the book read, un"
 

@@ -32,7 +32,7 @@ def test_plan_counts_training_runs_and_flops(tmp_path: Path) -> None:
     )
     result = run(config, Run("pretrain.study_plan", config))
     (row,) = result.tables["scales"]
-    assert (row["trainings"], row["parameters"]) == (12, 393_216 + 128_000)
+    assert (row["training_runs"], row["parameters"]) == (12, 393_216 + 128_000)
     # 12 runs; two fine-tuning runs on 70 texts of 4 characters; 4 characters per token
     per_char = 400 * (393_216 + 0.3 * 128_000) + 2 * 280 * 393_216
     assert row["flops"] == pytest.approx(12 * 6 * per_char / 4, rel=0.01)

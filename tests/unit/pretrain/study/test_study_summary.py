@@ -103,7 +103,7 @@ def test_boundary_effect_excludes_tokenizer_that_does_not_beat_baselines() -> No
     # CI lower bounds: bpe 0.76 - 0.127, unigram 0.665 - 0.064, and all cells together 0.7125 -
     # 0.095
     (finding,) = make_findings(make_grid_records(0.61), CELLS)
-    assert (finding["discriminates"], finding["left_out"]) == (True, ["unigram"])
+    assert (finding["discriminates"], finding["excluded"]) == (True, ["unigram"])
     assert finding["effects"]["binary"]["values"] == pytest.approx([0.10, 0.10])
     assert finding["answer"] == (
         "too few seeds: binary (+0.100); excludes unigram (not significantly above the baselines)"
@@ -187,7 +187,9 @@ def test_boundary_effect_uses_example_variance_when_predictions_are_stored() -> 
     (finding,) = make_findings(logged(16), cells)  # the encoders are wrong on 14.7 texts
     assert finding["discriminates"] is False
     assert finding["answer"].endswith("beat bag-of-words")
-    earlier = [{name: record[name] for name in record if name != "told"} for record in logged(60)]
+    earlier = [
+        {name: record[name] for name in record if name != "predictions"} for record in logged(60)
+    ]
     (finding,) = make_findings(earlier, cells)
     assert finding["over_texts"] is False
     assert finding["answer"].startswith("too few seeds")

@@ -137,7 +137,7 @@ def test_resumed_pretraining_keeps_original_dtype(
         opened = open_run("pretrain.run", config, out=tmp_path / "run")
         result = run(config, opened)
         opened.finish(result)
-        assert result.protocol["number_format"] == "bfloat16"
+        assert result.protocol["dtype"] == "bfloat16"
     assert opened.notes[0].startswith("using bfloat16")
 
 
