@@ -172,7 +172,7 @@ class ThroughputBenchmark:
             ids=open_ids(directory / "ids.bin"),
             chars_D=np.load(directory / "chars.npy"),
             held_out=(),
-            source=DataSource(name="", origin="", version="", licence="", sha256="", hashed=""),
+            source=DataSource(name="", origin="", version="", license="", sha256="", hashed=""),
         )
         steps = StepLoader(
             text,

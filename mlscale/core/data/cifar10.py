@@ -56,7 +56,7 @@ def load_cifar10(data_dir: Path | None) -> ImageDataset:
         origin = f"hub {HUB_DATASET_ID}"
         version = get_split_version(splits[0])
     return make_image_dataset(
-        train, test, CLASS_NAMES, name="CIFAR-10", origin=origin, version=version, licence=""
+        train, test, CLASS_NAMES, name="CIFAR-10", origin=origin, version=version, license_name=""
     )
 
 

@@ -40,7 +40,7 @@ def load_digits() -> ImageDataset:
         name="digits",
         origin="package scikit-learn",
         version=get_package_version("scikit-learn") or "",
-        licence="BSD-3-Clause",
+        license_name="BSD-3-Clause",
     )
 
 

@@ -77,7 +77,7 @@ def load_fashion_mnist(data_dir: Path | None) -> ImageDataset:
         name="Fashion-MNIST",
         origin=origin,
         version=version,
-        licence="MIT",
+        license_name="MIT",
     )
 
 

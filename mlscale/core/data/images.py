@@ -59,7 +59,7 @@ def make_image_dataset(
     name: str,
     origin: str,
     version: str = "",
-    licence: str,
+    license_name: str,
 ) -> ImageDataset:
     """Create an image dataset whose provenance hash covers all pixels and labels.
 
@@ -70,7 +70,7 @@ def make_image_dataset(
         name=name,
         origin=origin,
         version=version,
-        licence=licence,
+        license=license_name,
         sha256=hash_arrays(arrays),
         hashed="training pixels and labels, then those of the test",
     )

@@ -26,7 +26,7 @@ class DataSource:
         name: Dataset name, e.g. "Fashion-MNIST".
         origin: Where the data was read from: a directory, a package or the Hub.
         version: Package or dataset version, or "" if there is none.
-        licence: License declared by the owner, or "" if unknown.
+        license: License declared by the owner, or "" if unknown.
         sha256: Content hash, which does not depend on the origin.
         hashed: Description of the content that was hashed.
         usage: How a user's dataset was read. See `describe_usage`.
@@ -35,7 +35,7 @@ class DataSource:
     name: str
     origin: str
     version: str = ""
-    licence: str = ""
+    license: str = ""
     sha256: str
     hashed: str
     usage: Mapping[str, Any] | None = field(default=None, compare=False)
@@ -49,6 +49,17 @@ class DataSource:
         origin = f" from {self.origin}" if self.origin != self.name else ""
         version = f" {self.version}" if self.version else ""
         return f"data: {self.name}{origin}{version}, sha256 {self.sha256[:12]}"
+
+
+def to_file_keys(source: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `DataSource.to_json` with the keys that tokenizers, token IDs and exports store."""
+    return {"licence" if key == "license" else key: value for key, value in source.items()}
+
+
+def parse_stored_source(stored: Mapping[str, Any]) -> DataSource:
+    """Build a `DataSource` from the result of `to_file_keys`."""
+    values = dict(stored)
+    return DataSource(license=values.pop("licence", ""), **values)
 
 
 def describe_usage(

@@ -79,7 +79,7 @@ def load_text_dataset(data_dir: Path | None, *, to_utf8: bool = False) -> TextDa
         name="documentation strings of NumPy",
         origin="package numpy",
         version=get_package_version("numpy") or "",
-        licence="BSD-3-Clause",
+        license_name="BSD-3-Clause",
     )
 
 
@@ -98,7 +98,7 @@ def _load_directory(root: Path, read: Callable[[Path], bytes]) -> TextDataset:
         "name": "text",
         "origin": f"folder {root.as_posix()}",
         "version": "",
-        "licence": "",
+        "license_name": "",
     }
     if train == names:
         dataset = _split_off_test_tails(texts, **provenance)
@@ -142,7 +142,7 @@ def load_wikitext2(data_dir: Path | None, prefer: WikiTextVariant = "raw") -> Te
         name=f"WikiText-2 ({variant})",
         origin=origin,
         version=version,
-        licence="CC-BY-SA-3.0 and GFDL",
+        license_name="CC-BY-SA-3.0 and GFDL",
     )
 
 
@@ -223,7 +223,7 @@ def _read_as_utf8(path: Path) -> bytes:
 
 
 def _split_off_test_tails(
-    texts: Iterable[bytes], *, name: str, origin: str, version: str = "", licence: str
+    texts: Iterable[bytes], *, name: str, origin: str, version: str = "", license_name: str
 ) -> TextDataset:
     split_points = [(text, len(text) - len(text) // TEST_SPLIT_DIVISOR) for text in texts]
     return _make_text_dataset(
@@ -232,7 +232,7 @@ def _split_off_test_tails(
         name=name,
         origin=origin,
         version=version,
-        licence=licence,
+        license_name=license_name,
     )
 
 
@@ -243,7 +243,7 @@ def _make_text_dataset(
     name: str,
     origin: str,
     version: str,
-    licence: str,
+    license_name: str,
 ) -> TextDataset:
     digest = hashlib.sha256()
     for text in (*train, *test):
@@ -252,7 +252,7 @@ def _make_text_dataset(
         name=name,
         origin=origin,
         version=version,
-        licence=licence,
+        license=license_name,
         sha256=digest.hexdigest(),
         hashed="length and bytes of every training text, then of every test text",
     )

@@ -177,7 +177,7 @@ def _load_from_hub() -> tuple[LabelledImages, LabelledImages, DataSource]:
         name="ImageNet",
         origin=f"hub {HUB_DATASET_ID}",
         version=train.version,
-        licence="ImageNet terms of access: research and education, not commercial",
+        license="ImageNet terms of access: research and education, not commercial",
         sha256=hash_arrays([train.labels_N, test.labels_N]),
         hashed="classes of all training images, then of the test's; no pixels",
     )

@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.core.data.corpus.read import open_configured_corpus
-from mlscale.core.data.source import DataSource
+from mlscale.core.data.source import DataSource, parse_stored_source, to_file_keys
 from mlscale.core.errors import UserError
 from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import WordAlignment
@@ -167,7 +167,7 @@ def load_tokenized_corpus(
         ids=open_ids(directory / f"{TOKEN_IDS_STEM}.bin"),
         chars_D=np.load(directory / CHAR_COUNTS_FILE, allow_pickle=False),
         held_out=tuple(metadata["held_out"]),
-        source=DataSource(**metadata["source"]),
+        source=parse_stored_source(metadata["source"]),
         is_unspaced=metadata.get("is_unspaced", False),
     )
 
@@ -206,7 +206,10 @@ def write_tokenized_corpus(
         "is_unspaced": bool(np.mean(is_unspaced_sample) >= MIN_UNSPACED_DOCUMENT_FRACTION),
         NOTES_KEY: holdout.notes,
     }
-    metadata["source"] = {**corpus.source().to_json(), "usage": corpus.describe_usage()}
+    metadata["source"] = {
+        **to_file_keys(corpus.source().to_json()),
+        "usage": corpus.describe_usage(),
+    }
     write_atomic(directory / CORPUS_METADATA_FILE, to_json(metadata, indent=None) + "\n")
 
 

@@ -50,7 +50,7 @@ def load_mixed_text() -> tuple[str, DataSource]:
         name="mixed prose and code from Python and scikit-learn",
         origin="standard library modules and license, scikit-learn dataset descriptions",
         version=platform.python_version(),
-        licence="PSF-2.0 AND BSD-3-Clause",
+        license="PSF-2.0 AND BSD-3-Clause",
         sha256=_hash(text),
         hashed="the text in UTF-8",
     )

@@ -322,7 +322,7 @@ def load_default_text() -> tuple[str, DataSource]:
         name="prose from the Python language reference",
         origin="standard library, pydoc_data",
         version=platform.python_version(),
-        licence="PSF-2.0",
+        license="PSF-2.0",
         sha256=_hash(text),
         hashed="the text in UTF-8",
     )

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tokenizers.processors import TemplateProcessing
 
+from mlscale.core.data.source import to_file_keys
 from mlscale.core.system.files import to_json
 from mlscale.tokenize.tokenizer.variants import build_backend
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
@@ -62,7 +63,7 @@ def serialize_tokenizer(
                 "vocabulary_size": len(vocabulary.pieces),
                 "vocabulary_sha256": vocabulary.sha256(),
                 "lossless": variant.is_lossless,
-                "corpus": corpus or {},
+                "corpus": to_file_keys(corpus or {}),
             }
         )
         + "\n",

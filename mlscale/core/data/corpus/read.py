@@ -59,7 +59,7 @@ class Corpus:
         rules: Handling of invalid UTF-8 and overlong lines.
         origin: Provenance of the text, for the result.
         version: Versions of the packages that provided docstrings.
-        licence: License of the text, if known.
+        license: License of the text, if known.
         notes: Messages about missing packages, and about skipped files and splits.
         unused: The skipped files of directories.
         has_held_out_split: Whether a directory also has a validation or test split.
@@ -73,7 +73,7 @@ class Corpus:
     rules: TextReadOptions = field(default_factory=TextReadOptions)
     origin: str = ""
     version: str = ""
-    licence: str = ""
+    license: str = ""
     notes: tuple[str, ...] = ()
     unused: tuple[Path, ...] = ()
     has_held_out_split: bool = False
@@ -139,7 +139,7 @@ class Corpus:
             name=", ".join(self.names),
             origin=self.origin,
             version=self.version,
-            licence=self.licence,
+            license=self.license,
             sha256=self._digest.hexdigest(),
             hashed="the text in UTF-8, in the order of reading",
         )
@@ -337,7 +337,7 @@ def open_corpus(
         rules=rules,
         origin="packages" if versions and len(versions) == len(specs) else ", ".join(specs),
         version="; ".join(versions),
-        licence="each package's own" if versions else "",
+        license="each package's own" if versions else "",
         notes=tuple(notes),
         unused=tuple(path for listing in listings for path in listing.unused),
         has_held_out_split=any(listing.has_held_out_split for listing in listings),

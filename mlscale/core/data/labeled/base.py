@@ -129,7 +129,7 @@ def make_labeled_dataset(
     classes: Sequence[str] = (),
     primary_metric: str | None = None,
     version: str = "",
-    licence: str = "",
+    license_name: str = "",
     notes: tuple[str, ...] = (),
 ) -> LabeledDataset:
     """Build a task, splitting off validation and test data if there is no validation split.
@@ -144,7 +144,7 @@ def make_labeled_dataset(
             Default: sorted by name.
         primary_metric: The primary metric. Default: that of the task type.
         version: Version of the source.
-        licence: License stated by the dataset's owner.
+        license_name: License stated by the dataset's owner.
         notes: Messages for the user.
 
     Raises:
@@ -176,7 +176,7 @@ def make_labeled_dataset(
         name=name,
         origin=origin,
         version=version,
-        licence=licence,
+        license=license_name,
         sha256=hash_texts(
             f"{example.label}\t{example.text}\t{example.pair or ''}" for example in everything
         ),

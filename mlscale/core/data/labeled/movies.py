@@ -58,7 +58,7 @@ def load_movie_sentiment(data: Path | None) -> LabeledDataset:
         "movies",
         {"train": examples},
         origin=str(data),
-        licence="MIT",
+        license_name="MIT",
         notes=(note,),
     )
 
@@ -92,5 +92,5 @@ def load_rotten_tomatoes(data: Path | None) -> LabeledDataset:
         if row["category"] in ("fresh", "rotten")
     ]
     return make_labeled_dataset(
-        "rotten", {"train": examples}, origin=str(data), version=version, licence="Apache-2.0"
+        "rotten", {"train": examples}, origin=str(data), version=version, license_name="Apache-2.0"
     )

@@ -99,7 +99,7 @@ def stratify_dataset(task: LabeledDataset) -> LabeledDataset:
         classes=task.class_order,
         primary_metric=task.primary_metric,
         version=task.source.version,
-        licence=task.source.licence,
+        license_name=task.source.license,
         notes=task.reader_notes,
     )
     return replace(stratified, source_splits=task.source_splits)

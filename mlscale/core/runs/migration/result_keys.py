@@ -27,9 +27,18 @@ _RANKINGS = {
     "damage predicted by one backward pass": "quantization error predicted from one backward pass"
 }
 _RECIPE_FACTORS = {"clip": "max_grad_norm", "number_format": "dtype"}
+_DATA_SOURCE_PATHS = (
+    *("protocol.source", "protocol.data", "protocol.corpus", "protocol.text"),
+    *("protocol.calibration.text", "protocol.compared_on.text", "tables.task.source"),
+    *("protocol.golds.*", "protocol.labelled.*", "protocol.tasks.*.data"),
+)
+"""Where the studies record the provenance of a dataset."""
 
 RENAMED_RESULT_KEYS: StudyTable[str] = {
-    ("*",): {"protocol.interval": "confidence_interval"},
+    ("*",): {
+        "protocol.interval": "confidence_interval",
+        **{f"{path}.licence": "license" for path in _DATA_SOURCE_PATHS},
+    },
     ("batch.probe", "batch.study", "interlock.bench"): {"tables.found": "findings"},
     ("batch.probe",): {
         "protocol.batch": "batch_size",

@@ -141,7 +141,7 @@ def build_text_classification_task(
     }
     usage = describe_usage(dataset.files, dataset.columns, counts)
     source = describe_data(data, lines, dataset.source.hashed, usage)
-    source = replace(source, version=dataset.source.version, licence=dataset.source.licence)
+    source = replace(source, version=dataset.source.version, license=dataset.source.license)
     return PretrainedTask(definition, tokenizer, source, notes)
 
 

@@ -6,6 +6,7 @@ from abc import abstractmethod
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
+from mlscale.core.data.source import to_file_keys
 from mlscale.core.data.tokenizer_files import align_auto_tokenizer
 from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.export_schemes import EXPORT_SCHEMES
@@ -102,7 +103,7 @@ class SafetensorsFormat(LayerwiseFormat):
             "mlscale": __version__,
             "kept": list(summary.kept),
             "heads": list(summary.heads),
-            "calibration": summary.describe_calibration(),
+            "calibration": _describe_calibration(summary),
         }
 
     def write(self, directory: Path, summary: QuantizationSummary) -> None:
@@ -168,3 +169,8 @@ class MlscaleFormat(SafetensorsFormat):
     def find_vllm_incompatibility(self) -> str:
         """Return that vLLM does not read this format."""
         return f"the format is not {COMPRESSED_TENSORS}"
+
+
+def _describe_calibration(summary: QuantizationSummary) -> dict[str, Any] | None:
+    calibration = summary.describe_calibration()
+    return calibration and calibration | {"text": to_file_keys(calibration["text"])}

@@ -40,11 +40,11 @@ def test_data_source_serializes_to_json_and_summary_line() -> None:
         name="set",
         origin="folder x",
         version="",
-        licence="MIT",
+        license="MIT",
         sha256="0123456789abcdef",
         hashed="all",
     )
-    assert json.loads(json.dumps(source.to_json()))["licence"] == "MIT"
+    assert json.loads(json.dumps(source.to_json()))["license"] == "MIT"
     assert source.format_summary() == "data: set from folder x, sha256 0123456789ab"
     named_after_origin = dataclasses.replace(source, name="a.txt", origin="a.txt")
     assert named_after_origin.format_summary() == "data: a.txt, sha256 0123456789ab"

@@ -22,7 +22,7 @@ from mlscale.core.tasks.text import (
 )
 from mlscale.core.tasks.text_models import ByteGPT, ByteLSTM, TransformerBlock, WordLSTM
 
-SOURCE = DataSource(name="", origin="folder x", version="", licence="", sha256="", hashed="")
+SOURCE = DataSource(name="", origin="folder x", version="", license="", sha256="", hashed="")
 
 
 def make_blocks(*texts: bytes, positions: int) -> TokenBlocks:

@@ -31,7 +31,7 @@ from mlscale.quant.analysis.forward import ForwardOutput, find_lm_head
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationData
 
-SOURCE = DataSource(name="noise", origin="", version="", licence="", sha256="", hashed="")
+SOURCE = DataSource(name="noise", origin="", version="", license="", sha256="", hashed="")
 VIT_SIZES: dict[str, Any] = {
     "hidden_size": 32,
     "num_hidden_layers": 2,
