@@ -24,7 +24,7 @@ from mlscale.rl.atari.published import (
     load_published_agents,
 )
 from mlscale.rl.atari.records import resolve_reference_scores
-from mlscale.rl.atari.report.labels import format_name_list, format_origin
+from mlscale.rl.atari.report.labels import format_name_list
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
 from mlscale.rl.atari.scores.sources import is_score_file
 from mlscale.rl.atari.scores.table import read_scores
@@ -50,12 +50,11 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
     agents = filter_games(agents, config.games)
     if any(agent.origin.startswith("published") for agent in agents):
         run.note(PROTOCOL_MISMATCH_NOTE)
-    origins = {agent.origin for agent in agents if agent.origin.startswith("played")}
+    origins = {
+        agent.origin for agent in agents if agent.origin.startswith("evaluated with protocol")
+    }
     if len(origins) > 1:
-        run.note(
-            "the evaluations used different settings: "
-            f"{'; '.join(map(format_origin, sorted(origins)))}"
-        )
+        run.note(f"the evaluations used different settings: {'; '.join(sorted(origins))}")
     title = format_name_list([agent.agent for agent in agents], " vs. ")
     return build_scoring_result(run, agents, config, reference, title=title)
 

@@ -82,7 +82,7 @@ def score_evaluation(
         agent=entry.name,
         scores={game: np.array(runs_R) for game, runs_R in scores.items()},
         frames=frames,
-        origin=f"played, protocol {protocol['name']}, {config.episodes} episodes a seed"
+        origin=f"evaluated with protocol {protocol['name']}, {config.episodes} episodes per seed"
         + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
         truncated_games=frozenset(game for game in stats if count_truncated_episodes(stats[game])),
     )

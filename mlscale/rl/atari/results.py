@@ -119,7 +119,7 @@ def _note_normalized_input(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
     suspects = [
         (agent["agent"], row)
         for agent in agents
-        if not str(agent["origin"]).startswith(("played", "published"))
+        if not str(agent["origin"]).startswith(("evaluated with protocol", "published"))
         and (row := detect_normalized_scores(agent["games"]))
     ]
     if suspects:
@@ -250,7 +250,7 @@ def _note_agent_caveats(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
 
 
 def _has_video_pinball_zero(agent: AgentScoreRow, reference: ReferenceScores) -> bool:
-    played = str(agent["origin"]).startswith("played")
+    played = str(agent["origin"]).startswith("evaluated with protocol")
     return (
         played and "video_pinball" in agent["hns_games"] and not reference.random["video_pinball"]
     )

@@ -41,7 +41,7 @@ def load_stored_runs(entry: AgentEntry) -> tuple[AgentRuns, list[str]]:
         scores={game: np.array([score.mean]) for game, score in stored.items()},
         frames=round(mean(frames.values())),
         frames_by_game=frames,
-        origin=f"played, protocol {protocols}, stored with the weights",
+        origin=f"evaluated with protocol {protocols}, stored with the weights",
     )
     return runs, notes
 

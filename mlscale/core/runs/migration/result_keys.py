@@ -215,6 +215,19 @@ REWORDED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
         "protocol.first": {r"quantised, (.+)": r"quantized, \1"},
         "protocol.second": {r"quantised, (.+)": r"quantized, \1"},
     },
+    _ATARI_SCORE_STUDIES: {
+        "tables.agents.origin": {
+            r"played, protocol (.+) episodes a seed": (
+                r"evaluated with protocol \1 episodes per seed"
+            ),
+            r"played, protocol (.+) episodes a seed, one training a game": (
+                r"evaluated with protocol \1 episodes per seed, one training run per game"
+            ),
+            r"played, protocol (.+), stored with the weights": (
+                r"evaluated with protocol \1, stored with the weights"
+            ),
+        },
+    },
 }
 """Replacements for strings with a variable part, by the pattern that the whole string matches."""
 

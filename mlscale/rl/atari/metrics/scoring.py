@@ -73,7 +73,7 @@ PROFILE_THRESHOLDS = {
     "hns": np.logspace(-2, 2, 81),
 }
 
-FIXED_WEIGHTS_ORIGIN_SUFFIX = ", one training a game"
+FIXED_WEIGHTS_ORIGIN_SUFFIX = ", one training run per game"
 """Suffix of a stored `origin` whose seeds all evaluate the same trained weights."""
 
 
@@ -85,8 +85,8 @@ class AgentRuns:
         agent: Agent name.
         scores: (R,) raw scores by ROM ID, one per seed.
         frames: Training frames per game, if known.
-        origin: Source of the scores. Starts with "played" for evaluations and "published" for
-            published agents.
+        origin: Source of the scores. Starts with "evaluated with protocol" for evaluations and
+            "published" for published agents.
         caveats: Known problems with the scores.
         curves: One learning curve per game, if several training steps were scored. `scores` then
             holds a single step.

@@ -26,12 +26,6 @@ MAX_LABEL_LENGTH = 22
 """Keeps a comparison table with two agent names within an 80-column terminal."""
 MAX_LISTED_NAMES = 6
 _NAME_KEYS = ("agent", "x", "y")
-# Display wording for the phrases in a stored `origin` value.
-_STORED_PHRASE_LABELS = {
-    "played, protocol": "evaluated with protocol",
-    "episodes a seed": "episodes per seed",
-    "one training a game": "one training run per game",
-}
 
 
 def truncate_name(name: str, limit: int = MAX_LABEL_LENGTH) -> str:
@@ -103,14 +97,6 @@ def format_name_list(
     """Join names for use in a message, abbreviating long lists with "and N more"."""
     shown = [truncate_name(name, max_length) for name in names]
     return format_truncated_list(shown, MAX_LISTED_NAMES, separator)
-
-
-def format_origin(origin: str) -> str:
-    """Return the display text for an agent's stored `origin` value."""
-    if origin.startswith("played"):
-        for stored, label in _STORED_PHRASE_LABELS.items():
-            origin = origin.replace(stored, label)
-    return origin
 
 
 def describe_scored_games(agents: Sequence[AgentScoreRow]) -> dict[str, str]:

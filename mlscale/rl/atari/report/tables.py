@@ -8,7 +8,7 @@ from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.numbers import format_fixed, format_interval
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.rl.atari.episode_notes import count_truncated_episodes
-from mlscale.rl.atari.report.labels import format_origin, truncate_name
+from mlscale.rl.atari.report.labels import truncate_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -198,7 +198,7 @@ def build_agents_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> So
                 _per_million_frames(efficiency.get(f"{scale.name}_{name}"))
                 for name in ("mean", "median")
             ),
-            escape_control_chars(format_origin(agent["origin"])),
+            escape_control_chars(agent["origin"]),
             truncate_name(agent.get("full_name", agent["agent"]), 80) if has_full_names else None,
         )
 

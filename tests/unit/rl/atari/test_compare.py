@@ -59,7 +59,7 @@ def get_error(*agents: str) -> tuple[str, str | None]:
 def write_evaluation(out: str, rows: list[dict[str, Any]], **changes: Any) -> None:
     config = EvalConfig(agent="random", games="pong")
     run = open_run("atari.eval", config, out=Path(out))
-    agent = {"agent": "random", "frames": 0, "origin": "played A", "games": rows}
+    agent = {"agent": "random", "frames": 0, "origin": "evaluated with protocol A", "games": rows}
     run.finish(Result(study="atari.eval", tables={"agents": [agent]}, **changes))
 
 
@@ -92,7 +92,7 @@ def test_compare_notes_unused_table_columns(workdir: Path) -> None:
 def test_load_agent_scores_returns_one_score_per_evaluation_seed() -> None:
     write_evaluation("run", [{"game": "pong", "score": -20.5, "scores": [-21.0, -20.0]}])
     (agent,) = load_scores("run")
-    assert (agent.agent, agent.frames, agent.origin) == ("random", 0, "played A")
+    assert (agent.agent, agent.frames, agent.origin) == ("random", 0, "evaluated with protocol A")
     assert agent.scores["pong"].tolist() == [-21, -20]
 
 
@@ -137,7 +137,11 @@ def test_compare_notes_evaluations_with_different_settings() -> None:
     rows = [{"game": "pong", "score": 1, "scores": [1]}]
     write_evaluation("one", rows)
     write_evaluation("two", rows)
-    text = Path("two/result.json").read_text().replace("played A", "played B")
+    text = (
+        Path("two/result.json")
+        .read_text()
+        .replace("evaluated with protocol A", "evaluated with protocol B")
+    )
     _, notes = run_comparison("one", "b=two")
     assert not any("different settings" in note for note in notes)
     Path("two/result.json").write_text(text)

@@ -279,7 +279,7 @@ def test_score_notes_cover_missing_records_seeds_and_caveats() -> None:
     (note,) = build_score_notes(compute_tables(make_runs(alien=[1, 2, 3] * 3)), REFERENCE)
     assert note.startswith("fewer than 10 seeds for a: 95% bootstrap intervals are too narrow")
     played = dataclasses.replace(
-        make_runs(alien=[1, 2] * 5), origin=f"played{FIXED_WEIGHTS_ORIGIN_SUFFIX}"
+        make_runs(alien=[1, 2] * 5), origin=f"evaluated with protocol{FIXED_WEIGHTS_ORIGIN_SUFFIX}"
     )
     (note,) = build_score_notes(compute_tables(played), REFERENCE)
     assert "one training run per game" in note
@@ -319,7 +319,7 @@ def test_detect_normalized_scores_distinguishes_ratios_from_raw_scores() -> None
 def test_normalized_input_note_applies_only_to_score_files() -> None:
     reference = load_builtin_reference()
     table = make_runs("bbf", alien=[0.1503], pong=[0.7841], breakout=[6.63], atlantis=[4.19])
-    for origin, has_note in (("s.csv", True), ("played here", False)):
+    for origin, has_note in (("s.csv", True), ("evaluated with protocol here", False)):
         agent = dataclasses.replace(table, origin=origin)
         first = build_score_notes(score_agents([agent], CONFIG, reference), reference)[0]
         assert (
@@ -343,7 +343,11 @@ def test_score_notes_warn_about_different_game_sets() -> None:
 
 
 def test_video_pinball_baseline_note_appears_only_for_evaluation_runs() -> None:
-    for origin, has_note in (("played here", True), ("published: x", False), ("s.csv", False)):
+    for origin, has_note in (
+        ("evaluated with protocol here", True),
+        ("published: x", False),
+        ("s.csv", False),
+    ):
         agent = dataclasses.replace(make_runs(video_pinball=[1, 2, 3]), origin=origin)
         reference = load_builtin_reference()
         notes = build_score_notes(score_agents([agent], CONFIG, reference), reference)

@@ -30,7 +30,9 @@ REFERENCE = load_builtin_reference()
 
 def make_agent_row(**scores: list[float]) -> Any:
     arrays = {game: np.array(values, float) for game, values in scores.items()}
-    runs = AgentRuns(agent="mine", scores=arrays, frames=10_000_000, origin="played")
+    runs = AgentRuns(
+        agent="mine", scores=arrays, frames=10_000_000, origin="evaluated with protocol"
+    )
     return build_agent_row(runs, CONFIG, REFERENCE)
 
 
