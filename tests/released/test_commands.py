@@ -6,7 +6,7 @@ import itertools
 import json
 import re
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -22,9 +22,12 @@ from mlscale.core.config import fill_missing_defaults
 from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.runs.files import find_run_files
 from mlscale.core.runs.manifest import read_manifest
+from mlscale.core.runs.migration import migrate_result
 
 pytestmark = pytest.mark.renders_figures
 INTERVAL_PATTERN = re.compile(r"(?:\S+ \[)?([-+\d.e]+)%? (?:to )?([-+\d.e]+)%?\]?")
+TIMING_DEPENDENT_KEYS = {"/tables/verdict/fixed costs"}
+"""`qd study` has this finding only if its measured times show a fixed cost."""
 
 BY_OUT = {command.out: command for commands in COMMANDS.values() for command in commands}
 
@@ -104,11 +107,35 @@ def test_result_is_comparable_with_released_result(name, result_of):
         }, commit
 
 
+@each_command
+def test_migrated_result_has_todays_keys_and_units(name, result_of):
+    result = result_of(name)
+    keys = {*iter_key_paths(result), *TIMING_DEPENDENT_KEYS}
+    for commit in COMMANDS:
+        if released := read_released_results(commit).get(name):
+            assert not {*iter_key_paths(released)} - keys, commit
+            for metric_name, metric in released["metrics"].items():
+                assert metric["unit"] == result["metrics"][metric_name]["unit"], commit
+
+
+def iter_key_paths(value: Any, path: str = "") -> Iterator[str]:
+    """Yield the path of every key of a result, except for its config and environment."""
+    if isinstance(value, list):
+        for item in value:
+            yield from iter_key_paths(item, path)
+    elif isinstance(value, dict) and path not in ("/config", "/environment"):
+        for key, item in value.items():
+            yield f"{path}/{key}"
+            yield from iter_key_paths(item, f"{path}/{key}")
+
+
 @functools.cache
 def read_released_results(commit: str) -> dict[str, Any]:
     with tarfile.open(Path(__file__).parent / commit / "runs.tar.xz") as archive:
         return {
-            member.name.removesuffix("/result.json"): json.load(archive.extractfile(member))
+            member.name.removesuffix("/result.json"): migrate_result(
+                json.load(archive.extractfile(member)), Path(member.name)
+            )
             for member in archive
             if member.name.endswith("/result.json")
         }

@@ -58,11 +58,22 @@ def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
     document = dict(stored)
     version = read_version(stored, file)
     if version < FORMAT_VERSION:
-        document = rename_result(study, document) | {"schema": RESULT_SCHEMA_ID}
+        document = _rename_repeated_settings(study, rename_result(study, document))
+        document |= {"schema": RESULT_SCHEMA_ID}
     if isinstance(document.get("config"), dict):
         run = EarlierRun(config=rename_config(study, document["config"]))
         rules = select_rules(study, version)
         if names := [rule.name for rule in rules if rule.changes_test_set and rule.applies(run)]:
             document["earlier_rules"] = names
         document["config"] = migrate_config(study, document["config"], file)
+    return document
+
+
+def _rename_repeated_settings(study: str, document: dict[str, Any]) -> dict[str, Any]:
+    """Rename the settings of other runs, which the commands that compare runs repeat."""
+    if study == "decentral.report" and isinstance(document.get("protocol"), dict):
+        return document | {"protocol": rename_config("decentral.train", document["protocol"])}
+    if study == "runs.compare" and (rows := document.get("tables", {}).get("runs")):
+        runs = [row | {"settings": rename_config(row["study"], row["settings"])} for row in rows]
+        return document | {"tables": document["tables"] | {"runs": runs}}
     return document
