@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from answer_checks import assert_states_answer
+from command_arguments import ARGUMENTS
 from open_files import record_changes_to_open_files
 
 from mlscale.cli.main import run_command
@@ -24,66 +25,6 @@ from command_inputs import write_inputs, write_models
 
 pytestmark = [pytest.mark.nightly, pytest.mark.renders_figures]
 
-ARGUMENTS = {
-    "atari.games": "",
-    "atari.agents": "",
-    "atari.score": "in/scores.csv",
-    "atari.compare": "in/scores.csv agent57",
-    "atari.train": "--game pong",
-    "atari.study": "--games breakout --seeds 1",
-    "atari.eval": "",
-    "atari.watch": "--ckpt out/atari.train --max-frames 400 --format gif",
-    "rl.train": "",
-    "rl.eval": "out/rl.train --episodes 2",
-    "rl.watch": "out/rl.train --episodes 1 --max-steps 5 --format gif",
-    "rl.explore": "",
-    "rl.study": "--agents dqn,dqn_mbe --seeds 1",
-    "qd.run": "",
-    "qd.study": "--batch-sizes 256,1024 --seeds 1",
-    "walk.train": "",
-    "walk.eval": "out/walk.train --robots 2 --no-slopes",
-    "walk.watch": "out/walk.train --format gif",
-    "walk.export": "out/walk.train",
-    "walk.study": "--num-envs 32,64 --seeds 1",
-    "decentral.train": "",
-    "decentral.bench": "--graphs complete,ring --seeds 1",
-    "decentral.report": "out/decentral.bench",
-    "decentral.graphs": "--n 8",
-    "decentral.plan": "--n 8",
-    "batch.train": "--task in/task.py:make_task",
-    "batch.probe": "",
-    "batch.study": "--fixed-batch-sizes 16 --controllers noise-scale --seeds 1",
-    "interlock.train": "--stages 2",
-    "interlock.bench": "--seeds 1",
-    "interlock.plan": "",
-    "quant.probe": "--ckpt in/chat-model --text in/texts/all.txt",
-    "quant.quantize": "--ckpt in/chat-model --text in/texts/all.txt",
-    "quant.diff": "in/chat-model out/quant.quantize",
-    "quant.survey": "--ckpts in/language-model,in/chat-model --text in/texts/all.txt",
-    "quant.recipe": "--data-dir in/texts --max-grad-norms 1 --dropouts 0 --seeds 1",
-    "tokenize.train": "in/text.txt --model unigram --spaces prime --vocab-size 300",
-    "tokenize.eval": "out/tokenize.train --corpus in/text.txt --gold unimorph:in/parts.tsv",
-    "tokenize.compare": "in/text.txt --vocab-size 200 --gold unimorph:in/parts.tsv",
-    "tokenize.export": "out/tokenize.train out/exported.model",
-    "tokenize.encode": "in/text.txt --tokenizer out/tokenize.train --workers 2",
-    "pretrain.run": "--config in/encoder.json --corpus in/text.txt",
-    "pretrain.finetune": "out/pretrain.run --task in/labels.csv",
-    "pretrain.fill": "un[MASK]able --ckpt out/pretrain.run",
-    "pretrain.predict": "out/pretrain.finetune in/labels.csv",
-    "pretrain.study": "--config in/encoder.json --corpus in/text.txt --tasks in/labels.csv"
-    " --boundaries none,marker --seeds 1",
-    "data.inspect": "in/chats.jsonl",
-    "runs.list": "out",
-    "runs.show": "out/qd.run",
-    "runs.check": "out/qd.run --baseline out/qd.run",
-    "runs.compare": "out/qd.run out/rl.train",
-    "runs.resume": "out/qd.run",
-    "doctor": "",
-}
-"""The arguments besides `--preset tiny`. `out/NAME` is the run directory of another command.
-
-Studies get about two jobs, because each job's process takes half a minute to start under Wine.
-"""
 WITHOUT_RUN_DIR = ("pretrain.predict", "runs.show", "runs.check", "runs.resume")
 TEXT_SUFFIXES = (".json", ".jsonl", ".csv", ".md", ".tex", ".txt", ".html", ".xml")
 TRANSFORMERS_FILE_PATTERNS = ("*_config.json", "*/model/config.json", "*/pretrained/config.json")
