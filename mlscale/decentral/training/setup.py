@@ -66,7 +66,7 @@ class TrainingSetup:
 
     Attributes:
         parts: Each replica's example indices.
-        batch: The batch size per replica.
+        batch_size: The batch size per replica.
         steps_per_epoch: Steps per epoch, equal on all replicas.
         topology: The schedule of communication graphs.
         warnings: Warnings about the configuration.
@@ -124,7 +124,7 @@ class TrainingSetup:
         """Return the learning rate of a zero-based step: linear warmup, then the schedule."""
         config = self.config
         epoch = step / self.steps_per_epoch
-        growth = config.gpus * self.batch / (config.lr_batch_size or self.batch)
+        growth = config.gpus * self.batch_size / (config.lr_batch_size or self.batch_size)
         peak_lr = scale_lr(config.lr, growth, config.lr_scaling)
         warmup = 0.0 if config.lr_batch_size and growth <= 1 else config.warmup_epochs
         if epoch < warmup:
@@ -152,7 +152,7 @@ class TrainingSetup:
             parts = self.parts
             if self.config.reshuffle and self.config.split == "iid":
                 parts = _partition_epoch(len(self.task.train), len(parts), seed, epoch)
-            indices = make_batch_indices(parts[rank], epoch, seed, rank, self.batch)
+            indices = make_batch_indices(parts[rank], epoch, seed, rank, self.batch_size)
             epoch_seed = derive_seed(seed, "transforms", rank, epoch)
             for step in range(max(0, first_step - epoch * num_steps), num_steps):
                 yield BatchRequest(indices[step], epoch_seed + step)
@@ -170,9 +170,11 @@ class TrainingSetup:
         merged = (BatchRequest(np.concatenate([item.indices for item in step])) for step in steps)
         for batch in loader.iterate(merged):
             pairs = zip(
-                batch.inputs.split(self.batch), batch.targets.split(self.batch), strict=True
+                batch.inputs.split(self.batch_size),
+                batch.targets.split(self.batch_size),
+                strict=True,
             )
-            yield [Batch(*pair, self.batch, batch.num_targets // len(ranks)) for pair in pairs]
+            yield [Batch(*pair, self.batch_size, batch.num_targets // len(ranks)) for pair in pairs]
 
 
 def build_training_setup(config: TrainConfig, task: TrainingTask | None = None) -> TrainingSetup:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import format_count
-from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, unpack
+from mlscale.pretrain.finetune.predictions import unpack
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -36,7 +36,7 @@ def _note_constant_predictions(
     task: LabeledDataset, records: Iterable[Mapping[str, Any]], note: Callable[[str], None]
 ) -> None:
     num_constant = sum(
-        record["spearman"] == 0 and len(set(unpack(record[PREDICTIONS_KEY]))) == 1
+        record["spearman"] == 0 and len(set(unpack(record["predictions"]))) == 1
         for record in records
     )
     if num_constant:

@@ -290,8 +290,9 @@ class CorpusEncodingRun:
         A backend built by Transformers is serialized, so that workers need not import it.
         """
         backend = self._tokenizer.backend
-        if self._tokenizer.path is not None and self._reads_tokenizer_json():
-            return self._tokenizer.path.absolute()
+        path = self._tokenizer.path
+        if path is not None and path.name == TOKENIZER_JSON:
+            return path.absolute()
         is_single = bool(self._tokenizer.facts) or not self._config.tokenizer.is_dir()
         if is_single or backend.encode_special_tokens:  # this setting is not serialized
             return self._config.tokenizer

@@ -38,15 +38,15 @@ def acting_network(network: nn.Module, dtype: str) -> Callable[[Tensor], Tensor]
     from mlscale.rl.atari.agents.architectures import ScaledInputNetwork
 
     model = copy.deepcopy(network).eval()
-    dtype = torch.float32
+    torch_dtype = torch.float32
     if dtype == "bfloat16":
-        dtype = torch.bfloat16
+        torch_dtype = torch.bfloat16
         linears = [module for module in model.modules() if isinstance(module, torch.nn.Linear)]
         if not linears:
             raise UserError("bfloat16 inference requires a network that ends with a linear layer")
         float32_state = copy.deepcopy(linears[-1].state_dict())
-        model.to(dtype)
+        model.to(torch_dtype)
         linears[-1].float().load_state_dict(float32_state)  # undo the rounding to bfloat16
         linears[-1].register_forward_pre_hook(lambda _, inputs: (inputs[0].float(),))
 
-    return ScaledInputNetwork(model, dtype)
+    return ScaledInputNetwork(model, torch_dtype)
