@@ -205,7 +205,7 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
             _explain_out_of_memory(command, run.config),
             _unmask_keyboard_interrupt(),
             _reject_early_exit(),
-            protect_user_files(ProtectionScope.from_config(run.config), run.note),
+            protect_user_files(ProtectionScope.for_config(run.config), run.note),
         ):
             if invocation.gates and run.path is not None:
                 record_pending_gates(run.path, invocation.gates)
@@ -268,7 +268,7 @@ def _run_worker_rank(invocation: Invocation[Any]) -> FinishedRun:
         use_encoding(getattr(config, "encoding", None)),
         record_inputs(),  # The input fingerprints are compared with those of rank 0.
         _explain_out_of_memory(command, config),
-        protect_user_files(ProtectionScope.from_config(config)),
+        protect_user_files(ProtectionScope.for_config(config)),
     ):
         check_custom_task_names(command, config, invocation.gates)
         try:

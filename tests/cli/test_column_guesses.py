@@ -224,11 +224,11 @@ def test_column_of_the_corpus_does_not_replace_that_of_labeled_data(corpus, own_
     Path("c.txt").write_text("some plain text\n" * 30)
     rows = [{"title": f"title {i}", own_column: f"a text {i}", "label": i % 2} for i in range(30)]
     path = write("labeled.jsonl", rows)
-    config = StudyConfig(corpus=(corpus,), column="title", tasks=(path,))
+    config = StudyConfig(corpus=(corpus,), text_column="title", tasks=(path,))
     assert load_study_tasks(config, Run("pretrain.study", config))[path].columns[expected] == "text"
     mlscale.run("tokenize.train", corpus=corpus, vocab_size=120, out="tokenizer")
     result = mlscale.run(
-        "tokenize.eval", tokenizers="tokenizer", corpus=corpus, column="title", labeled=path
+        "tokenize.eval", tokenizers="tokenizer", corpus=corpus, text_column="title", labeled=path
     )
     unused = "title" if expected == own_column else own_column
     assert f"{path}: unused columns: {unused!r}" in result.notes

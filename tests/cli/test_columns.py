@@ -125,12 +125,13 @@ def read_for_prediction(path, training=None, **options):
 
 def check_readers(path, texts, text=None, label=None):
     joined = ["\n\n".join(row) for row in texts]
-    task = load_configured_task(FinetuneConfig(ckpt=Path(), task=path, text=text, label=label))
+    config = FinetuneConfig(ckpt=Path(), task=path, text_column=text, label_column=label)
+    task = load_configured_task(config)
     examples = task.source_splits["train"]
     assert [tuple(filter(None, (item.text, item.pair))) for item in examples] == texts
     assert [item.label for item in examples] == ["no", "yes"] * (NUM_ROWS // 2)
     assert infer_objective(path, text_column=text)[0] == "text-classification"
-    assert read_for_prediction(path, text=text) == texts
+    assert read_for_prediction(path, text_column=text) == texts
     assert [item for item, _ in open_corpus([path], column=text or "").iter_texts()] == joined
     columns = ColumnSelection(text, label=label)
     assert read_labeled_texts(path, columns).texts == tuple(map(" ".join, texts))

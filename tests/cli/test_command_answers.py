@@ -412,7 +412,7 @@ def test_pretrain_differences_also_need_the_permutation_test(p_value):
     assert ("significantly lower for the x baseline" in text) == (p_value < 0.05)
 
     findings = make_rows(
-        "task scale discriminates left_out effects",
+        "task scale discriminates excluded effects",
         ("t", "s", True, [], {"marker": gain}),
         ("u", "s", False, [], {"marker": gain}),
     )

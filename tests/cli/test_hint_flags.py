@@ -22,7 +22,7 @@ FOREIGN_FLAGS = {
     "--local-addr", "--master-port", "--nproc-per-node", "--rdzv-endpoint",  # torchrun
     "--merge", "--mmproj", "--outfile", "--outtype",  # llama.cpp's tools
     "--long",  # zstd
-    "--num-gpus",  # ray start
+    "--head", "--num-gpus",  # ray start
     "--porcelain", "--untracked-files",  # git
 }  # fmt: skip
 SKIPPED_MODULES = {"quant.quantize.gguf.llama_cpp", "rl.dqn.atari.ship"}

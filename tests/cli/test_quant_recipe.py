@@ -118,7 +118,7 @@ def test_recipe_summary_fits_80_columns_and_counts_diverged_seeds(
             ],
             "verdict": {"W8A8": "Nothing broke."},
         },
-        "protocol": {"parameters": 136_896, "tokens_per_training": 614_400, "seeds": 2},
+        "protocol": {"parameters": 136_896, "tokens_per_run": 614_400, "seeds": 2},
     }
     print_summary(summarize_recipe(document), make_console())
     lines = capsys.readouterr().out.splitlines()

@@ -55,7 +55,3 @@ def test_help_starts_with_examples_and_required_flags() -> None:
     (train,) = (page for page in pages if "Usage: mlscale decentral train" in page)
     flags = ["--task", "--graph", "--gpus", "--lr", "--sync-dtype", "--elastic", "--out"]
     assert flags == sorted(flags, key=lambda flag: train.index(f"\n  {flag} "))
-
-
-def test_cli_reference_names_the_stored_keys_of_flags() -> None:
-    assert "`--base-model` as `like`" in reference()

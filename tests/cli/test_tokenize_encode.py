@@ -43,7 +43,8 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def run_encode(*arguments: str) -> int:
-    return main.run_command(["tokenize", "encode", "--tokenizer", "bpe", *arguments])
+    default = [] if "--tokenizer" in arguments else ["--tokenizer", "bpe"]
+    return main.run_command(["tokenize", "encode", *default, *arguments])
 
 
 def test_encode_writes_named_id_file_and_prints_summary(directory: Path, capsys: Capture) -> None:

@@ -203,7 +203,7 @@ REAL_VALUED = """
     clearance_target slip base_height base_height_target collisions scan_x scan_y home_pose
     stiffness damping outer_lr weight_decay weight_decays alpha compute_ms head_time
     simigrad_target straggler_speed target_loss
-    local_loss_weight loss_margin target_kl floor_db head_weight min_threshold
+    local_loss_weight loss_margin target_kl min_sqnr_db head_weight min_threshold
 """
 """Names of the unbounded floats that are coefficients or thresholds."""
 

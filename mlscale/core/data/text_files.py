@@ -53,7 +53,7 @@ NUL_HINT = (
     "expected a text file; for UTF-16 without a byte order mark, pass --encoding utf-16-le or "
     "utf-16-be"
 )
-NUL_ERROR_HANDLER = "mlscale.nul"
+NUL_ERROR_HANDLER = "mlscale_nul"
 """Marks invalid bytes with NUL, because valid text can contain the U+FFFD of "replace"."""
 codecs.register_error(NUL_ERROR_HANDLER, lambda error: ("\0", cast("Any", error).end))
 

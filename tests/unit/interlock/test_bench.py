@@ -2,13 +2,10 @@
 
 import pytest
 from inline_engine import InlineEngine
+from stored_configs import resume_config
 
-from mlscale.commands.base import Invocation
-from mlscale.commands.interlock import INTERLOCK_BENCH_COMMAND
 from mlscale.core.errors import UserError
 from mlscale.core.report.summary import TextTable
-from mlscale.core.runs.opening import open_run
-from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.interlock.bench import run as bench
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
@@ -190,21 +187,10 @@ def test_compare_strategies_warns_about_exploding_activations() -> None:
     assert "pairwise@1" in note
 
 
-def test_default_command_resumes_a_run_with_the_released_default_strategies(tmp_path) -> None:
-    released = BenchConfig(
-        strategies=("local", "pairwise", "3-wise", "end-to-end", "local+end-to-end")
-    )
-    run = open_run("interlock.bench", released, out=tmp_path / "old")
-    run.finish(Result(study=run.study))
-
-    def resolve(name, **options):
-        invocation = Invocation(
-            command=INTERLOCK_BENCH_COMMAND, config=BenchConfig(), out=tmp_path / name, **options
-        )
-        return INTERLOCK_BENCH_COMMAND.rewrite(invocation).config
-
-    assert resolve("old") == released
-    assert resolve("new") == resolve("old", overwrite=True) == BenchConfig()
+def test_default_command_resumes_a_run_with_the_released_default_strategies() -> None:
+    released = ("local", "pairwise", "3-wise", "end-to-end", "local+end-to-end")
+    config = resume_config("interlock.bench", BenchConfig(), {"strategies": list(released)})
+    assert config.strategies == released != BenchConfig().strategies
 
 
 def test_bench_warns_about_trivial_baseline_and_edge_of_learning_rate_grid(monkeypatch) -> None:

@@ -9,6 +9,7 @@ from custom_tasks import task_reference
 from inline_engine import InlineEngine
 from pipeline_oracle import train_plain_loop
 from safetensors.torch import load_file
+from stored_configs import resume_config
 
 from mlscale.core.config import to_dict
 from mlscale.core.errors import DivergenceError, UserError
@@ -139,6 +140,7 @@ def test_local_loss_is_default_for_one_label_per_token(task, settings, weight):
 def test_stored_run_keeps_local_loss_weight_of_zero(tmp_path):
     config = make_config("tagging", epochs=1, split_points=(1, 2))
     stored = train(dataclasses.replace(config, local_loss_weight=0.0), tmp_path)
+    config = resume_config("interlock.train", config, stored["config"])
     run = open_run("interlock.train", config, out=tmp_path)
     assert run.finish(training.run(run.config, run))["protocol"] == stored["protocol"]
 

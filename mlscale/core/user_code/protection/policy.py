@@ -78,7 +78,7 @@ class ProtectionScope:
     started_ns: int = field(default_factory=time.time_ns)
 
     @classmethod
-    def from_config(cls, config: DataclassInstance) -> ProtectionScope:
+    def for_config(cls, config: DataclassInstance) -> ProtectionScope:
         """Create the scope of a command that starts now."""
         return cls(tuple(iter_strings(to_dict(config))))
 

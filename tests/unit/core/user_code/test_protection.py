@@ -74,7 +74,7 @@ def import_script(source, path="", inputs=()):
     """Import a script as a command with these inputs would, and return the notes."""
     Path("unguarded.py").write_text(f"{PRELUDE}PATH = {str(path)!r}\n{source}\n")
     notes = []
-    with protect_user_files(ProtectionScope.from_config(Config(inputs)), notes.append):
+    with protect_user_files(ProtectionScope.for_config(Config(inputs)), notes.append):
         load_user_module("unguarded.py", "--task")
     return notes
 

@@ -147,7 +147,7 @@ def test_predict_rejects_invalid_inputs_and_corrupt_model(
     for texts, settings, message in (
         (tmp_path / "reviews.cvs", {}, "no such file"),
         (table, {}, "cannot detect the text column"),
-        (table, {"text": "waht"}, "has no column 'waht'"),
+        (table, {"text_column": "waht"}, "has no column 'waht'"),
     ):
         with pytest.raises(UserError, match=message):
             run_predict(texts, directory, **settings)

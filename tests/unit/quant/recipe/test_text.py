@@ -38,12 +38,12 @@ def test_sample_batch_covers_first_and_last_token() -> None:
 @settings(deadline=None)
 @given(num_tokens=st.integers(6, 200), seq_len=st.integers(1, 5), max_windows=st.integers(1, 50))
 def test_validation_windows_do_not_repeat_targets(
-    num_tokens: int, length: int, max_windows: int
+    num_tokens: int, seq_len: int, max_windows: int
 ) -> None:
-    windows = make_counting_corpus(num_tokens).get_validation_windows(max_windows, length)
+    windows = make_counting_corpus(num_tokens).get_validation_windows(max_windows, seq_len)
     predicted = windows[:, 1:].ravel()
     assert len(set(predicted.tolist())) == len(predicted)
-    assert len(windows) == min(max_windows, (num_tokens - 1) // length)
+    assert len(windows) == min(max_windows, (num_tokens - 1) // seq_len)
     assert (np.diff(windows, axis=1) == 1).all()
 
 

@@ -146,7 +146,8 @@ def test_compare_notes_evaluations_with_different_settings() -> None:
     assert not any("different settings" in note for note in notes)
     Path("two/result.json").write_text(text)
     _, notes = run_comparison("one", "b=two")
-    assert "the evaluations used different settings: played A; played B" in notes
+    origins = "evaluated with protocol A; evaluated with protocol B"
+    assert f"the evaluations used different settings: {origins}" in notes
 
 
 def test_compare_keeps_agents_in_argument_order() -> None:

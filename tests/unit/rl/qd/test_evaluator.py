@@ -79,7 +79,7 @@ def test_evaluator_noise_depends_only_on_seed_and_position(name: str) -> None:
 
 def test_evaluator_splits_by_chunk_size() -> None:
     assert set(evaluate("arrays.py:sizes")[:, 0].tolist()) == {4, 5}
-    assert set(evaluate("arrays.py:sizes", batch_size=160)[:, 0].tolist()) == {10}
+    assert set(evaluate("arrays.py:sizes", batch=160)[:, 0].tolist()) == {10}
     assert evaluate("arrays.py:sizes", eval_chunk_size=36)[-2:, 0].tolist() == [36, 1]
     assert set(evaluate("arrays.py:sizes", eval_chunk_size=0)[:, 0].tolist()) == {37}
 

@@ -52,5 +52,5 @@ def test_summarize_findings_covers_only_requested_vocab_size() -> None:
     (finding,) = summarize_findings(rows, changes, 9)
     assert finding["size"] == 9
     sentences = {k: v.replace("\N{NO-BREAK SPACE}", " ") for k, v in finding["sentences"].items()}
-    assert sentences["tokens"] == "5.0% fewer without space tokens, 50% more with them"
+    assert sentences["token count"] == "5.0% fewer without space tokens, 50% more with them"
     assert sentences["redundancy"] == "10.0% of tokens are duplicates with markers, none without"

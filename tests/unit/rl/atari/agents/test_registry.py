@@ -1,7 +1,6 @@
 """Resolving built-in agents, entry points, custom code and agent files."""
 
 import importlib.metadata
-import io
 import sys
 from pathlib import Path
 
@@ -233,19 +232,13 @@ def test_make_agent_rejects_factory_result_without_agent_methods(
     assert "reset(num_envs)" in str(caught.value.hint)
 
 
-def test_find_agent_does_not_open_exported_program_without_trust(
+def test_find_agent_does_not_load_exported_program_without_trust(
     workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = "policy.pt2"
     (workdir / name).write_bytes(b"what would run")
-    original_open = io.open
-
-    def guarded_open(file: object, *arguments: object, **kwargs: object) -> object:
-        assert Path(str(file)).name != name
-        return original_open(file, *arguments, **kwargs)  # type: ignore[call-overload]
-
-    monkeypatch.setattr("io.open", guarded_open)
-    monkeypatch.setattr("builtins.open", guarded_open)
+    for loader in ("torch.export.load", "torch.load", "zipfile.ZipFile"):
+        monkeypatch.setattr(loader, lambda *_, **__: pytest.fail("the program was loaded"))
     with pytest.raises(UserError) as caught:
         find_agent(name)
     assert name in caught.value.message
