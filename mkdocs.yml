@@ -72,7 +72,8 @@ nav:
           - Outliers during training: docs/reference/quant_training.md
           - Training recipes: docs/reference/quant_recipe.md
       - decentral:
-          - Algorithms and topologies: docs/reference/decentral.md
+          - Decentralized training: docs/reference/decentral.md
+          - Topologies: docs/reference/topologies.md
           - Custom algorithms: docs/reference/custom_methods.md
           - ResNet-50 on ImageNet: docs/reference/imagenet.md
           - Slow links and unreliable machines: docs/reference/slow_links.md

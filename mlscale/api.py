@@ -117,6 +117,7 @@ def run(
         overwrite=overwrite,
         gates=gates,
         notes=run_options.get("notes", ()),
+        config_file=None if config is None else Path(config),
     )
     partial_runs: list[FinishedRun] = []
     try:

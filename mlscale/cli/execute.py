@@ -80,6 +80,7 @@ def run_from_flags(command: Command[Any], flags: Mapping[str, Any]) -> None:
         overwrite=flags["overwrite"],
         gates=gates,
         notes=run_options.get("notes", ()),
+        config_file=flags["config"],
     )
     run_and_print(
         invocation,

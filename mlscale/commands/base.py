@@ -66,6 +66,8 @@ class Command(Generic[ConfigT]):
         rewrite: Adjusts an invocation before it runs, e.g. to select a variant of the command.
         discard_outputs: Given the options, removes earlier outputs that must not outlive an error
             in the other options.
+        check_outputs: Rejects outputs outside the run directory that would replace an input or an
+            unrelated file, with `check_replaceable`.
         prepare: Called with the configuration before `run` is imported.
         creates_run_dir: Whether to create a run directory even without `--out`.
         distributed: Whether the processes of a torchrun launch share one run, owned by rank 0.
@@ -94,6 +96,7 @@ class Command(Generic[ConfigT]):
     label: Callable[[ConfigT], str] = lambda config: "run"
     rewrite: Callable[[Invocation[ConfigT]], Invocation[Any]] | None = None
     discard_outputs: Callable[[Mapping[str, Any]], None] = lambda options: None
+    check_outputs: Callable[[Invocation[ConfigT]], None] = lambda invocation: None
     prepare: Callable[[ConfigT], None] | None = None
     creates_run_dir: bool = True
     distributed: bool = False
@@ -116,6 +119,8 @@ class Invocation(Generic[ConfigT]):
             current directory.
         notes: Messages to show before the run starts.
         gates: Quality gates. They are not part of the configuration, so a rerun may change them.
+        config_file: The file from which settings were read, if any.
+        destination: The value of `--out`, if `rewrite` has derived another run directory from it.
     """
 
     command: Command[ConfigT]
@@ -125,6 +130,13 @@ class Invocation(Generic[ConfigT]):
     working_dir: Path | None = None
     notes: tuple[str, ...] = ()
     gates: tuple[Gate, ...] = ()
+    config_file: Path | None = None
+    destination: Path | None = None
+
+    @property
+    def config_files(self) -> list[Path]:
+        """The config file as a list of inputs, which is empty without one."""
+        return [] if self.config_file is None else [self.config_file]
 
 
 def make_repeatable(option: Field[Any]) -> Any:

@@ -25,6 +25,8 @@ from mlscale.core.gates.regression import (
 from mlscale.core.gates.report import discard_junit_report, summarize_gates, to_junit
 from mlscale.core.gates.thresholds import evaluate_gate, get_stored_gates, parse_gates
 from mlscale.core.report.summary import plain_table
+from mlscale.core.runs.files import RunPolicy, find_run_files
+from mlscale.core.runs.ownership import check_replaceable
 from mlscale.core.runs.reporter import WARNING_PREFIX
 from mlscale.core.runs.results import Result, is_finite_number
 from mlscale.core.runs.stored import read_result
@@ -84,12 +86,26 @@ def _move_gates_to_config(invocation: Invocation[CheckConfig]) -> Invocation[Che
             raise UserError(
                 f"--out would replace {path}", "choose another directory, or omit --out"
             )
-        inputs = (path.resolve(), (path / "result.json").resolve())
-        if config.junit is not None and config.junit.resolve() in inputs:
-            raise UserError(f"--junit would replace {config.junit}", "choose another file")
     thresholds = (*config.thresholds, *map(str, invocation.gates))
     config = dataclasses.replace(config, thresholds=thresholds)
     return dataclasses.replace(invocation, config=config, gates=())
+
+
+def _check_junit_file(invocation: Invocation[CheckConfig]) -> None:
+    """The report may be written into a checked run, but must not replace one of its files."""
+    config = invocation.config
+    if config.junit is None:
+        return
+    inputs = invocation.config_files
+    for path in filter(None, (config.run, config.baseline)):
+        inputs += find_run_files(path, RunPolicy()) if path.is_dir() else [path]
+    check_replaceable(
+        [config.junit],
+        owned=[config.junit],
+        inputs=inputs,
+        destination=config.junit,
+        flag="--junit",
+    )
 
 
 def run_check(config: CheckConfig, run: Run) -> Result:
@@ -328,6 +344,7 @@ RUNS_CHECK_COMMAND = Command(
     summarize="mlscale.commands.check:summarize_check",
     markdown="mlscale.commands.check:summarize_check_markdown",
     rewrite=_move_gates_to_config,
+    check_outputs=_check_junit_file,
     discard_outputs=lambda options: discard_junit_report(options.get("junit")),
     forwards_gates=True,
     creates_run_dir=False,

@@ -19,27 +19,23 @@ from mlscale.commands.gating import (
 )
 from mlscale.commands.memory_hints import get_memory_hint
 from mlscale.commands.missing_inputs import check_inputs_exist
-from mlscale.commands.registry import get_command
+from mlscale.commands.run_opening import open_invoked_run, restore_stored_values
 from mlscale.commands.task_metrics import compute_data_digest
-from mlscale.core.config import inherit_stored_values, to_dict
+from mlscale.core.config import to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import record_inputs
 from mlscale.core.resources.gpu_support import report_unsupported_gpus
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
-from mlscale.core.runs.files import has_reusable_state
-from mlscale.core.runs.manifest import read_manifest
-from mlscale.core.runs.migration import keep_earlier_defaults
-from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.files import has_reusable_state, has_saved_progress
 from mlscale.core.runs.reporter import use_reporter
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
-from mlscale.core.runs.stored import read_run
 from mlscale.core.system.encodings import use_encoding
+from mlscale.core.system.files import DISK_FULL_HINT, is_disk_full_error
 from mlscale.core.system.interrupts import defer_interrupts, exit_on_interrupt, raise_on_interrupt
 from mlscale.core.system.torchrun import (
     AlreadyReportedError,
     get_torchrun_rank,
-    is_torchrun_restart,
     torchrun_world,
 )
 from mlscale.core.trackers import check_trackers, track_run
@@ -50,7 +46,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from mlscale.commands.base import Invocation
-    from mlscale.core.runs.files import RunPolicy
     from mlscale.core.runs.reporter import Reporter
     from mlscale.core.runs.results import RunStatus
 
@@ -101,9 +96,10 @@ def execute(
         if invocation.command.distributed and get_torchrun_rank():
             return _run_worker_rank(invocation)
         check_trackers(invocation.config)
+        invocation.command.check_outputs(invocation)
         recorder = _ResultRecorder(invocation)
         try:
-            run = _open_run(invocation, label, reporter)
+            run = open_invoked_run(invocation, label, reporter)
             with raise_on_interrupt(), track_run(run), run.defer_cleanup():
                 _run_and_record(invocation, run, recorder)
         except BaseException as error:
@@ -152,10 +148,25 @@ class _ResultRecorder:
         # The artifact list now includes the report.
         self.finished = FinishedRun(command, run.finish(result), run.path)
 
-    def record_failure(self, run: Run, error: BaseException) -> None:
-        """Write a partial result, unless that fails too (e.g. because the disk is full)."""
+    def record_failure(self, run: Run, error: BaseException) -> bool:
+        """Write a partial result, unless that fails too or an earlier result can be kept instead.
+
+        Returns:
+            Whether the run directory has the earlier result.
+        """
+        is_disk_full = is_disk_full_error(error)
+        has_result = isinstance(error, MlscaleError) and error.partial is not None
         with contextlib.suppress(MlscaleError):
+            may_restore = is_disk_full or not has_result
+            if may_restore and run.restore_earlier_result(is_disk_full=is_disk_full):
+                if is_disk_full and isinstance(error, MlscaleError):
+                    error.hint = (
+                        f"{DISK_FULL_HINT}; {run.path} still has the earlier result, which is "
+                        "deleted only when the new one is complete"
+                    )
+                return True
             self.record(run, self._make_partial_result(error))
+        return False
 
     def record_in_memory(self, error: BaseException) -> FinishedRun:
         """Return the partial result of a run whose `result.json` could not be written."""
@@ -216,19 +227,11 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
                 run.format_answer = import_reference(command.answer)
             result: Result = run_study(run.config, run)
     except KeyboardInterrupt as interrupt:
-        recorder.record_failure(run, interrupt)
-        if run.path is None:
-            raise Interrupted("interrupted") from None
-        resume = format_resume_command(run.path, to_dict(run.config))
-        if not _has_saved_progress(command, run.config, run.path):
-            raise Interrupted(
-                "interrupted; no progress was saved", f"restart with: {resume}"
-            ) from None
-        raise Interrupted(
-            "interrupted; progress has been saved", f"resume with: {resume}"
-        ) from None
+        has_earlier_result = recorder.record_failure(run, interrupt)
+        raise _describe_interrupt(command, run, has_earlier_result=has_earlier_result) from None
     except MlscaleError as error:
-        if isinstance(error, UserError) and error.partial is None:
+        is_rejection = isinstance(error, UserError) and error.partial is None
+        if is_rejection and not is_disk_full_error(error):
             run.withdraw()
             raise
         # torchrun signals all ranks as soon as one fails, which must not interrupt this write.
@@ -238,7 +241,25 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
     except Exception as error:
         recorder.record_failure(run, error)
         raise
-    recorder.record(run, result)
+    try:
+        recorder.record(run, result)
+    except MlscaleError as error:
+        if recorder.finished is None:  # Otherwise, only the report is missing.
+            recorder.record_failure(run, error)
+        raise
+
+
+def _describe_interrupt(
+    command: Command[Any], run: Run, *, has_earlier_result: bool
+) -> Interrupted:
+    if run.path is None:
+        return Interrupted("interrupted")
+    if has_earlier_result:
+        return Interrupted(f"interrupted; {run.path} still has the earlier result")
+    resume = format_resume_command(run.path, to_dict(run.config))
+    if command.saves_progress(run.config) and has_saved_progress(run.path, command.policy):
+        return Interrupted("interrupted; progress has been saved", f"resume with: {resume}")
+    return Interrupted("interrupted; no progress was saved", f"restart with: {resume}")
 
 
 def _prepare(command: Command[Any], run: Run) -> None:
@@ -251,17 +272,10 @@ def _prepare(command: Command[Any], run: Run) -> None:
         command.prepare(run.config)
 
 
-def _has_saved_progress(command: Command[Any], config: Any, run_path: Path) -> bool:
-    """Return whether a run has stored work to continue from, e.g. a checkpoint or a record."""
-    # `quant quantize` counts as recomputing, because its saved blocks cannot become stale.
-    policy = replace(command.policy, recomputes=False) if command.policy.state else command.policy
-    return command.saves_progress(config) and has_reusable_state(run_path, policy)
-
-
 def _run_worker_rank(invocation: Invocation[Any]) -> FinishedRun:
     """Take part in a distributed run whose directory, output and gates belong to rank 0."""
     command = invocation.command
-    config = _restore_stored_values(invocation)
+    config = restore_stored_values(invocation)
     run = Run(command.name, config)
     with (
         exit_on_interrupt(),
@@ -276,54 +290,6 @@ def _run_worker_rank(invocation: Invocation[Any]) -> FinishedRun:
         except KeyboardInterrupt:  # Rank 0 was interrupted, and has saved a checkpoint.
             raise SystemExit(Interrupted.exit_code) from None
     return FinishedRun(command, run.finish(Result(study=command.name)), None, is_worker_rank=True)
-
-
-def _restore_stored_values(invocation: Invocation[Any]) -> Any:
-    """Return the config with the values that a resumed run keeps, which all ranks must agree on."""
-    config = invocation.config
-    if invocation.out is not None and _get_overwritten_policy(invocation) is None:
-        with contextlib.suppress(UserError):  # a new run, or an error that `open_run` reports
-            stored = read_run(invocation.out)
-            if stored.study == invocation.command.name:
-                config = inherit_stored_values(config, stored.config)
-                config = keep_earlier_defaults(stored.study, config, stored.config)
-    return config
-
-
-def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Run:
-    """Create the `Run`, with a directory if the command or the user asks for one."""
-    command = invocation.command
-    config = invocation.config
-    if not command.creates_run_dir and invocation.out is None:
-        return Run(command.name, config, reporter=reporter)
-    overwritten = _get_overwritten_policy(invocation)
-    config = _restore_stored_values(invocation)
-    return open_run(
-        command.name,
-        config,
-        out=invocation.out,
-        name=label,
-        reporter=reporter,
-        policy=command.policy,
-        replace=overwritten,
-    )
-
-
-def _get_overwritten_policy(invocation: Invocation[Any]) -> RunPolicy | None:
-    """Return the policy of the run that `--overwrite` replaces, or None to resume it."""
-    if not invocation.overwrite or invocation.out is None:
-        return None
-    manifest = None
-    with contextlib.suppress(UserError):
-        manifest = read_manifest(invocation.out)
-    if is_torchrun_restart(
-        manifest.launch_id if manifest else ""
-    ):  # A restart keeps its checkpoints.
-        return None
-    try:
-        return get_command(read_run(invocation.out).study).policy
-    except UserError:
-        return invocation.command.policy
 
 
 @contextlib.contextmanager

@@ -6,13 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, TrainingReport
-from mlscale.commands.state_files import (
-    CHECKPOINT_FILES,
-    MODEL_FILES,
-    TOKEN_ID_FILES,
-    TOKENIZER_FILES,
-    in_directory,
-)
 from mlscale.core.gates.declarations import (
     ALL_METRICS,
     MetricSet,
@@ -20,9 +13,18 @@ from mlscale.core.gates.declarations import (
     prefix_names,
     read_conditions,
 )
+from mlscale.core.inputs.named import find_paths
 from mlscale.core.report.panels import Panel
-from mlscale.core.runs.files import RunPolicy
-from mlscale.pretrain.finetune.config import FINETUNE_PRESETS, FinetuneConfig
+from mlscale.core.runs.files import RunPolicy, contains_run, find_run_files
+from mlscale.core.runs.ownership import check_replaceable
+from mlscale.core.runs.state_files import (
+    CHECKPOINT_FILES,
+    MODEL_FILES,
+    TOKEN_ID_FILES,
+    TOKENIZER_FILES,
+    in_directory,
+)
+from mlscale.pretrain.finetune.config import CANDIDATE_MODEL_FILES, FINETUNE_PRESETS, FinetuneConfig
 from mlscale.pretrain.predict.config import FillConfig, PredictConfig, set_output_file
 from mlscale.pretrain.study.config import STUDY_PRESETS, StudyConfig
 from mlscale.pretrain.training.config import PRETRAIN_PRESETS, RunConfig, get_run_defaults
@@ -37,7 +39,6 @@ def _get_pretraining_state(prefix: str = "") -> tuple[str, ...]:
         f"{prefix}tokenization.txt",
         *in_directory(f"{prefix}text", (*_CORPUS_FILES, *TOKENIZER_FILES)),
         *in_directory(f"{prefix}text/*", (*_CORPUS_FILES, *TOKENIZER_FILES)),
-        *in_directory(f"{prefix}model", MODEL_FILES),
     )
 
 
@@ -50,6 +51,16 @@ def _label_pretraining_run(config: RunConfig) -> str:
 def _resolve_output_file(invocation: Invocation[PredictConfig]) -> Invocation[PredictConfig]:
     """Interpret `--out` as the predictions file instead of a run directory."""
     return replace(invocation, config=set_output_file(invocation.config, invocation.out), out=None)
+
+
+def _check_predictions_file(invocation: Invocation[PredictConfig]) -> None:
+    config = invocation.config
+    if config.file is not None:
+        inputs = [*find_paths([config.texts]), *invocation.config_files]
+        inputs += find_run_files(config.model, RunPolicy()) if contains_run(config.model) else ()
+        check_replaceable(
+            [config.file], owned=[config.file], inputs=inputs, destination=config.file
+        )
 
 
 def _select_variant(invocation: Invocation[StudyConfig]) -> Invocation[StudyConfig]:
@@ -169,7 +180,7 @@ PRETRAIN_FINETUNE_COMMAND = Command(
             *in_directory("unfinished/**", CHECKPOINT_FILES),
             "number_format.txt",
             "tokenization.txt",
-            *in_directory("kept/seed-*", (*MODEL_FILES, "README.md")),
+            *CANDIDATE_MODEL_FILES,
         )
     ),
 )
@@ -193,6 +204,7 @@ PRETRAIN_PREDICT_COMMAND = Command(
     metrics=PREDICT_METRICS,
     details="--out names the predictions file, e.g. labels.csv or labels.jsonl.",
     rewrite=_resolve_output_file,
+    check_outputs=_check_predictions_file,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -213,6 +225,7 @@ PRETRAIN_STUDY_COMMAND = Command(
             *_get_pretraining_state(),
             *_get_pretraining_state("models/*/"),
             "models/*/text",
+            *in_directory("models/*/model", (*MODEL_FILES, "README.md")),
             *in_directory("tuning/**", CHECKPOINT_FILES),
             *in_directory("models/*/tuning/**", CHECKPOINT_FILES),
         ),

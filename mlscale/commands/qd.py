@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from mlscale.commands.base import Command, Invocation
-from mlscale.commands.state_files import CHECKPOINT_FILES, in_directory
 from mlscale.core.gates.declarations import ALL_METRICS, MetricSet, at_least_zero, read_conditions
 from mlscale.core.runs.files import RunPolicy
+from mlscale.core.runs.state_files import CHECKPOINT_FILES, in_directory
 from mlscale.core.user_code.trust import is_untrusted_reference
 from mlscale.rl.qd.run_config import RUN_PRESETS, RunConfig, select_default_preset
 from mlscale.rl.qd.study.config import (

@@ -6,11 +6,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
-from mlscale.commands.state_files import (
-    CHECKPOINT_FILES,
-    MODEL_FILES,
-    in_directory,
-)
 from mlscale.core.config import from_dict
 from mlscale.core.gates.comparability import read_path
 from mlscale.core.gates.declarations import (
@@ -22,11 +17,12 @@ from mlscale.core.gates.declarations import (
     read_conditions,
 )
 from mlscale.core.runs.files import RunPolicy
+from mlscale.core.runs.state_files import MODEL_FILES, in_directory
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
 from mlscale.quant.recipe.config import PRESETS as RECIPE_PRESETS
-from mlscale.quant.recipe.config import RecipeConfig
+from mlscale.quant.recipe.config import UNFINISHED_JOB_FILES, RecipeConfig
 from mlscale.quant.survey.config import SURVEY_PRESETS, SurveyConfig
 
 if TYPE_CHECKING:
@@ -183,7 +179,13 @@ QUANT_QUANTIZE_COMMAND = Command(
     # Finished blocks carry a fingerprint of their inputs, so they cannot become stale.
     policy=RunPolicy(
         recomputes=True,
-        state=("unfinished/*block-*.safetensors*", "*tensor_errors.bin*", ".unverified/**/*"),
+        state=(
+            "unfinished/block-*.safetensors",
+            "unfinished/.block-*.safetensors.tmp",
+            "tensor_errors.bin",
+            ".tensor_errors.bin.tmp",
+            ".unverified/**/*",
+        ),
         replaces=("model",),
     ),
 )
@@ -226,8 +228,7 @@ QUANT_RECIPE_COMMAND = Command(
     rewrite=_select_variant,
     policy=RunPolicy(
         state=(
-            *in_directory("unfinished/**", CHECKPOINT_FILES),
-            "unfinished/tokens/*.npy",
+            *UNFINISHED_JOB_FILES,
             "models/validation.npy",
             *in_directory("models/*", MODEL_FILES),
         )

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
-from mlscale.commands.state_files import (
-    TOKEN_ID_FILES,
-)
 from mlscale.core.gates.declarations import MetricSet, at_least_zero, read_conditions
 from mlscale.core.runs.files import RunPolicy
+from mlscale.core.runs.ownership import check_replaceable
+from mlscale.core.runs.state_files import (
+    TOKEN_ID_FILES,
+)
 from mlscale.tokenize.compare.config import COMPARE_PRESETS, CompareConfig
 from mlscale.tokenize.encoding.config import EncodeConfig, resolve_output_path
+from mlscale.tokenize.encoding.outputs import SHARD_FILES, check_output_files
 from mlscale.tokenize.evaluation.config import EvalConfig
 from mlscale.tokenize.tokenizer.export_config import ExportConfig
 from mlscale.tokenize.train.config import TRAIN_PRESETS, TrainConfig
@@ -20,7 +22,20 @@ from mlscale.tokenize.train.config import TRAIN_PRESETS, TrainConfig
 def _resolve_output_file(invocation: Invocation[EncodeConfig]) -> Invocation[EncodeConfig]:
     """Allow `--out` to name the token ID file instead of the run directory."""
     config, out = resolve_output_path(invocation.config, invocation.out)
-    return replace(invocation, config=config, out=out)
+    return replace(invocation, config=config, out=out, destination=invocation.out)
+
+
+def _check_encoded_files(invocation: Invocation[EncodeConfig]) -> None:
+    check_output_files(invocation.config, invocation.config_files)
+
+
+def _check_exported_file(invocation: Invocation[ExportConfig]) -> None:
+    """The tokenizer's directory may receive the file, which is not among those that are read."""
+    config = invocation.config
+    inputs = [*config.tokenizer.glob("*.json"), *invocation.config_files]
+    check_replaceable(
+        [config.file], owned=[config.file], inputs=inputs, destination=config.file, flag=""
+    )
 
 
 def _get_train_label(config: TrainConfig) -> str:
@@ -93,6 +108,7 @@ TOKENIZE_EXPORT_COMMAND = Command(
     run="mlscale.tokenize.tokenizer.export:run",
     summarize="mlscale.tokenize.terminal:summarize_export",
     metrics=EXPORT_METRICS,
+    check_outputs=_check_exported_file,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -108,7 +124,15 @@ TOKENIZE_ENCODE_COMMAND = Command(
     details="--out may name the output file itself, e.g. ids.bin or ids.parquet.",
     label=lambda config: config.tokenizer.name,
     rewrite=_resolve_output_file,
-    policy=RunPolicy(state=(*TOKEN_ID_FILES, "unfinished/*.npz", "unfinished/backend.json")),
+    check_outputs=_check_encoded_files,
+    policy=RunPolicy(
+        state=(
+            *TOKEN_ID_FILES,
+            "ids.parquet",
+            ".ids.parquet.tmp",
+            *SHARD_FILES,
+        )
+    ),
 )
 
 GROUP_COMMANDS = (

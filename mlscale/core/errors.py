@@ -50,6 +50,12 @@ class CodeHint(str):
     __slots__ = ()
 
 
+class DiskFullHint(str):
+    """The hint of a write that found no space. It marks every error that passes it on."""
+
+    __slots__ = ()
+
+
 class UserError(MlscaleError):
     """Invalid usage or invalid input (exit code 2).
 

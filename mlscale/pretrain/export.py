@@ -110,11 +110,7 @@ def export_model(
             write_tokenizer(tokenizer, stream, staging_dir, max_length, method.table)
         card = format_model_card("MaskedLM", method)
         (staging_dir / MODEL_CARD_FILE).write_text(card, encoding="utf-8", newline="\n")
-    run.artifacts += [
-        name
-        for name in sorted(f"{MODEL_DIR_NAME}/{file.name}" for file in model_dir.iterdir())
-        if name not in run.artifacts
-    ]
+        run.add_artifacts(f"{MODEL_DIR_NAME}/{file.name}" for file in sorted(staging_dir.iterdir()))
 
 
 @contextlib.contextmanager

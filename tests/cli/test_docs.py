@@ -17,7 +17,7 @@ PAGES = sorted(
     for page in ROOT.glob(pattern)
     if "cli" not in (page.stem, page.parent.name)  # the generated command reference
 )
-MAX_MANUAL_WORDS = 80_000
+MAX_PAGE_WORDS = {"README.md": 1_600, "docs/guides/*.md": 1_000, "docs/reference/*.md": 2_500}
 CODE_BLOCK = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 COMMAND_LINE = re.compile(r"\bmlscale ([a-z]+) ([a-z]+)\b([^`\n#|&]*)")
 
@@ -89,7 +89,10 @@ def test_example_commands_resolve_to_valid_configs(page, monkeypatch, tmp_path):
     assert len(calls) == len(commands)
 
 
-def test_manual_is_within_word_budget():
+@pytest.mark.parametrize(("pattern", "max_words"), MAX_PAGE_WORDS.items())
+def test_pages_are_within_their_word_limit(pattern, max_words):
     """Count words as `wc -w` does, including tables and code."""
-    num_words = sum(len(page.read_text(encoding="utf-8").split()) for page in PAGES)
-    assert num_words < MAX_MANUAL_WORDS
+    pages = ROOT.glob(pattern)
+    counts = {page.name: len(page.read_text(encoding="utf-8").split()) for page in pages}
+    assert counts
+    assert {name: count for name, count in counts.items() if count > max_words} == {}

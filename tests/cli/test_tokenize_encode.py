@@ -126,7 +126,7 @@ def test_encode_no_words_omits_word_boundaries(directory: Path, capsys: Capture)
     capsys.readouterr()
     assert run_encode("text.txt", "--out", "ids.bin", "--no-words", "--json") == 0
     assert "words" not in json.loads(capsys.readouterr().out)["metrics"]
-    assert not (directory / "ids.words.bin").exists()
+    assert (directory / "ids.words.bin").read_bytes() == b"from another run"
     window = open_ids("ids.bin").document(1)
     assert window.ids_W.tolist() == open_ids("all.bin").document(1).ids_W.tolist()
     assert window.word_W is None

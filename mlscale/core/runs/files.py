@@ -1,22 +1,30 @@
-"""Identification of the files that belong to a run, and their replacement for `--overwrite`."""
+"""Identification of the files that a run wrote, among others in its directory.
+
+The evidence is, in this order:
+
+1. The standard files (config, result, log, manifest, checkpoints and tracker state) by their names.
+2. The artifacts that the manifest or the result lists, unless their content has changed since.
+3. The state that the manifest lists. A killed run could not list it, so there the patterns of its
+   `RunPolicy` count. They matched none of the user's files when the run was opened.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import shutil
+import re
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
-from mlscale.core.runs.manifest import read_manifest
+from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES, compute_fingerprint
+from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, RunManifest, read_manifest
 from mlscale.core.runs.stored import read_run
-from mlscale.core.system.files import from_json, translate_write_errors
+from mlscale.core.system.files import from_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+    from pathlib import Path
 
 CHECKPOINT_FILE_PATTERNS = tuple(
     f"checkpoints/{directory}/{name}"
@@ -28,8 +36,8 @@ TRACKER_FILE_PATTERNS = (
     ".trackers/*.json",
     ".trackers/*.lock",
 )
-REPLACED_RUN_DIR = ".replaced"
-"""Holds the files of an overwritten run until the new run has passed its checks."""
+SCHEMA_PATTERN = re.compile(rb'"schema":\s*"mlscale\.')
+SCHEMA_PEEK_BYTES = 256
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +46,8 @@ class RunPolicy:
 
     Attributes:
         state: Glob patterns of the files that it writes for later reuse, other than records,
-            checkpoints and the artifacts that `result.json` lists.
+            checkpoints and the artifacts that `result.json` lists. A file of the user's that
+            matches one is an error, so they should be narrow.
         nested_runs: Glob patterns of subdirectories that are themselves run directories.
         nested_study: The study of those runs. Runs of other studies there are the user's.
         replaces: Top-level directories that it replaces itself, once their new contents are
@@ -55,49 +64,165 @@ class RunPolicy:
     copies_inputs: bool = False
 
 
+def contains_run(path: Path) -> bool:
+    """Return whether a directory was written by a run, even if some of its files are corrupt."""
+    if any(has_mlscale_schema(path / name) for name in (RUN_MANIFEST_FILE, "result.json")):
+        # The saved output of `--json` is a result too, but has no other file of a run beside it.
+        names = (RUN_MANIFEST_FILE, "config.json", "metrics.jsonl")
+        return any((path / name).exists() for name in names)
+    with contextlib.suppress(UserError):
+        read_run(path)
+        return True
+    return False
+
+
+def has_mlscale_schema(file: Path) -> bool:
+    """Return whether a file starts like a JSON document of mlscale's, even a truncated one."""
+    if not file.is_file():
+        return False
+    with contextlib.suppress(OSError), file.open("rb") as stream:
+        return bool(SCHEMA_PATTERN.search(stream.read(SCHEMA_PEEK_BYTES)))
+    return False
+
+
 def has_reusable_state(run_path: Path, policy: RunPolicy) -> bool:
     """Return whether running the command again would build on earlier work in this directory."""
-    if policy.recomputes:
+    return not policy.recomputes and has_saved_progress(run_path, policy)
+
+
+def has_saved_progress(run_path: Path, policy: RunPolicy) -> bool:
+    """Return whether a run has stored work to continue from, e.g. a checkpoint or a record."""
+    if policy.recomputes and not policy.state:  # Only `quant quantize` recomputes and has state.
         return False
     metrics = run_path / "metrics.jsonl"
     if metrics.is_file() and metrics.stat().st_size:
         return True
-    patterns = (*CHECKPOINT_FILE_PATTERNS, *policy.state, *policy.nested_runs)
-    return any(any(run_path.glob(pattern)) for pattern in patterns)
+    if any(_find_checkpoint_files(run_path)):
+        return True
+    return any(any(run_path.glob(pattern)) for pattern in (*policy.state, *policy.nested_runs))
 
 
 def list_outputs(run_path: Path) -> set[str]:
     """Return the artifacts that a run's manifest and result list, as far as they are readable."""
-    names: set[str] = set()
-    with contextlib.suppress(UserError):
-        if manifest := read_manifest(run_path):
-            names.update(manifest.outputs)
-    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        artifacts = from_json((run_path / "result.json").read_bytes())["artifacts"]
-        names.update(name for name in artifacts if isinstance(name, str))
+    manifest = _read_intact_manifest(run_path)
+    names = set(manifest.outputs)
+    if manifest.state is None:  # Otherwise, the manifest is complete.
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+            artifacts = from_json((run_path / "result.json").read_bytes())["artifacts"]
+            names.update(name for name in artifacts if isinstance(name, str))
     return names
 
 
 def list_user_entries(run_path: Path) -> tuple[str, ...]:
     """Return the remaining top-level entries that were in a run's directory before the run."""
+    names = _read_intact_manifest(run_path).user_entries
+    return tuple(name for name in names if os.path.lexists(run_path / name))
+
+
+def _read_intact_manifest(run_path: Path) -> RunManifest:
     with contextlib.suppress(UserError):
-        if manifest := read_manifest(run_path):
-            return tuple(name for name in manifest.user_entries if os.path.lexists(run_path / name))
-    return ()
+        return read_manifest(run_path) or RunManifest()
+    return RunManifest()
 
 
-def find_run_files(run_path: Path, policy: RunPolicy, keep: Iterable[str] = ()) -> list[Path]:
-    """Return the files that the run itself wrote, except below the top-level entries in `keep`."""
-    files = set(_find_in_run(run_path, policy.state))
+def find_run_files(run_path: Path, policy: RunPolicy) -> set[Path]:
+    """Return the files that the run in a directory wrote, and that nobody has changed since."""
+    manifest = _read_intact_manifest(run_path)
+    files = _find_standard_files(run_path) | find_listed_files(run_path, list_outputs(run_path))
+    if manifest.state is None:
+        files |= find_state_files(run_path, policy) | find_nested_artifacts(run_path, policy)
+    else:
+        files |= find_listed_files(run_path, manifest.state)
+    files -= find_changed_files(run_path)
     for nested in _find_nested_runs(run_path, policy):
-        files.update(_find_in_run(nested, ()))
-    excluded = {*list_user_entries(run_path), *keep}
-    return sorted(
-        file
-        for file in files
-        if (file.is_symlink() or file.is_file())
-        and file.relative_to(run_path).parts[0] not in excluded
-    )
+        if nested / "result.json" not in files:  # It was added after the run had ended.
+            continue
+        files |= _find_standard_files(nested)
+        if (nested / RUN_MANIFEST_FILE).exists():  # The user has resumed it on its own.
+            files |= find_run_files(nested, RunPolicy())
+    user_entries = list_user_entries(run_path)
+    return {file for file in files if file.relative_to(run_path).parts[0] not in user_entries}
+
+
+def find_changed_files(run_path: Path) -> set[Path]:
+    """Return the artifacts whose content differs from what the run left."""
+    digests = _read_intact_manifest(run_path).digests
+    current = compute_digests(run_path, find_listed_files(run_path, digests))
+    return {run_path / name for name, digest in current.items() if digest != digests.get(name)}
+
+
+def find_state_files(run_path: Path, policy: RunPolicy) -> set[Path]:
+    """Return the files that match a policy's patterns, and the results of its nested runs."""
+    results = {nested / "result.json" for nested in _find_nested_runs(run_path, policy)}
+    return find_matching_files(run_path, policy.state) | results
+
+
+def find_nested_artifacts(run_path: Path, policy: RunPolicy) -> set[Path]:
+    """Return the artifacts that the runs inside a run directory list."""
+    nested_runs = _find_nested_runs(run_path, policy)
+    return {file for run in nested_runs for file in find_listed_files(run, list_outputs(run))}
+
+
+def find_matching_files(run_path: Path, patterns: Iterable[str]) -> set[Path]:
+    """Return the files in a run directory that match any of some glob patterns."""
+    matches = (file for pattern in patterns for file in run_path.glob(pattern))
+    return {file for file in matches if _is_file(file) and _is_inside(file, run_path)}
+
+
+def find_listed_files(run_path: Path, names: Iterable[str]) -> set[Path]:
+    """Return the existing files among some names. A run can come from anywhere and list any."""
+    files = (run_path / name for name in names)
+    return {file for file in files if _is_inside(file, run_path) and _is_file(file)}
+
+
+def to_names(run_path: Path, files: Iterable[Path]) -> set[str]:
+    """Return the names under which a manifest lists some files of its run."""
+    return {file.relative_to(run_path).as_posix() for file in files}
+
+
+def compute_digests(run_path: Path, files: Iterable[Path]) -> dict[str, str]:
+    """Return a hash of each readable file's content, by its name in the run directory."""
+    fingerprints = {file: compute_fingerprint(file) for file in sorted(files) if file.is_file()}
+    return {
+        file.relative_to(run_path).as_posix(): fingerprint.digest
+        for file, fingerprint in fingerprints.items()
+        if fingerprint is not None
+    }
+
+
+def remove_files(run_path: Path, files: Iterable[Path]) -> None:
+    """Delete some of a run's files, and the subdirectories that this leaves empty."""
+    ordered = sort_metadata_last(run_path, files)
+    for file in ordered:
+        file.unlink(missing_ok=True)
+    remove_empty_parents(run_path, ordered)
+
+
+def sort_metadata_last(run_path: Path, files: Iterable[Path]) -> list[Path]:
+    """Order files for removal, so that after a crash the manifest still identifies the rest."""
+    positions = {run_path / name: index for index, name in enumerate(RUN_METADATA_FILES)}
+    return sorted(files, key=lambda file: (positions.get(file, -1), file))
+
+
+def remove_empty_parents(run_path: Path, files: Iterable[Path]) -> None:
+    """Delete the subdirectories of a run that contained only some files that are now gone."""
+    directories = {parent for file in files for parent in file.relative_to(run_path).parents[:-1]}
+    for directory in sorted(directories, reverse=True):
+        with contextlib.suppress(OSError):  # It still contains other files.
+            (run_path / directory).rmdir()
+
+
+def _find_standard_files(run_path: Path) -> set[Path]:
+    # These follow links, because `checkpoints` may be a link to another disk.
+    patterns = (*RUN_METADATA_FILES, *TRACKER_FILE_PATTERNS)
+    files = {file for pattern in patterns for file in run_path.glob(pattern)}
+    return set(filter(_is_file, files.union(_find_checkpoint_files(run_path))))
+
+
+def _find_checkpoint_files(run_path: Path) -> Iterator[Path]:
+    for pattern in CHECKPOINT_FILE_PATTERNS:
+        # A copy such as `checkpoints/500-best` is the user's.
+        yield from (file for file in run_path.glob(pattern) if file.parent.name.isdigit())
 
 
 def _find_nested_runs(run_path: Path, policy: RunPolicy) -> Iterator[Path]:
@@ -109,13 +234,8 @@ def _find_nested_runs(run_path: Path, policy: RunPolicy) -> Iterator[Path]:
                     yield nested
 
 
-def _find_in_run(run_path: Path, state: Iterable[str]) -> Iterator[Path]:
-    for pattern in (*RUN_METADATA_FILES, *CHECKPOINT_FILE_PATTERNS, *TRACKER_FILE_PATTERNS):
-        yield from run_path.glob(pattern)  # `checkpoints` may be a link to another disk
-    # A run directory can come from anywhere, so the names that it lists must stay inside it.
-    listed = [run_path / name for name in list_outputs(run_path)]
-    matched = [file for pattern in state for file in run_path.glob(pattern)]
-    yield from (file for file in (*listed, *matched) if _is_inside(file, run_path))
+def _is_file(path: Path) -> bool:
+    return path.is_symlink() or path.is_file()
 
 
 def _is_inside(file: Path, directory: Path) -> bool:
@@ -126,58 +246,3 @@ def _is_inside(file: Path, directory: Path) -> bool:
         return is_direct and ".." not in relative.parts
     except (OSError, ValueError):
         return False
-
-
-def set_aside_run(run_path: Path, policy: RunPolicy, keep: Iterable[str] = ()) -> None:
-    """Move a run's own files to a hidden subdirectory, so that a new run can take its place."""
-    discard_replaced_run(run_path)
-    files = find_run_files(run_path, policy, keep)
-    # These go last: after a crash, the directory is still a run that can be overwritten.
-    files.sort(key=lambda file: file.parent == run_path and file.name in RUN_METADATA_FILES)
-    with translate_write_errors(run_path):
-        try:
-            for file in files:
-                _move(file, run_path / REPLACED_RUN_DIR / file.relative_to(run_path))
-        except BaseException:
-            restore_replaced_run(run_path)
-            raise
-    _remove_empty_parents(files, run_path)
-
-
-def remove_run_files(run_path: Path, policy: RunPolicy) -> None:
-    """Delete a run's own files, except those that it may have taken over from an earlier run."""
-    files = find_run_files(run_path, policy, policy.replaces)
-    for file in files:
-        file.unlink(missing_ok=True)
-    _remove_empty_parents(files, run_path)
-
-
-def restore_replaced_run(run_path: Path) -> None:
-    """Restore the files of an overwritten run that `set_aside_run` moved."""
-    replaced = run_path / REPLACED_RUN_DIR
-    for parent, subfolders, names in os.walk(replaced):
-        links = [name for name in subfolders if Path(parent, name).is_symlink()]
-        for name in (*names, *links):
-            file = Path(parent, name)
-            _move(file, run_path / file.relative_to(replaced))
-    discard_replaced_run(run_path)
-
-
-def discard_replaced_run(run_path: Path) -> None:
-    """Delete the files of an overwritten run that `set_aside_run` moved."""
-    replaced = run_path / REPLACED_RUN_DIR
-    if replaced.is_symlink():
-        replaced.unlink()
-    shutil.rmtree(replaced, ignore_errors=True)
-
-
-def _move(source: Path, target: Path) -> None:
-    target.parent.mkdir(parents=True, exist_ok=True)
-    shutil.move(source, target)
-
-
-def _remove_empty_parents(files: Iterable[Path], run_path: Path) -> None:
-    folders = {parent for file in files for parent in file.relative_to(run_path).parents[:-1]}
-    for directory in sorted(folders, reverse=True):
-        with contextlib.suppress(OSError):  # It still contains user files.
-            (run_path / directory).rmdir()

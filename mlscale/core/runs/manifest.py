@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
@@ -22,7 +22,10 @@ class RunManifest:
 
     Attributes:
         inputs: Fingerprints of everything that the run has read.
-        outputs: Files that the run has written, relative to its directory.
+        outputs: Artifacts that the run has written or is about to, relative to its directory.
+        digests: The hash of each artifact when the run ended. Empty while it may rewrite them.
+        state: The other files that it had written when it ended. None while it is active, and if
+            it was killed.
         has_untracked_work: Whether the run began without a manifest, so that `inputs` may not
             describe its earlier work.
         launch_id: The torchrun launch that last opened the run, if any.
@@ -36,6 +39,8 @@ class RunManifest:
     launch_id: str = ""
     user_entries: tuple[str, ...] = ()
     earlier_rules: tuple[str, ...] = ()
+    digests: dict[str, str] = field(default_factory=dict)
+    state: tuple[str, ...] | None = None
 
 
 def read_manifest(run_path: Path) -> RunManifest | None:
@@ -54,7 +59,10 @@ def read_manifest(run_path: Path) -> RunManifest | None:
         outputs = tuple(document["outputs"])
         user_entries = tuple(document.get("user_entries", ()))
         earlier_rules = tuple(document.get("earlier_rules", ()))
-        names = (*outputs, *user_entries, *(fingerprint.name for fingerprint in inputs))
+        digests = dict(document.get("digests", {}))
+        state = None if document.get("state") is None else tuple(document["state"])
+        input_names = (fingerprint.name for fingerprint in inputs)
+        names = (*outputs, *user_entries, *digests, *(state or ()), *input_names)
         if not all(isinstance(name, str) for name in names):
             raise TypeError("the manifest's input and output file names must be strings")
     except FileNotFoundError:
@@ -66,7 +74,9 @@ def read_manifest(run_path: Path) -> RunManifest | None:
         ) from None
     has_untracked_work = bool(document.get("has_untracked_work"))
     launch_id = str(document.get("launch_id", ""))
-    return RunManifest(inputs, outputs, has_untracked_work, launch_id, user_entries, earlier_rules)
+    return RunManifest(
+        inputs, outputs, has_untracked_work, launch_id, user_entries, earlier_rules, digests, state
+    )
 
 
 def write_manifest(run_path: Path, manifest: RunManifest) -> None:

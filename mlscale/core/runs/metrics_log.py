@@ -108,6 +108,12 @@ class MetricsLog:
         self.close()
 
 
+def check_not_active(run_path: Path) -> None:
+    """Raise `UserError` if another process is writing to a run directory."""
+    if (run_path / "metrics.jsonl").is_file():
+        MetricsLog(run_path / "metrics.jsonl").close()
+
+
 def read_records(path: Path) -> list[dict[str, Any]]:
     """Read the records of a metrics log, skipping a last line that a crash left incomplete.
 

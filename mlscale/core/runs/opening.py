@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import re
 from collections.abc import Mapping
@@ -13,26 +12,41 @@ from mlscale.core.config import fill_missing_defaults, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
 from mlscale.core.runs.files import (
-    REPLACED_RUN_DIR,
     RunPolicy,
-    discard_replaced_run,
+    contains_run,
+    find_changed_files,
+    find_listed_files,
+    find_run_files,
+    find_state_files,
     has_reusable_state,
+    has_saved_progress,
     list_outputs,
     list_user_entries,
+    to_names,
+)
+from mlscale.core.runs.manifest import RunManifest, read_manifest, verify_inputs
+from mlscale.core.runs.metrics_log import check_not_active
+from mlscale.core.runs.migration.resuming import EarlierRules
+from mlscale.core.runs.output_names import list_output_patterns, matches_any
+from mlscale.core.runs.overwriting import (
+    MOVING_RUN_DIR,
+    REPLACED_RUN_DIR,
+    continue_from_progress,
+    get_progress_path,
+    has_replaced_run,
+    restore_replaced_run,
     set_aside_run,
 )
-from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, RunManifest, read_manifest, verify_inputs
-from mlscale.core.runs.metrics_log import MetricsLog
-from mlscale.core.runs.migration.resuming import EarlierRules
+from mlscale.core.runs.ownership import check_replaceable
 from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import DEFAULT_RUNS_DIR, read_run
-from mlscale.core.runs.user_entries import check_no_collision, list_output_patterns
 from mlscale.core.system.files import translate_write_errors
 from mlscale.core.system.shell import format_shell_command
 from mlscale.core.trackers.options import TENSORBOARD_DIR, get_tracker_names
 from mlscale.core.user_code.trust import TRUST_FIELD, format_resume_command
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from _typeshed import DataclassInstance
@@ -49,6 +63,8 @@ def open_run(
     reporter: Reporter | None = None,
     policy: RunPolicy | None = None,
     replace: RunPolicy | None = None,
+    inputs: Iterable[Path] = (),
+    destination: Path | None = None,
 ) -> Run:
     """Create a run directory, or reopen the one at `out` if it has the same configuration.
 
@@ -61,10 +77,12 @@ def open_run(
         policy: The state that the study reuses. With a policy, the run keeps a manifest and is
             reopened only if its inputs are unchanged.
         replace: Policy of the existing run at `out`. Pass it to overwrite that run.
+        inputs: The files and directories that the command reads, which it must not replace.
+        destination: The value of `--out`, if that is not the run directory.
 
     Raises:
         UserError: `out` is not writable, contains a run with different settings or inputs, or
-            contains another file with the name of an output.
+            contains an input or a file of the user's that the run would replace.
 
     Example:
         >>> from pathlib import Path
@@ -78,63 +96,145 @@ def open_run(
         'complete'
     """
     path = out or _create_default_run_dir(study, name, int(getattr(config, "seed", 0)))
-    with translate_write_errors(path):
-        is_unused = path.is_dir() and not _contains_run(path) and not _has_corrupt_run(path)
-        user_entries = (
-            tuple(sorted(entry.name for entry in path.iterdir()))
-            if is_unused
-            else list_user_entries(path)
-        )
-        patterns = list_output_patterns(study, policy)
-        if "tensorboard" in get_tracker_names(config):
-            patterns.append(TENSORBOARD_DIR)
-        check_no_collision(path, user_entries, patterns)
-        kept_outputs: tuple[str, ...] = ()
-        if replace is not None and _contains_run(path):
-            keep = replace.replaces if replace == policy else ()
-            kept_outputs = tuple(name for name in list_outputs(path) if name.split("/")[0] in keep)
-            # This fails if the run is still active. Windows cannot move the log while it is open.
-            MetricsLog(path / "metrics.jsonl").close()
-            set_aside_run(path, replace, keep)
-        elif path.exists() and not is_unused:
-            _check_same_run(path, study, config)
-            discard_replaced_run(path)
-        path.mkdir(parents=True, exist_ok=True)
     run = Run(study, config, path, reporter)
-    stored = _verify_manifest(run, path, policy) if policy else RunManifest()
-    run.begin()
-    if policy is not None:
-        outputs = (*stored.outputs, *kept_outputs)
-        manifest = dataclasses.replace(stored, outputs=outputs, user_entries=user_entries)
-        run.keep_manifest(policy, manifest)
+    run.is_overwriting = replace is not None
+    with translate_write_errors(path):
+        replace = _choose_replaced_policy(run, path, policy, replace)
+
+        # Check everything that the run may replace, before anything is written.
+        owned = (
+            find_run_files(path, replace or policy or RunPolicy()) if contains_run(path) else set()
+        )
+        user_entries = list_user_entries(path) if owned else _list_entries(path)
+        paths = [*sorted(owned), *_list_replaced_paths(run, path, policy, user_entries)]
+        if replace is not None:
+            paths += _list_files_in_checkpoints(path)
+        check_replaceable(paths, owned=owned, inputs=inputs, destination=destination or path)
+
+        # A listed file may be missing because a kill has interrupted the exchange of `model/`.
+        listed = list_outputs(path) if owned else set()
+        outputs = listed - to_names(path, find_listed_files(path, listed) - owned)
+        if replace is not None:
+            keep = replace.replaces if replace == policy else ()
+            outputs = {name for name in outputs if name.partition("/")[0] in keep}
+            check_not_active(path)
+            set_aside_run(path, owned.difference(path / name for name in outputs))
+    try:
+        outputs |= _continue_failed_overwrite(run, path, policy)
+        if policy is not None and run.directory is not None:
+            names = tuple(sorted(outputs))
+            manifest = _verify_manifest(run, path, policy)
+            manifest = dataclasses.replace(manifest, outputs=names, user_entries=user_entries)
+            run.directory.keep_manifest(policy, manifest)
+        with translate_write_errors(path):
+            path.mkdir(parents=True, exist_ok=True)
+        run.begin()
+    except BaseException:
+        if replace is not None:
+            restore_replaced_run(path, policy or RunPolicy(), keep_progress=True)
+        raise
     return run
 
 
-def _contains_run(path: Path) -> bool:
-    """Return whether a directory was written by a run, even if some of its files are corrupt."""
-    if any((path / REPLACED_RUN_DIR / name).exists() for name in RUN_METADATA_FILES):
-        return True
-    if (path / RUN_MANIFEST_FILE).is_file() and (path / "metrics.jsonl").exists():
-        return True
-    with contextlib.suppress(UserError):
-        if read_manifest(path) is not None:
-            return True
-    with contextlib.suppress(UserError):
-        read_run(path)
-        return True
-    return False
+def _choose_replaced_policy(
+    run: Run, path: Path, policy: RunPolicy | None, replace: RunPolicy | None
+) -> RunPolicy | None:
+    """Return the policy of the run to replace, or None to resume it or if there is none.
+
+    Raises:
+        UserError: The directory has something else than this run, which may not be replaced.
+    """
+    if not path.exists() or (path.is_dir() and not _has_started_run(path)):
+        return None
+    if replace is not None and contains_run(path):
+        return replace
+    _check_same_run(path, run.study, run.config)
+    # A result that is computed again replaces the earlier one, so that a failure cannot mix them.
+    if policy is not None and policy.recomputes and read_run(path).status == "complete":
+        return policy
+    return None
 
 
-def _has_corrupt_run(path: Path) -> bool:
-    """Return whether a directory that is not a readable run has the files of one."""
-    return sum((path / name).exists() for name in RUN_METADATA_FILES) > 1
+def _has_started_run(path: Path) -> bool:
+    """Return whether a directory has the files of a run, even corrupt ones.
+
+    The first thing that a run writes is its manifest. If it stopped before it had also written a
+    result, there is nothing to resume or to protect.
+    """
+    if contains_run(path):
+        return (path / "result.json").exists() or has_saved_progress(path, RunPolicy())
+    return len(set(_list_entries(path)).intersection(RUN_METADATA_FILES)) > 1
+
+
+def _list_entries(path: Path) -> tuple[str, ...]:
+    """Return the names in a directory, except for the empty log of a run that could not start."""
+    names = {entry.name for entry in path.iterdir()} if path.is_dir() else set()
+    log = path / "metrics.jsonl"
+    if log.is_file() and not log.is_symlink() and not log.stat().st_size:
+        names.remove(log.name)
+    return tuple(sorted(names))
+
+
+def _list_replaced_paths(
+    run: Run, path: Path, policy: RunPolicy | None, user_entries: tuple[str, ...]
+) -> list[Path]:
+    """Return the existing paths that a run would write to, or would mistake for its own state."""
+    patterns = list_output_patterns(run.study, policy)
+    if "tensorboard" in get_tracker_names(run.config):
+        patterns.append(TENSORBOARD_DIR)
+    # The run's own subdirectories may contain other files, but it uses none of the user's.
+    entries = [
+        name
+        for name in _list_entries(path)
+        if name in user_entries
+        or name == MOVING_RUN_DIR
+        or not ((path / name).is_dir() or name.endswith(".tmp"))  # A kill leaves temporary files.
+    ]
+    if not has_replaced_run(path):
+        entries.append(REPLACED_RUN_DIR)
+    paths = [path / name for name in entries if matches_any(name, patterns)]
+    changed = find_changed_files(path)
+    paths += [file for file in changed if matches_any(file.relative_to(path).parts[0], patterns)]
+    if policy is not None:
+        paths += find_state_files(path, policy)
+    return sorted(paths)
+
+
+def _list_files_in_checkpoints(path: Path) -> list[Path]:
+    """Return the files in a run's checkpoints. Any that remains would block a new checkpoint."""
+    files = (path / "checkpoints").glob("**/[0-9]*/*")
+    return sorted(
+        file
+        for file in files
+        if file.parent.name.isdigit() and file.is_file() and not file.match(".*.tmp")
+    )
+
+
+def _continue_failed_overwrite(run: Run, path: Path, policy: RunPolicy | None) -> set[str]:
+    """Take over the work of an overwrite that found the disk full, and return its artifacts.
+
+    That requires equal settings and inputs, so the result is the same as after starting again.
+    """
+    progress = get_progress_path(path)
+    if policy is None or not has_replaced_run(path) or not progress.is_dir():
+        return set()
+    try:
+        earlier = read_run(progress)
+        verify_inputs(progress, read_manifest(progress) or RunManifest(), allow_missing=False)
+    except UserError:
+        return set()
+    if earlier.study != run.study or earlier.config != to_dict(run.config):
+        return set()
+    artifacts = to_names(progress, find_listed_files(progress, list_outputs(progress)))
+    continue_from_progress(path)
+    run.note("continuing from the work that was saved when the disk was full")
+    return artifacts
 
 
 def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:
     """Return the manifest to continue from, after checking the inputs of any reused work."""
-    outputs = tuple(list_outputs(path))
     if not has_reusable_state(path, policy):
-        return RunManifest(outputs=outputs)
+        return RunManifest()
     manifest = read_manifest(path) or RunManifest(has_untracked_work=True)
     if manifest.has_untracked_work:
         run.note(
@@ -144,7 +244,7 @@ def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:
     for name in verify_inputs(path, manifest, allow_missing=policy.copies_inputs):
         run.note(f"{name} no longer exists, so it is not compared with the copy in the run")
     run.earlier_rules = EarlierRules(run.study, path)
-    return dataclasses.replace(manifest, outputs=outputs, earlier_rules=run.earlier_rules.names)
+    return dataclasses.replace(manifest, earlier_rules=run.earlier_rules.names)
 
 
 def _create_default_run_dir(study: str, name: str, seed: int) -> Path:
@@ -171,7 +271,7 @@ def _check_same_run(path: Path, study: str, config: DataclassInstance) -> None:
     """Raise `UserError` unless `path` has a run of the same study and config."""
     if not path.is_dir():
         raise UserError(f"{path} is a file, not a directory", "choose a directory with --out DIR")
-    or_overwrite = ", or use --overwrite" if _contains_run(path) else ""
+    or_overwrite = ", or use --overwrite" if contains_run(path) else ""
     earlier = read_run(
         path,
         missing_hint=f"choose an empty or new directory with --out DIR{or_overwrite}",

@@ -4,22 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import glob
 import time
 import warnings
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.inputs import InputRecorder
+from mlscale.core.errors import MlscaleError
 from mlscale.core.runs import environment
-from mlscale.core.runs.files import (
-    REPLACED_RUN_DIR,
-    RunPolicy,
-    discard_replaced_run,
-    remove_run_files,
-    restore_replaced_run,
-)
-from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, RunManifest, write_manifest
+from mlscale.core.runs.directory import RunDirectory
 from mlscale.core.runs.metrics_log import (
     MetricsLog,
     drop_incomplete_line,
@@ -29,6 +21,7 @@ from mlscale.core.runs.metrics_log import (
 from mlscale.core.runs.migration import rename_record
 from mlscale.core.runs.migration.resuming import EarlierRules
 from mlscale.core.runs.migration.versions import CONFIG_SCHEMA_ID
+from mlscale.core.runs.overwriting import has_replaced_run
 from mlscale.core.runs.reporter import (
     HangupSafeReporter,
     InfoNote,
@@ -38,15 +31,15 @@ from mlscale.core.runs.reporter import (
 )
 from mlscale.core.runs.results import Result, build_result_document, to_jsonable
 from mlscale.core.runs.stored import get_elapsed_s
-from mlscale.core.runs.user_entries import check_no_collision
 from mlscale.core.system.files import from_json, to_json, translate_write_errors, write_atomic
-from mlscale.core.system.torchrun import get_launch_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
     from _typeshed import DataclassInstance
+
+    from mlscale.core.inputs import InputRecorder
 
 
 class Run:
@@ -70,7 +63,8 @@ class Run:
         artifacts: Names of the files written so far.
         test_set: Identifies the test examples of a custom task, for the result.
         higher_is_better: The declared directions of a custom task's metrics, by name.
-        inputs: Collects input fingerprints; see `keep_manifest`. None if nothing is reused.
+        directory: Keeps track of the files in `path`, if there is one.
+        is_overwriting: Whether the user has asked to replace an earlier run.
         earlier_rules: The changed rules that a resumed run may have begun under.
     """
 
@@ -94,17 +88,20 @@ class Run:
         self.document: dict[str, Any] | None = None
         self._started_s = time.monotonic()
         self._log: MetricsLog | None = None
-        self._is_new = False
-        self._original_files: dict[str, bytes] = {}  # Original files of a reopened run.
+        self._was_complete = False
+        self.directory = None if path is None else RunDirectory(path)
+        self.is_overwriting = False
         self._previous_elapsed_s = 0.0
         self.device = "cpu"
         self.test_set: dict[str, Any] = {}
         self.higher_is_better: dict[str, bool] = {}
-        self.inputs: InputRecorder | None = None
         self.earlier_rules = EarlierRules(study)
-        self._policy: RunPolicy | None = None
-        self._manifest = RunManifest()
         self._cleanups: list[Callable[[], None]] | None = None
+
+    @property
+    def inputs(self) -> InputRecorder | None:
+        """Collects the fingerprints of the inputs. None if nothing is reused."""
+        return None if self.directory is None else self.directory.inputs
 
     def clean_up(self, action: Callable[[], None]) -> None:
         """Delete state that resuming needs: now, or at the end of a `defer_cleanup` block."""
@@ -125,36 +122,16 @@ class Run:
         for action in actions:
             action()
 
-    def keep_manifest(self, policy: RunPolicy, stored: RunManifest) -> None:
-        """Maintain `run_manifest.json` from now on, starting from the stored content."""
-        self._policy = policy
-        self._manifest = dataclasses.replace(stored, launch_id=get_launch_id())
-        if not policy.recomputes:
-            self.inputs = InputRecorder(
-                self.path, stored.inputs, self._save_manifest, stored.user_entries
-            )
-        self._save_manifest()
-
-    def _save_manifest(self) -> None:
-        if self.path is not None and self._policy is not None:
-            self._manifest = dataclasses.replace(
-                self._manifest,
-                inputs=tuple(self.inputs.fingerprints.values()) if self.inputs else (),
-                outputs=tuple(sorted({*self._manifest.outputs, *self.artifacts})),
-            )
-            write_manifest(self.path, self._manifest)
-
     def log(self, record: Mapping[str, Any]) -> None:
         """Append a flat record to `metrics.jsonl`, and its JSON-normalized form to `records`."""
         record = to_jsonable(record)
         if self.inputs is not None:
             self.inputs.flush()
-        if not self.records and self.path is not None:
-            discard_replaced_run(self.path)
         if self._log is not None:
             self._log.append(record)
         self.records.append(dict(record))
-        self._original_files.clear()
+        if self.directory is not None:
+            self.directory.discard_backup()  # The earlier result no longer describes the log.
         for listener in self.listeners:
             listener.logged(self.records)
 
@@ -170,7 +147,8 @@ class Run:
             listener.rewound(num_records)
         if self._log is not None:
             self._log.truncate(num_records)
-        self._original_files.clear()
+        if self.directory is not None:
+            self.directory.discard_backup()
 
     def note(self, text: str) -> None:
         """Add a note, such as a skipped or approximated step, to the result.
@@ -185,63 +163,71 @@ class Run:
 
     def write(self, name: str, content: bytes | str) -> None:
         """Write an artifact to the run directory atomically. Does nothing without a directory."""
-        if self.path is not None:
-            self._check_not_user_entry(self.path, name)
-            target = self.path / name
+        if self.directory is not None:
+            self.directory.reserve([name])
+            target = self.directory.path / name
             with translate_write_errors(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(target, content)
             self.add_artifacts([name])
 
     def add_artifacts(self, names: Iterable[str]) -> None:
-        """List files of the run directory as this run's own, which `--overwrite` removes."""
-        new_names = [name for name in dict.fromkeys(names) if name not in self.artifacts]
-        if self.path is not None:
-            for name in new_names:
-                self._check_not_user_entry(self.path, name)
-        self.artifacts += new_names
-        if not set(self.artifacts).issubset(self._manifest.outputs):
-            self._save_manifest()
+        """List files of the run directory as this run's own. Call this before writing them.
 
-    def _check_not_user_entry(self, path: Path, name: str) -> None:
-        check_no_collision(path, self._manifest.user_entries, [glob.escape(name.split("/")[0])])
+        Raises:
+            UserError: One of them would replace a file of the user's.
+        """
+        new_names = [name for name in dict.fromkeys(names) if name not in self.artifacts]
+        if self.directory is not None:
+            self.directory.reserve(new_names)
+        self.artifacts += new_names
+
+    def remove_directory(self, name: str, patterns: Iterable[str]) -> None:
+        """Delete the run's own files in a subdirectory, and the directories that this empties.
+
+        Args:
+            name: The subdirectory.
+            patterns: The patterns of `RunPolicy.state` that match files in it.
+        """
+        if self.directory is not None:
+            self.directory.remove_subdirectory(name, patterns)
+        self.artifacts[:] = [file for file in self.artifacts if not file.startswith(f"{name}/")]
 
     def finish(self, result: Result) -> dict[str, Any]:
         """Close the log, write `result.json` and return its content."""
         self._close_log()
         document = self.document = self._build_document(result)
-        if self.path is not None:
-            discard_replaced_run(self.path)
-            write_atomic(self.path / "result.json", to_json(document) + "\n")
-            self._save_manifest()
+        if self.directory is not None:
+            self.directory.record_files()
+            write_atomic(self.directory.path / "result.json", to_json(document) + "\n")
+            self.directory.discard_earlier_result()
         return document
 
     def withdraw(self) -> None:
-        """Undo the creation or reopening of a run whose input was rejected before any output.
+        """Undo the creation or reopening of a run whose input was rejected before any record.
 
         A directory that this run created is removed. One that it reopened or overwrote is
         restored.
         """
-        if self.path is None:
-            return
-        if self._policy is not None and (self.path / REPLACED_RUN_DIR).is_dir():
+        if self.directory is not None:
+            with contextlib.suppress(MlscaleError):  # Report the error that ends the run instead.
+                self._close_log()
+            self.directory.withdraw(has_records=bool(self.records))
+
+    def restore_earlier_result(self, *, is_disk_full: bool) -> bool:
+        """After a failure, put back the result that the run replaces, unless that would lose work.
+
+        Returns:
+            Whether the directory has the earlier result again. `finish` must then not be called.
+        """
+        if self.directory is None or not self.directory.can_restore(
+            is_disk_full=is_disk_full, was_complete=self._was_complete
+        ):
+            return False
+        with contextlib.suppress(MlscaleError):
             self._close_log()
-            self._save_manifest()
-            remove_run_files(self.path, self._policy)
-            restore_replaced_run(self.path)
-            return
-        if self.artifacts:
-            return
-        self._close_log()
-        if self._original_files and RUN_MANIFEST_FILE not in self._original_files:
-            (self.path / RUN_MANIFEST_FILE).unlink(missing_ok=True)
-        for name, content in self._original_files.items():
-            write_atomic(self.path / name, content)
-        if not self._original_files and self._is_new and not self.records:
-            for name in ("metrics.jsonl", "config.json", "result.json", RUN_MANIFEST_FILE):
-                (self.path / name).unlink(missing_ok=True)
-            with contextlib.suppress(OSError):  # It contains user files.
-                self.path.rmdir()
+        self.directory.restore()
+        return True
 
     def _close_log(self) -> None:
         log, self._log = self._log, None
@@ -250,34 +236,36 @@ class Run:
 
     def begin(self) -> None:
         """Write the config and an "unfinished" result, so that a killed run can be resumed."""
-        if self.path is None:
+        if self.directory is None:
             return
-        metrics = self.path / "metrics.jsonl"
-        self._is_new = not metrics.exists()
+        metrics = self.directory.path / "metrics.jsonl"
         if replace_linked_log(metrics):
             self.note("metrics.jsonl was a link and has been replaced with a copy of its target")
         self._log = MetricsLog(metrics)
         try:
-            self._load_and_mark_unfinished(metrics)
+            self._load_and_mark_unfinished(self.directory)
         except BaseException:
-            self._close_log()
+            with contextlib.suppress(MlscaleError):
+                self._close_log()
+                if not has_replaced_run(self.directory.path):  # `open_run` restores that.
+                    self.withdraw()
             raise
 
-    def _load_and_mark_unfinished(self, metrics: Path) -> None:
-        run_dir = metrics.parent
+    def _load_and_mark_unfinished(self, directory: RunDirectory) -> None:
+        run_dir = directory.path
+        metrics = run_dir / "metrics.jsonl"
         self.records = [rename_record(self.study, record) for record in read_records(metrics)]
         if drop_incomplete_line(metrics):
             self.note("dropped the last line of metrics.jsonl, which a crash left incomplete")
         with contextlib.suppress(FileNotFoundError):
-            for name in ("config.json", "result.json"):
-                self._original_files[name] = (run_dir / name).read_bytes()
-            result = from_json(self._original_files["result.json"])
+            result = from_json((run_dir / "result.json").read_bytes())
             self._previous_elapsed_s = (
                 get_elapsed_s(result) if isinstance(result, dict) else None
             ) or 0.0
             with contextlib.suppress(LookupError, TypeError):
+                self._was_complete = result["status"] == "complete"
                 self.device = str(result["environment"]["device"])
-            self._original_files[RUN_MANIFEST_FILE] = (run_dir / RUN_MANIFEST_FILE).read_bytes()
+        directory.open(has_records=bool(self.records))
         config = {"schema": CONFIG_SCHEMA_ID, **to_dict(self.config)}
         write_atomic(run_dir / "config.json", to_json(config) + "\n")
         unfinished = Result(study=self.study, status="unfinished")

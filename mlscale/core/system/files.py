@@ -7,13 +7,14 @@ import gc
 import json
 import os
 import re
+import secrets
 import shutil
 import sys
 import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import DiskFullHint, MlscaleError, UserError, WorkFailed
 from mlscale.core.system.safe_text import escape_json_control_chars
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL_HINT = DiskFullHint("free some disk space, then run the command again")
 FILE_IN_USE_WINERRORS = (5, 32)
 """Access denied (5) and sharing violation (32), which Windows reports for a file that is open."""
 RENAME_RETRY_DELAYS_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0)
@@ -42,13 +44,23 @@ def translate_write_errors(path: Path) -> Iterator[None]:
     except OSError as error:
         reason = error.strerror or str(error)
         if error.errno in DISK_FULL_ERRNOS:
-            raise WorkFailed(
-                f"cannot write {path}: {reason}", "free some disk space, then run the command again"
-            ) from error
+            raise WorkFailed(f"cannot write {path}: {reason}", DISK_FULL_HINT) from error
         hint = "choose another directory with --out DIR"
         if may_be_in_use(error):
             hint = f"close any program that has it open, or {hint}"
         raise UserError(f"cannot write {path}: {reason}", hint) from error
+
+
+def is_disk_full_error(error: BaseException | None) -> bool:
+    """Return whether an error, or one of its causes, is a write that found no space."""
+    while error is not None:
+        if isinstance(error, MlscaleError) and isinstance(error.hint, DiskFullHint):
+            return True
+        # EFBIG is a limit on the size of files, which also ends a write after the work has begun.
+        if isinstance(error, OSError) and error.errno in (*DISK_FULL_ERRNOS, errno.EFBIG):
+            return True
+        error = error.__cause__
+    return False
 
 
 def may_be_in_use(error: OSError) -> bool:
@@ -94,10 +106,10 @@ def replace_atomically(path: Path, *, per_process: bool = True) -> Iterator[Path
 
     Args:
         path: The file to create or replace.
-        per_process: Whether the temporary name contains the process ID, which allows concurrent
+        per_process: Whether the temporary name contains a random number, which allows concurrent
             writers. Without it, the next attempt overwrites what a killed process has left.
     """
-    suffix = f".{os.getpid()}.tmp" if per_process else ".tmp"
+    suffix = f".{secrets.randbits(48)}.tmp" if per_process else ".tmp"
     temporary = path.with_name(f".{path.name}{suffix}")
     with translate_write_errors(path):
         try:

@@ -28,14 +28,11 @@ from mlscale.core.system.files import to_json, translate_write_errors, write_ato
 from mlscale.pretrain.boundaries import WordAlignment
 from mlscale.pretrain.data.documents import is_unspaced, read_documents
 from mlscale.pretrain.data.holdout import hold_out_validation
+from mlscale.tokenize.encoding.outputs import TOKENS_PER_FLAG_BYTE
 from mlscale.tokenize.encoding.reader import TokenIdFile, open_ids
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
-from mlscale.tokenize.encoding.writing import (
-    TOKENS_PER_FLAG_BYTE,
-    compute_document_word_indices,
-    write_ids,
-)
+from mlscale.tokenize.encoding.writing import compute_document_word_indices, write_ids
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

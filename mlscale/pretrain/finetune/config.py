@@ -16,12 +16,17 @@ from mlscale.core.config.options import (
 )
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.resources.devices import check_device_name
+from mlscale.core.runs.state_files import MODEL_FILES, in_directory
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.training.options import max_grad_norm_option, warmup_option
 from mlscale.pretrain.options import activation_dtype_option
 
 TaskTypeName = Literal["classes", "regression", "tags", "multilabel"]
 BaselineName = Literal["random-start", "bag-of-words"]
+
+
+CANDIDATE_MODEL_FILES = in_directory("kept/seed-*", (*MODEL_FILES, "README.md"))
+"""The model of each seed, which the run directory has until the best one is chosen."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import copy
 import json
-import shutil
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
 from mlscale.core.data.tokenizer_files import save_transformers_tokenizer
+from mlscale.core.runs.files import list_outputs
 from mlscale.core.seeding import derive_seed
 from mlscale.core.system.files import translate_write_errors
 from mlscale.core.system.hub_kernels import disable_hub_kernels
@@ -27,6 +27,7 @@ from mlscale.pretrain.export import (
     write_model,
     write_tokenizer,
 )
+from mlscale.pretrain.finetune.config import CANDIDATE_MODEL_FILES
 from mlscale.pretrain.model.build import get_auto_model_class, get_model_class
 from mlscale.pretrain.model_card import MODEL_CARD_FILE, format_model_card
 
@@ -190,20 +191,16 @@ def select_best_model(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[s
     for outcome in sorted(outcomes, key=lambda outcome: (-outcome["dev"], outcome["seed"])):
         candidate_dir = run.path / get_candidate_model_dir(outcome["seed"])
         if candidate_dir.is_dir():
+            files = sorted(candidate_dir.iterdir())
+            run.add_artifacts(f"{MODEL_DIR_NAME}/{file.name}" for file in files)
             with translate_write_errors(target):
                 move_files(candidate_dir, target)
         elif previous is None or previous["seed"] != outcome["seed"]:
             run.note(f"no saved model found for seed {outcome['seed']}")
             continue
-        shutil.rmtree(run.path / CANDIDATE_MODELS_DIR_NAME, ignore_errors=True)
-        run.artifacts[:] = [
-            name for name in run.artifacts if not name.startswith(f"{CANDIDATE_MODELS_DIR_NAME}/")
-        ]
-        run.artifacts += [
-            name
-            for name in sorted(f"{MODEL_DIR_NAME}/{file.name}" for file in target.iterdir())
-            if name not in run.artifacts
-        ]
+        run.remove_directory(CANDIDATE_MODELS_DIR_NAME, CANDIDATE_MODEL_FILES)
+        outputs = sorted(list_outputs(run.path))  # including those of an earlier process
+        run.add_artifacts(name for name in outputs if name.startswith(f"{MODEL_DIR_NAME}/"))
         return _read_finetune_metadata(target)
     return None
 

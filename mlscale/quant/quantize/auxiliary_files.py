@@ -24,14 +24,6 @@ if TYPE_CHECKING:
 
     from mlscale.quant.loading.checkpoint import Checkpoint
 
-AUXILIARY_PATTERNS = (
-    *TOKENIZER_FILES,
-    *CHAT_TEMPLATE_PATTERNS,
-    *PROCESSOR_FILES,
-    GENERATION_CONFIG_FILE,
-    *SENTENCE_TRANSFORMERS_PATTERNS,
-)
-
 
 def list_source_directories(checkpoint: Checkpoint) -> list[Path | None]:
     """Return the directories of the checkpoint, its base model and its tokenizer, if any."""

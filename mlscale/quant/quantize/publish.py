@@ -12,13 +12,10 @@ import sys
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.model_files import find_files
-from mlscale.core.runs.files import discard_replaced_run, list_outputs
+from mlscale.core.runs.files import find_listed_files, list_outputs
+from mlscale.core.runs.overwriting import back_up_kept_files
 from mlscale.core.system.files import link_or_copy, rename_path, translate_write_errors
-from mlscale.quant.quantize.auxiliary_files import AUXILIARY_PATTERNS
-from mlscale.quant.quantize.gguf.naming import list_links
-from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
-from mlscale.quant.runtime.save import QUANT_METADATA_FILE, REMOTE_CODE_MODULE, WEIGHT_FILE_STEMS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,14 +26,6 @@ EXPORT_STAGING_DIR = ".unverified"
 """Holds an export until it has passed verification."""
 PREVIOUS_MODEL_DIR = ".previous"
 """Holds the earlier model between two renames, if the system cannot exchange two directories."""
-EXPORT_PATTERNS = (
-    *(f"{stem}*.safetensors*" for stem in WEIGHT_FILE_STEMS.values()),
-    f"{REMOTE_CODE_MODULE}.py",
-    QUANT_METADATA_FILE,
-    GGUF_FILE_NAME,
-    "config.json",
-    *AUXILIARY_PATTERNS,
-)
 # Arguments of Linux's `renameat2`.
 AT_FDCWD = -100
 RENAME_EXCHANGE = 2
@@ -44,19 +33,15 @@ RENAME_EXCHANGE = 2
 
 def list_export_files(run_path: Path) -> set[Path]:
     """Return the files in `model` that an export wrote, unlike those that the user added."""
-    directory = run_path / MODEL_SUBDIR
-    listed = {run_path / name for name in list_outputs(run_path)}
-    return {
-        *find_files(directory, EXPORT_PATTERNS).values(),
-        *list_links(directory / GGUF_FILE_NAME),
-        *(path for path in _list_files(directory) if path in listed),
-    }
+    files = find_listed_files(run_path, list_outputs(run_path))
+    return {file for file in files if file.is_relative_to(run_path / MODEL_SUBDIR)}
 
 
 def publish_export(run: Run, run_path: Path) -> None:
     """Make the staged export the run's model, and list its files as the run's artifacts.
 
     Raises:
+        UserError: The export would replace a file that the user added.
         WorkFailed: The disk is full. The earlier model is unchanged.
     """
     staging = run_path / EXPORT_STAGING_DIR
@@ -65,9 +50,9 @@ def publish_export(run: Run, run_path: Path) -> None:
     with translate_write_errors(directory):
         for path in _list_files(staging):
             _flush(path)
-        _add_user_files(run_path, staging)
         run.add_artifacts(names)
-        discard_replaced_run(run_path)  # its result describes the earlier model
+        _add_user_files(run_path, staging)
+        back_up_kept_files(run_path, MODEL_SUBDIR)  # in case the new result cannot be written
         if not directory.exists():
             rename_path(staging, directory)
         elif not _exchange(staging, directory):

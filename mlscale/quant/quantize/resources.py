@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import shutil
-from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import format_bytes
-from mlscale.core.runs.files import REPLACED_RUN_DIR, discard_replaced_run
+from mlscale.core.runs.overwriting import REPLACED_RUN_DIR, discard_replaced_run, has_replaced_run
+from mlscale.core.runs.ownership import check_replaceable
 from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
+from mlscale.quant.quantize.auxiliary_files import (
+    find_auxiliary_files,
+    find_license_files,
+    list_source_directories,
+)
 from mlscale.quant.quantize.blocks import BLOCKS_DIR
+from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
 from mlscale.quant.quantize.publish import EXPORT_STAGING_DIR, list_export_files, remove_directory
 from mlscale.quant.quantize.task import EVAL_BATCH_TOKENS
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
+from mlscale.quant.runtime.save import QUANT_METADATA_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
+    from pathlib import Path
 
     from torch import nn
 
@@ -58,20 +66,19 @@ class DiskSpace(NamedTuple):
     export: int
 
 
-def check_disk_space(
-    estimate_bytes: Callable[[], tuple[int, int]], run_path: Path | None
-) -> DiskSpace:
+def check_disk_space(estimate_bytes: Callable[[], tuple[int, int]], run: Run) -> DiskSpace:
     """Check that the finished blocks and the export fit on the disk, next to an earlier model.
 
     With `--overwrite`, they may also take that model's space: see `make_room`.
 
     Args:
         estimate_bytes: Returns the sizes of the stored blocks and of the export.
-        run_path: The run directory, if there is one.
+        run: The run, which may have no directory.
 
     Raises:
         UserError: There is not enough free space.
     """
+    run_path = run.path
     if run_path is None:
         return DiskSpace(0, 0)
     block_bytes, export_bytes = estimate_bytes()
@@ -83,7 +90,7 @@ def check_disk_space(
     free = shutil.disk_usage(run_path).free
     replaced = (run_path / REPLACED_RUN_DIR).rglob("*")
     fits_if_deleted = needed <= free + _count_bytes([*list_export_files(run_path), *replaced])
-    if needed <= free or (fits_if_deleted and _is_overwriting(run_path)):
+    if needed <= free or (fits_if_deleted and _is_overwriting(run)):
         return space
     hint = "free some disk space, or choose another directory with --out DIR"
     if fits_if_deleted:
@@ -103,7 +110,7 @@ def count_unquantized_bytes(model: nn.Module, layers: Iterable[LinearRef]) -> in
 
 def make_room(run: Run, num_bytes: int) -> None:
     """With `--overwrite`, delete the earlier model if the next step does not fit next to it."""
-    if run.path is None or not _is_overwriting(run.path):
+    if run.path is None or not _is_overwriting(run):
         return
     if num_bytes <= shutil.disk_usage(run.path).free:
         return
@@ -119,8 +126,8 @@ def make_room(run: Run, num_bytes: int) -> None:
     run.note("deleted the earlier model, because the disk has no room for both")
 
 
-def _is_overwriting(run_path: Path) -> bool:
-    return (run_path / REPLACED_RUN_DIR).is_dir()
+def _is_overwriting(run: Run) -> bool:
+    return run.is_overwriting and run.path is not None and has_replaced_run(run.path)
 
 
 def _count_bytes(paths: Iterable[Path]) -> int:
@@ -129,14 +136,18 @@ def _count_bytes(paths: Iterable[Path]) -> int:
     return sum({stat.st_ino: stat.st_size for stat in stats}.values())
 
 
-def check_inputs_outside_model(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
-    """Reject a checkpoint or a template that the export would replace."""
-    if run.path is None:
+def check_model_directory(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
+    """Reject an export that would replace its checkpoint, its template or a file of the user's."""
+    if run.path is None or run.directory is None:
         return
     directory = run.path / MODEL_SUBDIR
-    for path in (checkpoint.path, Path(config.gguf_template)):
-        if path.name and path.resolve().is_relative_to(directory.resolve()):
-            raise UserError(
-                f"the export would replace its own input {path}",
-                "choose another directory with --out DIR",
-            )
+    # An adapter's base model is an input too, although no option names it.
+    inputs = [path for path in list_source_directories(checkpoint) if path is not None]
+    inputs = [path for path in inputs if path.resolve() not in directory.resolve().parents]
+    files = list_export_files(run.path)
+    check_replaceable(files, owned=files, inputs=[checkpoint.path, *inputs], destination=run.path)
+    if config.format == "gguf":
+        names = [GGUF_FILE_NAME, *find_license_files(checkpoint)]
+    else:
+        names = ["config.json", QUANT_METADATA_FILE, *find_auxiliary_files(checkpoint)]
+    run.directory.check_writable(f"{MODEL_SUBDIR}/{name}" for name in names)

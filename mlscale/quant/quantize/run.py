@@ -33,7 +33,7 @@ from mlscale.quant.quantize.formats.registry import get_format_class
 from mlscale.quant.quantize.publish import recover_model
 from mlscale.quant.quantize.resources import (
     check_disk_space,
-    check_inputs_outside_model,
+    check_model_directory,
     describe_workload,
     make_room,
 )
@@ -93,7 +93,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     placement.load_if_fits(model, describe_workload(config, task))
     eval_examples, calibration = _load_examples(config, checkpoint, batches, run)
     placement.move_to_device(model, describe_workload(config, task, (eval_examples, calibration)))
-    space = check_disk_space(export_format.estimate_disk_space, run.path)
+    space = check_disk_space(export_format.estimate_disk_space, run)
     store, fingerprint = _open_block_store(export_format, calibration, run, placement)
     export_format.check_outputs()
     progress = ProgressCounter(run)
@@ -180,7 +180,7 @@ def _load_model(
             f"cannot quantize {config.ckpt} because its model could not be built: "
             f"{checkpoint.why_no_model}"
         )
-    check_inputs_outside_model(config, checkpoint, run)
+    check_model_directory(config, checkpoint, run)
     if checkpoint.module is not None:
         format_class = ModuleFormat
     return format_class(config, checkpoint, run), batches

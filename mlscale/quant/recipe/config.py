@@ -11,6 +11,7 @@ from mlscale.core.config.options import encoding_option, report_option, seeds_op
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
+from mlscale.core.runs.state_files import CHECKPOINT_FILES, in_directory
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.training.options import final_lr_option, warmup_option
 
@@ -19,6 +20,11 @@ if TYPE_CHECKING:
 
 
 DtypeName = Literal["float32", "bfloat16", "float16"]
+UNFINISHED_JOB_FILES = (
+    *in_directory("unfinished/**", CHECKPOINT_FILES),
+    *in_directory("unfinished/tokens", ("train.npy", "validation.npy", ".*.tmp")),
+)
+"""The files that the run directory has until all jobs are finished."""
 BYTE_VOCAB_SIZE = 256
 """Vocabulary size of byte-level tokenization."""
 MAX_LOG_RECORDS = 50

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import re
-import shutil
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
@@ -21,6 +20,7 @@ from mlscale.core.seeding import derive_seed
 from mlscale.core.sweeps.grid import JobGrid
 from mlscale.core.sweeps.seed_sweep import get_seeds, run_sweep
 from mlscale.quant.recipe.conditions import make_conditions, parse_condition
+from mlscale.quant.recipe.config import UNFINISHED_JOB_FILES
 from mlscale.quant.recipe.memory import estimate_training
 from mlscale.quant.recipe.plan import count_parameters, estimate_training_flops
 from mlscale.quant.recipe.results import build_result
@@ -80,7 +80,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
     grid = JobGrid(work=TRAIN_JOB_PATH, jobs=jobs, get_job_key=get_job_key)
     outcome = run_sweep(run, grid, engine, unit="step", job_size=config.steps)
     if work_dir is not None and not outcome.failures:
-        shutil.rmtree(work_dir, ignore_errors=True)
+        run.remove_directory(UNFINISHED_JOBS_DIR, UNFINISHED_JOB_FILES)
 
     result = build_result(
         run,

@@ -117,8 +117,9 @@ def save_quantized(
         directory.mkdir(parents=True, exist_ok=True)
         (directory / QUANT_METADATA_FILE).unlink(missing_ok=True)
         for stem in WEIGHT_FILE_STEMS.values():
-            for old in directory.glob(f"{stem}*.safetensors*"):
-                old.unlink()
+            for pattern in (".safetensors", ".safetensors.index.json", "-*-of-*.safetensors"):
+                for old in directory.glob(stem + pattern):
+                    old.unlink()
     tensors, tied = deduplicate_state_dict(model)
     layers = dict(iter_quantized_layers(model))
     model_config = json.loads(model.config.to_json_string(use_diff=False))

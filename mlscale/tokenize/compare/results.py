@@ -115,7 +115,7 @@ class TokenizerPairEvaluator:
             return None
         if document.get("key") != key:
             return None
-        self._run.artifacts.append(name)
+        self._run.add_artifacts([name])
         return document
 
     def _evaluate_uncached(self, pair: TokenizerPair) -> tuple[list[TokenizerRow], MarkerChangeRow]:

@@ -196,7 +196,7 @@ class TokenizerPairTrainer:
             for trained in tokenizers
             for file in TOKENIZER_FILES
         ]
-        self._run.artifacts += [name for name in names if name not in self._run.artifacts]
+        self._run.add_artifacts(names)
         return tokenizers
 
     def _find_complete_directory(self, directory: str) -> Path | None:

@@ -15,16 +15,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.tokenize.encoding.writing import (
+from mlscale.tokenize.encoding.outputs import (
     DOCUMENTS_SUFFIX,
     ID_FILE_SCHEMA,
     IDS_SUFFIX,
     TOKENS_PER_FLAG_BYTE,
     WORDS_SUFFIX,
     append_suffix,
-    compute_document_word_indices,
     has_word_boundaries,
 )
+from mlscale.tokenize.encoding.writing import compute_document_word_indices
 
 RUN_ENCODE_COMMAND_HINT = (
     "create it with `mlscale tokenize encode FILE --tokenizer DIR --out ids.bin`"

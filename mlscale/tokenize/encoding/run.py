@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import shutil
 from contextlib import closing
 from dataclasses import replace
 from itertools import chain
@@ -20,10 +19,12 @@ from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocations import in_workers
 from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.files import find_matching_files
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM, resolve_text_layout
 from mlscale.tokenize.encoding.events import ProgressTracker, run_in_process
+from mlscale.tokenize.encoding.outputs import SHARD_FILES, append_suffix
 from mlscale.tokenize.encoding.selection import check_flota_support
 from mlscale.tokenize.encoding.shards import (
     assign_shards_to_workers,
@@ -31,7 +32,6 @@ from mlscale.tokenize.encoding.shards import (
     split_into_shards,
 )
 from mlscale.tokenize.encoding.writing import (
-    append_suffix,
     has_all_shard_parts,
     read_shard_parts,
     write_ids,
@@ -86,7 +86,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
     totals = sum_shard_records(run.records)
     if not totals["num_documents"]:
         run.rewind(0)
-        shutil.rmtree(encoding.directory, ignore_errors=True)
+        run.remove_directory(UNMERGED_SHARDS_DIR, SHARD_FILES)
         raise UserError("the corpus is empty", "pass files that contain text")
     num_replaced = sum(record.get("replaced_newlines", 0) for record in run.records)
     if num_replaced and config.line_ends == "auto":
@@ -280,7 +280,7 @@ class CorpusEncodingRun:
                     )
                 elif isinstance(event, JobFailed):
                     if not self._run.records:
-                        shutil.rmtree(self.directory, ignore_errors=True)
+                        self._run.remove_directory(UNMERGED_SHARDS_DIR, SHARD_FILES)
                     raise event.error
                 progress.update(event)
 
@@ -310,7 +310,8 @@ class CorpusEncodingRun:
 
     def is_written(self) -> bool:
         """Return whether the shards have been merged into the final output."""
-        return self.get_output_paths()[-1].is_file() and not self.directory.exists()
+        has_shards = bool(find_matching_files(self.directory.parent, SHARD_FILES))
+        return self.get_output_paths()[-1].is_file() and not has_shards
 
     def write(self, metadata: dict[str, Any]) -> None:
         """Merge all shards into the output file and delete them."""
@@ -321,7 +322,7 @@ class CorpusEncodingRun:
             for record in in_order
         )
         write(self._target, chain.from_iterable(parts), metadata)
-        shutil.rmtree(self.directory)
+        self._run.remove_directory(UNMERGED_SHARDS_DIR, SHARD_FILES)
 
 
 def sum_shard_records(records: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

@@ -16,7 +16,27 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import numpy as np
 
-from mlscale.core.system.files import rename_path, to_json, translate_write_errors, write_atomic
+from mlscale.core.system.files import (
+    rename_path,
+    replace_atomically,
+    to_json,
+    translate_write_errors,
+    write_atomic,
+)
+from mlscale.tokenize.encoding.outputs import (
+    DOCUMENTS_SUFFIX,
+    ID_FILE_SCHEMA,
+    IDS_SUFFIX,
+    METADATA_SUFFIX,
+    PARQUET_SUFFIX,
+    TOKENS_PER_FLAG_BYTE,
+    UNFINISHED_SUFFIX,
+    WORDS_SUFFIX,
+    append_suffix,
+    find_own_id_files,
+    has_word_boundaries,
+    list_id_file_suffixes,
+)
 from mlscale.tokenize.encoding.token_codes import (
     NON_WORD_BIT,
     TOKEN_ID_SHIFT,
@@ -31,13 +51,6 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-IDS_SUFFIX, WORDS_SUFFIX, DOCUMENTS_SUFFIX = ID_FILE_SUFFIXES = (
-    ".bin",
-    ".words.bin",
-    ".documents.bin",
-)
-TOKENS_PER_FLAG_BYTE = 4
-ID_FILE_SCHEMA = "mlscale.ids/1"
 TOKENS_PER_PART_FILE = 1 << 24
 """Approximate size of a shard's part files; a shard from a compressed file may exceed memory."""
 
@@ -68,21 +81,6 @@ def select_id_dtype(vocabulary_size: int) -> str:
     return "<u2" if vocabulary_size <= 1 << 16 else "<u4"
 
 
-def append_suffix(target: Path, suffix: str) -> Path:
-    """Append a suffix to a path, e.g. `ids` and `.words.bin` give `ids.words.bin`."""
-    return target.with_name(target.name + suffix)
-
-
-def has_word_boundaries(metadata: Mapping[str, Any]) -> bool:
-    """Return whether the output that `metadata` describes includes word boundaries."""
-    return bool(metadata.get("words", True))
-
-
-def list_id_file_suffixes(metadata: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the suffixes of the binary files that `metadata` describes."""
-    return ID_FILE_SUFFIXES if has_word_boundaries(metadata) else (IDS_SUFFIX, DOCUMENTS_SUFFIX)
-
-
 def write_ids(target: Path, parts: Iterable[TokenCodes], metadata: dict[str, Any]) -> None:
     """Write the binary token ID files, replacing existing ones only after writing succeeds.
 
@@ -98,24 +96,34 @@ def write_ids(target: Path, parts: Iterable[TokenCodes], metadata: dict[str, Any
     dtype = select_id_dtype(metadata["tokenizer"]["vocabulary_size"])
     suffixes = list_id_file_suffixes(metadata)
     files = [append_suffix(target, suffix) for suffix in suffixes]
-    unfinished = [append_suffix(target, f"{suffix}.unfinished") for suffix in suffixes]
-    with translate_write_errors(target), ExitStack() as stack:
-        for path in unfinished:
-            stack.callback(path.unlink, missing_ok=True)
-        with ExitStack() as opened:
-            outputs = [opened.enter_context(partial.open("wb")) for partial in unfinished]
-            _write_all(parts, dtype, dict(zip(suffixes, outputs, strict=True)))
-            for file in outputs:
-                file.flush()
-                os.fsync(file.fileno())
-        append_suffix(target, ".json").unlink(missing_ok=True)
-        append_suffix(target, WORDS_SUFFIX).unlink(missing_ok=True)
+    unfinished = [append_suffix(file, UNFINISHED_SUFFIX) for file in files]
+    metadata_file = append_suffix(target, METADATA_SUFFIX)
+    earlier_files = find_own_id_files(target)
+
+    # The metadata goes first, under a temporary name: after a kill, it shows whose the files are.
+    unfinished_metadata = append_suffix(metadata_file, UNFINISHED_SUFFIX)
+    document = {"schema": ID_FILE_SCHEMA, "dtype": dtype, **metadata}
+    write_atomic(unfinished_metadata, to_json(document) + "\n")
+    with translate_write_errors(target):
+        try:
+            with ExitStack() as stack:
+                outputs = [stack.enter_context(partial.open("wb")) for partial in unfinished]
+                _write_all(parts, dtype, dict(zip(suffixes, outputs, strict=True)))
+                for file in outputs:
+                    file.flush()
+                    os.fsync(file.fileno())
+        except BaseException:
+            for path in unfinished:
+                path.unlink(missing_ok=True)
+            if unfinished_metadata not in earlier_files:
+                unfinished_metadata.unlink()
+            raise
+        for path in earlier_files - {*files, *unfinished, metadata_file, unfinished_metadata}:
+            path.unlink(missing_ok=True)  # word boundaries that the new output does not have
+        metadata_file.unlink(missing_ok=True)
         for path, final in zip(unfinished, files, strict=True):
             rename_path(path, final)
-    write_atomic(
-        append_suffix(target, ".json"),
-        to_json({"schema": ID_FILE_SCHEMA, "dtype": dtype, **metadata}) + "\n",
-    )
+        rename_path(unfinished_metadata, metadata_file)
 
 
 def _write_all(parts: Iterable[TokenCodes], dtype: str, files: Mapping[str, BinaryIO]) -> None:
@@ -174,16 +182,13 @@ def write_parquet(target: Path, parts: Iterable[TokenCodes], metadata: dict[str,
     if has_words := has_word_boundaries(metadata):
         fields["word_ids"] = pa.large_list(pa.int32())
     schema = pa.schema(fields, metadata={"mlscale": to_json(metadata)})
-    unfinished = append_suffix(target, ".parquet.unfinished")
-    with translate_write_errors(target):
-        try:
-            with pq.ParquetWriter(unfinished, schema) as file:
-                for part in parts:
-                    columns = _to_arrow_columns(part, id_type, has_words=has_words)
-                    file.write_table(pa.table(columns, schema=schema))
-            unfinished.replace(append_suffix(target, ".parquet"))
-        finally:
-            unfinished.unlink(missing_ok=True)
+    with (
+        replace_atomically(append_suffix(target, PARQUET_SUFFIX), per_process=False) as temporary,
+        pq.ParquetWriter(temporary, schema) as file,
+    ):
+        for part in parts:
+            columns = _to_arrow_columns(part, id_type, has_words=has_words)
+            file.write_table(pa.table(columns, schema=schema))
 
 
 def _to_arrow_columns(part: TokenCodes, id_type: Any, *, has_words: bool) -> list[Any]:

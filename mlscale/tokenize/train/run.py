@@ -156,9 +156,9 @@ def _find_finished_variants(
             "the corpus has changed since this run started", "start a new run with --out DIR"
         )
     for variant in finished:
-        run.artifacts += [
+        run.add_artifacts(
             _get_relative_path(directories[variant], file) for file in TOKENIZER_FILES
-        ]
+        )
     if finished:
         run.note(f"already finished: {', '.join(map(get_variant_name, finished))}")
     return set(finished)

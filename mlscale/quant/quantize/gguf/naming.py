@@ -63,15 +63,3 @@ def link_conventional_name(path: Path, source: str) -> str | None:
         link.hardlink_to(path)
         return link.name
     return None
-
-
-def list_links(path: Path) -> list[Path]:
-    """Return the labeled names that a GGUF file has in its directory."""
-    links = []
-    for other in path.parent.glob("*-*.gguf"):
-        if not LABEL_PATTERN.fullmatch(other.stem.rpartition("-")[2]):
-            continue
-        is_symlink = other.is_symlink() and other.readlink() == Path(path.name)
-        if is_symlink or (path.exists() and other.exists() and other.samefile(path)):
-            links.append(other)
-    return links

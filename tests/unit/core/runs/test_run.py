@@ -248,7 +248,7 @@ def test_open_run_rejects_paths_that_are_not_run_directories(tmp_path: Path) -> 
     expected_errors = {
         tmp_path / "file": "is a file",
         tmp_path / "file" / "run": "cannot write",
-        tmp_path / "mine": "is not a run directory, but contains report.html",
+        tmp_path / "mine": "report.html, which mlscale did not create",
         tmp_path / ("a" * 300): "cannot write",
     }
     if sys.platform == "linux":
@@ -257,7 +257,7 @@ def test_open_run_rejects_paths_that_are_not_run_directories(tmp_path: Path) -> 
         with pytest.raises(UserError) as caught:
             open_run("t.study", Config(), out=path)
         assert message in caught.value.message
-        assert "--out DIR" in (caught.value.hint or "")
+        assert "--out " in (caught.value.hint or "")
     assert (tmp_path / "file").read_text() == "mine"
     assert list_names(tmp_path / "mine") == ["report.html"]
 

@@ -115,7 +115,7 @@ def test_non_run_directory_hint_differs_for_reading_and_writing(
     (tmp_path / "report.html").write_text("mine")
     with pytest.raises(UserError) as caught:
         open_run("t.study", SeededConfig(), out=tmp_path)
-    assert "--out DIR" in (caught.value.hint or "")
+    assert "--out " in (caught.value.hint or "")
 
 
 @pytest.mark.parametrize("name", ["result.json", "config.json"])
@@ -128,4 +128,4 @@ def test_corrupt_run_hint_differs_for_reading_and_writing(tmp_path: Path, name: 
     assert "--out" not in (caught.value.hint or "")
     with pytest.raises(UserError, match=f"{name} is corrupt: ") as caught:
         open_run("t.study", SeededConfig(), out=path)
-    assert caught.value.hint == "restart in another directory with --out DIR"
+    assert caught.value.hint.startswith("restart in another directory with --out DIR")

@@ -39,7 +39,7 @@ def test_user_files_survive_withdrawal_resume_and_overwrite(tmp_path: Path) -> N
     for overwrite in (False, False, True, True):
         run = start(tmp_path, overwrite=overwrite)
         run.write("archive.csv", "x")
-        with pytest.raises(UserError, match="contains logs"):
+        with pytest.raises(UserError, match="logs, which mlscale did not create"):
             run.write("logs/a.txt", "replaced")
         assert run.finish(Result(study="qd.run"))["artifacts"] == ["archive.csv"]
         start(tmp_path, overwrite=True).withdraw()
@@ -58,7 +58,7 @@ def test_name_collision_is_rejected_before_any_write(
     name: str, overwrite: bool, tmp_path: Path
 ) -> None:
     write_files(tmp_path, {name: "{}"})
-    with pytest.raises(UserError, match=f"contains {name.partition('/')[0]}"):
+    with pytest.raises(UserError, match=f"{name.partition('/')[0]}, which mlscale did not"):
         start(tmp_path, overwrite=overwrite)
     assert read_files(tmp_path) == {name: "{}"}
 

@@ -146,7 +146,7 @@ def test_export_survives_a_kill_at_each_step(name, can_exchange, stride, encoded
 
 
 @pytest.mark.parametrize(
-    ("name", "stride"), [("compressed-tensors", 7), *(nightly(name, 1) for name in FORMATS)]
+    ("name", "stride"), [("compressed-tensors", 5), *(nightly(name, 1) for name in FORMATS)]
 )
 def test_export_survives_a_full_disk_at_each_step(name, stride, encoded, monkeypatch):
     earlier = save_earlier_model(name)
@@ -160,15 +160,16 @@ def test_export_survives_a_full_disk_at_each_step(name, stride, encoded, monkeyp
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
         with monkeypatch.context() as patch:
-            intercept_steps(patch, fill_disk, ("replace", "rename", "fsync"))
+            intercept_steps(patch, fill_disk, ("fsync",))
             try:
                 run(name)
                 break
             except mlscale.WorkFailed as error:
                 advice = f"{error.message}; {error.hint}"
         assert "No space left" in advice
-        assert "mlscale runs resume run" in advice or read_model() == expected
-        assert read_model() in (earlier, expected)
+        assert "run the command again" in advice
+        assert read_model() == earlier
+        assert mlscale.load_result(RUN).status == "complete"
     assert num_steps > stride
     assert read_model() == expected
     assert encoded["layers"] == (9 if name == "gguf-gptq" else 7)

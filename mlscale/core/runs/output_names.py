@@ -1,23 +1,21 @@
-"""Protection of the files that were in a run directory before the run, such as a job log."""
+"""The names that each command writes, so that a collision is an error before the work starts."""
 
 from __future__ import annotations
 
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
-from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
-from mlscale.core.runs.files import REPLACED_RUN_DIR
+from mlscale.core.runs.overwriting import OVERWRITE_DIRS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from pathlib import Path
 
     from mlscale.core.runs.files import RunPolicy
 
 COMMON_OUTPUTS = (
     *RUN_METADATA_FILES,
-    REPLACED_RUN_DIR,
+    *OVERWRITE_DIRS,
     "checkpoints",
     "figures",
     "report.html",
@@ -39,6 +37,7 @@ OUTPUTS_BY_STUDY = {
     "interlock.bench": ("models",),
     "interlock.train": (*_SAVED_MODEL, "stages.json"),
     "pretrain.finetune": ("model",),
+    "pretrain.run": ("model",),
     "qd.run": ("archive.csv",),
     "quant.probe": ("advice",),
     "quant.quantize": ("model", ".unverified", ".previous"),
@@ -53,30 +52,21 @@ OUTPUTS_BY_STUDY = {
 }
 """Top-level names that a study writes, in addition to `COMMON_OUTPUTS` and its `RunPolicy`.
 
-They make a collision an error before the work starts. `Run.write` rejects any other collision.
+`Run.add_artifacts` rejects any other collision, but only when the file is about to be written.
 """
 
 
 def list_output_patterns(study: str, policy: RunPolicy | None) -> list[str]:
     """Return glob patterns for the top-level entries that a study writes to its run directory."""
     reused = (*policy.state, *policy.nested_runs) if policy else ()
-    return [
+    names = [
         *COMMON_OUTPUTS,
         *OUTPUTS_BY_STUDY.get(study, ()),
         *(pattern.partition("/")[0] for pattern in reused),
     ]
+    return [*names, *(f".{name}.tmp" for name in names)]  # Some are staged under a hidden name.
 
 
-def check_no_collision(run_path: Path, user_entries: Iterable[str], patterns: list[str]) -> None:
-    """Check that a run's outputs would not replace or modify any of the user's entries.
-
-    Raises:
-        UserError: An entry matches a pattern. Case is ignored, as some file systems do.
-    """
-    for name in user_entries:
-        if any(fnmatchcase(name.lower(), pattern.lower()) for pattern in patterns):
-            raise UserError(
-                f"{run_path} is not a run directory, but contains {name}, a name that this "
-                "command writes",
-                f"rename or move {name}, or choose an empty or new directory with --out DIR",
-            )
+def matches_any(name: str, patterns: Iterable[str]) -> bool:
+    """Return whether a name matches a glob pattern. Case is ignored, as some file systems do."""
+    return any(fnmatchcase(name.lower(), pattern.lower()) for pattern in patterns)

@@ -1,0 +1,221 @@
+"""An open run directory: which files are the run's, and how to undo opening it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import MlscaleError
+from mlscale.core.inputs import InputRecorder
+from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
+from mlscale.core.runs.files import (
+    RunPolicy,
+    compute_digests,
+    find_listed_files,
+    find_matching_files,
+    find_nested_artifacts,
+    find_state_files,
+    has_saved_progress,
+    remove_files,
+    to_names,
+)
+from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, RunManifest, write_manifest
+from mlscale.core.runs.overwriting import (
+    discard_replaced_run,
+    has_replaced_run,
+    restore_replaced_run,
+)
+from mlscale.core.runs.ownership import check_replaceable
+from mlscale.core.system.files import link_or_copy, rename_path, translate_write_errors
+from mlscale.core.system.torchrun import get_launch_id
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+REWRITTEN_FILES = ("config.json", "result.json", RUN_MANIFEST_FILE)
+"""Reopening a run rewrites these. Their backups are hard links, so a full disk can restore them."""
+
+
+class RunDirectory:
+    """Keeps a run's manifest, and what it takes to return to the directory's earlier content.
+
+    Without `keep_manifest`, as in a run inside another, no manifest is written and no file is
+    checked. The outer run does both.
+
+    Args:
+        path: The run directory.
+
+    Attributes:
+        inputs: Collects input fingerprints. None if nothing is reused.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.inputs: InputRecorder | None = None
+        self._policy = RunPolicy()
+        self._manifest = RunManifest()
+        self._keeps_manifest = False
+        self._is_new = False
+        self._has_backup = False
+        self._has_artifacts = False
+        self._state_times: dict[Path, int] = {}
+
+    def keep_manifest(self, policy: RunPolicy, stored: RunManifest) -> None:
+        """Maintain `run_manifest.json` from `open` on, starting from the stored content."""
+        self._policy = policy
+        self._keeps_manifest = True
+        self._manifest = dataclasses.replace(
+            stored, launch_id=get_launch_id(), digests={}, state=None
+        )
+        if not policy.recomputes:
+            self.inputs = InputRecorder(
+                self.path, stored.inputs, self._save_manifest, stored.user_entries
+            )
+
+    def open(self, *, has_records: bool) -> None:
+        """Back up the metadata of an existing run, and write the manifest. Lock the run first."""
+        if (self.path / "result.json").exists():
+            with translate_write_errors(self.path):
+                for name in REWRITTEN_FILES:
+                    self._get_backup_path(name).unlink(missing_ok=True)  # left by a kill
+                    if (self.path / name).exists():
+                        link_or_copy(self.path / name, self._get_backup_path(name))
+            self._has_backup = True
+            self._state_times = self._get_state_times()
+        else:
+            self._is_new = not has_records
+        self._save_manifest()  # first, since it shows that the other files are mlscale's
+
+    def check_writable(self, names: Iterable[str]) -> None:
+        """Raise `UserError` if writing some files would replace one of the user's."""
+        if not self._keeps_manifest:
+            return
+        paths = []
+        for name in sorted(set(names).difference(self._manifest.outputs)):
+            entry = name.partition("/")[0]
+            paths.append(self.path / (entry if entry in self._manifest.user_entries else name))
+        if any(path.exists() or path.is_symlink() for path in paths):
+            owned = find_matching_files(self.path, self._policy.state)
+            check_replaceable(paths, owned=owned, destination=self.path)
+
+    def reserve(self, names: Iterable[str]) -> None:
+        """Record that the run is about to write some artifacts, so that a kill leaves them its own.
+
+        Raises:
+            UserError: One of them would replace a file of the user's.
+        """
+        reserved = set(names)
+        manifest = self._manifest
+        self.check_writable(reserved)
+        self._has_artifacts = self._has_artifacts or bool(reserved)
+        if reserved.issubset(manifest.outputs) and reserved.isdisjoint(manifest.digests):
+            return
+        digests = {name: value for name, value in manifest.digests.items() if name not in reserved}
+        outputs = tuple(sorted(reserved.union(manifest.outputs)))
+        self._manifest = dataclasses.replace(manifest, outputs=outputs, digests=digests)
+        self._save_manifest()
+
+    def remove_subdirectory(self, name: str, patterns: Iterable[str]) -> None:
+        """Delete the artifacts in a subdirectory, and the state files that match some patterns."""
+        subdirectory = self.path / name
+        files = find_listed_files(self.path, self._manifest.outputs)
+        files |= find_matching_files(self.path, patterns)
+        with translate_write_errors(subdirectory):
+            remove_files(self.path, [file for file in files if file.is_relative_to(subdirectory)])
+        for directory in sorted(subdirectory.glob("**/"), reverse=True):
+            with contextlib.suppress(OSError):  # It contains other files.
+                directory.rmdir()
+
+    def record_files(self) -> None:
+        """List exactly what the run leaves, so that later additions and changes are the user's."""
+        if not self._keeps_manifest:
+            return
+        artifacts = find_listed_files(self.path, self._manifest.outputs)
+        nested_artifacts = find_nested_artifacts(self.path, self._policy)
+        state = find_state_files(self.path, self._policy) | nested_artifacts
+        digests = self._manifest.digests  # A run finishes again after it has written its report.
+        unhashed = (artifacts | nested_artifacts).difference(self.path / name for name in digests)
+        self._manifest = dataclasses.replace(
+            self._manifest,
+            outputs=tuple(sorted(to_names(self.path, artifacts))),
+            state=tuple(sorted(to_names(self.path, state))),
+            digests=digests | compute_digests(self.path, unhashed),
+        )
+        self._save_manifest()
+
+    def discard_earlier_result(self) -> None:
+        """Delete what was kept of the earlier result, once the new one is written."""
+        discard_replaced_run(self.path)
+        self.discard_backup()
+
+    def withdraw(self, *, has_records: bool) -> None:
+        """After a rejection, restore the earlier result, or remove a new run that did nothing."""
+        if has_replaced_run(self.path):
+            self._restore_replaced_run(keep_progress=has_records)
+        elif self._has_backup:
+            self._restore_backup()
+        elif self._is_new and not self._has_artifacts and not has_records:
+            remove_files(self.path, [self.path / name for name in RUN_METADATA_FILES])
+            with contextlib.suppress(OSError):  # It contains user files.
+                self.path.rmdir()
+
+    def can_restore(self, *, is_disk_full: bool, was_complete: bool) -> bool:
+        """Return whether the earlier result should stand after a failure.
+
+        An overwritten run does if the new one has saved nothing, or if the disk is full. A finished
+        run that was repeated does if the disk is full and nothing was added to it.
+        """
+        if has_replaced_run(self.path):
+            return is_disk_full or not has_saved_progress(self.path, self._policy)
+        return is_disk_full and was_complete and self._has_backup
+
+    def restore(self) -> None:
+        """Put back the earlier result. A new run's work is kept for a repetition of its command."""
+        if has_replaced_run(self.path):
+            self._restore_replaced_run(keep_progress=True)
+        elif self._has_backup:
+            self._restore_backup()
+
+    def _restore_replaced_run(self, *, keep_progress: bool) -> None:
+        self.discard_backup()
+        self._keeps_manifest = False
+        restore_replaced_run(self.path, self._policy, keep_progress=keep_progress)
+
+    def _restore_backup(self) -> None:
+        # The earlier manifest would take files that were written since for the user's.
+        has_written = self._has_artifacts or self._get_state_times() != self._state_times
+        with translate_write_errors(self.path):
+            for name in REWRITTEN_FILES:
+                if name == RUN_MANIFEST_FILE and has_written:
+                    with contextlib.suppress(MlscaleError):
+                        self.record_files()
+                elif self._get_backup_path(name).exists():
+                    rename_path(self._get_backup_path(name), self.path / name)
+                else:
+                    (self.path / name).unlink(missing_ok=True)
+        self._keeps_manifest = False
+        self.discard_backup()  # Renaming a link to the same file leaves both names.
+
+    def discard_backup(self) -> None:
+        """Delete the backup of a reopened run's metadata."""
+        if self._has_backup:
+            self._has_backup = False
+            for name in REWRITTEN_FILES:
+                with contextlib.suppress(OSError):
+                    self._get_backup_path(name).unlink()
+
+    def _get_backup_path(self, name: str) -> Path:
+        return self.path / f".{name}.0.tmp"  # named like the temporary files of atomic writes
+
+    def _get_state_times(self) -> dict[Path, int]:
+        return {
+            file: file.lstat().st_mtime_ns for file in find_state_files(self.path, self._policy)
+        }
+
+    def _save_manifest(self) -> None:
+        if self._keeps_manifest:
+            inputs = tuple(self.inputs.fingerprints.values()) if self.inputs else ()
+            self._manifest = dataclasses.replace(self._manifest, inputs=inputs)
+            write_manifest(self.path, self._manifest)
