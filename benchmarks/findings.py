@@ -148,7 +148,7 @@ def run_simigrad(run: RunStudy) -> None:
         preset,
         tiny=tiny,
         suffix="_baselines",
-        fixed_batch_sizes=sorted({*config.fixed, batch_size}),
+        fixed_batch_sizes=sorted({*config.fixed_batch_sizes, batch_size}),
         controllers=[LARGEST_BATCH_CONTROLLER],
         max_batch_size=batch_size,
         lr_rule="adascale",  # It leaves the fixed sizes unscaled.

@@ -33,7 +33,7 @@ def add_command(app: typer.Typer, command: Command[Any]) -> None:
     parameters = build_parameters(command)
     callback.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     callback.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-    callback.config_type = command.config_type  # type: ignore[attr-defined]
+    callback.declaration = command  # type: ignore[attr-defined]
     app.command(
         command.name.rpartition(".")[2],
         cls=SectionedHelpCommand,

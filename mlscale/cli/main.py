@@ -159,7 +159,7 @@ def _report_error(message: str, hint: str | None, code: int, *, debug: bool) -> 
 
 def _format_usage_error(error: TyperException) -> tuple[str, str | None]:
     """Convert a Typer usage error to a message and a hint."""
-    from mlscale.cli.options import find_config_only_key
+    from mlscale.cli.options import suggest_for_unknown_flag
 
     text = error.format_message().strip()
     match = re.search(r"\s*\(?(Possible options|Did you mean):?\s*(?P<names>[^)?]+)[)?]*\s*$", text)
@@ -167,15 +167,15 @@ def _format_usage_error(error: TyperException) -> tuple[str, str | None]:
     path = getattr(context, "command_path", "mlscale")
     hint = f"see `{path} --help`"
     callback = getattr(getattr(context, "command", None), "callback", None)
-    config_type = getattr(callback, "config_type", object)
-    config_key = find_config_only_key(config_type, getattr(error, "option_name", None) or "")
+    declaration = getattr(callback, "declaration", None)  # A group has none.
+    flag = getattr(error, "option_name", None)
     if match:
         text = text[: match.start()]
         names = re.findall(r"[-\w]+(?:\.[-\w]+)*", match["names"])
         suggestion = find_closest_match(text.rpartition(" ")[2].strip("'"), names) or names[0]
         hint = f"did you mean {suggestion}? {hint}"
-    if config_key:
-        hint = f"set {config_key} in a --config file"
+    if declaration and flag:
+        hint = suggest_for_unknown_flag(declaration, flag) or hint
     return _lowercase_first_letter(text.rstrip(".")), hint
 
 

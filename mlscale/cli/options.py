@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from mlscale.cli.repetition import Repetition, get_repetition
-from mlscale.commands.option_names import get_options_by_name
+from mlscale.commands.option_names import find_renamed_option, get_options_by_name
 from mlscale.commands.values import get_tuple_item_type, parse_count
 from mlscale.core.config import (
     REQUIRED,
@@ -71,12 +71,19 @@ def build_parameters(command: Command[Any]) -> list[inspect.Parameter]:
     ]
 
 
-def find_config_only_key(config_type: type, flag: str) -> str | None:
-    """Return the config key that an unknown flag spells, if only `--config` can set that key."""
+def suggest_for_unknown_flag(command: Command[Any], flag: str) -> str | None:
+    """Return a hint if an unknown flag spells a renamed setting, or one that has no flag."""
     key = flag.lstrip("-").replace("-", "_")
-    is_command = dataclasses.is_dataclass(config_type)  # a group has no config
-    option = get_options_by_name(config_type).get(key) if is_command else None
-    return None if option is None or option.has_flag else key
+    option = get_options_by_name(command.config_type).get(key) or find_renamed_option(command, key)
+    is_negated = option is None and key.startswith("no_")
+    if is_negated:
+        option = find_renamed_option(command, key.removeprefix("no_"))
+    if option is None or (option.has_flag and option.key == key):
+        return None
+    if not option.has_flag:
+        return f"set {option.key} in a --config file"
+    is_switch = unwrap_optional(option.annotation) is bool
+    return f"use {_negate_flag(option.flag) if is_negated and is_switch else option.flag} instead"
 
 
 def _build_config_parameters(
@@ -122,7 +129,7 @@ def _build_argument(field: dataclasses.Field[Any], annotation: Any) -> inspect.P
 def _build_option(
     field: dataclasses.Field[Any], annotation: Any, prefix: str, section: str | None
 ) -> inspect.Parameter:
-    """Return an option that accepts both the field's `cli_name` and its config key."""
+    """Return the option of a field. An unprefixed one also accepts its dotted key."""
     key = prefix + field.name
     value_type = unwrap_optional(annotation)
     flags = list(dict.fromkeys([get_display_name(field, prefix), format_flag(key)]))

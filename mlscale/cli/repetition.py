@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.option_names import iter_options
 from mlscale.commands.values import get_tuple_item_type, keeps_commas, parse_dict
-from mlscale.core.config import get_display_name, is_dict_option, unwrap_optional
+from mlscale.core.config import is_dict_option, unwrap_optional
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def combine_repetitions(config_type: type, flags: Mapping[str, Any]) -> dict[str
     for option in iter_options(config_type):
         if not option.has_flag or option.is_group or keeps_commas(option.field):
             continue
-        flag = get_display_name(option.field, option.key.removesuffix(option.field.name))
+        flag = option.flag
         repetition = get_repetition(flag, option.annotation)
         if repetition is not Repetition.LAST_VALUE:
             name = option.key.replace(".", "__")

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from mlscale.commands.option_names import get_options_by_name
+from mlscale.commands.option_names import find_renamed_option, get_options_by_name
 from mlscale.commands.values import get_tuple_item_type, keeps_commas, parse_count
 from mlscale.core.config import is_dict_option, to_dict, unwrap_optional
 from mlscale.core.errors import UserError, make_unknown_name_error
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
     """Return JSON-like option values by dotted config key.
 
-    Each keyword is a config key or a flag name with underscores.
+    Each keyword is a config key, which is the name of its flag with underscores.
 
     Raises:
         UserError: If a keyword is unknown, or if two keywords set the same option.
@@ -30,6 +30,8 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
     dict_keywords = {name for name, (_, hint, *_) in known_options.items() if is_dict_option(hint)}
     for keyword, value in _flatten(keywords, dict_keywords):
         if keyword not in known_options:
+            if renamed := find_renamed_option(command, keyword):
+                raise UserError(f"unknown option {keyword!r}", f"use {renamed.key!r} instead")
             listing = f"see `mlscale {command.name.replace('.', ' ')} --help`"
             raise make_unknown_name_error("option", keyword, known_options, listing=listing)
         key, annotation, field, _ = known_options[keyword]

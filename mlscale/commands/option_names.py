@@ -5,10 +5,13 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mlscale.core.config import get_field_types, unwrap_optional
+from mlscale.core.config import get_display_name, get_field_types, unwrap_optional
+from mlscale.core.runs.migration import find_new_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from mlscale.commands.base import Command
 
 
 class Option(NamedTuple):
@@ -18,6 +21,11 @@ class Option(NamedTuple):
     annotation: Any
     field: dataclasses.Field[Any]
     has_flag: bool
+
+    @property
+    def flag(self) -> str:
+        """The flag, or for a positional argument the placeholder, that `--help` shows."""
+        return get_display_name(self.field, self.key.removesuffix(self.field.name))
 
     @property
     def is_group(self) -> bool:
@@ -37,9 +45,15 @@ def iter_options(config_type: Any, prefix: str = "", *, has_flags: bool = True) 
 
 
 def get_options_by_name(config_type: Any) -> dict[str, Option]:
-    """Return each option under its dotted key, and under its flag's name with underscores."""
+    """Return each option under its dotted key, and an unprefixed one also under its own name."""
     options = {option.key: option for option in iter_options(config_type)}
     for option in list(options.values()):
-        if cli_name := option.field.metadata.get("cli_name"):
-            options.setdefault(cli_name.replace("-", "_"), option)
+        if option.field.metadata.get("unprefixed"):
+            options.setdefault(option.field.name, option)
     return options
+
+
+def find_renamed_option(command: Command[Any], old_key: str) -> Option | None:
+    """Return the option that has replaced a dotted key, if there is one."""
+    new_key = find_new_key(command.name, old_key)
+    return get_options_by_name(command.config_type).get(new_key) if new_key else None

@@ -290,7 +290,7 @@ def test_commands_that_read_tables_have_the_shared_flags():
         names = get_options_by_name(command.config_type).keys()
         if names & {"corpus", "text", "test_data"}:
             assert "text_column" in names, command.name
-        if names & {"labeled", "label", "test_data", "tune_epochs"}:
+        if names & {"labeled", "test_data", "finetune_epochs"}:
             assert "label_column" in names, command.name
 
 

@@ -1,24 +1,15 @@
-"""Invariants of the command declarations: examples, suggested commands and flag names."""
+"""Invariants of the command declarations: examples and suggested commands."""
 
 import dataclasses
 import shlex
 
 import pytest
-import typer
 
 from mlscale.cli import execute, main
 from mlscale.commands.base import import_reference
 from mlscale.commands.registry import GROUP_SUMMARIES, get_all_commands
 
 VISIBLE_COMMANDS = [command for command in get_all_commands() if not command.hidden]
-CONVENTIONAL_FLAGS = {
-    "--batch": "--batch-size",
-    "--learn.batch": "--batch-size",
-    "--learn.lr": "--lr",
-    "--lanes": "--num-envs",
-    "--robots": "--num-envs",
-    "--number-format": "--dtype",
-}
 
 for_each_command = pytest.mark.parametrize(
     "command", VISIBLE_COMMANDS, ids=lambda command: command.name
@@ -68,19 +59,6 @@ def test_group_help_shows_complete_summaries(group, capsys, monkeypatch):
     for command in VISIBLE_COMMANDS:
         if command.name.startswith(f"{group}."):
             assert "".join(command.summary.split()) in help_text
-
-
-def test_released_flags_have_the_same_conventional_name_in_every_command():
-    root = typer.main.get_command(main.app)
-    for command in VISIBLE_COMMANDS:
-        click_command = root
-        for name in command.name.split("."):
-            click_command = click_command.commands[name]
-        flags = [flag for param in click_command.params for flag in param.opts]
-        assert len(flags) == len(set(flags)), command.name
-        for param in click_command.params:
-            for flag in CONVENTIONAL_FLAGS.keys() & set(param.opts):
-                assert param.opts[0] == CONVENTIONAL_FLAGS[flag], command.name
 
 
 def test_config_keys_do_not_collide_with_common_options():

@@ -1,4 +1,4 @@
-"""Tests for flags generated from configs: precedence, types, aliases, errors and help."""
+"""Tests for flags generated from configs: precedence, types, errors and help."""
 
 import dataclasses
 import json
@@ -28,7 +28,7 @@ class Optim:
     milestones: tuple[int, ...] = opt((), help="When to slow down.")
     rule: Literal["sgd", "adam"] = opt("sgd", help="Rule.")
     slack: float = opt(0.0, help="Slack.", flag=False)
-    batch: int = opt(8, help="Batch size.", ge=1, cli_name="batch-size")
+    batch_size: int = opt(8, help="Batch size.", ge=1, unprefixed=True)
 
     def __post_init__(self) -> None:
         validate_fields(self)
@@ -52,7 +52,7 @@ class Config(SeededConfig):
     names: tuple[str, ...] | None = opt(None, help="Names.")
     where: Path = opt(Path("here"), help="A path.")
     optim: Optim = opt(Optim(lr=0.2, weight_decay=0.3), help="The optimizer.")
-    normalise: bool = opt(True, help="Normalize.", cli_name="normalize", section="Data")
+    normalize: bool = opt(True, help="Normalize.", section="Data")
 
 
 PRESETS = {
@@ -126,10 +126,9 @@ def test_omitted_flags_use_dataclass_defaults(call: Call) -> None:
             ["--optim.weight-decay", "0", "--optim.no-nesterov"],
             {"optim": Optim(lr=0.2, weight_decay=0.0, nesterov=False)},
         ),
-        (["--batch-size", "2"], {"optim": Optim(lr=0.2, weight_decay=0.3, batch=2)}),
-        (["--optim.batch", "2"], {"optim": Optim(lr=0.2, weight_decay=0.3, batch=2)}),
-        (["--no-normalize"], {"normalise": False}),
-        (["--no-normalise"], {"normalise": False}),
+        (["--batch-size", "2"], {"optim": Optim(lr=0.2, weight_decay=0.3, batch_size=2)}),
+        (["--optim.batch-size", "2"], {"optim": Optim(lr=0.2, weight_decay=0.3, batch_size=2)}),
+        (["--no-normalize"], {"normalize": False}),
     ],
 )
 def test_flag_changes_only_its_field(call: Call, flags: list[str], changes: dict[str, Any]) -> None:
@@ -259,7 +258,7 @@ def test_field_without_flag_is_set_by_config_file(call: Call, tmp_path: Path) ->
         ),
         ([*REQUIRED_ARGS, "--widths", "1,two"], "--widths: expected int, got 'two'", ""),
         ([*REQUIRED_ARGS, "--widths", "1,0"], "--widths must be at least 1, got 0", ""),
-        ([*REQUIRED_ARGS, "--optim.batch", "0"], "--batch-size must be at least 1, got 0", ""),
+        ([*REQUIRED_ARGS, "--optim.batch-size", "0"], "--batch-size must be at least 1, got 0", ""),
         ([*REQUIRED_ARGS, "--kind", "sabre"], "--kind cannot be 'sabre'", "did you mean 'saber'? "),
         ([*REQUIRED_ARGS, "--power", "3"], "--power cannot be '3'", "choices: 1, 2"),
         ([*REQUIRED_ARGS, "--preset", "tinny"], "unknown preset 'tinny'", "did you mean 'tiny'? "),
@@ -353,8 +352,7 @@ def test_help_shows_flags_defaults_and_choices(call: Call) -> None:
     ):
         assert shown in words, shown
     assert "A cap. [default" not in words
-    assert "--optim.batch" not in words
-    assert "normalise" not in words
+    assert "--optim.batch-size" not in words
 
 
 def test_tuple_argument_accepts_multiple_values(

@@ -102,7 +102,7 @@ def test_export_reproduces_mlscale_without_it(kind, boundary, request):
     path = Path(model["path"])
     assert ("trust_remote_code=True" in (path / "README.md").read_text()) is model["trust"]
     assert_same_outputs(load_trained(path), result["outputs"], result["hidden_states"])
-    config = FillConfig(texts=("the  un[MASK]able river",), ckpt=path, top=3)
+    config = FillConfig(texts=("the  un[MASK]able river",), ckpt=path, top_k=3)
     rows = fill.run(config, Run("pretrain.fill", config)).tables["fillings"]
     assert [row["probability"] for row in rows] == pytest.approx(
         [prediction["score"] for prediction in result["fill_mask"]], rel=1e-4

@@ -49,7 +49,7 @@ def test_train_single_variant_saves_tokenizer_in_run_directory(text: Path, tmp_p
     document = parse_result(run_cli(*arguments, "--out", "one", "--json", cwd=tmp_path)[0])
     (row,) = document["tables"]["vocabularies"]
     tokenizer = load_tokenizer(tmp_path / "one")
-    assert (row["name"], row["pieces"], row["folder"]) == ("bpe-prime", 2000, ".")
+    assert (row["name"], row["vocabulary_size"], row["folder"]) == ("bpe-prime", 2000, ".")
     assert row["sha256"] == tokenizer.facts["vocabulary_sha256"]
     assert document["metrics"]["corpus_bytes"]["value"] == text.stat().st_size
     sample = text.read_text()[:100_000]

@@ -91,7 +91,7 @@ def test_state_dict_is_identified_or_its_ambiguity_is_named(name):
     assumptions = [note for note in checkpoint.notes if "the tensors also fit" in note]
     if checkpoint.model is None or name in "".join(assumptions).partition("also fit")[2]:
         assert name in "".join([checkpoint.why_no_model, *assumptions])
-        checkpoint = load(like=name)
+        checkpoint = load(base_model=name)
     assert_same_outputs(checkpoint.model, model)
 
 
@@ -120,7 +120,7 @@ def test_head_with_hidden_layers_and_wrong_base_model_are_not_guessed():
     assert "activation functions are not stored" in load().why_no_model
     torch.save(make_model("torchvision/resnet18").state_dict(), "model.pt")
     with pytest.raises(UserError, match="does not fit timm/resnet34: missing keys"):
-        load(like="timm/resnet34")
+        load(base_model="timm/resnet34")
 
 
 def run(command, out):

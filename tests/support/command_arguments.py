@@ -17,7 +17,7 @@ ARGUMENTS = {
     "qd.run": "",
     "qd.study": "--batch-sizes 256,1024 --seeds 1",
     "walk.train": "",
-    "walk.eval": "out/walk.train --robots 2 --no-slopes",
+    "walk.eval": "out/walk.train --num-envs 2 --no-slopes",
     "walk.watch": "out/walk.train --format gif",
     "walk.export": "out/walk.train",
     "walk.study": "--num-envs 32,64 --seeds 1",

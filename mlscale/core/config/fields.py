@@ -23,7 +23,7 @@ def opt(
     le: float | None = None,
     argument: bool = False,
     metavar: str | None = None,
-    cli_name: str | None = None,
+    unprefixed: bool = False,
     section: str | None = None,
     may_change: bool = False,
     inherit: bool = False,
@@ -40,7 +40,8 @@ def opt(
         le: Inclusive upper bound.
         argument: Whether the field is a positional argument instead of a flag.
         metavar: Placeholder for the value in `--help`.
-        cli_name: Flag name shown in help, e.g. "batch-size". The field name remains an alias.
+        unprefixed: Whether a nested field can also be set without its group, as `--help` then
+            shows it: `--lr` for `learn.lr`.
         section: Heading under which `--help` lists the flag.
         may_change: Whether the value may differ when a run is resumed, e.g. a budget or a device.
         inherit: Whether None means the stored value when a run is resumed, e.g. an earlier default.
@@ -55,7 +56,7 @@ def opt(
         "le": le,
         "argument": argument,
         "metavar": metavar,
-        "cli_name": cli_name,
+        "unprefixed": unprefixed,
         "section": section,
         "may_change": may_change,
         "inherit": inherit,
@@ -84,7 +85,7 @@ def get_display_name(field: dataclasses.Field[Any], prefix: str = "") -> str:
     """
     if field.metadata.get("argument"):
         return str(field.metadata.get("metavar") or field.name.upper())
-    return format_flag(field.metadata.get("cli_name") or prefix + field.name)
+    return format_flag(field.name if field.metadata.get("unprefixed") else prefix + field.name)
 
 
 @functools.cache

@@ -11,7 +11,7 @@ import typing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config.fields import get_display_name, get_field_types
+from mlscale.core.config.fields import get_field_types
 
 if TYPE_CHECKING:
     import dataclasses
@@ -36,6 +36,6 @@ def normalize_separators(config_type: type, field: dataclasses.Field[Any], value
 
 def _may_contain_path(config_type: type, field: dataclasses.Field[Any]) -> bool:
     if field.name in PATH_TEXT_FIELDS:
-        return get_display_name(field) != "--text-column"
+        return True
     annotation = get_field_types(config_type)[field.name]
     return Path in (annotation, *typing.get_args(annotation))

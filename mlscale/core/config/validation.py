@@ -28,7 +28,7 @@ class InvalidOptionError(UserError):
         problem: Description of the problem, which follows the option's name in the message.
         hint: How to fix the problem.
         has_flag: Whether the field can be set on the command line.
-        cli_name: The field's flag name, if it differs from its config key.
+        unprefixed: Whether its flag omits the names of the fields that contain it.
     """
 
     def __init__(
@@ -38,14 +38,15 @@ class InvalidOptionError(UserError):
         hint: str | None = None,
         *,
         has_flag: bool,
-        cli_name: str | None = None,
+        unprefixed: bool = False,
     ) -> None:
         key = ".".join(path)
-        super().__init__(f"{format_flag(cli_name or key) if has_flag else key} {problem}", hint)
+        flag = format_flag(path[-1] if unprefixed else key)
+        super().__init__(f"{flag if has_flag else key} {problem}", hint)
         self._path = path
         self._problem = problem
         self._has_flag = has_flag
-        self._cli_name = cli_name
+        self._unprefixed = unprefixed
 
     def __reduce__(self) -> tuple[type[UserError], tuple[str, str | None]]:
         """Pickle as a plain `UserError` with the same message and hint."""
@@ -58,7 +59,7 @@ class InvalidOptionError(UserError):
             self._problem,
             self.hint,
             has_flag=self._has_flag and parent.metadata.get("flag", True),
-            cli_name=self._cli_name,
+            unprefixed=self._unprefixed,
         )
 
 
@@ -84,8 +85,10 @@ def _make_field_error(
     field: dataclasses.Field[Any], problem: str, hint: str | None = None
 ) -> InvalidOptionError:
     has_flag = field.metadata.get("flag", True)
-    cli_name = field.metadata.get("cli_name")
-    return InvalidOptionError((field.name,), problem, hint, has_flag=has_flag, cli_name=cli_name)
+    unprefixed = field.metadata.get("unprefixed", False)
+    return InvalidOptionError(
+        (field.name,), problem, hint, has_flag=has_flag, unprefixed=unprefixed
+    )
 
 
 def _check_bounds(field: dataclasses.Field[Any], value: float) -> None:

@@ -195,7 +195,7 @@ class RayEngine:
                 f"the Ray cluster started no job within {start_timeout_s:g} s",
                 f"check with `ray status` that a node has {tasks.resources.num_cpus:g} CPU(s) and "
                 f"{tasks.resources.num_gpus:g} GPU(s) free; "
-                "silence_limit_s in a --config file sets the timeout",
+                "to wait longer, raise timeout in a --config file",
             )
 
 

@@ -17,7 +17,10 @@ class LearnerConfig:
     """Q-learning and replay buffer settings that do not depend on the network architecture."""
 
     lr: float = opt(
-        1e-3, help="Adam learning rate for Q-learning from the replay buffer.", gt=0, cli_name="lr"
+        1e-3,
+        help="Adam learning rate for Q-learning from the replay buffer.",
+        gt=0,
+        unprefixed=True,
     )
     adam_eps: float = opt(1e-8, help="Epsilon of the Q-network's Adam optimizer.", gt=0, flag=False)
     max_grad_norm: float | None = max_grad_norm_option(None)
@@ -25,14 +28,14 @@ class LearnerConfig:
         64,
         help="Transitions sampled from the replay buffer per update.",
         ge=1,
-        cli_name="batch-size",
+        unprefixed=True,
     )
     gamma: float = opt(
         0.99,
         help="Discount factor for Q-learning from the replay buffer.",
         ge=0,
         le=1,
-        cli_name="gamma",
+        unprefixed=True,
     )
     n_step: int = opt(1, help="Number of rewards in the n-step TD target.", ge=1)
     loss: Literal["huber", "mse"] = opt("huber", help="Loss function for the TD errors.")

@@ -21,7 +21,7 @@ class PpoConfig:
         (128, 64, 32), help="Comma-separated hidden layer sizes of the actor and critic MLPs.", ge=1
     )
     lr: float = opt(
-        1e-3, help="Initial learning rate; adapted to the KL divergence.", gt=0, cli_name="lr"
+        1e-3, help="Initial learning rate; adapted to the KL divergence.", gt=0, unprefixed=True
     )
     kl: float = opt(
         0.01, help="Target KL divergence for the adaptive learning rate.", gt=0, flag=False

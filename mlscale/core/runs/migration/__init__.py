@@ -12,6 +12,7 @@ for one kind of change:
 `--help` imports this package, so it depends on the standard library only.
 """
 
+from mlscale.core.runs.migration.config_keys import find_new_key as find_new_key
 from mlscale.core.runs.migration.documents import (
     describe_dropped_settings as describe_dropped_settings,
 )

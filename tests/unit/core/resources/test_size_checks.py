@@ -25,7 +25,7 @@ GB = 10**9
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Config(SeededConfig):
-    batch: int = opt(10, help="", ge=1, cli_name="batch-size")
+    batch_size: int = opt(10, help="", ge=1)
     width: int = opt(100, help="", ge=1, flag=False)
     seeds: int = opt(8, help="", ge=1)
     workers: int | None = opt(None, help="", ge=1)
@@ -33,8 +33,8 @@ class Config(SeededConfig):
 
 def estimate(config, device="cpu"):
     """Return 1 GB for the defaults."""
-    num_bytes = config.batch * config.width * 10**6
-    return [Allocation("the activations", num_bytes, ("batch", "width", "absent"), device)]
+    num_bytes = config.batch_size * config.width * 10**6
+    return [Allocation("the activations", num_bytes, ("batch_size", "width", "absent"), device)]
 
 
 @pytest.fixture
@@ -60,15 +60,18 @@ def test_every_numeric_setting_is_classified():
 @pytest.mark.parametrize(
     ("changes", "hint"),
     [
-        ({"batch": 41}, "lower --batch-size (more than 40 cannot fit)"),
-        ({"batch": 10**400}, "lower --batch-size (more than 40 cannot fit)"),
+        ({"batch_size": 41}, "lower --batch-size (more than 40 cannot fit)"),
+        ({"batch_size": 10**400}, "lower --batch-size (more than 40 cannot fit)"),
         ({"width": 401}, "lower width in a --config file (more than 400 cannot fit)"),
-        ({"batch": 11, "width": 999}, "lower width in a --config file (more than 363 cannot fit)"),
-        ({"batch": 99, "width": 999}, "lower --batch-size and width in a --config file"),
+        (
+            {"batch_size": 11, "width": 999},
+            "lower width in a --config file (more than 363 cannot fit)",
+        ),
+        ({"batch_size": 99, "width": 999}, "lower --batch-size and width in a --config file"),
     ],
 )
 def test_check_sizes_names_responsible_setting(changes, hint, set_limit):
-    check_sizes(Config(batch=40), estimate)
+    check_sizes(Config(batch_size=40), estimate)
     with pytest.raises(UserError, match=r"activations: .* leaves 4\.0 GB \(cgroup") as caught:
         check_sizes(Config(**changes), estimate)
     assert caught.value.hint == hint
@@ -76,7 +79,7 @@ def test_check_sizes_names_responsible_setting(changes, hint, set_limit):
 
 def test_check_sizes_can_be_skipped(set_limit, monkeypatch):
     monkeypatch.setenv(SKIP_ENV_VAR, "1")
-    check_sizes(Config(batch=1_000), estimate)
+    check_sizes(Config(batch_size=1_000), estimate)
 
 
 def test_reserved_memory_counts_only_against_rlimit(set_limit, monkeypatch):
@@ -102,9 +105,9 @@ def test_gpu_tensors_count_against_each_gpu(set_limit, monkeypatch):
     monkeypatch.setattr(allocations, "list_job_devices", lambda _: ("cuda:0", "cuda:1"))
     gpu = SimpleNamespace(total_memory=16 * GB)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: gpu)
-    fit(Config(batch=80, workers=4), "cuda")
+    fit(Config(batch_size=80, workers=4), "cuda")
     with pytest.raises(UserError, match=r"GPU memory .* 24\.0 GB"):
-        fit(Config(batch=80, workers=5), "cuda")
+        fit(Config(batch_size=80, workers=5), "cuda")
 
 
 def test_measure_task_counts_activations_and_keeps_random_state():

@@ -98,7 +98,7 @@ def test_qd_study_runs_each_search_once_across_resumes(tmp_path: Path) -> None:
 
 
 def test_qd_study_config_rejects_invalid_batch_sizes() -> None:
-    with pytest.raises(UserError, match="--batch"):
+    with pytest.raises(UserError, match="--batch-sizes"):
         StudyConfig(batch_sizes=(64, 64))
     with pytest.raises(UserError, match="4,096"):
         StudyConfig(batch_sizes=(64, 4096), evaluations=1000)
