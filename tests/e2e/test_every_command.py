@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from answer_checks import assert_states_answer
-from command_arguments import ARGUMENTS
+from command_arguments import ARGUMENTS, WITHOUT_RUN_DIR
 from open_files import record_changes_to_open_files
 
 from mlscale.cli.main import run_command
@@ -25,7 +25,6 @@ from command_inputs import write_inputs, write_models
 
 pytestmark = [pytest.mark.nightly, pytest.mark.renders_figures]
 
-WITHOUT_RUN_DIR = ("pretrain.predict", "runs.show", "runs.check", "runs.resume")
 TEXT_SUFFIXES = (".json", ".jsonl", ".csv", ".md", ".tex", ".txt", ".html", ".xml")
 TRANSFORMERS_FILE_PATTERNS = ("*_config.json", "*/model/config.json", "*/pretrained/config.json")
 """Transformers writes these with the platform's line endings, and reads them with any."""

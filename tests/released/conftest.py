@@ -4,21 +4,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from inline_engine import run_in_process
 
-from mlscale.core.engine.attempts import create_job_attempts
 from mlscale.core.engine.local import LocalEngine
-from mlscale.core.engine.work import THREAD_ENV_VARS, run_job
+from mlscale.core.engine.work import THREAD_ENV_VARS
 
 sys.path.append(str(Path(__file__).parent))
-
-
-def run_in_process(engine, work, jobs, finished):
-    for attempts in create_job_attempts(jobs, finished, engine.max_attempts):
-        attempts.start_attempt(("cpu",) if engine.device else ())
-        payload, records = attempts.job.payload, list(attempts.records)
-        for message in run_job(work, payload, records, engine.threads_per_worker):
-            if (event := attempts.handle_message(message)) is not None:
-                yield event
 
 
 @pytest.fixture(autouse=True)

@@ -60,3 +60,4 @@ ARGUMENTS = {
 
 Studies get about two jobs, because each job's process takes half a minute to start under Wine.
 """
+WITHOUT_RUN_DIR = ("pretrain.predict", "runs.show", "runs.check", "runs.resume")

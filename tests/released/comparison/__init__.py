@@ -1,0 +1,1 @@
+"""The parts of `compare_releases.py`, which runs the same commands with two versions of mlscale."""
