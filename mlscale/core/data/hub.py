@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import re
-import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.data.hub_errors import translate_hub_errors
 from mlscale.core.data.images import LabeledImages
 from mlscale.core.data.labeled.cells import take_sample
 from mlscale.core.data.model_names import HUB_PREFIX
-from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
 
 DATA_DIR_HINT = "pass a local copy of the dataset with --data-dir DIR"
@@ -100,63 +99,6 @@ def load_hub_split(
 
     with translate_hub_errors(repository, hint):
         return datasets.load_dataset(repository, config, split=split)
-
-
-def get_offline_errors() -> tuple[type[Exception], ...]:
-    """Return the errors with which huggingface_hub reports that it cannot connect to the Hub."""
-    from huggingface_hub.errors import LocalEntryNotFoundError, OfflineModeIsEnabled
-
-    client_errors = _get_client_errors("ConnectError", "ConnectTimeout")
-    return LocalEntryNotFoundError, OfflineModeIsEnabled, *client_errors
-
-
-def _get_client_errors(*names: str) -> tuple[type[Exception], ...]:
-    """Return exceptions of the HTTP client that huggingface_hub imported, if it is a known one."""
-    clients = filter(None, map(sys.modules.get, ("httpx", "httpx2")))
-    return tuple(getattr(client, name) for client in clients for name in names)
-
-
-@contextlib.contextmanager
-def translate_hub_errors(repository: str, hint: str) -> Iterator[None]:
-    """Convert errors from loading a Hub dataset or model into one-line user errors.
-
-    Raises:
-        UserError: The Hub is unreachable, the repository does not exist, or access is denied.
-    """
-    from huggingface_hub.errors import (
-        GatedRepoError,
-        HfHubHTTPError,
-        LocalEntryNotFoundError,
-        RepositoryNotFoundError,
-        RevisionNotFoundError,
-    )
-
-    client_errors = _get_client_errors("HTTPError")
-    handled: tuple[type[Exception], ...] = (OSError, ValueError, HfHubHTTPError, *client_errors)
-    try:
-        yield
-    except handled as error:
-        cause = summarize_error(error)
-        has_response = isinstance(error, HfHubHTTPError) or not isinstance(error, client_errors)
-        is_offline = not has_response or isinstance(error, LocalEntryNotFoundError)
-        if isinstance(error, GatedRepoError):
-            message = f"{repository} is a gated repository on the Hugging Face Hub"
-            hint = "request access on its page, and then run `hf auth login`"
-        elif isinstance(error, RevisionNotFoundError):
-            message = f"the revision of {repository} was not found on the Hugging Face Hub"
-            hint = "pass a branch, a tag or a commit of that repository"
-        elif is_offline or "LocalEntryNotFound" in cause or "Couldn't reach" in cause:
-            # `datasets` keeps only the text of the errors that it wraps.
-            message = (
-                f"{repository} is not in the cache, and the Hugging Face Hub cannot be reached"
-            )
-        elif isinstance(error, RepositoryNotFoundError) or cause.startswith("DatasetNotFoundError"):
-            message = (
-                f"{repository} was not found on the Hugging Face Hub, or requires authorization"
-            )
-        else:
-            message = f"cannot download {repository} from the Hugging Face Hub: {cause}"
-        raise UserError(message, hint) from error
 
 
 def get_split_version(split: Any) -> str:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import glob
-from logging import ERROR
 from pathlib import Path
 
-from mlscale.core.data.hub import get_offline_errors, translate_hub_errors
+from mlscale.core.data.hub_download import MODEL_SETTINGS, TOKENIZER_SETTINGS, HubDownload
 from mlscale.core.data.model_files import (
     ADAPTER_CONFIG_FILE,
     ADAPTER_WEIGHT_FILES,
@@ -18,6 +17,7 @@ from mlscale.core.data.model_files import (
     read_weight_map,
 )
 from mlscale.core.data.model_names import HubModel, parse_hub_model
+from mlscale.core.data.settings_files import MAX_SETTINGS_BYTES, NestingError, parse_json
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_input, track_inputs
 
@@ -39,10 +39,11 @@ def resolve_model_path(name: Path | str, *, weights: bool = True) -> Path:
         weights: Pass False to download only the tokenizer and config files.
 
     Raises:
-        UserError: The model does not exist on the Hub, or the Hub cannot be reached.
+        UserError: The model does not exist on the Hub, or its download failed.
     """
     model = parse_hub_model(name)
     if model is None:
+        _check_config_depth(Path(name))
         track_model(Path(name), weights=weights)
         return Path(name)
     return download_hub_model(model, weights=weights)
@@ -50,97 +51,89 @@ def resolve_model_path(name: Path | str, *, weights: bool = True) -> Path:
 
 def download_hub_model(model: HubModel, *, weights: bool = True) -> Path:
     """Download a Hub model, and return its directory. See `resolve_model_path`."""
-    download = _Download(model)
+    download = HubDownload(model)
     directory = download.fetch([f"*{suffix}" for suffix in METADATA_SUFFIXES], recursive=False)
     if not directory.is_dir():
+        download.raise_failure()
         raise UserError(
-            f"{model.label} has no model in the subfolder {model.subfolder!r}",
-            "check --subfolder, and the network access if the files are not cached",
+            f"{model.label} has no model in the subfolder {model.subfolder!r}", "check --subfolder"
         )
-    patterns = ["additional_chat_templates/*.jinja"]
-    if weights:
-        patterns += [MODEL_CARD_FILE, *LICENSE_PATTERNS]
-        for name in list_module_directories(directory):
-            suffixes = (*METADATA_SUFFIXES, ".safetensors", ".bin")
-            patterns += [f"{glob.escape(name)}/*{suffix}" for suffix in suffixes]
-    download.fetch(patterns)
-    if weights:
-        _download_weights(download, directory)
+    _check_config_depth(directory)
+    download.fetch(["additional_chat_templates/*.jinja"])
+    if not weights:
+        download.check_settings(TOKENIZER_SETTINGS)
+        return directory
+    module_patterns = [
+        f"{glob.escape(name)}/*{suffix}"
+        for name in list_module_directories(directory)
+        for suffix in (*METADATA_SUFFIXES, ".safetensors", ".bin")
+    ]
+    download.fetch([MODEL_CARD_FILE, *LICENSE_PATTERNS, *module_patterns])
+    _download_weights(download, directory)
+    download.check_settings((*MODEL_SETTINGS, *module_patterns))
     return directory
 
 
-def download_hub_files(model: HubModel, patterns: tuple[str, ...]) -> Path:
+def download_hub_files(
+    model: HubModel, patterns: tuple[str, ...], required: tuple[str, ...] | None = None
+) -> Path:
     """Download the files of a Hub model that match `patterns`, and return their directory.
 
+    Args:
+        model: The model.
+        patterns: Patterns of the files. The repository need not have a file for each.
+        required: Patterns of those files that must be cached if the download fails. By default,
+            each of `patterns` must then match a cached file.
+
     Raises:
-        UserError: The repository does not exist, or the Hub cannot be reached.
+        UserError: The repository does not exist, or the download failed.
     """
-    return _Download(model).fetch(list(patterns))
+    download = HubDownload(model)
+    directory = download.fetch(patterns)
+    if required is not None:
+        download.check_settings(required)
+    elif not all(any(directory.glob(pattern)) for pattern in patterns):
+        download.raise_failure()
+    return directory
 
 
-def _download_weights(download: _Download, directory: Path) -> None:
+def _download_weights(download: HubDownload, directory: Path) -> None:
     """Download the weights in the first format that is available, and an adapter's weights."""
-    is_adapter = (directory / ADAPTER_CONFIG_FILE).is_file()
-    for candidates in (WEIGHT_FILES, ADAPTER_WEIGHT_FILES if is_adapter else ()):
-        for name in candidates:
-            if not (directory / name).is_file():
-                download.fetch([name])
-            if not (directory / name).is_file():
-                continue
-            shards = set()
-            if name.endswith(".index.json"):
-                shards = set(read_weight_map(directory / name).values())
-                download.fetch([glob.escape(shard) for shard in sorted(shards)])
-            if all((directory / shard).is_file() for shard in shards):
-                break
+    has_weights = _download_first_format(download, directory, WEIGHT_FILES)
+    if (directory / ADAPTER_CONFIG_FILE).is_file():
+        has_weights = _download_first_format(download, directory, ADAPTER_WEIGHT_FILES)
+    elif not has_weights and not any(directory.glob("*.index.json")):
+        has_weights = any(map(_is_weights, directory.iterdir()))  # cached under another name
+    if not has_weights:
+        download.raise_failure()
 
 
-class _Download:
-    """Downloads files from one commit of a model. Offline, it returns those that are cached."""
+def _download_first_format(download: HubDownload, directory: Path, names: tuple[str, ...]) -> bool:
+    """Download the first of several weight files or shard indices; return whether one is whole."""
+    for name in names:
+        if not (directory / name).is_file():
+            download.fetch([name])
+        if not (directory / name).is_file():
+            continue
+        shards = set()
+        if name.endswith(".index.json"):
+            shards = set(read_weight_map(directory / name).values())
+            download.fetch([glob.escape(shard) for shard in sorted(shards)])
+        if all((directory / shard).is_file() for shard in shards):
+            return True
+    return False
 
-    def __init__(self, model: HubModel) -> None:
-        self._model = model
-        self._snapshot: Path | None = None
-        self._is_offline = False
 
-    def fetch(self, patterns: list[str], *, recursive: bool = True) -> Path:
-        from huggingface_hub import snapshot_download
-        from huggingface_hub.utils import logging
-        from huggingface_hub.utils.tqdm import disable_progress_bars
-
-        model = self._model
-        if self._snapshot and self._is_offline:
-            return self._snapshot / model.subfolder
-        prefix = f"{glob.escape(model.subfolder)}/" if model.subfolder else ""
-        revision = self._snapshot.name if self._snapshot else model.revision or None
-        hint = f"check the model ID, or run `hf download {model.repository}` with network access"
-        disable_progress_bars()
-        verbosity = logging.get_verbosity()
-        logging.set_verbosity(max(verbosity, ERROR))  # most patterns are optional
+def _check_config_depth(directory: Path) -> None:
+    """Reject configs that would exhaust the stack of Transformers or PEFT, which copy them."""
+    for file in sorted(directory.glob("*config.json")):
         try:
-            with translate_hub_errors(model.label, f"{hint}, or pass a local directory"):
-                try:
-                    snapshot = snapshot_download(
-                        model.repository,
-                        revision=revision,
-                        allow_patterns=[prefix + pattern for pattern in patterns],
-                        ignore_patterns=None if recursive else [f"{prefix}*/*"],
-                    )
-                except get_offline_errors():
-                    # `from_pretrained` caches only what it needs, and huggingface_hub 1.x lists
-                    # the files of a commit online even if they are cached.
-                    self._is_offline = True
-                    snapshot = snapshot_download(
-                        model.repository,
-                        revision=revision,
-                        allow_patterns=[],
-                        local_files_only=True,
-                    )
-        finally:
-            logging.set_verbosity(verbosity)
-        self._snapshot = Path(snapshot)
-        track_digest(f"the Hub revision of {model.label}", self._snapshot.name)
-        return self._snapshot / model.subfolder
+            if file.is_file() and file.stat().st_size <= MAX_SETTINGS_BYTES:
+                parse_json(file.read_bytes())
+        except NestingError as error:
+            raise UserError(f"{file} is {error}") from None
+        except (OSError, ValueError):
+            continue  # the file's reader reports this, if it is used
 
 
 def track_model(path: Path, *, weights: bool = True) -> None:

@@ -13,7 +13,8 @@ import itertools
 from codecs import BOM_UTF8
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.hub import parse_dataset_spec, translate_hub_errors
+from mlscale.core.data.hub import parse_dataset_spec
+from mlscale.core.data.hub_errors import translate_hub_errors
 from mlscale.core.data.json_records import iter_json_lines
 from mlscale.core.data.labeled.column_names import match_column, split_column_names
 from mlscale.core.data.labeled.column_tables import open_column_table

@@ -207,11 +207,7 @@ class PretrainedExport:
     def _write_adapter(self, model: Any, directory: Path) -> None:
         from mlscale.core.tasks.pretrained.token_rows import get_lr_factor, is_row_tensor
 
-        saved = self.checkpoint.saved_adapter
-        # PEFT notices neither a resized vision-language model nor replaced rows of the same number.
-        has_frozen_embeddings = not hasattr(model.get_input_embeddings(), "modules_to_save")
-        saves_embeddings = saved is not None and saved.stores_embeddings and has_frozen_embeddings
-        options = {"save_embedding_layers": saves_embeddings or "auto"}
+        options = {"save_embedding_layers": self._must_save_embeddings(model)}
         model.save_pretrained(directory, state_dict=load_adapter_state(model, options), **options)
 
         class_names = self.checkpoint.class_names
@@ -231,6 +227,22 @@ class PretrainedExport:
             )
             state = class_names.add_both_names(state)
         save_file(state, weights_file, METADATA)
+
+    def _must_save_embeddings(self, model: Any) -> bool:
+        """Return whether an adapter needs embeddings that neither it nor its base would have.
+
+        PEFT's "auto" asks the Hub for the base's config, and omits them if that request fails. It
+        also misses a resized vision-language model, and replaced rows of the same number.
+        """
+        saved = self.checkpoint.saved_adapter
+        if saved is None:
+            return False
+        embedding = model.get_input_embeddings()
+        if len(embedding.weight) != saved.base_vocab_size:
+            return True
+        is_frozen = not hasattr(embedding, "modules_to_save")
+        is_head_adapted = hasattr(model.get_output_embeddings(), "lora_A")
+        return saved.stores_embeddings and (is_frozen or is_head_adapted)
 
     def _write_generation_config(self, model: Any, directory: Path) -> None:
         if not model.can_generate():

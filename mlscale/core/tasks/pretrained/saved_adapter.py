@@ -29,6 +29,7 @@ class SavedAdapter:
     Attributes:
         trains_head: Whether the adapter can train rows of the output layer.
         stores_embeddings: Whether it contains the whole embedding or output layer.
+        base_vocab_size: The number of embeddings of the base model.
 
     Raises:
         UserError: The adapter's weights are unreadable.
@@ -55,7 +56,7 @@ class SavedAdapter:
         self._files = files
         self._head_key = full_keys.get(head)
         self._stored_sizes = [len(files.read(key)) for key in full_keys.values()]
-        self._base_size = len(layers[0].weight)
+        self.base_vocab_size = len(layers[0].weight)
         self.stores_embeddings = bool(full_keys)
 
         settings = json.loads((directory / ADAPTER_CONFIG_FILE).read_bytes())
@@ -69,7 +70,7 @@ class SavedAdapter:
 
     def choose_vocab_size(self, num_tokens: int) -> int:
         """Return the number of embeddings that the adapter needs with a tokenizer of this size."""
-        return max(self._stored_sizes, default=max(self._base_size, num_tokens))
+        return max(self._stored_sizes, default=max(self.base_vocab_size, num_tokens))
 
     def needs_whole_class(self, class_names: ClassNames) -> bool:
         """Return whether the adapter has tensors that the text class would not load."""

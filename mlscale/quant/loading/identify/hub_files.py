@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 
 import huggingface_hub
 
+from mlscale.core.data.hub_download import MODEL_SETTINGS, OFFLINE_HINT, is_cached
+from mlscale.core.data.hub_errors import HubTemporaryError
 from mlscale.core.data.hub_models import download_hub_files
 from mlscale.core.data.model_files import (
     CHAT_TEMPLATE_PATTERNS,
@@ -56,7 +58,7 @@ class HubFiles:
         """
         repo = model.label
         cached = _find_in_cache(model)
-        if cached is not None and _is_complete(cached):
+        if cached is not None and _is_complete(model, cached):
             return cached
         if huggingface_hub.is_offline_mode():
             if cached is not None:
@@ -69,13 +71,21 @@ class HubFiles:
             f"downloading the config and the tokenizer or preprocessor of {repo} from the "
             "Hugging Face Hub (no weights; HF_HUB_OFFLINE=1 prevents this)"
         )
-        return download_hub_files(model, HUB_METADATA_FILES)
+        return download_hub_files(model, HUB_METADATA_FILES, MODEL_SETTINGS)
 
     def try_fetch(self, repo: str) -> Path | None:
-        """Like `fetch`, but report a failure as a note and return None."""
+        """Like `fetch`, but return None with a note if the repository is out of the user's reach.
+
+        Raises:
+            HubTemporaryError: The Hub failed, so that repeating the command could give another
+                result.
+        """
         if repo not in self._unavailable:
             try:
                 return self.fetch(HubModel(repo))
+            except HubTemporaryError as error:
+                error.hint = f"try again later; {OFFLINE_HINT}"
+                raise
             except UserError as error:
                 self._unavailable.add(repo)
                 self.note(error.message)
@@ -102,7 +112,7 @@ class HubFiles:
         try:
             return self.fetch(model)
         except UserError as error:
-            raise UserError(f"{flag}: {error.message}", "pass a local directory instead") from None
+            raise UserError(f"{flag}: {error.message}", error.hint) from None
 
 
 def _find_in_cache(model: HubModel) -> Path | None:
@@ -118,11 +128,11 @@ def _find_in_cache(model: HubModel) -> Path | None:
     return None
 
 
-def _is_complete(directory: Path) -> bool:
+def _is_complete(model: HubModel, directory: Path) -> bool:
     """Return whether a Hub cache snapshot, which may be partial, has all the required files."""
     names = {path.name for path in directory.iterdir()}
     has_tokenizer = {"tokenizer.json", "tokenizer_config.json"} <= names
-    if "config.json" not in names:
+    if "config.json" not in names or not is_cached(model, directory, HUB_METADATA_FILES):
         return False
     if b'"vision_config"' in (directory / "config.json").read_bytes():
         return has_tokenizer and not names.isdisjoint(PROCESSOR_FILES)

@@ -3,9 +3,10 @@
 from pathlib import Path
 
 import pytest
-from huggingface_hub.errors import HfHubHTTPError
+from huggingface_hub.errors import OfflineModeIsEnabled
 
-from mlscale.core.data.hub import HubDatasetSpec, parse_dataset_spec, translate_hub_errors
+from mlscale.core.data.hub import HubDatasetSpec, parse_dataset_spec
+from mlscale.core.data.hub_errors import translate_hub_errors
 from mlscale.core.data.model_names import parse_hub_model_id
 from mlscale.core.errors import UserError
 
@@ -60,7 +61,7 @@ class DatasetNotFoundError(FileNotFoundError):
             "a/b is not in the cache, and the Hugging Face Hub cannot be reached",
         ),
         (
-            HfHubHTTPError.__mro__[1]("Server disconnected"),
+            OfflineModeIsEnabled("offline mode is enabled"),
             "a/b is not in the cache, and the Hugging Face Hub cannot be reached",
         ),
         (

@@ -74,7 +74,7 @@ class MockHub:
         self.entries.append(catalog.BaseModelEntry(repo, config))
         return folder
 
-    def download(self, model, patterns):
+    def download(self, model, patterns, required):
         repo = model.repository
         self.events.append(("download", repo))
         remote = self.root / "remote" / repo
