@@ -77,6 +77,11 @@ def check_sizes(config: ConfigT, estimate: Estimator[ConfigT]) -> None:
     )
 
 
+def estimate_job_list(num_jobs: int) -> Allocation:
+    """Return the memory for the list of a sweep's jobs."""
+    return Allocation("the list of jobs", num_jobs * JOB_BYTES, ("seeds",))
+
+
 def fit_sweep(
     config: ConfigT,
     run: Run,
@@ -104,7 +109,7 @@ def fit_sweep(
 
     def estimate(candidate: Any) -> list[Allocation]:
         num_jobs = candidate.seeds * jobs_per_seed
-        allocations = [Allocation("the list of jobs", num_jobs * JOB_BYTES, ("seeds",))]
+        allocations = [estimate_job_list(num_jobs)]
         if not engine.is_remote:
             num_workers = min(candidate.workers or 1, num_jobs)
             allocations += in_workers(estimate_job(candidate), num_workers, "workers")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.inputs import track_digest
 from mlscale.core.report.numbers import format_count
+from mlscale.core.resources.size_checks import check_sizes, estimate_job_list
 from mlscale.rl.atari.agents.checkpoint_paths import (
     ONE_AGENT_HINT,
     check_one_agent,
@@ -69,6 +70,7 @@ def load_checkpoint_directory(config: EvalConfig, run: Run) -> AgentEntry:
     check_one_agent(checkpoints)
     files = {game: {seed: runs[seed].path for seed in runs} for game, runs in chosen.items()}
     if config.seeds != 1:
+        check_sizes(config, lambda sizes: [estimate_job_list(sizes.seeds * len(files))])
         files = {game: _repeat_only_run(root, paths, config.seeds) for game, paths in files.items()}
     assignment = [
         f"{find_game(game).display_name}, seed {seed}: {path.relative_to(root).as_posix()}"
