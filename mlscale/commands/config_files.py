@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.option_names import Option, get_options_by_name
-from mlscale.commands.yaml_config import (
-    MAX_CONFIG_BYTES,
-    MAX_CONFIG_DEPTH,
-    BooleanWord,
-    WrittenNumber,
-    keep_spelling,
-    parse_yaml,
-)
+from mlscale.commands.written_values import BooleanWord, WrittenNumber, keep_spelling
 from mlscale.core.config import get_choices, get_field_types, is_dict_option, unwrap_optional
+from mlscale.core.data.settings_files import (
+    MAX_SETTINGS_BYTES,
+    MAX_SETTINGS_DEPTH,
+    NestingError,
+    check_depth,
+    parse_json,
+)
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.runs.migration import describe_dropped_settings, migrate_config_file
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 FORMATS_BY_SUFFIX = {".yaml": "YAML", ".yml": "YAML", ".toml": "TOML"}
 COMMAND_LINE_OPTIONS = ("preset", "config", "out", "overwrite", "json", "quiet", "debug")
 # The time and memory that tomllib needs are quadratic in the number of parts of a key.
-_LONG_DOTTED_KEY = re.compile(rf"""(?:\.[ \t]*[\w"'-]+[ \t]*){{{MAX_CONFIG_DEPTH}}}""")
+_LONG_DOTTED_KEY = re.compile(rf"""(?:\.[ \t]*[\w"'-]+[ \t]*){{{MAX_SETTINGS_DEPTH}}}""")
 
 
 def read_config_file(
@@ -44,11 +44,11 @@ def read_config_file(
     """
     try:
         with path.open("rb") as file:
-            content = file.read(MAX_CONFIG_BYTES + 1)
+            content = file.read(MAX_SETTINGS_BYTES + 1)
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}") from None
-    if len(content) > MAX_CONFIG_BYTES:
-        raise UserError(f"{path} exceeds the config file limit of {MAX_CONFIG_BYTES >> 20} MiB")
+    if len(content) > MAX_SETTINGS_BYTES:
+        raise UserError(f"{path} exceeds the config file limit of {MAX_SETTINGS_BYTES >> 20} MiB")
     file_format = FORMATS_BY_SUFFIX.get(path.suffix.lower(), "JSON")
     try:
         values = _parse(content, file_format)
@@ -58,14 +58,14 @@ def read_config_file(
             values = migrate_config_file(study, values, path)
             values = _rename_to_keys(values, get_options_by_name(config_type), path)
         values = _to_json_values(values, config_type)
+    except (NestingError, RecursionError):
+        raise UserError(f"the {file_format} in {path} is {NestingError()}") from None
     except ValueError as error:
         is_guess = file_format == "JSON" and path.suffix.lower() != ".json"
         hint = "the name of a YAML or TOML file must end in .yaml, .yml or .toml"
         raise UserError(
             f"{path} is not valid {file_format}: {error}", hint if is_guess else None
         ) from None
-    except RecursionError:
-        raise UserError(f"the {file_format} in {path} is nested too deeply") from None
     if not isinstance(values, dict):
         expected = "JSON object" if file_format == "JSON" else "mapping"
         raise UserError(f"{path} must contain a {expected} of settings")
@@ -74,15 +74,19 @@ def read_config_file(
 
 def _parse(content: bytes, file_format: str) -> Any:
     if file_format == "JSON":
-        return json.loads(content, parse_float=_parse_float)
+        return parse_json(content, parse_float=_parse_float)
     text = content.decode(json.detect_encoding(content))  # UTF-8, UTF-16 or UTF-32; drops a BOM
     if file_format == "YAML":
-        return parse_yaml(text)
+        from mlscale.commands.yaml_config import parse_yaml_config
+
+        return parse_yaml_config(text)
     import tomllib
 
     if _LONG_DOTTED_KEY.search(text):
-        raise RecursionError
-    return tomllib.loads(text, parse_float=_parse_float)
+        raise NestingError
+    values = tomllib.loads(text, parse_float=_parse_float)
+    check_depth(values)
+    return values
 
 
 def _parse_float(text: str) -> WrittenNumber:
@@ -133,16 +137,13 @@ def _iter_settings(
             yield f"{prefix}{name}", tuple(option.key.split(".")), value
 
 
-def _to_json_values(value: Any, annotation: Any, depth: int = 0) -> Any:
+def _to_json_values(value: Any, annotation: Any) -> Any:
     """Copy a parsed value. Dates, and the numbers and `no` or `off` of text fields, become text.
 
     Args:
         value: The parsed value.
         annotation: The type of the field that it belongs to, or None if that is unknown.
-        depth: The number of containers around it.
     """
-    if depth > MAX_CONFIG_DEPTH:
-        raise RecursionError
     if isinstance(value, BooleanWord):
         is_boolean = unwrap_optional(annotation) is bool or is_dict_option(annotation)
         return value.truth if is_boolean else value.text
@@ -153,14 +154,14 @@ def _to_json_values(value: Any, annotation: Any, depth: int = 0) -> Any:
     if isinstance(value, datetime.date | datetime.time):
         return value.isoformat()
     if isinstance(value, list):
-        return [_to_json_values(item, annotation, depth + 1) for item in value]
+        return [_to_json_values(item, annotation) for item in value]
     if not isinstance(value, dict):
         return value
     annotation = unwrap_optional(annotation)
     types = dict.fromkeys(value, annotation)
     if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
         types = get_field_types(annotation)
-    return {key: _to_json_values(item, types.get(key), depth + 1) for key, item in value.items()}
+    return {key: _to_json_values(item, types.get(key)) for key, item in value.items()}
 
 
 def _takes_text(annotation: Any) -> bool:

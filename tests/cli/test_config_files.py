@@ -17,7 +17,7 @@ from mlscale.core.config import get_choices, is_dict_option, unwrap_optional
 from mlscale.core.errors import UserError
 
 JSON = '{"steps": 5000, "tensorboard": false, "log_to": ["wandb"], "learn": {"lr": 0.001}}'
-YAML = "steps: 5_000  # total\ntensorboard: no\nlog_to: [wandb]\nlearn:\n  lr: 1e-3\n"
+YAML = "steps: 5_000\t# total\ntensorboard:\tno\t\nlog_to: [wandb]\nlearn:\n  lr: 1e-3\n"
 TOML = 'steps = 5_000\ntensorboard = false\nlog_to = ["wandb"]\n[learn]\nlr = 1e-3\n'
 ALIAS_BOMB = "a0: &a0 [x, x]\n" + "".join(
     f"a{i}: &a{i} [*a{i - 1}, *a{i - 1}]\n" for i in range(1, 60)
@@ -60,6 +60,8 @@ def test_boolean_words_and_dates_are_text_in_string_fields(tmp_path: Path) -> No
         ("c.yaml", "seed: 1\nseed: 2", "line 2: duplicate key 'seed'"),
         ("c.yaml", ALIAS_BOMB, "aliases expand"),
         ("c.yaml", "a: &a [*a]", "recursive alias"),
+        ("c.yaml", "a: &a {b: 1}\nc: {<<: *a, d: 1, d: 2}", "duplicate key 'd'"),
+        ("c.yaml", "env_kwargs: {mask: 0b11}", "'0b11' in quotes"),
         ("c.yaml", "seed: !!python/object/apply:os.getpid []", "tag .* is not supported"),
         ("c.yaml", "seed: 1\n---\nseed: 2", "single document"),
         ("c.yaml", "- seed", "must contain a mapping"),

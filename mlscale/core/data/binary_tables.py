@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import json
 import zipfile
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.expansion import check_expansion, check_zip_expansion
 from mlscale.core.data.saved_datasets import read_saved_features
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.system.shell import format_install_command
 
@@ -172,7 +172,7 @@ def read_class_names(path: Path) -> dict[str, list[str]]:
             else _open_parquet(path, str(path)).schema_arrow
         )
         metadata = (schema.metadata or {}).get(b"huggingface")
-        features = json.loads(metadata).get("info", {}).get("features") if metadata else None
+        features = parse_json(metadata).get("info", {}).get("features") if metadata else None
     else:
         return {}
     # List features nest their item type; older files wrap it in a one-element list.

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 
 TOKENIZER_MAIN_FILES = (
@@ -67,7 +67,7 @@ def read_weight_map(index: Path) -> dict[str, str]:
     """
     try:
         weight_map = _read_json(index)["weight_map"]
-    except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
+    except (OSError, ValueError, TypeError, KeyError) as error:
         raise UserError(f"{index} is not a valid shard index: {summarize_error(error)}") from None
     if not isinstance(weight_map, dict) or not weight_map:
         raise UserError(f"{index} lists no tensors under 'weight_map'")
@@ -88,7 +88,7 @@ def list_module_directories(directory: Path) -> list[str]:
         return []
     try:
         names = [str(module["path"]) for module in _read_json(file)]
-    except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
+    except (OSError, ValueError, TypeError, KeyError) as error:
         raise UserError(f"{file} is not a valid module list: {summarize_error(error)}") from None
     names = [name for name in names if name not in ("", ".")]
     for name in names:
@@ -113,4 +113,4 @@ def find_snapshot(path: Path) -> Path | None:
 
 
 def _read_json(path: Path) -> Any:
-    return json.loads(path.read_text(encoding="utf-8-sig"))
+    return parse_json(path.read_text(encoding="utf-8-sig"))

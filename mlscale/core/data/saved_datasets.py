@@ -7,9 +7,9 @@ A `Dataset` directory has Arrow files, which `state.json` lists in order, and th
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.splits import SPLIT_ALIASES
 from mlscale.core.errors import UserError, summarize_error
 
@@ -115,7 +115,7 @@ def _read_list(file: Path, key: str) -> list[Any]:
 
 def _read_object(file: Path) -> dict[str, Any]:
     try:
-        value = json.loads(file.read_bytes())
+        value = parse_json(file.read_bytes())
     except (OSError, ValueError) as error:
         raise UserError(f"cannot read {file}: {summarize_error(error)}", INCOMPLETE_HINT) from None
     if not isinstance(value, dict):

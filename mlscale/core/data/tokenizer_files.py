@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from tokenizers import Tokenizer
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.runs.reporter import get_active_reporter
@@ -294,7 +295,7 @@ def _get_pipeline(backend: Tokenizer) -> list[Any]:
 def read_json_config(file: Path) -> dict[str, Any]:
     """Return the JSON object in a file, or an empty one if it is missing or invalid."""
     try:
-        config = json.loads(file.read_text(encoding="utf-8-sig"))
+        config = parse_json(file.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError):
         return {}
     return config if isinstance(config, dict) else {}

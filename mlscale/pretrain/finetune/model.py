@@ -9,12 +9,12 @@ Shape letters: C outputs (classes, tags, labels, or 1 for regression); D hidden 
 from __future__ import annotations
 
 import copy
-import json
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.tokenizer_files import save_transformers_tokenizer
 from mlscale.core.runs.files import list_outputs
 from mlscale.core.seeding import derive_seed
@@ -208,7 +208,7 @@ def select_best_model(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[s
 def _read_finetune_metadata(model_dir: Path) -> dict[str, Any] | None:
     """Read the fine-tuning metadata from a saved model's config, or return None if it has none."""
     try:
-        settings = json.loads((model_dir / "config.json").read_text(encoding="utf-8"))
+        settings = parse_json((model_dir / "config.json").read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return None
     metadata: dict[str, Any] | None = settings.get(FINETUNE_METADATA_KEY)

@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.runs.migration import migrate_result
 from mlscale.quant.diff.rows import LayerDiffRow, MetricChange, ModelDiffRow
@@ -44,7 +45,7 @@ def is_probe_run(path: Path) -> bool:
     if not file.is_file() or file.suffix != ".json":
         return False
     try:
-        document = json.loads(file.read_text(encoding="utf-8"))
+        document = parse_json(file.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
     return isinstance(document, dict) and document.get("study") == PROBE_STUDY_NAME

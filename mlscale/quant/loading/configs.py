@@ -6,12 +6,12 @@ The config comes from the user, from a file next to the checkpoint, or from the 
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.loading.checkpoint import CustomModelCodeNote, get_text_settings
@@ -168,10 +168,10 @@ def _read_json_object(path: Path) -> dict[str, Any]:
             f"{path} is larger than {format_bytes(MAX_CONFIG_BYTES)}, too large for a model config"
         )
     try:
-        content = json.loads(path.read_text(encoding="utf-8-sig"))
+        content = parse_json(path.read_text(encoding="utf-8-sig"))
     except OSError as error:
         raise make_read_error(path, error) from None
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise UserError(f"{path} is not valid JSON: {summarize_error(error)}") from None
     if not isinstance(content, dict):
         raise UserError(f"{path} is not a model config: expected a JSON object")

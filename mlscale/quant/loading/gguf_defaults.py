@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.model_files import MODULE_LIST_FILE
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.formatting import format_name_list
 
@@ -66,10 +66,10 @@ def load_pooling(model: Any, files: Mapping[str, Path]) -> None:
         return
     stages = []
     try:
-        for module in json.loads(files[MODULE_LIST_FILE].read_bytes()):
+        for module in parse_json(files[MODULE_LIST_FILE].read_bytes()):
             kind = module["type"].rpartition(".")[2]
             if kind == "Pooling":
-                config = json.loads(files[f"{module['path']}/config.json"].read_bytes())
+                config = parse_json(files[f"{module['path']}/config.json"].read_bytes())
                 stages += _list_pooling_modes(config)
             elif kind not in ("Transformer", "Normalize"):
                 stages.append(kind)

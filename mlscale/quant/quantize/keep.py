@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import fnmatch
-import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.fused import expand_to_fused_groups
@@ -122,7 +122,7 @@ def _expand_keep_files(keep: Sequence[str]) -> list[str]:
 
 def _read_layer_names(path: Path) -> list[str]:
     try:
-        content = json.loads(path.read_text(encoding="utf-8"))
+        content = parse_json(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         raise UserError(
             f"--keep file not found: {path}",

@@ -5,7 +5,6 @@ Shape suffixes: T tokens; W tokens in a window; D documents.
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.tokenize.encoding.outputs import (
     DOCUMENTS_SUFFIX,
@@ -140,7 +140,7 @@ def open_ids(path: Path | str) -> TokenIdFile:
     target = file / "ids" if file.is_dir() else file.with_suffix("")
     description = append_suffix(target, ".json")
     try:
-        metadata = json.loads(description.read_text(encoding="utf-8"))
+        metadata = parse_json(description.read_text(encoding="utf-8"))
         if not isinstance(metadata, dict) or metadata.get("schema") != ID_FILE_SCHEMA:
             raise ValueError(f"expected schema {ID_FILE_SCHEMA} for token ID metadata")
         ids_path = append_suffix(target, IDS_SUFFIX)

@@ -6,6 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.tokenizer_files import is_legacy_model, read_tokenizer_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.tokenize.tokenizer.config_files import describe_ignored_settings
@@ -120,7 +121,7 @@ def _load_mlscale_tokenizer(directory: Path, *, ignore_edits: bool) -> Tokenizer
         ) from error
     variant = parse_variant(metadata)
     try:
-        document = json.loads((directory / TOKENIZER_JSON).read_text(encoding="utf-8-sig"))
+        document = parse_json((directory / TOKENIZER_JSON).read_text(encoding="utf-8-sig"))
         edits = set() if ignore_edits else _find_edited_components(document, variant)
         if edits:
             return _load_edited_tokenizer(directory, metadata, edits)

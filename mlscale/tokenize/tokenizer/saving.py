@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any
 
 from tokenizers.processors import TemplateProcessing
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.source import to_file_keys
 from mlscale.core.system.files import to_json
 from mlscale.tokenize.tokenizer.variants import build_backend
@@ -85,7 +85,7 @@ def parse_metadata(text: str) -> dict[str, Any]:
     Raises:
         ValueError: The text is not valid JSON or has another schema.
     """
-    metadata = json.loads(text)
+    metadata = parse_json(text)
     if not isinstance(metadata, dict) or metadata.get("schema") != METADATA_SCHEMA:
         raise ValueError(f"expected schema {METADATA_SCHEMA} for tokenizer metadata")
     return metadata

@@ -11,6 +11,7 @@ import json
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.tokenizer_files import (
     LEGACY_TOKENIZATION_NOTE,
     describe_encoding_difference,
@@ -180,7 +181,7 @@ def load_from_json(file: Path) -> Tokenizer:
 def _explain_invalid_file(file: Path, error: Exception) -> UserError:
     """Return the most specific error for a file that `tokenizers` rejected."""
     try:
-        document = json.loads(file.read_text(encoding="utf-8-sig"))
+        document = parse_json(file.read_text(encoding="utf-8-sig"))
     except ValueError as cause:
         return UserError(
             f"{file} is not valid JSON: {summarize_error(cause)}", TOKENIZER_FORMATS_HINT

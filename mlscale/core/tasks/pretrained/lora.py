@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import warnings
 from importlib.util import find_spec
 from pathlib import Path
@@ -12,6 +11,7 @@ from torch import nn
 
 from mlscale.core.data.model_files import ADAPTER_CONFIG_FILE
 from mlscale.core.data.model_names import parse_hub_model, qualify_model_name
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.core.system.shell import format_install_command
@@ -37,7 +37,7 @@ def read_base_model_name(adapter: Path) -> str:
     """
     file = adapter / ADAPTER_CONFIG_FILE
     try:
-        config = json.loads(file.read_bytes())
+        config = parse_json(file.read_bytes())
         base = config["base_model_name_or_path"]
         revision = config.get("revision")
     except (OSError, ValueError, KeyError, TypeError) as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import json
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -26,6 +25,7 @@ from mlscale.core.data.model_names import (
     parse_hub_model,
     parse_hub_model_id,
 )
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.tokenizer_files import disable_dropout, get_backend
 from mlscale.core.data.transformers_models import infer_context_length
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
@@ -199,7 +199,7 @@ class PretrainedModel:
         template_file = directory / "chat_template.json"  # only the processor reads this file
         if self.has_only_whole_class and not tokenizer.chat_template and template_file.is_file():
             try:
-                tokenizer.chat_template = json.loads(template_file.read_bytes())["chat_template"]
+                tokenizer.chat_template = parse_json(template_file.read_bytes())["chat_template"]
             except (OSError, ValueError, KeyError, TypeError) as error:
                 raise UserError(f"cannot read {template_file}: {summarize_error(error)}") from None
         return tokenizer

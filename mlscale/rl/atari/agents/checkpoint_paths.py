@@ -13,7 +13,6 @@ seed that a Stable-Baselines3 file stores takes precedence over the path.
 from __future__ import annotations
 
 import itertools
-import json
 import re
 import zipfile
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.files import AGENT_FILE_SUFFIXES, SB3_SUFFIX
+from mlscale.rl.atari.agents.sb3 import read_sb3_settings
 from mlscale.rl.atari.scores.names import (
     GENERIC_PATH_NAMES,
     RUN_NUMBER_PATTERN,
@@ -100,7 +100,7 @@ def read_sb3_metadata(path: Path) -> dict[str, Any] | None:
         with zipfile.ZipFile(path) as archive:
             if not {"data", "policy.pth"} <= set(archive.namelist()):
                 return None
-            return dict(json.loads(archive.read("data")))
+            return read_sb3_settings(path, archive)
     except (OSError, ValueError, TypeError, zipfile.BadZipFile) as error:
         raise UserError(f"cannot read {path}: {error}", "move it elsewhere") from None
 

@@ -7,11 +7,11 @@ requires `--trust`.
 
 from __future__ import annotations
 
-import json
 import logging
 import zipfile
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.agents.actions import infer_policy_actions
 from mlscale.rl.atari.agents.network_agent import NetworkAgent
@@ -54,7 +54,7 @@ def read_input_shape(path: Path) -> tuple[int, ...]:
     try:
         with zipfile.ZipFile(path) as archive:
             (name,) = (name for name in archive.namelist() if name.endswith(GRAPH_FILE_SUFFIXES))
-            module = json.loads(archive.read(name))["graph_module"]
+            module = parse_json(archive.read(name))["graph_module"]
         specs = module["signature"]["input_specs"]
         (argument,) = (spec["user_input"]["arg"] for spec in specs if spec.get("user_input"))
         tensor = module["graph"]["tensor_values"][argument["as_tensor"]["name"]]

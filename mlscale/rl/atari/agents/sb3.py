@@ -10,12 +10,13 @@ from __future__ import annotations
 import base64
 import importlib
 import io
-import json
 import pickletools
 import re
 import zipfile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mlscale.core.data.expansion import check_zip_expansion
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import CodeHint, UserError, summarize_error
 from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.agents.network_agent import check_policy_outputs
@@ -150,15 +151,30 @@ def load_sb3_policy(path: Path, *, trust: bool, observation: str = "") -> SavedP
     )
 
 
+def read_sb3_settings(path: Path, archive: zipfile.ZipFile) -> dict[str, Any]:
+    """Read the `data` entry of the zip at `path`. It holds observations, so it can be large.
+
+    Raises:
+        UserError: The settings and weights expand to more than the limit for the file.
+        KeyError: One of them is missing.
+        ValueError: The settings are not a JSON object, or are nested too deeply.
+    """
+    members = [archive.getinfo(name) for name in ("data", "policy.pth")]
+    hint = "pass the file as Stable-Baselines3 saved it, without compression"
+    check_zip_expansion(str(path), members, path.stat().st_size, hint)
+    data = parse_json(archive.read("data"))
+    if not isinstance(data, dict):
+        raise ValueError("the 'data' entry is not a JSON object")
+    return data
+
+
 def _read_zip(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Read a Stable-Baselines3 zip's JSON settings (without unpickling) and policy weights."""
     import torch
 
     try:
         with zipfile.ZipFile(path) as archive:
-            data = json.loads(archive.read("data"))
-            if not isinstance(data, dict):
-                raise TypeError("the 'data' entry is not a JSON object")
+            data = read_sb3_settings(path, archive)
             content = io.BytesIO(archive.read("policy.pth"))
     except (OSError, ValueError, KeyError, TypeError, zipfile.BadZipFile) as error:
         raise UserError(f"{path} is not a Stable-Baselines3 model: {error}") from None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
 import re
 import zipfile
 from statistics import fmean
@@ -14,6 +13,7 @@ import numpy as np
 
 from mlscale.core.data.expansion import check_zip_expansion
 from mlscale.core.data.header import normalize_column_name
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.tables import InputTable
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
@@ -326,5 +326,5 @@ def _read_monitor_header(monitor: InputTable) -> dict[str, Any]:
     for line in monitor.preamble:
         if match := re.search(r"\{.*\}", line):
             with contextlib.suppress(ValueError):
-                return dict(json.loads(match[0]))
+                return dict(parse_json(match[0]))
     return {}

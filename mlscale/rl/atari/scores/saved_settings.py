@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import re
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.settings_files import parse_json, parse_yaml
 from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 SETTINGS_FILE = re.compile(r"(args|config|h?params|hyperparameters)\.(json|ya?ml)")
+MAX_PREFIX_LENGTH = 1_000
+"""Each flattened key repeats those above it, so long ones would multiply the size of a file."""
 
 
 def read_settings(directory: Path) -> dict[str, Any]:
     """Read a run's configuration files. RL Zoo saves them in a subdirectory named for the env."""
-    import yaml  # type: ignore[import-untyped, unused-ignore]
-
     settings: dict[str, Any] = {}
     zoo_files = sorted(directory.glob("*-v[0-9]/*.yml"))
     zoo_files = [
@@ -28,22 +28,20 @@ def read_settings(directory: Path) -> dict[str, Any]:
             continue
         try:
             text = file.read_text(encoding="utf-8-sig")
-            # BaseLoader builds only strings, lists and dicts, whatever tags the file has
-            document = (
-                json.loads(text) if file.suffix == ".json" else yaml.load(text, yaml.BaseLoader)  # noqa: S506
-            )
+            document = parse_json(text) if file.suffix == ".json" else parse_yaml(text)
             if isinstance(document, list):  # an OrderedDict, as RL Zoo dumps it
                 document = dict(document[0])
             settings |= flatten_settings(document or {})
-        except (OSError, ValueError, TypeError, LookupError, AttributeError, yaml.YAMLError) as e:
-            raise UserError(
-                f"cannot read the run settings in {file}: {summarize_error(e)}"
-            ) from None
+        except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
+            reason = error if isinstance(error, ValueError) else summarize_error(error)
+            raise UserError(f"cannot read the run settings in {file}: {reason}") from None
     return settings
 
 
 def flatten_settings(document: dict[str, Any], prefix: str = "") -> dict[str, Any]:
     """Join the keys of nested settings with periods."""
+    if len(prefix) > MAX_PREFIX_LENGTH:
+        raise ValueError(f"nested keys are longer than {MAX_PREFIX_LENGTH:,} characters")
     flat: dict[str, Any] = {}
     for key, value in document.items():
         if isinstance(value, dict) and value and key not in ("hyperparams", "env_kwargs"):

@@ -9,6 +9,7 @@ from typing import Any
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.data.model_names import parse_hub_model
+from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.source import hash_texts
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
 from mlscale.core.inputs import track_digest
@@ -90,7 +91,7 @@ def _read_file(file: Path) -> dict[str, str]:
     """Read Jinja source, or the `chat_template` of a JSON file."""
     try:
         content = file.read_text(encoding="utf-8-sig")
-        stored = json.loads(content).get("chat_template") if file.suffix == ".json" else content
+        stored = parse_json(content).get("chat_template") if file.suffix == ".json" else content
         if isinstance(stored, list):  # Command R and Hermes 3 have another template for tools
             return {entry["name"]: entry["template"] for entry in stored}
     except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
