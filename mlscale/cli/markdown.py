@@ -10,6 +10,7 @@ import re
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.summary import StyledText, TextTable
+from mlscale.core.system.private_names import hide_private
 from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def to_markdown(title: str, blocks: Iterable[SummaryBlock]) -> str:
 
 
 def _format_line(text: str) -> str:
-    return " ".join(map(_format_text, escape_control_chars(text).split()))
+    return " ".join(map(_format_text, escape_control_chars(hide_private(text)).split()))
 
 
 def _format_text(text: str) -> str:
@@ -56,7 +57,7 @@ def _format_table(table: TextTable) -> str:
 
 
 def _format_cell(cell: str | StyledText) -> str:
-    text = cell if isinstance(cell, str) else cell.text
+    text = hide_private(cell if isinstance(cell, str) else cell.text)
     lines = [_format_text(escape_control_chars(line).strip()) for line in text.split("\n")]
     markdown = " ".join(lines).replace("|", "\\|")
     return (

@@ -100,6 +100,7 @@ def execute(
         recorder = _ResultRecorder(invocation)
         try:
             run = open_invoked_run(invocation, label, reporter)
+            run.is_path_typed = invocation.working_dir is None
             with raise_on_interrupt(), track_run(run), run.defer_cleanup():
                 _run_and_record(invocation, run, recorder)
         except BaseException as error:

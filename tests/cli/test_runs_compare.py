@@ -86,4 +86,4 @@ def test_training_report_suggests_resume_or_next_commands(tmp_path: Path) -> Non
     write_training_report(run, Result(study="rl.train"), next_commands=("mlscale rl eval RUN",))
     page = (tmp_path / "my run" / "report.html").read_text()
     assert "mlscale runs resume" not in page
-    assert f"mlscale rl eval {markupsafe.escape(quote_argument(run.path))}" in page
+    assert f"mlscale rl eval {markupsafe.escape(quote_argument(run.shared_path))}" in page

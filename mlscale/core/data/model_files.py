@@ -112,5 +112,10 @@ def find_snapshot(path: Path) -> Path | None:
     return None
 
 
+def get_snapshot_model_id(snapshot: Path) -> str:
+    """Return the Hub ID of a result of `find_snapshot`."""
+    return snapshot.parent.parent.name.removeprefix("models--").replace("--", "/")
+
+
 def _read_json(path: Path) -> Any:
     return parse_json(path.read_text(encoding="utf-8-sig"))

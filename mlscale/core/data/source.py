@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.system.private_names import abbreviate_home
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
@@ -52,8 +54,20 @@ class DataSource:
 
 
 def to_file_keys(source: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `DataSource.to_json` with the keys that tokenizers, token IDs and exports store."""
-    return {"licence" if key == "license" else key: value for key, value in source.items()}
+    """Return `DataSource.to_json` as tokenizers, token IDs and exports store it."""
+    return {
+        "licence" if key == "license" else key: _abbreviate_paths(value)
+        for key, value in source.items()
+    }
+
+
+def _abbreviate_paths(value: Any) -> Any:
+    """Restore the `~` that a shell has expanded, because the user's name would follow it."""
+    if isinstance(value, dict):
+        return {key: _abbreviate_paths(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_abbreviate_paths(item) for item in value]
+    return abbreviate_home(value) if isinstance(value, str) else value
 
 
 def parse_stored_source(stored: Mapping[str, Any]) -> DataSource:

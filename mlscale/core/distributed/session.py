@@ -25,6 +25,7 @@ from mlscale.core.distributed.store import (
     TimeoutStore,
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed, format_truncated_list
+from mlscale.core.system.private_names import format_host
 from mlscale.core.system.shared_directory import is_token_file_visible, shared_directory_token
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ class RankSession:
         is_multi_node = self.world.size > self.world.local_size
         host = self._hosts.get(rank) if is_multi_node else None
         name = self.name_rank(rank)
-        return f"{name} on {host}" if host else name
+        return f"{name} {format_host(host)}" if host else name
 
     def describe_ranks(self) -> list[str]:
         """Return the display name of every rank, as formatted by `describe_rank`."""

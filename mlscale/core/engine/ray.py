@@ -24,6 +24,7 @@ from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.inputs.recorder import WorkerInputError
 from mlscale.core.resources.devices import list_job_devices
 from mlscale.core.resources.limits import get_default_num_workers
+from mlscale.core.system.private_names import format_host
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
@@ -239,10 +240,10 @@ def _add_host_to_failure(event: JobEvent, worker: WorkerStarted | None) -> JobEv
     if worker.has_cwd and worker.host == socket.gethostname():
         return event
     if isinstance(event, WorkerLost):
-        return replace(event, reason=f"on {worker.host} {event.reason}")
+        return replace(event, reason=f"{format_host(worker.host)} {event.reason}")
     if worker.has_cwd and isinstance(event.error, WorkerInputError):
         return event
-    location = f"on {worker.host}"
+    location = format_host(worker.host)
     if not worker.has_cwd:
         location += f", where the working directory {Path.cwd()} does not exist"
     message = f"{location}: {event.error.message}"

@@ -13,6 +13,7 @@ from mlscale.core.errors import format_truncated_list
 from mlscale.core.gates.thresholds import format_distinct, format_value
 from mlscale.core.report.numbers import format_count
 from mlscale.core.report.summary import StyledText, TextColumn, TextTable
+from mlscale.core.system.private_names import hide_private
 from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
@@ -147,5 +148,5 @@ def _add_element(
 
 
 def _escape_text(text: str) -> str:
-    """Escape the characters that XML 1.0 does not allow even as references."""
-    return escape_control_chars(text).translate(_INVALID_XML_CHARS)
+    """Hide private names, and escape the characters that XML 1.0 never allows."""
+    return escape_control_chars(hide_private(text)).translate(_INVALID_XML_CHARS)

@@ -17,6 +17,7 @@ from mlscale.core.inputs.fingerprints import (
     describe_change,
     get_input_name,
 )
+from mlscale.core.system.private_names import format_host
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -153,7 +154,8 @@ class InputRecorder:
                 continue
             if local.digest != remote.digest:
                 raise WorkerInputError(
-                    f"the worker on {report.host} read different input than the driver: "
+                    f"the worker {format_host(report.host)} read different input than the "
+                    "driver: "
                     f"{describe_change(local, remote)}",
                     "every host needs the same files, they must not change during the run, and "
                     "generated data needs a fixed seed",

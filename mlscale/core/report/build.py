@@ -6,6 +6,8 @@ import base64
 import hashlib
 import re
 from collections import Counter
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +21,7 @@ from mlscale.core.report.blocks import (
     MetricCard,
     Report,
     ReportBlock,
+    ReportWidget,
     Section,
     SortableTable,
 )
@@ -26,10 +29,12 @@ from mlscale.core.report.exports import export_table
 from mlscale.core.runs import environment
 from mlscale.core.runs.results import to_jsonable
 from mlscale.core.system.files import to_json
+from mlscale.core.system.private_names import make_private_filter
 from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable
+    from pathlib import PurePath
 
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
@@ -44,9 +49,12 @@ def build_report(
     definitions: str = "",
     sections: tuple[Section, ...] = (),
 ) -> Report:
-    """Build a report from a study's cards and sections plus the run's metadata and notes."""
+    """Build a report from a study's cards and sections plus the run's metadata and notes.
+
+    Reports are made to be shared, so its texts name no private directory or host.
+    """
     config = to_dict(run.config)
-    env_info = environment.describe_environment(str(config.get("device", "cpu")))
+    env_info = environment.describe_shared_environment(str(config.get("device", "cpu")))
     facts = {
         "study": result.study,
         "seed": str(config.get("seed", "")),
@@ -54,7 +62,7 @@ def build_report(
         "versions": _format_versions(env_info),
         "command": str(env_info["command"]),
     }
-    return Report(
+    report = Report(
         title=title,
         status=result.status,
         answer=run.get_answer(result),
@@ -65,6 +73,26 @@ def build_report(
         sections=sections,
         details={"config": config, "protocol": result.protocol, "environment": env_info},
     )
+    aliases: dict[PurePath, str] = {}
+    if run.path is not None and run.path != run.shared_path:
+        aliases[run.path] = run.shared_path.as_posix()
+    shared: Report = _map_texts(report, make_private_filter(aliases))
+    return shared
+
+
+def _map_texts(value: Any, convert: Callable[[str], str]) -> Any:
+    """Convert every text of a report, except for the code of its figures and widgets."""
+    if isinstance(value, str):
+        converted = convert(value)
+        return value if converted == value else converted  # an `IntervalText` keeps its numbers
+    if isinstance(value, Mapping):
+        return {_map_texts(key, convert): _map_texts(item, convert) for key, item in value.items()}
+    if isinstance(value, tuple | list):
+        return tuple(_map_texts(item, convert) for item in value)
+    if isinstance(value, ReportWidget) or not is_dataclass(value) or isinstance(value, type):
+        return value
+    names = [field.name for field in fields(value) if field.name != "svg"]
+    return replace(value, **{name: _map_texts(getattr(value, name), convert) for name in names})
 
 
 def write_html_report(run: Run, report: Report) -> None:

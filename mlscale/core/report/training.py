@@ -58,12 +58,12 @@ def write_training_report(
         sections.append(Section("Training curves", (figure,)))
     sections.extend(extra_sections)
     if result.status != "complete":
-        command = format_resume_command(run.path, to_dict(run.config))
+        command = format_resume_command(run.shared_path, to_dict(run.config))
         sections.append(
             Section("Next steps", (CodeSnippet(caption="Resume the run:", text=command),))
         )
     else:
-        snippet = _build_next_commands(run.path, next_commands)
+        snippet = _build_next_commands(run.shared_path, next_commands)
         sections.append(Section("Next steps", (snippet,)))
     if result.protocol:
         sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))

@@ -41,6 +41,16 @@ def describe_environment(device: str = "cpu") -> dict[str, Any]:
     }
 
 
+def describe_shared_environment(device: str = "cpu") -> dict[str, Any]:
+    """Return the part of `describe_environment` that a report may show."""
+    info = describe_environment(device)
+    del info["folder"]
+    program = Path(sys.argv[0])
+    if program.stem != "mlscale" and not program.match("mlscale/__main__.py"):
+        info["command"] = ""  # No one typed the arguments of a notebook's kernel or of a worker.
+    return info
+
+
 def _get_git_state(folder: Path) -> tuple[str, bool]:
     """Return the commit of mlscale's git checkout and whether it has uncommitted changes.
 

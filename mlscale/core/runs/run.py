@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import time
 import warnings
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
@@ -35,7 +36,6 @@ from mlscale.core.system.files import from_json, to_json, translate_write_errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
-    from pathlib import Path
 
     from _typeshed import DataclassInstance
 
@@ -65,6 +65,7 @@ class Run:
         higher_is_better: The declared directions of a custom task's metrics, by name.
         directory: Keeps track of the files in `path`, if there is one.
         is_overwriting: Whether the user has asked to replace an earlier run.
+        is_path_typed: Whether `path` is as the user gave it, rather than made absolute.
         earlier_rules: The changed rules that a resumed run may have begun under.
     """
 
@@ -91,12 +92,23 @@ class Run:
         self._was_complete = False
         self.directory = None if path is None else RunDirectory(path)
         self.is_overwriting = False
+        self.is_path_typed = False
         self._previous_elapsed_s = 0.0
         self.device = "cpu"
         self.test_set: dict[str, Any] = {}
         self.higher_is_better: dict[str, bool] = {}
         self.earlier_rules = EarlierRules(study)
         self._cleanups: list[Callable[[], None]] | None = None
+
+    @property
+    def shared_path(self) -> Path:
+        """The run directory as a report names it: never by an absolute path that was not typed."""
+        if self.path is not None:
+            if self.is_path_typed or not self.path.is_absolute():
+                return self.path
+            if self.path.is_relative_to(Path.cwd()):
+                return self.path.relative_to(Path.cwd())
+        return Path("RUN_DIR")
 
     @property
     def inputs(self) -> InputRecorder | None:

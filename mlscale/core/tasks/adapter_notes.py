@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import safetensors
 
-from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, CLASSIFIER_CONFIG_FILE
+from mlscale.core.data.model_files import (
+    ADAPTER_CONFIG_FILE,
+    ADAPTER_WEIGHT_FILES,
+    CLASSIFIER_CONFIG_FILE,
+)
 from mlscale.core.system.shell import format_shell_command
+from mlscale.core.tasks.adapter_card import read_adapter_base
 from mlscale.core.tasks.base import PRETRAINED_DIR
 
 if TYPE_CHECKING:
@@ -35,6 +41,12 @@ def report_saved_adapter(run: Run) -> None:
     weights_file = directory / ADAPTER_WEIGHT_FILES[0]
     if not weights_file.is_file():
         return
+    if Path(read_adapter_base(directory)).is_absolute():
+        run.note(
+            f"{PRETRAINED_DIR}/{ADAPTER_CONFIG_FILE} contains the absolute path of the base model, "
+            "which PEFT needs to load it; before you share the adapter, set "
+            "base_model_name_or_path to the model's Hub ID"
+        )
     if (config_file := directory / CLASSIFIER_CONFIG_FILE).is_file():
         run.note(
             "the adapter includes the classification head; load its base model with "

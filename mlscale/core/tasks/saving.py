@@ -15,6 +15,7 @@ from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.streaming.modules import materialize_part
 from mlscale.core.streaming.tensor import has_lazy_tensors, materialize
 from mlscale.core.system.files import replace_atomically, translate_write_errors, write_atomic
+from mlscale.core.tasks.adapter_card import name_base_by_hub_id
 from mlscale.core.tasks.adapter_notes import report_saved_adapter
 from mlscale.core.tasks.base import PRETRAINED_DIR
 from mlscale.core.tasks.save_check import find_reload_problem
@@ -132,6 +133,7 @@ def write_pretrained(task: TrainingTask, model: Any, directory: Path) -> None:
             save_lazy_classifier(model, directory)
         else:
             model.save_pretrained(directory)
+        name_base_by_hub_id(directory)
         if task.processor is not None:
             task.processor.save_pretrained(directory)
 

@@ -14,6 +14,7 @@ from mlscale.core.data.model_names import parse_hub_model_id, qualify_model_name
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
 from mlscale.core.system.hub_kernels import disable_hub_kernels
+from mlscale.core.system.private_names import shorten_path
 from mlscale.core.tasks.pretrained.multimodal import find_class_names, find_whole_class
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.adapter_merge import BASE_MODEL_HINT, merge_adapter
@@ -75,8 +76,9 @@ def load_with_adapter(
 
     # Load the base model's weights and config.
     name = _get_base_name(source, adapter, overrides.base_model)
+    shown = name if overrides.base_model else shorten_path(Path(name))
     run.note(
-        f"{source.path} is a LoRA adapter; loading its base model {sanitize_for_display(name)}"
+        f"{source.path} is a LoRA adapter; loading its base model {sanitize_for_display(shown)}"
     )
     with _suggest_other_base_model():
         base = locate_checkpoint(Path(name), run)
@@ -127,7 +129,7 @@ def load_with_adapter(
     if not tokenizer and has_tokenizer(source.folder):
         tokenizer = str(source.folder)
     method = "given by --base-model" if overrides.base_model else "named by the adapter"
-    checkpoint = checkpoint.with_identification(base_model=name, base_model_method=method)
+    checkpoint = checkpoint.with_identification(base_model=shown, base_model_method=method)
     checkpoint = merge_adapter(replace(checkpoint, base_folder=base.folder), adapter)
     return PreprocessorResolver(HubFiles(run.note), contents, tokenizer, "", None).attach(
         checkpoint

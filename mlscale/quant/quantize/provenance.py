@@ -116,7 +116,12 @@ def _read_model_card(directory: Path | None, run: Run) -> dict[str, Any]:
         reason = sanitize_for_display(summarize_error(error))
         run.note(WarningNote(f"the export lacks the license in {path}, which is invalid: {reason}"))
         return {}
-    return {key: _to_text(stored[key]) for key in CARD_KEYS if stored.get(key)}
+    card = {key: _to_text(stored[key]) for key in CARD_KEYS if stored.get(key)}
+    # PEFT and the Trainer record a local base model by its path, which must not be published.
+    bases = card.pop("base_model", [])
+    if public := list(filter(_is_public, [bases] if isinstance(bases, str) else bases)):
+        card["base_model"] = bases if isinstance(bases, str) else public
+    return card
 
 
 def _to_text(value: Any) -> str | list[str]:
@@ -131,11 +136,6 @@ def _convert_card(card: dict[str, Any]) -> GgufMetadata:
         key: ",".join(value) if isinstance(value, list) and key != "base_model" else value
         for key, value in card.items()
     }
-    # The Trainer records a local base model by its path, which must not be published
-    bases = values.pop("base_model", [])
-    bases = [name for name in ([bases] if isinstance(bases, str) else bases) if _is_public(name)]
-    if bases:
-        values["base_model"] = bases
     writer = make_writer()
     gguf.Metadata.apply_metadata_heuristic(gguf.Metadata(name=""), values).set_gguf_meta_model(
         writer

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
-from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.runs.results import Metric, Result
 from mlscale.quant.loading.contents import locate_weights
 from mlscale.quant.quantize.speed import build_speed_metrics
@@ -172,7 +171,8 @@ def measure_input_bytes(checkpoint: Checkpoint) -> int:
     num_weights = sum(tensor.numel() for tensor in checkpoint.state.values())
     # An adapter file that includes its base model has at least one byte per weight
     if checkpoint.kind == "lora adapter" and base and num_bytes < num_weights:
-        num_bytes += _measure_weight_files(resolve_model_path(Path(base)))
+        path = Path(base) if Path(base).is_file() else checkpoint.base_folder
+        num_bytes += _measure_weight_files(path) if path else 0
     return num_bytes
 
 

@@ -103,13 +103,13 @@ def _build_curves_section(run: Run) -> list[Section]:
 
 def _build_next_steps(run: Run, result: Result) -> CodeSnippet:
     """Build the snippet of follow-up commands: resume, or evaluate, record and export."""
-    assert run.path is not None  # noqa: S101 - checked by the caller
     if result.status != "complete":
         return CodeSnippet(
-            caption="Resume training", text=format_resume_command(run.path, to_dict(run.config))
+            caption="Resume training",
+            text=format_resume_command(run.shared_path, to_dict(run.config)),
         )
     commands = [
-        format_shell_command(["mlscale", "walk", command, run.path])
+        format_shell_command(["mlscale", "walk", command, run.shared_path])
         for command in ("eval", "watch", "export")
     ]
     return CodeSnippet(

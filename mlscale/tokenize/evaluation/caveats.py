@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -82,6 +83,7 @@ def _shares_source(training: Mapping[str, Any], corpus: Corpus) -> bool:
     names = [name for name in (training.get("name") or "").split(", ") if name]
     if packages[0] & packages[1] or set(names) & set(corpus.hub):
         return True
+    names = list(map(os.path.expanduser, names))
     sources = {
         (path / "train" if is_dataset_dict(path) else path).resolve() for path in map(Path, names)
     }

@@ -27,6 +27,7 @@ from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import get_current_fingerprints, pause_file_tracking
 from mlscale.core.resources.devices import list_job_devices
 from mlscale.core.resources.size_checks import override
+from mlscale.core.system.private_names import format_host
 from mlscale.core.user_code.loading import MissingCodeFileError
 from mlscale.core.user_code.protection import protect_user_files
 from mlscale.rl.qd.evaluation.worker import (
@@ -149,7 +150,9 @@ class RayPool:
                     "install the same mlscale version on every machine, then restart the cluster",
                 )
             else:
-                message = f"the evaluation worker on {host} was lost: {type(cause).__name__}"
+                message = (
+                    f"the evaluation worker {format_host(host)} was lost: {type(cause).__name__}"
+                )
                 error = WorkFailed(message, LOST_WORKER_HINT)
             return worker, WorkerReply(failure=JobFailureMessage(error, str(cause)))
         if reply.failure is not None and host not in (None, socket.gethostname()):
@@ -158,7 +161,7 @@ class RayPool:
             # The message quotes the task's own FileNotFoundError or ModuleNotFoundError.
             if isinstance(failure, MissingCodeFileError) or "NotFoundError" in failure.message:
                 hint = MISSING_INPUT_HINT
-            located = type(failure)(f"on {host}: {failure.message}", hint)
+            located = type(failure)(f"{format_host(host)}: {failure.message}", hint)
             reply = replace(reply, failure=replace(reply.failure, error=located))
         return worker, reply
 

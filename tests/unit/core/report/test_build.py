@@ -60,4 +60,4 @@ def test_heat_map_name_column_fits_longest_name() -> None:
 
 def test_report_omits_seed_for_config_without_seed() -> None:
     report = build_report(Run("t.study", WithoutSeed()), Result(study="t.study"), title="t")
-    assert list(report.facts.entries) == ["study", "date", "versions", "command"]
+    assert list(report.facts.entries) == ["study", "date", "versions"]

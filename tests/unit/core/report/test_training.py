@@ -19,6 +19,7 @@ pytestmark = pytest.mark.renders_figures
 
 def test_training_report_orders_panels_and_suggests_runnable_commands(tmp_path: Path) -> None:
     run = open_run("t.train", SeededConfig(), out=tmp_path / "run")
+    run.is_path_typed = True
     for step in (1, 2):
         run.log({"step": step, "loss": 1 / step, "reward": step})
     result = Result(
