@@ -19,14 +19,20 @@ from mlscale.commands.gating import (
 )
 from mlscale.commands.memory_hints import get_memory_hint
 from mlscale.commands.missing_inputs import check_inputs_exist
-from mlscale.commands.run_opening import open_invoked_run, restore_stored_values
+from mlscale.commands.run_opening import (
+    find_resumed_manifest,
+    open_invoked_run,
+    restore_stored_values,
+)
 from mlscale.commands.task_metrics import compute_data_digest
 from mlscale.core.config import to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import record_inputs
+from mlscale.core.inputs.decisions import reuse_decisions
 from mlscale.core.resources.gpu_support import report_unsupported_gpus
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.runs.files import has_reusable_state, has_saved_progress
+from mlscale.core.runs.manifest import RUN_MANIFEST_FILE
 from mlscale.core.runs.reporter import use_reporter
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -206,10 +212,12 @@ class _LoaderReporter:
 def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultRecorder) -> None:
     command = invocation.command
     input_recording = record_inputs(run.inputs) if run.inputs else contextlib.nullcontext()
+    has_decisions = run.inputs is not None and bool(run.inputs.decisions)
     loader_reporter = _LoaderReporter(run.reporter)
     try:
         with (
             input_recording,
+            reuse_decisions(run.path / RUN_MANIFEST_FILE if run.path and has_decisions else None),
             run.earlier_rules.explain_changed_data(),
             use_encoding(getattr(run.config, "encoding", None)),
             use_reporter(loader_reporter),
@@ -282,6 +290,7 @@ def _run_worker_rank(invocation: Invocation[Any]) -> FinishedRun:
         exit_on_interrupt(),
         use_encoding(getattr(config, "encoding", None)),
         record_inputs(),  # The input fingerprints are compared with those of rank 0.
+        reuse_decisions(find_resumed_manifest(invocation)),
         _explain_out_of_memory(command, config),
         protect_user_files(ProtectionScope.for_config(config)),
     ):

@@ -10,7 +10,8 @@ from mlscale.commands.registry import get_command
 from mlscale.core.config import inherit_stored_values
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.named import list_named_inputs
-from mlscale.core.runs.manifest import read_manifest
+from mlscale.core.runs.files import has_reusable_state
+from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, read_manifest
 from mlscale.core.runs.migration import keep_earlier_defaults
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.overwriting import recover_overwrite
@@ -36,6 +37,14 @@ def restore_stored_values(invocation: Invocation[Any]) -> Any:
                 config = inherit_stored_values(config, stored.config)
                 config = keep_earlier_defaults(stored.study, config, stored.config)
     return config
+
+
+def find_resumed_manifest(invocation: Invocation[Any]) -> Path | None:
+    """Return the manifest with the decisions to reuse, for a rank that does not open the run."""
+    out = invocation.out
+    if out is None or _get_overwritten_policy(invocation) is not None:
+        return None
+    return out / RUN_MANIFEST_FILE if has_reusable_state(out, invocation.command.policy) else None
 
 
 def open_invoked_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Run:

@@ -29,6 +29,7 @@ from mlscale.core.data.saved_datasets import list_saved_shards
 from mlscale.core.data.splits import DatasetFiles, SplitName, select_named_splits
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError
+from mlscale.core.inputs.decisions import decide
 from mlscale.core.runs.reporter import WarningNote, get_active_reporter
 
 if TYPE_CHECKING:
@@ -78,7 +79,11 @@ class RecordDataset:
     ) -> None:
         """Parse the rows of one table, each with its location for error messages."""
         if self.selection is None:
-            by_role = find_record_columns(names) or find_question_columns(names)
+            by_role = decide(
+                "the columns of prompts and answers",
+                lambda: find_record_columns(names) or find_question_columns(names),
+                evidence=list(names),
+            )
         else:
             by_role = self.selection.resolve_answers(names, source)
         if not by_role:

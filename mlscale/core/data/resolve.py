@@ -26,6 +26,7 @@ from mlscale.core.data.splits import (
 from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
+from mlscale.core.inputs.decisions import decide
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -120,12 +121,21 @@ def find_sibling_splits(path: Path) -> dict[SplitName, Path]:
     """Find the validation and test splits next to a path with "train" in its name."""
     if not TRAIN_SPLIT_PATTERN.search(path.name):
         return {}
-    siblings = {entry.name.lower(): entry for entry in list_visible(path.parent)}
-    splits: dict[SplitName, Path] = {}
+    names = [entry.name for entry in list_visible(path.parent)]
+    chosen = decide(
+        f"the splits next to {path.as_posix()}",
+        lambda: _choose_siblings(path.name, names),
+        # A test file that is added later must not be ignored.
+        evidence=[name for name in names if name.lower().endswith(path.suffix.lower())],
+    )
+    return {split: path.parent / name for split, name in chosen.items()}
+
+
+def _choose_siblings(train: str, entries: Sequence[str]) -> dict[SplitName, str]:
+    siblings = {name.lower(): name for name in entries}
+    splits: dict[SplitName, str] = {}
     for split in HELD_OUT_SPLITS:
-        names = (
-            TRAIN_SPLIT_PATTERN.sub(alias, path.name).lower() for alias in SPLIT_ALIASES[split]
-        )
+        names = (TRAIN_SPLIT_PATTERN.sub(alias, train).lower() for alias in SPLIT_ALIASES[split])
         if name := next((name for name in names if name in siblings), None):
             splits[split] = siblings[name]
     return splits
@@ -161,6 +171,21 @@ def _iter_shards(directory: Path, depth: int) -> Iterator[Path]:
 
 def _resolve_directory(root: Path, *, held_out: bool) -> DatasetFiles:
     names = [path.relative_to(root).as_posix() for path in _iter_shards(root, MAX_DIRECTORY_DEPTH)]
+    chosen = decide(
+        f"the splits of {root.as_posix()}",
+        lambda: _choose_split_files(root, names, held_out=held_out),
+        evidence=(names, held_out),
+    )
+    used = {name for group in chosen.values() for name in group}
+    return DatasetFiles(
+        {split: [root / name for name in group] for split, group in chosen.items()},
+        [root / name for name in names if name not in used],
+    )
+
+
+def _choose_split_files(
+    root: Path, names: list[str], *, held_out: bool
+) -> dict[SplitName, list[str]]:
     candidates = [
         name for name in names if get_content_suffix(root / name) not in NON_DATA_SUFFIXES
     ]
@@ -184,11 +209,7 @@ def _resolve_directory(root: Path, *, held_out: bool) -> DatasetFiles:
     for split in () if held_out else HELD_OUT_SPLITS:
         if group := _match_held_out_split(root, chosen["train"][0], split, groups[split]):
             chosen[split] = group
-    used = {name for group in chosen.values() for name in group}
-    return DatasetFiles(
-        {split: [root / name for name in group] for split, group in chosen.items()},
-        [root / name for name in names if name not in used],
-    )
+    return chosen
 
 
 def _infer(name: str) -> SplitName | None:

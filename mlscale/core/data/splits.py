@@ -13,6 +13,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.errors import UserError, format_truncated_list
+from mlscale.core.inputs.decisions import decide
 from mlscale.core.report.numbers import format_count
 
 if TYPE_CHECKING:
@@ -62,7 +63,12 @@ class DatasetFiles:
 
 def find_split(names: Collection[str], split: SplitName) -> str | None:
     """Return the name that a split has among the splits of a Hub or saved dataset, if any."""
-    return next((alias for alias in SPLIT_ALIASES[split] if alias in names), None)
+    name: str | None = decide(
+        f"the name of the {split} split",
+        lambda: next((alias for alias in SPLIT_ALIASES[split] if alias in names), None),
+        evidence=sorted(names),
+    )
+    return name
 
 
 def select_named_splits(

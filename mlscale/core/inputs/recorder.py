@@ -6,9 +6,9 @@ import contextlib
 import dataclasses
 import socket
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import (
@@ -20,7 +20,7 @@ from mlscale.core.inputs.fingerprints import (
 from mlscale.core.system.private_names import format_host
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
 CHANGED_INPUT_HINT = "restore the original input, or restart with --overwrite or another --out DIR"
 
@@ -37,11 +37,13 @@ class WorkerInputReport:
         host: The worker's host name.
         fingerprints: The new inputs.
         written: Names of files that the user's code wrote, which are therefore not inputs.
+        decisions: The worker's new guesses about its data. See `decide`.
     """
 
     host: str
     fingerprints: tuple[Fingerprint, ...]
     written: tuple[str, ...]
+    decisions: dict[str, Any] = field(default_factory=dict)
 
 
 class InputRecorder:
@@ -52,8 +54,10 @@ class InputRecorder:
         stored: Verified fingerprints from the earlier process, if the run is resumed.
         save: Persists the fingerprints.
         user_entries: Top-level entries of the run directory that are not outputs.
+        decisions: The guesses of the earlier process, if the run is resumed.
 
     Attributes:
+        decisions: The answer to each question of `decide`, including the stored ones.
         fingerprints: All inputs by name, including the stored ones.
         tracked: The inputs that this process has read.
         watches_user_code: Whether files that the user's code opens are recorded.
@@ -65,7 +69,9 @@ class InputRecorder:
         stored: Iterable[Fingerprint] = (),
         save: Callable[[], None] | None = None,
         user_entries: Iterable[str] = (),
+        decisions: Mapping[str, Any] | None = None,
     ) -> None:
+        self.decisions = dict(decisions or {})
         self._user_entries = frozenset(user_entries)
         self.fingerprints = {fingerprint.name: fingerprint for fingerprint in stored}
         self.tracked: dict[str, Fingerprint] = {}
@@ -100,6 +106,12 @@ class InputRecorder:
         elif change := describe_change(earlier, fingerprint):
             raise UserError(f"cannot reuse the run's earlier results: {change}", CHANGED_INPUT_HINT)
         self.tracked[fingerprint.name] = fingerprint
+
+    def add_decision(self, question: str, answer: Any) -> None:
+        """Record the first answer to a question."""
+        if question not in self.decisions:
+            self.decisions[question] = answer
+            self._unsaved.add(question)
 
     def observe_read(self, path: Path) -> None:
         """Record a file that the user's code reads, unless the run itself produced it."""
@@ -138,6 +150,7 @@ class InputRecorder:
             socket.gethostname(),
             tuple(self.fingerprints[name] for name in names if name in self.fingerprints),
             tuple(name for name in names if name in self._written),
+            {name: self.decisions[name] for name in names if name in self.decisions},
         )
 
     def merge(self, report: WorkerInputReport) -> None:
@@ -161,6 +174,8 @@ class InputRecorder:
                     "generated data needs a fixed seed",
                 )
             self.add(local)
+        for question, answer in report.decisions.items():
+            self.add_decision(question, answer)
         self.flush()
 
     def _recompute(self, remote: Fingerprint) -> Fingerprint | None:

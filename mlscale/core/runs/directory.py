@@ -71,7 +71,7 @@ class RunDirectory:
         )
         if not policy.recomputes:
             self.inputs = InputRecorder(
-                self.path, stored.inputs, self._save_manifest, stored.user_entries
+                self.path, stored.inputs, self._save_manifest, stored.user_entries, stored.decisions
             )
 
     def open(self, *, has_records: bool) -> None:
@@ -217,5 +217,6 @@ class RunDirectory:
     def _save_manifest(self) -> None:
         if self._keeps_manifest:
             inputs = tuple(self.inputs.fingerprints.values()) if self.inputs else ()
-            self._manifest = dataclasses.replace(self._manifest, inputs=inputs)
+            decisions = dict(self.inputs.decisions) if self.inputs else {}
+            self._manifest = dataclasses.replace(self._manifest, inputs=inputs, decisions=decisions)
             write_manifest(self.path, self._manifest)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
 from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
@@ -31,6 +32,7 @@ class RunManifest:
         launch_id: The torchrun launch that last opened the run, if any.
         user_entries: Names of the files and directories that were there before the run.
         earlier_rules: Names of the changed rules that the run may have begun under.
+        decisions: The columns, objective and split files that the run detected. See `decide`.
     """
 
     inputs: tuple[Fingerprint, ...] = ()
@@ -41,6 +43,7 @@ class RunManifest:
     earlier_rules: tuple[str, ...] = ()
     digests: dict[str, str] = field(default_factory=dict)
     state: tuple[str, ...] | None = None
+    decisions: dict[str, Any] = field(default_factory=dict)
 
 
 def read_manifest(run_path: Path) -> RunManifest | None:
@@ -60,6 +63,7 @@ def read_manifest(run_path: Path) -> RunManifest | None:
         user_entries = tuple(document.get("user_entries", ()))
         earlier_rules = tuple(document.get("earlier_rules", ()))
         digests = dict(document.get("digests", {}))
+        decisions = dict(document.get("decisions", {}))
         state = None if document.get("state") is None else tuple(document["state"])
         input_names = (fingerprint.name for fingerprint in inputs)
         names = (*outputs, *user_entries, *digests, *(state or ()), *input_names)
@@ -75,7 +79,15 @@ def read_manifest(run_path: Path) -> RunManifest | None:
     has_untracked_work = bool(document.get("has_untracked_work"))
     launch_id = str(document.get("launch_id", ""))
     return RunManifest(
-        inputs, outputs, has_untracked_work, launch_id, user_entries, earlier_rules, digests, state
+        inputs,
+        outputs,
+        has_untracked_work,
+        launch_id,
+        user_entries,
+        earlier_rules,
+        digests,
+        state,
+        decisions,
     )
 
 

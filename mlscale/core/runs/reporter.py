@@ -35,6 +35,12 @@ class WarningNote(str):
         return self[len(WARNING_PREFIX) :]
 
 
+def restore_note(text: str) -> str:
+    """Return a note that was stored as text, as a `WarningNote` if it was one."""
+    is_warning = text.startswith(WARNING_PREFIX)
+    return WarningNote(text.removeprefix(WARNING_PREFIX)) if is_warning else text
+
+
 class InfoNote(str):
     """A note that is recorded in the result and the HTML report, but is not printed.
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 MODEL_SETTINGS = ("task", "model", "revision", "subfolder", "lora_rank", "seed")
 """Settings that determine the weights that a checkpoint omits, and the names of the others."""
-SPLIT_SETTINGS = ("seq_len", "max_train_samples", "max_train_samples")
+SPLIT_SETTINGS = ("seq_len", "max_train_samples")
 """Settings that can move the boundary between the training and test examples of `--model`."""
 TOKEN_ROWS_NAME = "trainable_tokens"  # noqa: S105
 """Occurs in the names of the embedding rows that an adapter trains, which depend on the data."""

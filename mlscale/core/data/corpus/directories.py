@@ -40,6 +40,7 @@ from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import DecodeError, open_bytes
 from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.inputs import track_input, track_inputs
+from mlscale.core.inputs.decisions import decide
 from mlscale.core.inputs.patterns import expand_pattern, is_pattern
 from mlscale.core.system.encodings import get_encoding
 from mlscale.core.system.shell import quote_argument
@@ -227,7 +228,11 @@ def select_split_files(
     Raises:
         UserError: The directory has splits, but not the requested one.
     """
-    held_out = _find_held_out_files(names)
+    held_out: dict[str, list[str]] = decide(
+        f"the held-out files of {root.as_posix()}",
+        lambda: _find_held_out_files(names),
+        evidence=names,
+    )
     all_held_out = {name for group in held_out.values() for name in group}
     if split == "all":
         note = f"{root}: including the held-out {describe_files(sorted(all_held_out))}"

@@ -14,6 +14,8 @@ from mlscale.core.data.labeled.column_names import KNOWN_COLUMN_NAMES
 from mlscale.core.data.labeled.columns import make_undetected_error
 from mlscale.core.data.labeled.headerless import number_columns
 from mlscale.core.data.tables import open_table
+from mlscale.core.inputs.decisions import decide
+from mlscale.core.runs.reporter import restore_note
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -108,7 +110,12 @@ def open_column_table(
 
 def lacks_header(table: InputTable, columns: ColumnSelection) -> bool:
     """Return whether the row that `open_table` took for the header is data."""
-    return table.dialect is not None and not headerless.has_header(table, columns.list_names())
+    named = columns.list_names()
+    return table.dialect is not None and not decide(
+        f"whether {table.name} has a header",
+        lambda: headerless.has_header(table, named),
+        evidence=(list(table.names), named),
+    )
 
 
 def select_numbered_columns(
@@ -120,9 +127,12 @@ def select_numbered_columns(
         UserError: `needs_labels` is true, and no column can be the text or the label.
     """
     columns, notes = columns.drop_missing(table.names, table.name)
-    text, label, warnings = headerless.guess_columns(
-        table, columns.text, columns.label, needs_labels=needs_labels
+    named = columns.text, columns.label
+    text, label, warnings = decide(
+        f"the numbered columns of {table.name}",
+        lambda: headerless.guess_columns(table, *named, needs_labels=needs_labels),
+        evidence=(named, needs_labels),
     )
     if needs_labels and not (text and label):
         raise make_undetected_error("label" if text else "text", table.names, table.name)
-    return replace(columns, text=text, label=label), [*notes, *warnings]
+    return replace(columns, text=text, label=label), [*notes, *map(restore_note, warnings)]

@@ -23,20 +23,20 @@ from mlscale.core.data.labeled.column_names import (
     match_group,
     split_column_names,
 )
-from mlscale.core.data.labeled.column_rules import ColumnHints
+from mlscale.core.data.labeled.column_rules import ColumnHints, ResolvedColumns
 from mlscale.core.data.labeled.column_warnings import (
     warn_about_answers,
     warn_about_labels,
     warn_about_texts,
 )
 from mlscale.core.errors import UserError, find_closest_match, format_truncated_list
+from mlscale.core.inputs.decisions import decide
 from mlscale.core.system.shell import quote_argument
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.data.labeled.cells import CellsByColumn
-    from mlscale.core.data.labeled.column_rules import ResolvedColumns
 
     Sample = Sequence[Sequence[Any]]
 
@@ -101,7 +101,7 @@ class ColumnSelection:
             UserError: A named column is missing or has no labels, or one cannot be detected.
         """
         cells = self.group_by_column(names, sample)
-        columns = column_rules.resolve_columns(cells, self._find_named(names, where))
+        columns = _decide_columns(cells, self._find_named(names, where), where)
         if columns is None or not columns.labels:
             raise make_undetected_error("text" if columns is None else "label", names, where)
         for name in columns.labels:
@@ -129,9 +129,13 @@ class ColumnSelection:
             UserError: A named column is missing.
         """
         cells = self.group_by_column(names, sample)
-        return column_rules.detect_texts(
-            cells, self._find_named(names, where), is_labeled=is_labeled
+        named = self._find_named(names, where)
+        texts = decide(
+            f"the text columns of {where}",
+            lambda: column_rules.detect_texts(cells, named, is_labeled=is_labeled),
+            evidence=(list(names), named._asdict(), is_labeled),
         )
+        return tuple(texts)
 
     def warn_about_texts(
         self,
@@ -155,7 +159,9 @@ class ColumnSelection:
 
     def find_records(self, names: Sequence[str], sample: Sample) -> dict[str, str]:
         """Return the columns of conversations or completions by role, unless others are named."""
-        roles = find_record_columns(names)
+        roles: dict[str, str] = decide(
+            "the conversation columns", lambda: find_record_columns(names), evidence=list(names)
+        )
         cell = sample[0][names.index(roles["messages"])] if "messages" in roles and sample else None
         if isinstance(cell, str) and cell.strip() and not cell.lstrip().startswith("["):
             return {}  # a transcript
@@ -261,6 +267,15 @@ def make_undetected_error(role: str, names: Sequence[str], where: str) -> UserEr
         (_explain_answer_spans(names) if role == "label" else "")
         + f"choose one with --{role}-column: {_format_names(names)}",
     )
+
+
+def _decide_columns(cells: CellsByColumn, named: ColumnHints, where: str) -> ResolvedColumns | None:
+    def guess() -> dict[str, Any] | None:
+        columns = column_rules.resolve_columns(cells, named)
+        return columns._asdict() if columns else None
+
+    fields = decide(f"the columns of {where}", guess, evidence=(list(cells), named._asdict()))
+    return ResolvedColumns(**fields)._replace(labels=tuple(fields["labels"])) if fields else None
 
 
 def _explain_answer_spans(names: Sequence[str]) -> str:

@@ -16,6 +16,7 @@ from mlscale.core.data.labeled.base import Example, make_labeled_dataset, normal
 from mlscale.core.data.labeled.tags import SPAN_TAG_PATTERN, join_words
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError, find_closest_match
+from mlscale.core.inputs.decisions import decide
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -102,7 +103,11 @@ def read_conll(path: Path, label: str | None = None) -> tuple[list[Example], tup
     lines = [line for sentence in sentences for line in sentence.lines]
     if not lines:
         raise UserError(f"{path} is empty")
-    word, tag = _find_word_and_tag_columns(path, sentences, label)
+    word, tag = decide(
+        f"the word and tag columns of {path.as_posix()}",
+        lambda: _find_word_and_tag_columns(path, sentences, label),
+        evidence=label,
+    )
     examples = []
     for document, sentence_lines in sentences:
         words = [

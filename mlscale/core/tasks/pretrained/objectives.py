@@ -17,7 +17,8 @@ from mlscale.core.data.labeled.column_names import (
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.model_files import CLASSIFIER_CONFIG_FILE
 from mlscale.core.errors import UserError
-from mlscale.core.runs.reporter import WarningNote
+from mlscale.core.inputs.decisions import decide
+from mlscale.core.runs.reporter import WarningNote, restore_note
 from mlscale.core.system.shell import quote_argument
 
 if TYPE_CHECKING:
@@ -50,7 +51,10 @@ def choose_objective(
     elif objective == "causal-lm" and options.label_column is not None:
         has_records = True
     elif objective in ("auto", "causal-lm"):
-        inferred, has_records, notes = _infer(model, data, options)
+        inferred, has_records, notes = decide(
+            f"the objective for {data}", lambda: _infer(model, data, options)
+        )
+        notes = [restore_note(note) for note in notes]
         objective = inferred if objective == "auto" else objective
     has_records &= objective == "causal-lm"
     if objective not in supported:
