@@ -211,7 +211,7 @@ def test_report_hides_an_expanded_home_and_the_arguments_of_a_notebook(project, 
     assert "~/scores.csv" in Path("out/home/report.html").read_text().replace("\\", "/")
 
     monkeypatch.setattr(sys, "argv", ["ipykernel_launcher.py", "-f", f"/run/{MARKER}/kernel.json"])
-    mlscale.run("atari.score", table="in/scores.csv", out="out/notebook")
+    mlscale.run("atari.score", file="in/scores.csv", out="out/notebook")
     assert Path("out/notebook/report.html").exists()
     assert not find_leaks(project / "out" / "notebook")
 
