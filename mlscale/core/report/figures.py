@@ -120,7 +120,6 @@ def render_figure(
     *,
     height_in: float,
     width_in: float = FIGURE_WIDTH_IN,
-    released_name: str = "",
 ) -> str:
     """Render a figure, write it as `figures/NAME.svg`, `.png` and `.pdf`, and return the SVG text.
 
@@ -130,7 +129,6 @@ def render_figure(
         paint: Callback that plots on the empty figure.
         height_in: Height in inches.
         width_in: Width in inches.
-        released_name: The stem that earlier versions used, under which a copy is written.
     """
     from matplotlib.figure import Figure
 
@@ -147,10 +145,9 @@ def render_figure(
         png = _encode_figure(figure, format="png", dpi=PNG_DPI, metadata={"Software": None})
         pdf = _encode_figure(figure, format="pdf", metadata=dict.fromkeys(PDF_METADATA_KEYS))
     svg = escape_control_chars(svg, keep="\n\t")  # Control characters are invalid in XML.
-    for stem in filter(None, (released_name, name)):
-        run.write(f"figures/{stem}.svg", svg)
-        run.write(f"figures/{stem}.png", png)
-        run.write(f"figures/{stem}.pdf", pdf)
+    run.write(f"figures/{name}.svg", svg)
+    run.write(f"figures/{name}.png", png)
+    run.write(f"figures/{name}.pdf", pdf)
     return svg
 
 

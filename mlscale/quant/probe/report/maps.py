@@ -97,7 +97,6 @@ def render_heatmap(
     values: HeatmapValues,
     *,
     caption: str,
-    released_name: str = "",
 ) -> HeatMap:
     """Save a heatmap as a figure and return it as a report block."""
     layout = build_heatmap_layout(names)
@@ -117,7 +116,6 @@ def render_heatmap(
         functools.partial(
             plot_heatmap, layout=layout, levels=levels, texts=texts, scale=values.scale
         ),
-        released_name=released_name,
         height_in=height_in,
         width_in=width_in,
     )

@@ -168,7 +168,6 @@ def _build_heatmap_section(
                         f"Output SQNR of each linear layer under {scheme}, in dB. Darker cells "
                         "have a noisier output, which need not affect the model's output."
                     ),
-                    released_name="sqnr_map",
                 ),
                 render_heatmap(
                     run,
@@ -180,7 +179,6 @@ def _build_heatmap_section(
                         "over tokens. Where both heatmaps are dark, activation outliers cause "
                         "the error."
                     ),
-                    released_name="crest_map",
                 ),
             ),
         ),
@@ -206,7 +204,6 @@ def _build_sensitivity_section(
         [row["name"] for row in rows],
         values,
         caption=caption,
-        released_name="error_map",
     )
     return [Section("Layer sensitivity", (heatmap,))]
 

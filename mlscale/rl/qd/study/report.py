@@ -36,7 +36,6 @@ def write_report(run: Run, result: Result) -> None:
         "qd_score_curves",
         lambda figure: plot_qd_score_curves(figure, curves),
         height_in=3.4,
-        released_name="curves",
     )
     caption = (
         "QD-score, averaged over seeds, against evaluations, generations and "

@@ -44,9 +44,9 @@ def paint(figure: Figure) -> None:
 
 def test_render_figure_writes_every_format_and_returns_svg(tmp_path: Path) -> None:
     run = Run("test", Config(), tmp_path)
-    svg = render_figure(run, "curve", paint, height_in=2, released_name="old")
+    svg = render_figure(run, "curve", paint, height_in=2)
     suffixes = ("svg", "png", "pdf")
-    assert run.artifacts == [f"figures/{stem}.{x}" for stem in ("old", "curve") for x in suffixes]
+    assert run.artifacts == [f"figures/curve.{suffix}" for suffix in suffixes]
     pdf = (tmp_path / "figures/curve.pdf").read_bytes()
     assert (pdf[:5], b"/Type3" in pdf) == (b"%PDF-", False)
     assert (tmp_path / "figures/curve.svg").read_text("utf-8") == svg

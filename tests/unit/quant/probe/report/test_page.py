@@ -80,9 +80,6 @@ def test_probe_report_contains_all_sections_and_figures(ckpt: Path, tmp_path: Pa
     assert not EXTERNAL_REFERENCE_PATTERN.findall(re.sub(r"xmlns(:\w+)?=\S+", "", text))
     figures = {path.stem for path in (tmp_path / "run" / "figures").glob("*.svg")}
     assert figures == {
-        "error_map",
-        "sqnr_map",
-        "crest_map",
         "end_to_end_error_by_scheme",
         "predicted_error_by_layer",
         "output_sqnr_by_layer",
