@@ -87,7 +87,7 @@ def quant_error(capsys: Capture, *arguments: str) -> tuple[str, str]:
 
 def test_quantize_and_diff_print_expected_summaries(capsys: Capture, work_dir: Path) -> None:
     text = quant_stdout(capsys, *QUANTIZE_ARGS, "--keep", "*.down_proj", "--out", "made")
-    lines = text.splitlines()
+    _answer, _, *lines = text.splitlines()
     assert lines[0].startswith("LlamaForCausalLM, w8a8: ")
     assert lines.pop(1).startswith("architecture: ")
     assert lines.pop(1) == "12 linear layers quantized; nominal size 25.7 kB"
@@ -101,7 +101,7 @@ def test_quantize_and_diff_print_expected_summaries(capsys: Capture, work_dir: P
     assert "WARNING" not in text
     assert (work_dir / "made" / "model" / "mlscale_quant.json").is_file()
     text = quant_stdout(capsys, "diff", "model.pt", "made", "--rows", "3")
-    lines = text.splitlines()
+    _answer, _, *lines = text.splitlines()
     assert lines[0] == "tensors: 5 same, 16 changed"
     assert sum(line.endswith("float32 to int8") for line in lines) == 3
     assert all(len(line) <= 80 for line in lines)
@@ -121,7 +121,7 @@ def test_quantize_and_diff_accept_cached_hub_ids(
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(work_dir / "hub"))
     for name in ("owner/name", "hf:owner/name"):
         quant_stdout(capsys, "quantize", "--ckpt", name, "--preset", "tiny", "--out", "made")
-        assert "0 same" not in quant_stdout(capsys, "diff", name, "made").splitlines()[0]
+        assert "0 same" not in quant_stdout(capsys, "diff", name, "made").splitlines()[2]
         shutil.rmtree("made")
     error, _ = quant_error(capsys, "probe", "--ckpt", "owner/another")
     assert "owner/another" in error
@@ -152,7 +152,7 @@ def test_diff_of_two_probe_runs_lists_every_layer(capsys: Capture, work_dir: Pat
     )
     for name, text in (("one", "0"), ("two", "1")):
         quant_stdout(capsys, "probe", "--ckpt", "model.pt", *small, "--seed", text, "--out", name)
-    lines = quant_stdout(capsys, "diff", "one", "two").splitlines()
+    _answer, _, *lines = quant_stdout(capsys, "diff", "one", "two").splitlines()
     assert lines[0].startswith("scheme")
     assert sum("_proj" in line for line in lines) == 14
     assert all(len(line) <= 80 for line in lines)

@@ -24,7 +24,8 @@ TORCHRUN = [
     "--nproc-per-node",
     "2",
 ]
-DECENTRAL = ["decentral", "train", "--preset", "tiny", "--algorithm", "mine.py:Irregular"]
+TINY_DECENTRAL = ["decentral", "train", "--preset", "tiny"]
+DECENTRAL = [*TINY_DECENTRAL, "--algorithm", "mine.py:Irregular"]
 BATCH = ["batch", "train", "--preset", "tiny", "--controller", "mine.py:Patient"]
 
 
@@ -73,7 +74,7 @@ def test_custom_algorithm_matches_simulation_and_counts_traffic(engine, run_cli,
             run_python(*TORCHRUN, "-m", "mlscale", *DECENTRAL, "--out", engine, cwd=tmp_path)
         )
     else:
-        assert_success(run_cli(*DECENTRAL, "--algorithm", "mine:Irregular", "--out", engine))
+        assert_success(run_cli(*TINY_DECENTRAL, "--algorithm", "mine:Irregular", "--out", engine))
     assert_same_model(engine, "simulate")
     model_bytes = 4 * (64 * 64 + 64 + 64 * 10 + 10)
     for run in (engine, "simulate"):

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NotRequired, TypedDict
 
-from mlscale.core.runs.migration.versions import RESULT_SCHEMA_ID
+from mlscale.core.runs.schema_ids import RESULT_SCHEMA_ID
 
 RunStatus = Literal["complete", "interrupted", "failed", "unfinished"]
 

@@ -21,7 +21,6 @@ from mlscale.core.runs.metrics_log import (
 )
 from mlscale.core.runs.migration import rename_record
 from mlscale.core.runs.migration.resuming import EarlierRules
-from mlscale.core.runs.migration.versions import CONFIG_SCHEMA_ID
 from mlscale.core.runs.overwriting import has_replaced_run
 from mlscale.core.runs.reporter import (
     HangupSafeReporter,
@@ -31,6 +30,7 @@ from mlscale.core.runs.reporter import (
     SilentReporter,
 )
 from mlscale.core.runs.results import Result, build_result_document, to_jsonable
+from mlscale.core.runs.schema_ids import CONFIG_SCHEMA_ID
 from mlscale.core.runs.stored import get_elapsed_s
 from mlscale.core.system.files import from_json, to_json, translate_write_errors, write_atomic
 

@@ -10,15 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.distributed.collectives import iter_until_all_finish
 from mlscale.core.distributed.training import CHECKPOINTS_DIR, find_common_checkpoint
-from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import (
     iter_save_checkpoint,
     list_checkpoint_steps,
     load_checkpoint,
 )
-from mlscale.core.runs.stored import read_run
 from mlscale.core.system.files import remove_if_only_run_files
-from mlscale.core.tasks.continuation import RESTART_HINT, list_checkpoints
+from mlscale.interlock.training.stored_stages import STAGE_DIR_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -30,8 +28,6 @@ if TYPE_CHECKING:
     from mlscale.interlock.runtime.transport import Transport
     from mlscale.interlock.training.learner import StageTrainer
     from mlscale.interlock.training.setup import PipelineSetup
-
-STAGE_DIR_PREFIX = "stage-"
 
 
 class StageCheckpoints:
@@ -103,24 +99,6 @@ def find_resume_step(pipeline: PipelineSetup, run: Run) -> int:
     )
     epoch_step = num_batches * find_common_checkpoint(run, num_stages, STAGE_DIR_PREFIX)
     return max([epoch_step, *(s for s in timed_steps if s // num_batches <= len(run.records))])
-
-
-def find_last_checkpoints(directory: Path) -> list[Path]:
-    """Return the last checkpoint of each stage of another run, as far as all stages have one.
-
-    Raises:
-        UserError: The run has no such checkpoint.
-    """
-    num_stages = read_run(directory).config["stages"]
-    by_position: dict[tuple[int, int], dict[int, Path]] = {}
-    for checkpoint, state in list_checkpoints(directory).items():
-        stage, _, timed = checkpoint.parent.name.removeprefix(STAGE_DIR_PREFIX).partition("-")
-        position = (state["epochs"], int(checkpoint.name) if timed else 0)
-        by_position.setdefault(position, {})[int(stage)] = checkpoint
-    complete = [position for position, stages in by_position.items() if len(stages) == num_stages]
-    if not complete:
-        raise UserError(f"{directory} has no checkpoint of all its stages", RESTART_HINT)
-    return [by_position[max(complete)][stage] for stage in range(num_stages)]
 
 
 def describe_checkpoint(pipeline: PipelineSetup, num_steps: int) -> str:

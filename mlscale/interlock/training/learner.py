@@ -31,9 +31,9 @@ from mlscale.core.training.schedules import compute_warmup_decay_factor
 from mlscale.core.training.step import ManagedOptimizer, build_optimizer, list_optimized_parameters
 from mlscale.core.trees import map_instances
 from mlscale.interlock.stage import PipelineStage
-from mlscale.interlock.training.checkpoints import find_last_checkpoints
 from mlscale.interlock.training.chunked_loss import enable_chunked_loss
 from mlscale.interlock.training.remedies import suggest_remedy
+from mlscale.interlock.training.stored_stages import find_last_checkpoints
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -35,7 +35,6 @@ from mlscale.interlock.strategies import BASELINE_STRATEGIES
 from mlscale.interlock.training.checkpoints import (
     StageCheckpoints,
     describe_checkpoint,
-    find_last_checkpoints,
     find_resume_step,
 )
 from mlscale.interlock.training.devices import place_stages
@@ -51,6 +50,7 @@ from mlscale.interlock.training.observer import PipelineEvaluator
 from mlscale.interlock.training.processes import train_in_processes
 from mlscale.interlock.training.report import write_report
 from mlscale.interlock.training.setup import build_pipeline_setup
+from mlscale.interlock.training.stored_stages import find_last_checkpoints
 from mlscale.interlock.training.torchrun import (
     broadcast_pipeline,
     check_stage_device,

@@ -31,7 +31,6 @@ from mlscale.core.streaming.files import ScratchFile
 from mlscale.core.streaming.tensor import LazyTensor
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.interlock.training.checkpoints import (
-    STAGE_DIR_PREFIX,
     StageCheckpoints,
     describe_checkpoint,
     find_resume_step,
@@ -41,6 +40,7 @@ from mlscale.interlock.training.learner import build_stage_trainer, get_checkpoi
 from mlscale.interlock.training.loop import make_stage_runner, train_steps
 from mlscale.interlock.training.processes import name_stage
 from mlscale.interlock.training.setup import build_pipeline_setup
+from mlscale.interlock.training.stored_stages import STAGE_DIR_PREFIX
 from mlscale.interlock.training.traces import write_trace
 
 if TYPE_CHECKING:

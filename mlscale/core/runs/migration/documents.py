@@ -8,7 +8,8 @@ from mlscale.core.runs.migration.changed_rules import RULE_SETTINGS, EarlierRun,
 from mlscale.core.runs.migration.config_keys import rename_config
 from mlscale.core.runs.migration.result_keys import rename_result
 from mlscale.core.runs.migration.settings import fill_earlier_defaults
-from mlscale.core.runs.migration.versions import FORMAT_VERSION, RESULT_SCHEMA_ID, read_version
+from mlscale.core.runs.migration.versions import read_version
+from mlscale.core.runs.schema_ids import FORMAT_VERSION, RESULT_SCHEMA_ID
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""The format version of `config.json` and `result.json`."""
+"""Read the format version of `config.json` and `result.json`. Releases up to 0.5.0 wrote 1."""
 
 from __future__ import annotations
 
@@ -6,15 +6,12 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.schema_ids import FORMAT_VERSION
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-FORMAT_VERSION = 2
-"""Releases up to 0.5.0 wrote version 1."""
-CONFIG_SCHEMA_ID = f"mlscale.config/{FORMAT_VERSION}"
-RESULT_SCHEMA_ID = f"mlscale.result/{FORMAT_VERSION}"
 _SCHEMA_ID = re.compile(r"mlscale\.(?:config|result)/(\d{1,9})")
 
 

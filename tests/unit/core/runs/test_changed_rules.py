@@ -10,7 +10,7 @@ from mlscale.commands.registry import get_all_commands
 from mlscale.core.errors import UserError
 from mlscale.core.runs.migration.changed_rules import CHANGED_RULES
 from mlscale.core.runs.migration.resuming import EarlierRules
-from mlscale.core.runs.migration.versions import FORMAT_VERSION
+from mlscale.core.runs.schema_ids import FORMAT_VERSION
 
 TRAINING = {"preset": "tiny", "epochs": 1, "device": "cpu", "quiet": True}
 

@@ -17,11 +17,11 @@ import pytest
 from mlscale.core.config import SeededConfig, opt, to_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import opening
-from mlscale.core.runs.migration.versions import CONFIG_SCHEMA_ID
 from mlscale.core.runs.opening import find_changed_fields, open_run
 from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.run import Run
+from mlscale.core.runs.schema_ids import CONFIG_SCHEMA_ID
 from mlscale.core.runs.stored import read_run
 
 
