@@ -202,10 +202,8 @@ def test_eval_completes_other_games_when_agent_fails_on_one(agent, message, tmp_
 
 def test_eval_debug_flag_prints_agent_traceback(tmp_path):
     (tmp_path / "bad.py").write_text(FAILING_AGENTS_SOURCE)
-    one_episode = ["--games", "breakout", "--episodes", "1"]
-    completed = run_eval(
-        "--agent", "bad:RaisingAgent", *SHORT_EVAL_ARGS, *one_episode, "--debug", cwd=tmp_path
-    )
+    one_episode = ["--games", "breakout", "--episodes", "1", "--max-frames", "600", "--no-report"]
+    completed = run_eval("--agent", "bad:RaisingAgent", *one_episode, "--debug", cwd=tmp_path)
     assert completed.returncode == 1
     assert "bad.py" in completed.stderr
     assert 'raise KeyError("left")' in completed.stderr

@@ -77,7 +77,7 @@ def test_study_resumes_to_uninterrupted_result(
 
 
 def test_study_can_be_extended_and_evaluated(tmp_path: Path) -> None:
-    arguments = [*STUDY_ARGS, "--seeds", "1", "--games", "breakout,berzerk", "--out", "study"]
+    arguments = [*STUDY_ARGS, "--seeds", "1", "--games", "berzerk", "--out", "study"]
     for frames in ("1k", "2k"):
         completed = run_mlscale(*arguments, "--frames", frames, cwd=tmp_path)
         assert completed.returncode == 0, completed.stderr

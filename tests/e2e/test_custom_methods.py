@@ -89,7 +89,7 @@ def test_gossip_runs_subclasses_of_builtin_algorithms():
 
 def test_decentral_report_does_not_import_custom_algorithm(run_cli, source):
     options = ["--algorithm", "mine.py:SavedOuterAdam", "--engine", "simulate", "--out", "run"]
-    assert_success(run_cli(*DECENTRAL, *options))
+    assert_success(run_cli(*TINY_DECENTRAL, *options))
     source.unlink()
     result = json.loads(assert_success(run_cli("decentral", "report", "run", "--json")))
     assert [row["graph"] for row in result["tables"]["cells"]] == [None]

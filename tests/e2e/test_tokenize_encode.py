@@ -22,7 +22,7 @@ from mlscale.tokenize.train.words import WordCounts
 
 pytestmark = pytest.mark.slow
 
-ENCODE = ["tokenize", "encode", "text.txt", "--tokenizer", "bpe", "--config", "small.json"]
+ENCODE = ["tokenize", "encode", "text.txt", "--config", "small.json"]
 
 # The run signals itself, because encoding is too fast to interrupt reliably from outside.
 SELF_INTERRUPTING_MAIN = """
@@ -64,7 +64,8 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run_encode(
     directory: Path, *arguments: str, head: tuple[str, ...] = ("-m", "mlscale"), code: int = 0
 ) -> tuple[str, str]:
-    process = run_python(*head, *ENCODE, *arguments, cwd=directory)
+    tokenizer = () if "--tokenizer" in arguments else ("--tokenizer", "bpe")
+    process = run_python(*head, *ENCODE, *tokenizer, *arguments, cwd=directory)
     assert process.returncode == code, process.stderr
     return process.stdout, process.stderr
 
