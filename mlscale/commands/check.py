@@ -27,7 +27,7 @@ from mlscale.core.gates.thresholds import evaluate_gate, get_stored_gates, parse
 from mlscale.core.report.summary import plain_table
 from mlscale.core.runs.files import RunPolicy, find_run_files
 from mlscale.core.runs.ownership import check_replaceable
-from mlscale.core.runs.reporter import WARNING_PREFIX
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Result, is_finite_number
 from mlscale.core.runs.stored import read_result
 from mlscale.core.system.files import translate_write_errors, write_atomic
@@ -194,8 +194,10 @@ def _note_baseline_limits(document: Document, baseline: Document, run: Run) -> N
     baseline_columns = _list_used_columns(baseline)
     if columns and baseline_columns and columns != baseline_columns:
         run.note(
-            f"{WARNING_PREFIX}the run read the columns {', '.join(columns)}, and the baseline read "
-            f"{', '.join(baseline_columns)}; record the baseline again"
+            WarningNote(
+                f"the run read the columns {', '.join(columns)}, and the baseline read "
+                f"{', '.join(baseline_columns)}; record the baseline again"
+            )
         )
 
 

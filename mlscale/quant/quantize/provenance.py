@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.model_files import MODEL_CARD_FILE
+from mlscale.core.data.settings_files import parse_yaml
 from mlscale.core.errors import summarize_error
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
@@ -106,11 +107,13 @@ def _read_model_cards(checkpoint: Checkpoint, run: Run) -> dict[str, Any]:
 
 
 def _read_model_card(directory: Path | None, run: Run) -> dict[str, Any]:
-    from huggingface_hub import metadata_load
+    from huggingface_hub.repocard import REGEX_YAML_BLOCK, metadata_load
 
     if directory is None or not (path := directory / MODEL_CARD_FILE).is_file():
         return {}
     try:
+        if block := REGEX_YAML_BLOCK.search(path.read_text(encoding="utf-8")):
+            parse_yaml(block[2])  # `metadata_load` puts no limit on the expansion of aliases
         stored = metadata_load(path) or {}
     except Exception as error:  # noqa: BLE001 - the YAML parser has its own exceptions
         reason = sanitize_for_display(summarize_error(error))
