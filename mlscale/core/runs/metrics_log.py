@@ -8,45 +8,26 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.results import to_jsonable
-from mlscale.core.system.files import (
-    from_json,
-    to_json,
-    translate_write_errors,
-    try_lock,
-    write_atomic,
-)
+from mlscale.core.system.files import from_json, to_json, translate_write_errors, write_atomic
+from mlscale.core.system.locks import hold_lock
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
     from types import TracebackType
-    from typing import Self
+    from typing import NoReturn, Self
 
 _O_BINARY = getattr(os, "O_BINARY", 0)  # Windows would otherwise translate line endings.
-_locked_logs: dict[int, Path] = {}
-"""The path of each open log, by file descriptor."""
-
-
-def _release_locks_in_child() -> None:
-    """Reopen the logs without their locks, which a forked worker would keep after a `kill -9`."""
-    for file, path in _locked_logs.items():
-        with contextlib.suppress(OSError):
-            unlocked = os.open(path, os.O_WRONLY | os.O_APPEND)
-            os.dup2(unlocked, file, inheritable=False)
-            os.close(unlocked)
-    _locked_logs.clear()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_release_locks_in_child)
+RUN_LOCK_FILE = ".mlscale.lock"
+"""Exists while a run is open. The log is not locked itself, because Windows would block readers."""
 
 
 class MetricsLog:
     """Appends records to a JSON Lines file, never leaving a partial line.
 
     A write that fails partway, e.g. on a full disk, is rolled back. Only a crash can leave a
-    partial last line, which `read_records` ignores. The file is created if missing, and is locked
-    so that two processes cannot write to the same run.
+    partial last line, which `read_records` ignores. The file is created if missing, and its
+    directory is locked so that two processes cannot write to the same run.
 
     Raises:
         UserError: The file is not writable, or another process is writing to it.
@@ -54,15 +35,11 @@ class MetricsLog:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        with translate_write_errors(path):
+        with contextlib.ExitStack() as stack, translate_write_errors(path):
+            stack.enter_context(_lock_run(path.parent))
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | _O_BINARY, 0o644)
-        if not try_lock(self._file):
-            os.close(self._file)
-            raise UserError(
-                f"another process is writing to {path.parent}",
-                "wait for it to finish, or choose another directory with --out DIR",
-            )
-        _locked_logs[self._file] = path.absolute()
+            stack.callback(os.close, self._file)
+            self._resources = stack.pop_all()
 
     def append(self, record: Mapping[str, Any]) -> None:
         """Append one record to the log as a JSON line.
@@ -89,12 +66,8 @@ class MetricsLog:
 
     def close(self) -> None:
         """Fsync and close the log file."""
-        _locked_logs.pop(self._file, None)
-        with translate_write_errors(self._path):
-            try:
-                os.fsync(self._file)
-            finally:
-                os.close(self._file)
+        with translate_write_errors(self._path), self._resources:
+            os.fsync(self._file)
 
     def __enter__(self) -> Self:
         return self
@@ -110,8 +83,23 @@ class MetricsLog:
 
 def check_not_active(run_path: Path) -> None:
     """Raise `UserError` if another process is writing to a run directory."""
-    if (run_path / "metrics.jsonl").is_file():
-        MetricsLog(run_path / "metrics.jsonl").close()
+    if (run_path / RUN_LOCK_FILE).exists():
+        with _lock_run(run_path):
+            pass
+
+
+def _lock_run(run_path: Path) -> contextlib.AbstractContextManager[None]:
+    def reject() -> NoReturn:
+        raise UserError(
+            f"another process is writing to {run_path}",
+            "wait for it to finish, or choose another directory with --out DIR",
+        )
+
+    path = run_path / RUN_LOCK_FILE
+    with contextlib.suppress(OSError):
+        if path.lstat().st_size:  # A lock file is empty, and is deleted after use.
+            raise UserError(f"{path} was not written by mlscale", "move it elsewhere")
+    return hold_lock(path, reject)
 
 
 def read_records(path: Path) -> list[dict[str, Any]]:

@@ -25,7 +25,7 @@ from mlscale.core.runs.files import (
     to_names,
 )
 from mlscale.core.runs.manifest import RunManifest, read_manifest, verify_inputs
-from mlscale.core.runs.metrics_log import check_not_active
+from mlscale.core.runs.metrics_log import RUN_LOCK_FILE, check_not_active
 from mlscale.core.runs.migration.resuming import EarlierRules
 from mlscale.core.runs.output_names import list_output_patterns, matches_any
 from mlscale.core.runs.overwriting import (
@@ -167,8 +167,9 @@ def _has_started_run(path: Path) -> bool:
 
 
 def _list_entries(path: Path) -> tuple[str, ...]:
-    """Return the names in a directory, except for the empty log of a run that could not start."""
+    """Return the names in a directory, except the lock and empty log of an unstarted run."""
     names = {entry.name for entry in path.iterdir()} if path.is_dir() else set()
+    names.discard(RUN_LOCK_FILE)
     log = path / "metrics.jsonl"
     if log.is_file() and not log.is_symlink() and not log.stat().st_size:
         names.remove(log.name)

@@ -9,7 +9,6 @@ import os
 import re
 import secrets
 import shutil
-import sys
 import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -27,8 +26,6 @@ DISK_FULL_HINT = DiskFullHint("free some disk space, then run the command again"
 FILE_IN_USE_WINERRORS = (5, 32)
 """Access denied (5) and sharing violation (32), which Windows reports for a file that is open."""
 RENAME_RETRY_DELAYS_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0)
-WINDOWS_LOCK_OFFSET = 2**40
-"""A lock on Windows also blocks readers, so it covers one byte far beyond the end of the file."""
 
 
 @contextmanager
@@ -127,34 +124,6 @@ def write_atomic(path: Path, content: bytes | memoryview | str) -> None:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
-
-
-def try_lock(file: int) -> bool:
-    """Lock an open file until it is closed. Return False if another process holds the lock.
-
-    On file systems without locks, such as some network file systems, nothing is locked.
-    """
-    if sys.platform == "win32":
-        import msvcrt
-
-        position = os.lseek(file, 0, os.SEEK_CUR)
-        try:
-            os.lseek(file, WINDOWS_LOCK_OFFSET, os.SEEK_SET)
-            msvcrt.locking(file, msvcrt.LK_NBLCK, 1)
-        except OSError as error:
-            return error.errno != errno.EACCES
-        finally:
-            os.lseek(file, position, os.SEEK_SET)
-        return True
-    try:
-        import fcntl
-
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    except (ImportError, OSError):
-        return True
-    return True
 
 
 def from_json(text: str | bytes) -> Any:

@@ -73,7 +73,7 @@ def test_open_run_writes_config_and_unfinished_result_first(tmp_path: Path) -> N
     config = Config(seed=3)
     run = open_run("t.study", config, out=tmp_path / "deep" / "run")
     assert run.path == tmp_path / "deep" / "run"
-    assert list_names(run.path) == ["config.json", "metrics.jsonl", "result.json"]
+    assert list_names(run.path) == [".mlscale.lock", "config.json", "metrics.jsonl", "result.json"]
     assert read_strict_json(run.path / "config.json") == {
         "schema": CONFIG_SCHEMA_ID,
         **to_dict(config),
@@ -384,6 +384,17 @@ def test_open_run_rejects_run_locked_by_another_writer(tmp_path: Path) -> None:
     again = open_run("a.study", Config(), out=tmp_path / "run")
     assert again.records == [{"step": 1}]
     again.finish(Result(study="a.study"))
+
+
+def test_lock_file_of_a_killed_run_is_reused_but_a_foreign_one_is_kept(tmp_path: Path) -> None:
+    lock = write_finished_run(tmp_path / "run") / ".mlscale.lock"
+    lock.touch()
+    open_run("t.study", Config(), out=lock.parent).finish(Result(study="t.study"))
+    assert not lock.exists()
+    lock.write_text("notes")
+    with pytest.raises(UserError, match="not written by mlscale"):
+        open_run("t.study", Config(), out=lock.parent)
+    assert lock.read_text() == "notes"
 
 
 def test_elapsed_time_accumulates_across_resumes(tmp_path: Path) -> None:

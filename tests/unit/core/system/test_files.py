@@ -17,7 +17,6 @@ from mlscale.core.system.files import (
     link_or_copy,
     to_json,
     translate_write_errors,
-    try_lock,
     write_atomic,
 )
 
@@ -143,19 +142,6 @@ def test_write_atomic_waits_for_a_file_that_another_program_has_open(
         assert caught.value.hint.startswith("close any program")
         assert target.read_bytes() == b"old"
     assert list(tmp_path.iterdir()) == [target]
-
-
-def test_try_lock_excludes_other_writers_but_not_readers(tmp_path: Path) -> None:
-    path = tmp_path / "log"
-    path.write_bytes(b"first\n")
-    with path.open("ab") as second:
-        with path.open("r+b", buffering=0) as first:
-            first.seek(2)
-            assert try_lock(first.fileno())
-            assert first.tell() == 2
-            assert not try_lock(second.fileno())
-            assert path.read_bytes() == b"first\n"
-        assert try_lock(second.fileno())
 
 
 @pytest.mark.parametrize("has_links", [True, False])
