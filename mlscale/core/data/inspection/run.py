@@ -17,11 +17,7 @@ from mlscale.core.data.hub import parse_dataset_spec, sample_hub_rows
 from mlscale.core.data.inspection.summary import MAX_EXAMPLE_CHARS, NUM_EXAMPLES, DatasetSummary
 from mlscale.core.data.kinds import DataKind, infer_data_kind
 from mlscale.core.data.labeled.base import MULTILABEL_SEPARATOR
-from mlscale.core.data.labeled.column_names import (
-    LABEL_COLUMNS,
-    TEXT_STATISTIC_PATTERN,
-    match_column,
-)
+from mlscale.core.data.labeled.column_names import LABEL_COLUMNS, match_column
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.files import find_split_directories
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
@@ -115,8 +111,6 @@ def _infer_kind(config: InspectConfig) -> DataKind:
         as_table = infer_data_kind(config.path, _select_columns(config), reads_records=False)
         if as_table.name == "labeled":
             return kind._replace(name="labeled")
-    if kind.has_numeric_labels and all(map(TEXT_STATISTIC_PATTERN.fullmatch, kind.labels)):
-        return kind._replace(name="text")
     return kind
 
 

@@ -95,13 +95,6 @@ ATTRIBUTE_PATTERN = re.compile(
     re.IGNORECASE,
 )
 """Metadata that some datasets predict, as language identification does with `lang`."""
-TEXT_STATISTIC_PATTERN = re.compile(
-    r"(.*[ _])?(perplexity|ppl|entropy|loss|nll|log[ _]?(probs?|likelihood)|ratio|frac(tion)?"
-    r"|length|n?(tokens|words|chars|characters|lines|bytes)|(quality|edu|dsir|fasttext)[ _]score)"
-    r"([ _].*)?",
-    re.IGNORECASE,
-)
-"""Numbers by which corpora are filtered, as CCNet's `perplexity` and The Stack's `*_fraction`."""
 
 
 def match_column(wanted: Collection[str], names: Sequence[str]) -> str | None:
