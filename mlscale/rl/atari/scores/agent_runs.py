@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.metrics.curves import LearningCurve, get_final_scores
 from mlscale.rl.atari.metrics.scoring import AgentRuns
@@ -18,8 +19,13 @@ if TYPE_CHECKING:
 
     from mlscale.rl.atari.scores.pooling import ScoredRun
 
+MAX_FINISHED_SKIING_SCORE = -3_000
+"""Skiing's score is minus the time in hundredths of a second. The world record is -3,272."""
 
-def build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> AgentRuns:
+
+def build_agent_runs(
+    agent: str, games: dict[int, list[ScoredRun]], source: str, notes: list[str]
+) -> AgentRuns:
     """Collect an agent's runs by game index; `source` names the file or directory."""
     scores: dict[str, NDArray[np.float64]] = {}
     curves: list[LearningCurve] = []
@@ -36,6 +42,22 @@ def build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str)
         else:
             scores[rom_id] = np.array([_compute_final_score(run) for run in seeds])
         ends.append(steps[-1])
+    truncated = {
+        rom_id
+        for game, seeds in games.items()
+        for run in seeds
+        if (rom_id := get_benchmark_games()[game].rom_id) in run.source.truncated_games
+    }
+    best_skiing = max(scores.get("skiing", ()), default=-np.inf)
+    if best_skiing > MAX_FINISHED_SKIING_SCORE and "skiing" not in truncated:
+        truncated.add("skiing")
+        notes.append(
+            WarningNote(
+                f"Skiing is not a broken record for {agent!r}: {best_skiing:,.6g} is too short a "
+                "time for the course, so the episodes were truncated or the score is not raw; it "
+                "inflates the normalized scores unless you leave the game out with --games"
+            )
+        )
     same = min(ends) >= (1 - SAME_BUDGET_TOLERANCE) * max(ends)
     return AgentRuns(
         agent=agent,
@@ -43,12 +65,7 @@ def build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str)
         frames=max(ends) if same and max(ends) > 0 else None,
         origin=source.replace(os.sep, "/"),
         curves=tuple(curves),
-        truncated_games=frozenset(
-            rom_id
-            for game, seeds in games.items()
-            for run in seeds
-            if (rom_id := get_benchmark_games()[game].rom_id) in run.source.truncated_games
-        ),
+        truncated_games=frozenset(truncated),
     )
 
 

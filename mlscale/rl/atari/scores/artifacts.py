@@ -39,6 +39,7 @@ _MODEL_SUFFIXES = frozenset(
     {".pt", ".pt2", ".pth", ".ckpt", ".safetensors", ".cleanrl_model", ".h5", ".keras", ".onnx"}
 )
 _SPREADSHEET_SUFFIXES = frozenset({".csv", ".tsv", ".tab", ".parquet", ".xlsx", ".arrow"})
+DOPAMINE_COLLECTOR_PATH = ("metrics", "tensorboard")
 
 
 def is_saved_model(path: Path) -> bool:
@@ -59,13 +60,26 @@ def is_wandb_directory(path: Path) -> bool:
 
 def has_sb3_evaluations(files: list[Path]) -> bool:
     """Return whether a log has the tag that `EvalCallback` records."""
+    return _has_tag(files, b"eval/mean_reward")
+
+
+def find_dopamine_events(directory: Path) -> list[Path]:
+    """Return the event files that Dopamine's collector has written for a run's base directory.
+
+    With `debug_mode`, as in Dopamine's own configurations, the base directory has the same scores.
+    """
+    files = sorted(directory.joinpath(*DOPAMINE_COLLECTOR_PATH).glob("[!.]*tfevents*"))
+    return files if _has_tag(files, b"/AverageReturns") else []
+
+
+def _has_tag(files: list[Path], tag: bytes) -> bool:
     for file in files:
         with (
             contextlib.suppress(OSError, ValueError),  # an empty file cannot be mapped
             file.open("rb") as stream,
             mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as content,
         ):
-            if content.find(b"eval/mean_reward") >= 0:
+            if content.find(tag) >= 0:
                 return True
     return False
 

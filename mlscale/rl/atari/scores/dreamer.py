@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.scores.cells import CellParser
 
 DREAMER_COLUMNS = ("task", "method", "seed", "xs", "ys")
+DREAMER_CURVE_KEY = "ys"
 DREAMER_LOG_FILE = "scores.jsonl"
 DREAMER_SCORE_TAG = "episode/score"
 
@@ -44,5 +45,5 @@ def read_dreamer_layout(table: InputTable, cells: CellParser) -> TableLayout:
             for frames, scores in points.items():
                 yield ScoreEntry(line, agent, game, seed, frames, 0, fmean(scores), task, row)
 
-    note = "xs is read as emulator frames; a run's score is its last ys, which may be one episode"
-    return TableLayout(entries, has_seeds=True, score_name="ys", notes=(note,))
+    note = "xs is read as emulator frames"
+    return TableLayout(entries, has_seeds=True, score_name=DREAMER_CURVE_KEY, notes=(note,))

@@ -46,6 +46,7 @@ class TableLayout:
         unused: Indices of columns that are not used for scoring.
         has_seeds: Whether the file states the seeds.
         has_episodes: Whether entries have episode numbers.
+        is_averaged: Whether logged episode returns have been replaced with their running means.
         score_name: Name of the score column or tag, if there is exactly one.
         notes: Assumptions to report to the user.
     """
@@ -55,5 +56,6 @@ class TableLayout:
     unused: tuple[int, ...] = ()
     has_seeds: bool = False
     has_episodes: bool = False
+    is_averaged: bool = False
     score_name: str = ""
     notes: tuple[str, ...] = ()

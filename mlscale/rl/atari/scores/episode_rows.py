@@ -217,13 +217,22 @@ def _find_training_scores(
     if get_score_kind(layout.score_name) != EVALUATION_KIND:
         return None
     counterpart = split_words(layout.score_name) - EVALUATION_WORDS  # `reward` for `eval_reward`
-    for name in filter(is_score_name, table.names):
+    for index, name in enumerate(table.names):
+        if not is_score_name(name) or _repeats_scores(table, runs, index):
+            continue
         kind = get_score_kind(name)
         if kind == TRAINING_KIND or split_words(name) == counterpart:
             return name
         if kind is None and _skips_episodes(runs):
             return name
     return None
+
+
+def _repeats_scores(table: InputTable, runs: Sequence[Sequence[ScoreEntry]], index: int) -> bool:
+    """Return whether a column has the scores themselves, in an evaluation of every episode."""
+    return not _skips_episodes(runs) and all(
+        _read_numbers(table, run, index) == [entry.score for entry in run] for run in runs
+    )
 
 
 def _skips_episodes(runs: Sequence[Sequence[ScoreEntry]]) -> bool:

@@ -47,7 +47,7 @@ from mlscale.rl.atari.scores.dreamer import DREAMER_COLUMNS, read_dreamer_layout
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
 from mlscale.rl.atari.scores.logs import is_scalar_log, read_monitor_layout, read_scalar_log_layout
 from mlscale.rl.atari.scores.names import find_game_in_name, match_cleanrl_name
-from mlscale.rl.atari.scores.seed_names import find_seed_names
+from mlscale.rl.atari.scores.seed_names import find_possible_seed_names, find_seed_names
 from mlscale.rl.atari.scores.sources import is_event_file
 from mlscale.rl.atari.scores.vocabulary import NORMALIZED_SCORE_PATTERN, clean_name
 
@@ -117,9 +117,13 @@ def _detect_long_or_wide_layout(
     missing = "score" if "score" not in roles else "game"
     unknown = [name for index in others if not is_score_name(name := table.names[index])]
     table.reject_misspelled_columns(unknown, (missing,))
-    if not roles.keys() & {"score", "game"} and source.game and find_seed_names(table.names):
+    if (
+        not roles.keys() & {"score", "game"}
+        and source.game
+        and find_possible_seed_names(table.names)
+    ):
         return _read_agent_columns_layout(table, cells, roles, others, source.game)
-    is_wide = "agent" not in roles or bool(find_seed_names(table.names))
+    is_wide = "agent" not in roles or bool(find_possible_seed_names(table.names))
     if missing == "score" and is_wide and ("game" in roles or not table.names[0]):
         return _read_agent_columns_layout(table, cells, roles, others)
     available = ", ".join(filter(None, table.names[:10]))
@@ -140,7 +144,7 @@ def _read_long_layout(
     """Read a long-format table. Without a seed column, rows at one step are different seeds."""
     others = [name for index, name in enumerate(table.names) if index not in roles.values()]
     others = [name for name in others if not _COUNT_COLUMN.fullmatch(normalize_column_name(name))]
-    others = [name for name in others if name not in find_seed_names(table.names)]
+    others = [name for name in others if name not in find_possible_seed_names(table.names)]
     table.reject_misspelled_columns(others, {"agent", "seed", "episode", "frames"} - roles.keys())
     steps = _find_step_column(roles)
     agent_index, seed_index, episode_index = (
@@ -257,9 +261,7 @@ def _read_agent_columns_layout(
         and not (has_normalized and is_auxiliary_column(name) and not is_score_name(name))
     }
     if "agent" in roles or file_game:
-        agents = {
-            index: name for index, name in names.items() if name in find_seed_names(names.values())
-        }
+        agents = _select_seed_columns(agents, has_agent_column="agent" in roles)
     if not agents:
         raise table.error("missing column 'score'", TABLE_LAYOUT_HINT)
     _reject_duplicate_columns(table, list(agents.values()), "agent")
@@ -291,6 +293,20 @@ def _read_agent_columns_layout(
         has_seeds=seed_index is not None,
         has_episodes=episode_index is not None,
     )
+
+
+def _select_seed_columns(names: dict[int, str], *, has_agent_column: bool) -> dict[int, str]:
+    """Return the columns that are seeds, next to which a column such as `loss` is no agent."""
+    possible = find_possible_seed_names(names.values())
+    seeds = find_seed_names(
+        [name for name in names.values() if name in possible or not is_auxiliary_column(name)]
+    )
+    columns = {index: name for index, name in names.items() if name in seeds}
+    for index, name in columns.items():
+        agent, seed = seeds[name]
+        if has_agent_column and not agent:  # "dqn s1" would not be recognized as a seed
+            columns[index] = f"seed{seed}"
+    return columns
 
 
 def _reject_duplicate_columns(table: InputTable, names: list[str], kind: str) -> None:

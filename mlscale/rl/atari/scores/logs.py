@@ -27,6 +27,11 @@ from mlscale.rl.atari.scores.columns import (
 from mlscale.rl.atari.scores.dreamer import DREAMER_SCORE_TAG
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
 from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES
+from mlscale.rl.atari.scores.episode_windows import (
+    compute_running_means,
+    describe_window,
+    is_episode_metric,
+)
 from mlscale.rl.atari.scores.events import read_tensorboard_events
 from mlscale.rl.atari.scores.frame_skip import infer_monitor_frame_skip
 from mlscale.rl.atari.scores.iterations import is_dopamine_tag
@@ -53,20 +58,14 @@ UNKNOWN_FRAME_SKIP_NOTE = (
     "the frame skip is not recorded, so training frames and the learning curve are omitted; pass "
     "--frame-skip 1 if the monitor wraps the bare emulator, or 4 if it counts agent steps"
 )
-SINGLE_EPISODE_METRICS = frozenset(
-    map(normalize_column_name, ("charts/episodic_return", DREAMER_SCORE_TAG))
-)
 NOTES_BY_LOGGED_METRIC = {
     normalize_column_name("rollout/ep_rew_mean"): (
         "rollout/ep_rew_mean averages training episodes; it is the game score only if Monitor "
         "wraps the environment before reward clipping and EpisodicLifeEnv, as in make_atari_env"
     ),
-    normalize_column_name("charts/episodic_return"): (
-        "charts/episodic_return has single training episodes, so a run's score is {episodes}"
-    ),
     normalize_column_name(DREAMER_SCORE_TAG): (
-        "episode/score has single training episodes, so a run's score is {episodes}; its "
-        "steps are read as emulator frames, as DreamerV3 logs them, unless --frame-skip is given"
+        "the steps of episode/score are read as emulator frames, as DreamerV3 logs them, unless "
+        "--frame-skip is given"
     ),
     **{
         normalize_column_name(name): (
@@ -184,15 +183,14 @@ def read_scalar_log_layout(
     metric = normalize_column_name(name)
     notes = [NOTES_BY_LOGGED_METRIC[metric]] if metric in NOTES_BY_LOGGED_METRIC else []
     means = [fmean(scores) for *_, scores in points]
-    if metric in SINGLE_EPISODE_METRICS:
+    if is_episode_metric(name):
         cells.applicable_flags.add("--last-episodes")
-        if cells.last_episodes is None:
-            notes[0] = notes[0].format(episodes="its last episode")
-            notes[0] += f"; for a less noisy score, pass --last-episodes {TRAINING_WINDOW_EPISODES}"
-        else:
-            means = _compute_running_means([scores for *_, scores in points], cells.last_episodes)
-            which = f"its last {cells.last_episodes:,}" if cells.last_episodes else "all its"
-            notes[0] = notes[0].format(episodes=f"the mean of {which} episodes")
+        notes.append(describe_window(name, cells.last_episodes))
+        means = compute_running_means(
+            [frames for _, frames, _ in points],
+            [scores for *_, scores in points],
+            cells.last_episodes,
+        )
 
     def entries() -> Iterator[ScoreEntry]:
         for (line, frames, _), mean in zip(points, means, strict=True):
@@ -200,17 +198,7 @@ def read_scalar_log_layout(
                 yield ScoreEntry(line, "", game, 0, frames, 0, mean, env_id)
 
     notes += describe_score_choice(table, name)
-    return TableLayout(entries, score_name=name, notes=tuple(notes))
-
-
-def _compute_running_means(steps: Sequence[Sequence[float]], window: int) -> list[float]:
-    """Return the mean of the last `window` episodes up to each step, or of all if it is zero."""
-    totals = [0.0, *itertools.accumulate(itertools.chain.from_iterable(steps))]
-    means = []
-    for end in itertools.accumulate(map(len, steps)):
-        start = max(0, end - window) if window else 0
-        means.append((totals[end] - totals[start]) / (end - start))
-    return means
+    return TableLayout(entries, score_name=name, is_averaged=True, notes=tuple(notes))
 
 
 def _read_points(
@@ -267,7 +255,7 @@ def read_monitor_layout(
     env_id = env_ids.pop()
     game = cells.parse_game(env_id, 1)
 
-    episodes = _read_episodes(tables, headers, cells)
+    episodes = read_monitor_episodes(tables, cells)
     scores = [score for *_, score in episodes]
     steps = list(itertools.accumulate(length for _, length, _ in episodes))
     cells.applicable_flags.update(["--frame-skip", "--last-episodes"])
@@ -294,10 +282,11 @@ def read_monitor_layout(
     return TableLayout(entries, score_name=MONITOR_SCORE_NAME, notes=notes)
 
 
-def _read_episodes(
-    tables: Sequence[InputTable], headers: Sequence[dict[str, Any]], cells: CellParser
+def read_monitor_episodes(
+    tables: Sequence[InputTable], cells: CellParser
 ) -> list[tuple[float, int, float]]:
     """Return the end time, length and return of all episodes, in the order in which they ended."""
+    headers = [_read_monitor_header(table) for table in tables]
     episodes: list[tuple[float, int, float]] = []
     last_start = max(header.get("t_start", 0.0) for header in headers)
     for table, header in zip(tables, headers, strict=True):

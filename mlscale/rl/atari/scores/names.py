@@ -86,6 +86,7 @@ _OTHER_ENV = re.compile(r"[A-Z][A-Za-z0-9]+-v\d+")
 _WORD = re.compile(r"(?:\de-\d|[^\W_]|(?<=\d)\.(?=\d)|=-?)+|\0")
 _VALUE = re.compile(r"\d[\d.]*(?:e-?\d+)?[kmb]?", re.IGNORECASE)
 _SETTING = re.compile(r".*(?:=|\d\.\d|\de-?\d).*|v\d+|\d+[kmb]|\d+0000", re.IGNORECASE)
+_UUID_SUFFIX = re.compile(r"(?:_\d+)?[_-](?P<uuid>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})$")
 _SHARD = re.compile(r"(?:part|shard|job|node|gpu|seeds)[_-]?\d+(?:-\d+)?", re.IGNORECASE)
 
 
@@ -196,6 +197,7 @@ def parse_score_path(
     if game is None and is_log:
         game = next((match[0] for part in parts[::-1] if (match := _OTHER_ENV.search(part))), None)
     if root is None:
+        parts = [_UUID_SUFFIX.sub("", part) for part in parts]
         if not is_log:
             given = parts[-len(path.parts) :]
             game = next(filter(None, map(find_game_in_name, given[::-1])), None)
@@ -232,6 +234,11 @@ def _add_path_component(
         The updated name, and the component's text without its seed and run number.
     """
     text = _COPY.sub("", text)
+    if suffix_match := _UUID_SUFFIX.search(text):
+        # With RL Zoo's --uuid, only the UUID tells runs apart: their run numbers may all be 1.
+        number = int(suffix_match["uuid"].replace("-", ""), 16)
+        name = replace(name, run_numbers=(*name.run_numbers, number))
+        return _add_path_component(name, text[: suffix_match.start()], is_run=False)
     if cleanrl := match_cleanrl_name(text):
         words, _ = _split_name(cleanrl["agent"], None, keep_numbers=True)
         prefix, _ = _split_name(cleanrl["game"], name.game)

@@ -44,7 +44,8 @@ def prefer_evaluations(sources: Sequence[ScoreSource], notes: list[str]) -> list
     skipped: list[Path] = []
     for source in sources:
         kind = get_score_kind(source.name.tag or source.files[0].name)
-        if kind == TRAINING_KIND and _get_run_identity(source) in evaluated:
+        is_monitor = source.files[0].name.endswith("monitor.csv")  # `sb3_runs` compares those
+        if kind == TRAINING_KIND and not is_monitor and _get_run_identity(source) in evaluated:
             skipped += source.files
         else:
             kept.append(source)

@@ -5,8 +5,9 @@
     tensorboard/pong_seed1_1/events.out...  the same run, skipped
 
 `Monitor`, `EvalCallback` and the logger each take a path of their own. Logs belong to one run if
-their paths are equal without words such as `monitor` and without the logger's run number, or if an
-event file repeats the evaluations of an `evaluations.npz`.
+their paths are equal without words such as `monitor` and without the logger's run number, or if the
+logger repeats the evaluations of an `evaluations.npz` or the episodes of the monitor files. RL Zoo
+writes the same words in another order: `ppo/Pong-v4_1` and `tensorboard/Pong-v4/PPO_1`.
 """
 
 from __future__ import annotations
@@ -26,8 +27,14 @@ from mlscale.rl.atari.scores.events import read_tensorboard_events
 from mlscale.rl.atari.scores.logs import read_sb3_evaluations
 from mlscale.rl.atari.scores.names import GENERIC_PATH_NAMES, is_rl_algorithm_name, parse_score_path
 from mlscale.rl.atari.scores.saved_settings import read_settings
+from mlscale.rl.atari.scores.sb3_rollouts import (
+    count_shared_rollouts,
+    load_monitor_episodes,
+    read_logged_rollouts,
+    read_monitor_rollouts,
+)
 from mlscale.rl.atari.scores.sources import SB3_EVALUATIONS_FILE, is_event_file, read_monitor_env_id
-from mlscale.rl.atari.scores.vocabulary import make_word_set
+from mlscale.rl.atari.scores.vocabulary import EVALUATION_WORDS, make_word_set, split_words
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -55,9 +62,11 @@ def drop_repeated_logs(
     for logs in runs:
         best = min(logs, key=lambda log: _rank_log(log, score_column))
         kept = [log for log in logs if _get_kind(log) == _get_kind(best)]
+        if _get_kind(best) == "monitor":
+            kept = _select_monitors(kept, root)
         skipped += [log for log in logs if log not in kept]
         if len(kept) == 1:
-            replacements[best.files[0]] = _describe_run(best, logs, root)
+            replacements[kept[0].files[0]] = _describe_run(kept[0], logs, root)
     if not skipped:
         return list(sources)
     files = [file for source in skipped for file in source.files]
@@ -73,6 +82,25 @@ def _get_kind(source: ScoreSource) -> LogKind | None:
     if _MONITOR_NAME.fullmatch(file.name):
         return "monitor"
     return "logger" if is_event_file(file) or file.stem == "progress" else None
+
+
+def _select_monitors(monitors: list[ScoreSource], root: Path) -> list[ScoreSource]:
+    """Choose between the monitors of a run's training and evaluation environments.
+
+    An evaluation after training takes precedence. One during training mixes many checkpoints.
+    """
+    evaluation = [
+        log for log in monitors if split_words(_get_run_path(log, root).name) & EVALUATION_WORDS
+    ]
+    training = [log for log in monitors if log not in evaluation]
+    if not evaluation or not training:
+        return monitors
+    evaluation_ends, training_ends = (
+        [end for log in logs for end, _, _ in load_monitor_episodes(log.files)]
+        for logs in (evaluation, training)
+    )
+    is_final = min(evaluation_ends, default=-np.inf) >= max(training_ends, default=0.0)
+    return evaluation if is_final else training
 
 
 def _rank_log(source: ScoreSource, score_column: str) -> int:
@@ -118,6 +146,8 @@ def _group_logs(sources: Sequence[ScoreSource], root: Path) -> list[list[ScoreSo
         if is_one_run and sum(_get_kind(log) == "evaluations" for log in logs) <= 1:
             runs.append([*logs, *loggers.get(words, ())])
     _add_repeating_loggers(runs, unmatched)
+    matched = {run[-1].files[0] for run in runs}
+    _add_loggers_of_monitors(runs, [log for log in unmatched if log.files[0] not in matched], root)
     return runs
 
 
@@ -158,6 +188,41 @@ def _add_repeating_loggers(
         ]
         if len({game for _, game in matches}) == 1:
             matches[0][0].append(logger)
+
+
+def _add_loggers_of_monitors(
+    runs: Sequence[list[ScoreSource]], loggers: Sequence[ScoreSource], root: Path
+) -> None:
+    """Add each logger to the run whose monitor has its episodes, or else the words of its path."""
+    candidates = [
+        (run, read_monitor_rollouts(log.files))
+        for run in runs
+        for log in run
+        if loggers and _get_kind(log) == "monitor" and _get_kind(run[-1]) != "logger"
+    ]
+    remaining = []
+    for logger in loggers if candidates else ():
+        logged = read_logged_rollouts(logger.files)
+        own_game = canonicalize_name(logger.game or "")
+        counts = [
+            (count_shared_rollouts(logged, rollouts), run)
+            for run, rollouts in candidates
+            if _get_kind(run[-1]) != "logger"
+            and (not own_game or canonicalize_name(_get_game(run) or "") in ("", own_game))
+        ]
+        count, run = max(counts, key=lambda pair: pair[0], default=(0, []))
+        # Parallel episodes that end in one step may be ordered differently, so some means differ.
+        if 2 * count > len(logged):
+            run.append(logger)
+        else:
+            remaining.append(logger)
+    for logger in remaining:
+        words = sorted(_get_run_words(_get_run_path(logger, root)))
+        matches = [
+            run for run in runs if sorted(_get_run_words(_get_run_path(run[0], root))) == words
+        ]
+        if len(matches) == 1 and _get_kind(matches[0][-1]) != "logger":
+            matches[0].append(logger)
 
 
 def _read_mean_evaluations(source: ScoreSource) -> list[tuple[int, float]]:

@@ -3,6 +3,8 @@
 game   seed1   seed2   mean     dqn_run1   dqn_run2   ppo
        the table's     unused   the agent dqn         the agent ppo
        own agent
+
+A bare `s4` is a seed only if all agents have such names, because S4 and S5 are architectures too.
 """
 
 from __future__ import annotations
@@ -13,15 +15,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import format_truncated_list
-from mlscale.rl.atari.scores.names import RUN_NUMBER_PATTERN
+from mlscale.rl.atari.scores.agent_columns import find_statistic_names
+from mlscale.rl.atari.scores.names import GENERIC_PATH_NAMES, RUN_NUMBER_PATTERN
+from mlscale.rl.atari.scores.sources import is_event_file, is_markdown_file
 from mlscale.rl.atari.scores.vocabulary import MEAN_WORDS, SCORE_WORDS, split_words
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator, Sequence
+    from pathlib import Path
 
     from mlscale.rl.atari.scores.pooling import ScoredRun
+    from mlscale.rl.atari.scores.sources import ScoreSource
 
 _SEED = re.compile(r"seed[\W_]{0,3}(\d+)(?![a-z0-9]|\.\d)|^s(\d+)$", re.IGNORECASE)
+_BARE_SEED = re.compile(r"s\d+", re.IGNORECASE)
 _SUMMARY_WORDS = MEAN_WORDS | {"median", "iqm", "best", "worst", "min", "max"}
 
 
@@ -30,6 +37,14 @@ def find_seed_names(names: Collection[str]) -> dict[str, tuple[str, int]]:
 
     The agent is "" for a name such as `seed1` or `score_seed1`.
     """
+    bare = set(filter(_BARE_SEED.fullmatch, names))
+    if bare and set(names) - bare - _find_summaries(names, {""}) - find_statistic_names(names):
+        names = [name for name in names if name not in bare]
+    return find_possible_seed_names(names)
+
+
+def find_possible_seed_names(names: Collection[str]) -> dict[str, tuple[str, int]]:
+    """Like `find_seed_names`, but for a whole header, in which not every name is an agent."""
     seeds = {name: parts for name in names if (parts := _split_seed(name))}
     num_seeds = Counter(agent for agent, _ in seeds.values())
     are_distinct = len(set(seeds.values())) == len(seeds)  # unlike `seed1` and `run1`
@@ -53,6 +68,41 @@ def merge_seed_names(runs: list[ScoredRun], notes: list[str]) -> list[ScoredRun]
         for run in runs
         if run.agent not in summaries
     ]
+
+
+def restore_agent_names(sources: Sequence[ScoreSource], root: Path) -> list[ScoreSource]:
+    """Name the sources in `S4/` or `S4.csv` after it, if `GRU/` or `GRU.csv` is next to it."""
+    siblings: dict[tuple[Path, bool], set[str]] = {}
+    for source in sources:
+        for place, name in _iter_path_names(source, root):
+            siblings.setdefault(place, set()).add(name)
+    has_agents = {place: _has_agent_name(names) for place, names in siblings.items()}
+    restored = []
+    for source in sources:
+        parsed = source.name
+        for place, name in _iter_path_names(source, root):
+            if _BARE_SEED.fullmatch(name) and has_agents[place]:
+                number = int(name[1:])
+                seed = None if parsed.seed == number else parsed.seed
+                words = tuple(word for word in parsed.words if word != f"seed{number}")
+                parsed = replace(parsed, agent=name, seed=seed, words=words)
+        restored.append(replace(source, name=parsed))
+    return restored
+
+
+def _iter_path_names(source: ScoreSource, root: Path) -> Iterator[tuple[tuple[Path, bool], str]]:
+    """Yield each name in a source's path, after its directory and whether it names a table."""
+    file = source.files[0].relative_to(root)
+    for directory in file.parents[:-1]:
+        yield (directory.parent, False), directory.name
+    if not is_markdown_file(source.files[0]) and not is_event_file(file):
+        yield (file.parent, True), file.name.partition(".")[0]
+
+
+def _has_agent_name(names: Collection[str]) -> bool:
+    """Return whether some file or directory name is not that of a seed or of a summary."""
+    neutral = _SUMMARY_WORDS | GENERIC_PATH_NAMES | {"summary", "aggregate", "combined"}
+    return any(not _split_seed(name) and split_words(name) - neutral for name in names)
 
 
 def _find_summaries(names: Collection[str], agents: Collection[str]) -> set[str]:

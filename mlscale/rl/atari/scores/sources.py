@@ -17,6 +17,8 @@ from mlscale.rl.atari.episode_notes import build_episode_notes, find_truncated_g
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.scores.artifacts import (
+    DOPAMINE_COLLECTOR_PATH,
+    find_dopamine_events,
     has_sb3_evaluations,
     is_saved_model,
     is_wandb_directory,
@@ -46,7 +48,7 @@ VEGA_CHART_SUFFIXES = (".vg.json", ".vl.json")
 """Vega chart specifications, which Dopamine publishes next to its results."""
 _WORKER_MONITOR = re.compile(r"\d+\.monitor\.csv")
 _ENV_KEYS = ("env_id", "env", "task")
-_CONVENTIONS = ("records", "references", "saber_clip", "ties")
+_CONVENTIONS = ("records", "references", "saber_clip", "ties", "interval_method")
 """Entries of an evaluation's protocol that do not affect raw scores."""
 
 
@@ -216,16 +218,15 @@ def _walk(
         return
     if is_rllib_trial(directory):
         entries = _select_rllib_log(entries, skipped)
+    elif collected := find_dopamine_events(directory):
+        entries = _select_dopamine_log(entries, collected, skipped)
+        artifacts |= set(collected)  # they are not a run of their own
     elif nested := _find_nested_evaluations(entries):
         entries += nested
         artifacts |= set(nested)  # they are not a run of their own
     groups = _group_files(entries, score_column, skipped, has_tables_above=has_tables_above)
-    settings = read_settings(directory) if groups else {}
     data_groups = [files for files in groups if not is_markdown_file(files[0])]  # no READMEs
-    if (
-        len(data_groups or groups) > 1
-    ):  # one configuration file cannot give the seed or the game of each
-        settings = {key: settings[key] for key in settings if key not in ("seed", *_ENV_KEYS)}
+    settings = _read_shared_settings(directory, len(data_groups or groups))
     for files in groups:
         source = _make_source(files, directory, root)
         source.settings = dict(settings)
@@ -239,6 +240,14 @@ def _walk(
             yield from _walk(
                 entry, root, score_column, skipped, artifacts, has_tables_above=has_tables
             )
+
+
+def _read_shared_settings(directory: Path, num_sources: int) -> dict[str, Any]:
+    """Read a directory's settings. One file cannot give the seed or the game of several sources."""
+    settings = read_settings(directory) if num_sources else {}
+    if num_sources > 1:
+        return {key: settings[key] for key in settings if key not in ("seed", *_ENV_KEYS)}
+    return settings
 
 
 def _find_nested_evaluations(entries: list[Path]) -> list[Path]:
@@ -269,6 +278,15 @@ def _select_rllib_log(entries: list[Path], skipped: dict[str, list[Path]]) -> li
         if file.name != "progress.csv":
             skipped.setdefault("the run is read from progress.csv", []).append(file)
     return [file for file in entries if file.name == "progress.csv"]
+
+
+def _select_dopamine_log(
+    entries: list[Path], collected: list[Path], skipped: dict[str, list[Path]]
+) -> list[Path]:
+    """Replace the event files of a run's base directory with those of Dopamine's collector."""
+    for file in filter(is_event_file, entries):
+        skipped.setdefault("the run is read from metrics/tensorboard", []).append(file)
+    return [entry for entry in entries if not is_event_file(entry)] + collected
 
 
 def _group_files(
@@ -328,6 +346,8 @@ def _make_source(files: list[Path], directory: Path, root: Path | None) -> Score
         root = root and root.absolute()
         root = directory.parent if root in (None, directory) else root
         directory = directory.with_name(normalize_trial_name(directory.name))
+    if root is None and directory.parts[-2:] == DOPAMINE_COLLECTOR_PATH:
+        directory = directory.parents[1]
     name = parse_score_path(directory, root, is_log=True)
     is_logger = _get_log_format(first) in ("progress.csv", "progress.json", "events")
     return ScoreSource(

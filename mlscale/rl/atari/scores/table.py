@@ -31,6 +31,7 @@ from mlscale.rl.atari.scores.agent_runs import build_agent_runs
 from mlscale.rl.atari.scores.cells import CellParser
 from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES, NoScoresError
 from mlscale.rl.atari.scores.episode_rows import drop_changing_columns, select_episodes
+from mlscale.rl.atari.scores.episode_windows import average_logged_episodes, is_episode_metric
 from mlscale.rl.atari.scores.frame_skip import describe_frame_skip
 from mlscale.rl.atari.scores.layouts import detect_table_layout
 from mlscale.rl.atari.scores.logs import (
@@ -45,7 +46,7 @@ from mlscale.rl.atari.scores.nested_json import flatten_json_scores
 from mlscale.rl.atari.scores.pooling import ScoredRun, group_runs
 from mlscale.rl.atari.scores.precedence import find_common_scores, prefer_evaluations
 from mlscale.rl.atari.scores.sb3_runs import drop_repeated_logs
-from mlscale.rl.atari.scores.seed_names import merge_seed_names
+from mlscale.rl.atari.scores.seed_names import merge_seed_names, restore_agent_names
 from mlscale.rl.atari.scores.settings import classify_column, collect_setting_columns
 from mlscale.rl.atari.scores.sources import (
     SB3_EVALUATIONS_FILE,
@@ -116,7 +117,7 @@ def read_scores(
     notes: list[str] = []
     sources = prefer_evaluations(find_score_sources(path, score_column, notes), notes)
     if path.is_dir():
-        sources = drop_repeated_logs(sources, path, score_column, notes)
+        sources = restore_agent_names(drop_repeated_logs(sources, path, score_column, notes), path)
     read = functools.partial(
         _read_sources,
         path,
@@ -135,7 +136,7 @@ def read_scores(
         runs = merge_evaluations(runs, merge_as, training_seeds or {}, notes)
     notes += suggest_merging(runs)
     groups = group_runs(runs, ignore_columns, notes)
-    agents = tuple(build_agent_runs(agent, games, name) for agent, games in groups.items())
+    agents = tuple(build_agent_runs(agent, games, name, notes) for agent, games in groups.items())
     return ScoreTable(name, agents, tuple(dict.fromkeys(notes)))
 
 
@@ -279,6 +280,8 @@ def _read_runs(
     if layout.has_episodes and not cells.iteration_length and not source.is_evaluation:
         all_totals, is_training_log = select_episodes(layout, cells, agents, all_totals, notes)
         columns = drop_changing_columns(columns) if is_training_log else columns
+    elif is_episode_metric(layout.score_name) and not layout.is_averaged:
+        all_totals = average_logged_episodes(layout.score_name, cells, all_totals, notes)
     elif not layout.has_episodes and not is_event_file(source.files[0]):
         all_totals = average_final_evaluation(layout, cells, all_totals, notes)
     env_ids = cells.get_env_ids()
