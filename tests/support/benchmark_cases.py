@@ -175,7 +175,11 @@ CASES = [
     ),
     Case(
         "interval_coverage.py",
-        ["| 1 | normal | 3 | # | # | # |", "| 26 | log-normal | 10 | # | # | # |"],
+        [
+            "| 1 | normal | 3 | # / # / # | # / # / # | # / # / # |",
+            "| 26 | two-peaked | 10 | # / # / # |",
+            "| 5 | 5 | # / # | # / # | # / # |",
+        ],
     ),
     Case(
         "pretrain.py",

@@ -1,9 +1,14 @@
 """Aggregate statistics over runs and games, with stratified bootstrap confidence intervals.
 
 Implements the interquartile mean, probability of improvement and performance profile of Agarwal et
-al. 2021 (arXiv 2108.13264). The 95% percentile intervals resample the runs within each game. Games
-may have different numbers of runs: pass scores as a runs x games matrix, or as a list with one
-array per game. All scores have equal weight.
+al. 2021 (arXiv 2108.13264). The bootstrap resamples the runs within each game. Games may have
+different numbers of runs: pass scores as a runs x games matrix, or as a list with one array per
+game. All scores have equal weight.
+
+The default method, "t", gives the estimate plus or minus a t quantile times the bootstrap's
+standard error. The paper's method, "percentile", is too narrow with few runs, because resamples of
+n runs have only (n - 1) / n of the variance, and because that variance is itself uncertain.
+`benchmarks/interval_coverage.py` measures both.
 
 Shape letters: R, S runs of one game; G games; N scores of all games, concatenated by game;
 B resamples; K values of one statistic; T thresholds; D distinct scores.
@@ -11,12 +16,14 @@ B resamples; K values of one statistic; T thresholds; D distinct scores.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
+
+from mlscale.core.statistics.intervals import mann_whitney_interval, t_quantile
 
 FloatArray: TypeAlias = NDArray[np.float64]
 IntArray: TypeAlias = NDArray[np.intp]
@@ -24,6 +31,7 @@ Scores: TypeAlias = FloatArray | Sequence[ArrayLike]
 """An (R, G) array of runs by games, or a sequence of G arrays of shape (R,), one per game."""
 BootstrapStatistic: TypeAlias = Callable[[FloatArray], FloatArray]
 """Maps scores (B, N) to values (B, K). Each row is one resample, concatenated by game."""
+IntervalMethod: TypeAlias = Literal["t", "percentile"]
 
 MIN_RUNS_FOR_INTERVAL = 3
 """If any game has fewer runs, the resamples barely vary and no interval is reported."""
@@ -35,11 +43,13 @@ MIN_RESAMPLES = 100
 MAX_SCORES_PER_CHUNK = 1 << 17
 MAX_RESAMPLES_PER_CHUNK = 1024
 """Chunk limits (1 MB of scores). A statistic allocates about ten temporaries of this size."""
+MAX_RUNS_FOR_WELCH = 20_000
+"""Welch's degrees of freedom take (N, K) values. Larger inputs get those of their smallest game."""
 
 
 @dataclass(frozen=True, slots=True)
 class BootstrapIntervals:
-    """95% percentile bootstrap intervals for the K values of a statistic.
+    """95% confidence intervals for the K values of a statistic.
 
     Args:
         low: (K,) lower bounds, in the unit of the statistic.
@@ -54,6 +64,12 @@ class BootstrapIntervals:
     def at(self, k: int) -> tuple[float, float]:
         """Return the lower and upper confidence bound for the statistic's k-th value."""
         return float(self.low[k]), float(self.high[k])
+
+    def clip(self, low: float, high: float) -> BootstrapIntervals:
+        """Restrict the intervals to the range of values that the statistic can take."""
+        return BootstrapIntervals(
+            self.low.clip(low, high), self.high.clip(low, high), self.num_resamples
+        )
 
 
 def split_scores_by_game(scores: Scores) -> list[FloatArray]:
@@ -145,7 +161,7 @@ def performance_profile_rows(x_BN: FloatArray, thresholds_T: FloatArray) -> Floa
         raise ValueError("expected ascending thresholds of shape (thresholds,)")
     # Count the thresholds strictly below each score with a single search, regardless of T.
     num_passed_BN = np.searchsorted(thresholds_T, x_BN, side="left")
-    counts_BT = _count_rows(num_passed_BN, thresholds_T.size + 1)
+    counts_BT = count_rows(num_passed_BN, thresholds_T.size + 1)
     above_BT = counts_BT[:, :0:-1].cumsum(axis=-1)[:, ::-1]
     fractions_BT: FloatArray = above_BT / x_BN.shape[-1]
     return fractions_BT
@@ -160,11 +176,12 @@ def stratified_bootstrap(
     scores: Scores,
     statistic: BootstrapStatistic,
     *,
+    method: IntervalMethod = "t",
     num_resamples: int = NUM_RESAMPLES,
     seed: int = 0,
     chunk_draws: int = MAX_SCORES_PER_CHUNK,
 ) -> BootstrapIntervals | None:
-    """Compute 95% percentile intervals of a statistic by resampling runs within each game.
+    """Compute 95% confidence intervals of a statistic by resampling runs within each game.
 
     All K values of the statistic use the same resamples. To resample two samples independently,
     append the games of the second to those of the first.
@@ -172,6 +189,7 @@ def stratified_bootstrap(
     Args:
         scores: (R, G) array, or G arrays (R,).
         statistic: Maps resampled scores (B, N) to values (B, K), row by row.
+        method: "t" or "percentile". Only percentile intervals stay within the statistic's range.
         num_resamples: Requested number of resamples. `MAX_RESAMPLED_SCORES` may reduce it.
         seed: Random seed. The same seed gives the same bounds.
         chunk_draws: Number of scores resampled at a time. Limits memory; does not affect results.
@@ -193,47 +211,124 @@ def stratified_bootstrap(
     num_resamples = min(
         num_resamples, max(MIN_RESAMPLES, MAX_RESAMPLED_SCORES // int(num_runs_G.sum()))
     )
-    chunks = _resample(np.concatenate(games), num_runs_G, num_resamples, seed, chunk_draws)
-    values_BK = np.concatenate([statistic(x_BN) for x_BN in chunks])
-    low_K, high_K = np.percentile(values_BK, [2.5, 97.5], axis=0)
-    return BootstrapIntervals(low_K, high_K, num_resamples)
+    x_N = np.concatenate(games)
+    chunks = iter_resampled_indices(num_runs_G, num_resamples, seed, chunk_draws)
+    if method == "percentile":
+        values_BK = np.concatenate([statistic(x_N[index_BN]) for index_BN in chunks])
+        low_K, high_K = np.percentile(values_BK, [2.5, 97.5], axis=0)
+        return BootstrapIntervals(low_K, high_K, num_resamples)
+    estimate_K = statistic(x_N[None])[0]
+    error_K, degrees_K = estimate_standard_error(
+        ((index_BN, statistic(x_N[index_BN]) - estimate_K) for index_BN in chunks), num_runs_G
+    )
+    half_width_K = error_K * np.array([t_quantile(degrees) for degrees in degrees_K])
+    return BootstrapIntervals(estimate_K - half_width_K, estimate_K + half_width_K, num_resamples)
+
+
+def estimate_standard_error(
+    resamples: Iterable[tuple[IntArray, FloatArray]], num_runs_G: IntArray
+) -> tuple[FloatArray, FloatArray]:
+    """Return a statistic's (K,) standard errors and their Welch-Satterthwaite degrees of freedom.
+
+    Each game's share of the variance is scaled by n / (n - 1), and has n - 1 degrees of freedom.
+    For the mean over games, this gives Welch's t-interval.
+
+    Args:
+        resamples: Chunks of resampled run indices (B, N), each with the deviations (B, K) of the
+            statistic from its estimate.
+        num_runs_G: (G,) number of runs of each game.
+
+    Source: Efron 2014, "Estimation and Accuracy after Model Selection". A run's influence is the
+    covariance of the statistic with the number of times that the run was drawn.
+    """
+    num_runs = int(num_runs_G.sum())
+    has_shares = num_runs <= MAX_RUNS_FOR_WELCH
+    chunks = []
+    products_NK = np.zeros((1, 1))
+    totals_N = np.zeros(num_runs)
+    for index_BN, chunk_BK in resamples:
+        chunks.append(chunk_BK)
+        if has_shares:
+            counts_BN = count_rows(index_BN, num_runs).astype(np.float64)
+            products_NK = products_NK + counts_BN.T @ chunk_BK
+            totals_N += counts_BN.sum(axis=0)
+    deviations_BK = np.concatenate(chunks)
+    num_resamples = len(deviations_BK)
+    variance_K = deviations_BK.var(axis=0)
+
+    degrees_G1 = num_runs_G[:, None] - 1
+    shares_GK = np.zeros((len(num_runs_G), len(variance_K)))
+    if has_shares:
+        influence_NK = (
+            products_NK - np.outer(totals_N, deviations_BK.mean(axis=0))
+        ) / num_resamples
+        shares_GK = np.add.reduceat(influence_NK**2, _get_game_offsets(num_runs_G), axis=0)
+        # Monte Carlo error adds this much to every game, even to one without any influence.
+        shares_GK = np.maximum(shares_GK - degrees_G1 * variance_K / num_resamples, 0)
+    shares_GK[num_runs_G.argmin(), shares_GK.sum(axis=0) == 0] = 1
+    shares_GK *= num_runs_G[:, None] / degrees_G1 / shares_GK.sum(axis=0)
+    scale_K = shares_GK.sum(axis=0)
+    return np.sqrt(variance_K * scale_K), scale_K**2 / (shares_GK**2 / degrees_G1).sum(axis=0)
 
 
 def bootstrap_performance_profile(
-    scores: Scores, thresholds_T: FloatArray, *, num_resamples: int = NUM_RESAMPLES, seed: int = 0
+    scores: Scores,
+    thresholds_T: FloatArray,
+    *,
+    method: IntervalMethod = "t",
+    num_resamples: int = NUM_RESAMPLES,
+    seed: int = 0,
 ) -> BootstrapIntervals | None:
     """Compute a bootstrap interval of the performance profile at each threshold (K = T)."""
-    return stratified_bootstrap(
+    intervals = stratified_bootstrap(
         scores,
         lambda x_BN: performance_profile_rows(x_BN, thresholds_T),
+        method=method,
         num_resamples=num_resamples,
         seed=seed,
     )
+    return intervals.clip(0, 1) if intervals else None
 
 
-def bootstrap_probability_of_improvement(
-    x: Scores, y: Scores, *, num_resamples: int = NUM_RESAMPLES, seed: int = 0
-) -> BootstrapIntervals | None:
-    """Compute the bootstrap interval of `probability_of_improvement` (K = 1)."""
-    codes, statistic = _build_improvement_statistic(
-        split_scores_by_game(x), split_scores_by_game(y)
+def compute_improvement_interval(
+    x: Scores,
+    y: Scores,
+    *,
+    method: IntervalMethod = "t",
+    num_resamples: int = NUM_RESAMPLES,
+    seed: int = 0,
+) -> tuple[float, float] | None:
+    """Compute the 95% interval of `probability_of_improvement`, or None with too few runs.
+
+    Method "t" inverts the Mann-Whitney test. The bootstrap has no variance if all runs of one agent
+    beat those of the other, which happens to equal agents with three runs in one of ten trials.
+    """
+    x_games = split_scores_by_game(x)
+    y_games = split_scores_by_game(y)
+    if min(game_R.size for game_R in x_games + y_games) < MIN_RUNS_FOR_INTERVAL:
+        return None
+    codes, statistic = _build_improvement_statistic(x_games, y_games)
+    if method == "t":
+        sizes = [(x_R.size, y_S.size) for x_R, y_S in zip(x_games, y_games, strict=True)]
+        return mann_whitney_interval(float(statistic(np.concatenate(codes)[None])[0, 0]), sizes)
+    intervals = stratified_bootstrap(
+        codes, statistic, method=method, num_resamples=num_resamples, seed=seed
     )
-    return stratified_bootstrap(codes, statistic, num_resamples=num_resamples, seed=seed)
+    return intervals.at(0) if intervals else None
 
 
-def _resample(
-    x_N: FloatArray, num_runs_G: IntArray, num_resamples: int, seed: int, chunk_draws: int
-) -> Iterator[FloatArray]:
-    """Yield (B, N) chunks of resamples, drawing each score from the runs of its own game."""
+def iter_resampled_indices(
+    num_runs_G: IntArray, num_resamples: int, seed: int, chunk_draws: int = MAX_SCORES_PER_CHUNK
+) -> Iterator[IntArray]:
+    """Yield (B, N) chunks of run indices, each drawn from the runs of its own game."""
     rng = np.random.default_rng(seed)
     num_runs_N = np.repeat(num_runs_G, num_runs_G)
     start_N = np.repeat(_get_game_offsets(num_runs_G), num_runs_G)
-    num_rows = min(MAX_RESAMPLES_PER_CHUNK, max(1, chunk_draws // x_N.size))
+    num_rows = min(MAX_RESAMPLES_PER_CHUNK, max(1, chunk_draws // start_N.size))
     for start in range(0, num_resamples, num_rows):
         # Each uniform double consumes one generator step, so the chunk size cannot affect results.
-        uniform_BN = rng.random((min(num_rows, num_resamples - start), x_N.size))
-        index_BN = (uniform_BN * num_runs_N).astype(np.intp) + start_N
-        yield x_N[index_BN]
+        uniform_BN = rng.random((min(num_rows, num_resamples - start), start_N.size))
+        yield (uniform_BN * num_runs_N).astype(np.intp) + start_N
 
 
 def _build_improvement_statistic(
@@ -265,8 +360,8 @@ def _build_improvement_statistic(
     num_x = sum(x_R.size for x_R in x)
 
     def statistic(codes_BN: FloatArray) -> FloatArray:
-        x_BD = _count_rows(codes_BN[:, :num_x].astype(np.intp), num_codes)
-        y_BD = _count_rows(codes_BN[:, num_x:].astype(np.intp), num_codes)
+        x_BD = count_rows(codes_BN[:, :num_x].astype(np.intp), num_codes)
+        y_BD = count_rows(codes_BN[:, num_x:].astype(np.intp), num_codes)
         # Runs of y below each score: the cumulative count minus earlier games, with ties halved.
         below_BD = y_BD.cumsum(axis=-1) - offset_D - 0.5 * y_BD
         return np.asarray((x_BD * below_BD * weight_D).sum(axis=-1, keepdims=True))
@@ -274,7 +369,7 @@ def _build_improvement_statistic(
     return codes_x + codes_y, statistic
 
 
-def _count_rows(codes_BN: IntArray, num_codes: int) -> IntArray:
+def count_rows(codes_BN: IntArray, num_codes: int) -> IntArray:
     """Count the occurrences of each code in each row. The result has shape (B, num_codes)."""
     num_rows = codes_BN.shape[0]
     row_B1 = np.arange(num_rows)[:, None]

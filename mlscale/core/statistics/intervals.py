@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from numpy.typing import ArrayLike
 
 ConfidenceInterval = tuple[float, float]
@@ -118,3 +120,28 @@ def paired_accuracy_interval(
     variance = ((num_gained + num_lost + 1) / total - change**2) / total
     low, high = t_interval(change, variance, math.inf)
     return max(low, -1.0), min(high, 1.0)
+
+
+def mann_whitney_interval(
+    probability: float, sizes: Sequence[tuple[int, int]]
+) -> ConfidenceInterval:
+    """Return the interval of P(X > Y), averaged over independent strata such as games.
+
+    It excludes 0.5 exactly if the stratified Mann-Whitney test with a continuity correction gives
+    p < 0.05. As in Wilson's interval, the variance at another value p is 4 p (1 - p) times that at
+    0.5. Ties are not corrected for, so that a few tied units do not give a narrow interval.
+
+    Args:
+        probability: The estimate, in which ties count half.
+        sizes: The numbers of units of X and of Y in each stratum.
+    """
+    num_strata = len(sizes)
+    null_variance = sum((m + n + 1) / (12 * m * n) for m, n in sizes) / num_strata**2
+    half_step = sum(0.5 / (m * n) for m, n in sizes) / num_strata**2
+    k = 4 * null_variance * t_quantile(math.inf) ** 2
+
+    def compute_lower_bound(estimate: float) -> float:
+        p = max(estimate - half_step, 0.0)
+        return max(p + k / 2 - math.sqrt(k * p * (1 - p) + k * k / 4), 0.0) / (1 + k)
+
+    return compute_lower_bound(probability), 1 - compute_lower_bound(1 - probability)

@@ -21,6 +21,7 @@ from mlscale.rl.atari.observations import parse_observation
 MetricChoice = Literal["hwr", "hns", "saber", "all"]
 SaberClipChoice = Literal["upper", "both"]
 RecordTieChoice = Literal["count", "strict"]
+IntervalChoice = Literal["t", "percentile"]
 CheckpointChoice = Literal["last", "best"]
 ProtocolName = Literal["saber", "machado", "nature", "atari100k", "v5"]
 
@@ -82,6 +83,15 @@ class ScoringOptions(SeededConfig):
         section="Scoring",
         may_change=True,
     )
+    interval_method: IntervalChoice = opt(
+        "t",
+        help=(
+            "Confidence intervals over seeds: t (t-intervals, and a Mann-Whitney test for P(X > Y))"
+            " or percentile (the bootstrap of rliable, which is too narrow with few seeds)."
+        ),
+        section="Scoring",
+        may_change=True,
+    )
     resamples: int = resamples_option(le=1_000_000, section="Scoring", may_change=True)
     report: bool = opt(
         True,
@@ -125,7 +135,8 @@ class ScoreFileOptions(ScoringOptions):
         None,
         help=(
             "Number of final episodes that are averaged into a run's score; 0 averages all. "
-            "Default: 100 for a training log, 1 for TensorBoard scalars, otherwise all."
+            "Default: 100 for a training log, limited to the last 10% of the steps for CleanRL and "
+            "DreamerV3; otherwise all."
         ),
         ge=0,
         le=10**9,

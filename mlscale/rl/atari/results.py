@@ -39,7 +39,7 @@ PROTOCOL_MISMATCH_NOTE = (
     "training budgets; see `mlscale atari agents`"
 )
 MIN_SEEDS_FOR_COVERAGE = 10
-"""Below this many seeds per game, a note warns that bootstrap intervals are too narrow."""
+"""Below this many seeds per game, a note warns that percentile intervals are too narrow."""
 VIDEO_PINBALL_NOTE = (
     "Video Pinball's random score is set to 0 to match published means; other tables use "
     "16,256.9, so its HNS is overestimated in this evaluation"
@@ -79,7 +79,7 @@ def build_scoring_result(
     for agent in tables["agents"]:
         for row in agent["games"]:
             row |= (episode_stats or {}).get(row["game"], {})
-    for note in build_score_notes(tables, reference):
+    for note in build_score_notes(tables, reference, config.interval_method):
         run.note(note)
     result = Result(
         study=run.study,
@@ -100,14 +100,16 @@ def build_scoring_result(
     return result
 
 
-def build_score_notes(tables: Mapping[str, Any], reference: ReferenceScores) -> list[str]:
+def build_score_notes(
+    tables: Mapping[str, Any], reference: ReferenceScores, method: stats.IntervalMethod = "t"
+) -> list[str]:
     """Build the warnings and caveats that accompany the tables of `scoring.score_agents`."""
     agents = tables["agents"]
     return [
         *(note for agent in agents for note in build_episode_notes(agent["games"])),
         *_note_normalized_input(agents),
         *_note_missing_records(agents, reference),
-        *_note_confidence_intervals(agents),
+        *_note_confidence_intervals(agents, method),
         *_note_different_games(agents),
         *_note_reference_caveats(agents, reference),
         *_note_table_scope(tables),
@@ -135,15 +137,15 @@ def _note_normalized_input(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
 def detect_normalized_scores(rows: Sequence[GameScoreRow]) -> GameScoreRow | None:
     """Return an example game row if an agent's raw scores look already normalized, else None.
 
-    Only games whose random score is in the hundreds, and Skiing (-17,098), are informative. Among
+    Only games whose random score is in the hundreds are informative. Among
     the published agents, only one scores below half of the random score, in one such game.
     Normalized ratios fall below 1/20 of the random score in most games, and percentages below half
     of it in many. Zero scores are ignored because weak policies produce them.
     """
     informative = [
-        (row, abs(row["score"]), abs(random))
+        (row, abs(row["score"]), random)
         for row in rows
-        if row["score"] and (random := row["random"]) and _is_informative_baseline(random)
+        if row["score"] and (random := row["random"]) and random >= 100
     ]
     ratios = [row for row, score, random in informative if score < random / 20]
     percent = [(score / random, row) for row, score, random in informative if score < random / 2]
@@ -152,10 +154,6 @@ def detect_normalized_scores(rows: Sequence[GameScoreRow]) -> GameScoreRow | Non
     ):
         return min(percent, key=lambda candidate: candidate[0])[1]
     return None
-
-
-def _is_informative_baseline(random: float) -> bool:
-    return random >= 100 or random <= -1000
 
 
 def _note_missing_records(
@@ -167,7 +165,9 @@ def _note_missing_records(
         yield f"no record in {reference.name} for {names}: excluded from world record metrics"
 
 
-def _note_confidence_intervals(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
+def _note_confidence_intervals(
+    agents: Sequence[AgentScoreRow], method: stats.IntervalMethod
+) -> Iterator[str]:
     without_intervals = [agent["agent"] for agent in agents if not agent["num_resamples"]]
     if without_intervals:
         yield DetailNote(
@@ -182,11 +182,10 @@ def _note_confidence_intervals(agents: Sequence[AgentScoreRow]) -> Iterator[str]
             for row in agent["games"]
         )
     ]
-    if few_seeds:
+    if few_seeds and method == "percentile":
         yield (
-            f"fewer than {MIN_SEEDS_FOR_COVERAGE} seeds for {format_name_list(few_seeds)}: 95% "
-            "bootstrap "
-            "intervals are too narrow (simulated coverage: 73-91% with 3 seeds, 80-93% with 5)"
+            f"fewer than {MIN_SEEDS_FOR_COVERAGE} seeds for {format_name_list(few_seeds)}: "
+            "percentile intervals are too narrow; --interval-method t corrects this"
         )
     fixed_weights = [
         agent["agent"]

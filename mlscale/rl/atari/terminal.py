@@ -18,7 +18,11 @@ from mlscale.core.report.summary import (
 from mlscale.rl.atari.episode_notes import count_truncated_episodes
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.report.figure_games import rank_games
-from mlscale.rl.atari.report.labels import describe_scored_games, shorten_agent_labels
+from mlscale.rl.atari.report.labels import (
+    INTERVAL_METHOD_LABELS,
+    describe_scored_games,
+    shorten_agent_labels,
+)
 from mlscale.rl.atari.report.tables import (
     COMPARISON_AGGREGATES,
     build_agents_table,
@@ -182,6 +186,8 @@ def _summarize_protocol(
     clip = "capped at 200%" if protocol["saber_clip"] == "upper" else "clipped to 0-200%"
     ties = "count as broken" if protocol["ties"] == "count" else "do not count"
     yield f"world records: {protocol['records']} (ties {ties}); SABER {clip}"
+    if any(row["score_ci95"] for agent in agents for row in agent["games"]):
+        yield f"95% CI: {INTERVAL_METHOD_LABELS[protocol['interval_method']]}"
     for scale in scales:
         yield f"{scale.title}: {scale.long_title}; 100% is the {scale.full}"
     yield "IQM: interquartile mean; optimality gap: shortfall from 100%, lower is better"

@@ -61,12 +61,25 @@ def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
     if version < FORMAT_VERSION:
         document = _rename_repeated_settings(study, rename_result(study, document))
         document |= {"schema": RESULT_SCHEMA_ID}
+    if study in ("atari.score", "atari.compare", "atari.eval"):
+        document = _add_interval_method(document)
     if isinstance(document.get("config"), dict):
         run = EarlierRun(config=rename_config(study, document["config"]))
         rules = select_rules(study, version)
         if names := [rule.name for rule in rules if rule.changes_test_set and rule.applies(run)]:
             document["earlier_rules"] = names
         document["config"] = migrate_config(study, document["config"], file)
+    return document
+
+
+def _add_interval_method(document: dict[str, Any]) -> dict[str, Any]:
+    """Name the percentile bootstrap in Atari scores that were stored before there was a choice.
+
+    This is no entry of `EARLIER_DEFAULTS`, because a resumed evaluation is scored anew.
+    """
+    for key in ("protocol", "config"):
+        if isinstance(document.get(key), dict) and "interval_method" not in document[key]:
+            document = document | {key: document[key] | {"interval_method": "percentile"}}
     return document
 
 

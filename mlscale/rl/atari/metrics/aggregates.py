@@ -19,6 +19,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.core.statistics import bootstrap as stats
+from mlscale.core.statistics.intervals import t_quantile
 
 FloatArray: TypeAlias = NDArray[np.float64]
 BoolArray: TypeAlias = NDArray[np.bool_]
@@ -158,6 +159,7 @@ def score_agent(
     clip: SaberClipMode = "upper",
     ties: RecordTieRule = "count",
     truncated_games: Collection[str] = (),
+    method: stats.IntervalMethod = "t",
     num_resamples: int = stats.NUM_RESAMPLES,
     seed: int = 0,
 ) -> AgentMetrics:
@@ -176,6 +178,7 @@ def score_agent(
         truncated_games: Games with an episode that ended before game over. They cannot break a
             negative record: Skiing subtracts the elapsed time, so 40 frames score -67, and its
             record is -3,272.
+        method: Method of the confidence intervals.
         num_resamples: Requested number of bootstrap resamples.
         seed: Bootstrap seed.
 
@@ -190,7 +193,7 @@ def score_agent(
     has_record_G = _find_normalizable_games(games, refs.random, refs.record, "world record")
     is_truncated_G = np.array([game in truncated_games for game in games], np.bool_)
     is_unfinished_G = is_truncated_G & (refs.record < 0)
-    resampling = _Resampling(num_resamples, seed)
+    resampling = _Resampling(method, num_resamples, seed)
     if not (has_human_G | has_record_G).any():
         raise UserError("no game has a random score and a human average or world record")
     families = (
@@ -224,8 +227,9 @@ class _References(NamedTuple):
 
 
 class _Resampling(NamedTuple):
-    """Number of resamples and seed of the stratified bootstrap."""
+    """Interval method, number of resamples and seed of the stratified bootstrap."""
 
+    method: stats.IntervalMethod
     num_resamples: int
     seed: int
 
@@ -234,7 +238,7 @@ class _Resampling(NamedTuple):
     ) -> stats.BootstrapIntervals | None:
         """Bootstrap a statistic of per-game runs. Returns None if there are too few runs."""
         return stats.stratified_bootstrap(
-            runs, statistic, num_resamples=self.num_resamples, seed=self.seed
+            runs, statistic, method=self.method, num_resamples=self.num_resamples, seed=self.seed
         )
 
 
@@ -295,10 +299,30 @@ def _aggregate(
         included, lambda x_BN: np.stack(list(values(x_BN).values()), axis=-1)
     )
     aggregates = {
-        name: AggregateScore(float(value_B[0]), intervals.at(k) if intervals else None)
+        name: AggregateScore(
+            float(value_B[0]),
+            intervals.clip(*_get_range(name, family)).at(k) if intervals else None,
+        )
         for k, (name, value_B) in enumerate(points.items())
     }
+    if intervals and resampling.method == "t" and "records_broken" in points:
+        # A resampled mean never exceeds the best run, so the bootstrap would miss a record that is
+        # within a game's interval. The bounds count the certain and the possible records instead.
+        bounds_2G = _compute_game_bounds(included, resampling)
+        counts = family.counts(bounds_2G, low_G, high_G, normalize_scores(bounds_2G, low_G, high_G))
+        aggregates["records_broken"] = AggregateScore(
+            aggregates["records_broken"].value, _to_interval(counts["records_broken"])
+        )
     return aggregates, intervals.num_resamples if intervals else 0
+
+
+def _get_range(aggregate: str, family: _MetricFamily) -> tuple[float, float]:
+    """Return the lowest and highest value that an aggregate can take."""
+    is_clipped = aggregate.startswith(family.clipped_name)
+    low, high = family.bounds if is_clipped else (-np.inf, np.inf)
+    if aggregate.endswith("_gap"):
+        return 0.0, 1 - low
+    return low, 1.0 if aggregate == "hwrns_clipped_mean" else high
 
 
 def _aggregate_rows(
@@ -355,7 +379,7 @@ def _compute_game_metrics(
 ) -> tuple[GameMetrics, ...]:
     """Compute each game's mean raw and normalized scores with their confidence intervals."""
     score_G = np.array([runs_R.mean() for runs_R in runs])
-    bounds_2G = _bootstrap_game_means(runs, resampling)
+    bounds_2G = _compute_game_bounds(runs, resampling)
     broken_G = find_broken_records(score_G, refs.random, refs.record, ties) & ~is_unfinished_G
     values = _compute_normalized_scores(score_G, refs, clip)
     bounds = _compute_normalized_scores(bounds_2G, refs, clip)
@@ -378,11 +402,14 @@ def _compute_game_metrics(
     )
 
 
-def _bootstrap_game_means(runs: Sequence[FloatArray], resampling: _Resampling) -> FloatArray:
+def _compute_game_bounds(runs: Sequence[FloatArray], resampling: _Resampling) -> FloatArray:
     """Return the (2, G) confidence bounds of each game's mean score. NaN with too few runs."""
     enough = [g for g, runs_R in enumerate(runs) if runs_R.size >= stats.MIN_RUNS_FOR_INTERVAL]
     bounds_2G = np.full((2, len(runs)), np.nan)
-    if enough:
+    if resampling.method == "t":
+        for g in enough:
+            bounds_2G[:, g] = compute_mean_bounds(runs[g])
+    elif enough:
         num_runs_G = np.array([runs[g].size for g in enough])
         intervals = resampling.intervals(
             [runs[g] for g in enough], lambda x_BN: stats.game_means_rows(x_BN, num_runs_G)
@@ -390,6 +417,13 @@ def _bootstrap_game_means(runs: Sequence[FloatArray], resampling: _Resampling) -
         if intervals is not None:
             bounds_2G[:, enough] = intervals.low, intervals.high
     return bounds_2G
+
+
+def compute_mean_bounds(scores: FloatArray) -> tuple[FloatArray, FloatArray]:
+    """Return the lower and upper bounds of the t-interval of the mean over the first axis."""
+    num_runs = len(scores)
+    half_width = t_quantile(num_runs - 1) * scores.std(axis=0, ddof=1) / np.sqrt(num_runs)
+    return scores.mean(axis=0) - half_width, scores.mean(axis=0) + half_width
 
 
 def _to_interval(bounds_2: FloatArray) -> tuple[float, float] | None:

@@ -61,7 +61,11 @@ def predict_median_hns(hns_BG: FloatArray) -> FloatArray:
 
 
 def predict_atari57_median(
-    scores: Mapping[str, ArrayLike], *, num_resamples: int, seed: int
+    scores: Mapping[str, ArrayLike],
+    *,
+    method: stats.IntervalMethod = "t",
+    num_resamples: int,
+    seed: int,
 ) -> AggregateScore | None:
     """Predict an agent's Atari-57 median HNS and its bootstrap CI from raw per-run scores.
 
@@ -84,5 +88,7 @@ def predict_atari57_median(
         return predict_median_hns(normalize_scores(means_BG, random_G, human_G))[:, None]
 
     value = float(statistic(np.concatenate(runs)[None])[0, 0])
-    intervals = stats.stratified_bootstrap(runs, statistic, num_resamples=num_resamples, seed=seed)
-    return AggregateScore(value, intervals.at(0) if intervals else None)
+    intervals = stats.stratified_bootstrap(
+        runs, statistic, method=method, num_resamples=num_resamples, seed=seed
+    )
+    return AggregateScore(value, intervals.clip(0, np.inf).at(0) if intervals else None)

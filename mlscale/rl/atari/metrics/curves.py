@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from mlscale.core.statistics import bootstrap as stats
 from mlscale.core.statistics.bootstrap import FloatArray
+from mlscale.rl.atari.metrics.aggregates import compute_mean_bounds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -90,6 +91,7 @@ def compute_learning_curves(
     reference: ReferenceScores,
     clip: SaberClipMode,
     *,
+    method: stats.IntervalMethod = "t",
     num_resamples: int,
     seed: int,
 ) -> dict[str, Any]:
@@ -100,7 +102,11 @@ def compute_learning_curves(
         the mean raw `score` over seeds for each agent and game. All rows have `frames`, `low` and
         `high`. Curves whose runs share fewer than two points are omitted.
     """
-    bootstrap_kwargs = {"num_resamples": min(num_resamples, MAX_CURVE_RESAMPLES), "seed": seed}
+    bootstrap_kwargs: dict[str, Any] = {
+        "method": method,
+        "num_resamples": min(num_resamples, MAX_CURVE_RESAMPLES),
+        "seed": seed,
+    }
     by_agent: dict[str, list[LearningCurve]] = {}
     for curve in curves:
         by_agent.setdefault(curve.agent, []).append(curve)
@@ -130,17 +136,21 @@ def get_final_scores(curve: LearningCurve, frames: int | None = None) -> FloatAr
 
 
 def compute_game_band(
-    curve: LearningCurve, *, num_resamples: int, seed: int
+    curve: LearningCurve, *, method: stats.IntervalMethod = "t", num_resamples: int, seed: int
 ) -> ConfidenceBand | None:
-    """Compute a game's mean raw score over seeds at each training step, with bootstrap CIs.
+    """Compute a game's mean raw score over seeds at each training step, with 95% CIs.
 
     Returns None if the seeds share fewer than two points.
     """
     frames_P = find_shared_frames([curve])
     if frames_P.size < 2:
         return None
-    scores = [interpolate_scores(curve, frames_P)]
-    return _bootstrap_band(frames_P, scores, lambda x_BN: x_BN.mean(axis=-1), num_resamples, seed)
+    scores_SP = interpolate_scores(curve, frames_P)
+    if method == "t" and len(scores_SP) >= stats.MIN_RUNS_FOR_INTERVAL:
+        return ConfidenceBand(frames_P, scores_SP.mean(axis=0), *compute_mean_bounds(scores_SP))
+    return _bootstrap_band(
+        frames_P, [scores_SP], lambda x_BN: x_BN.mean(axis=-1), method, num_resamples, seed
+    )
 
 
 def compute_iqm_band(
@@ -149,6 +159,7 @@ def compute_iqm_band(
     reference: ReferenceScores,
     clip: SaberClipMode,
     *,
+    method: stats.IntervalMethod = "t",
     num_resamples: int,
     seed: int,
 ) -> ConfidenceBand | None:
@@ -166,7 +177,7 @@ def compute_iqm_band(
     ratios = [
         scale.normalize(c.game, interpolate_scores(c, frames_P), reference, clip) for c in covered
     ]
-    return _bootstrap_band(frames_P, ratios, stats.iqm_rows, num_resamples, seed)
+    return _bootstrap_band(frames_P, ratios, stats.iqm_rows, method, num_resamples, seed)
 
 
 def find_shared_frames(curves: Sequence[LearningCurve]) -> FramesArray:
@@ -197,6 +208,7 @@ def _bootstrap_band(
     frames_P: FramesArray,
     scores: Sequence[FloatArray],
     statistic: Callable[[FloatArray], FloatArray],
+    method: stats.IntervalMethod,
     num_resamples: int,
     seed: int,
 ) -> ConfidenceBand:
@@ -210,6 +222,8 @@ def _bootstrap_band(
 
     run_N = np.arange(x_PN.shape[1], dtype=np.float64)
     games = np.split(run_N, np.cumsum([len(x_SP) for x_SP in scores])[:-1])
-    intervals = stats.stratified_bootstrap(games, by_frames, num_resamples=num_resamples, seed=seed)
+    intervals = stats.stratified_bootstrap(
+        games, by_frames, method=method, num_resamples=num_resamples, seed=seed
+    )
     low, high = (intervals.low, intervals.high) if intervals else (None, None)
     return ConfidenceBand(frames_P, by_frames(run_N[None])[0], low, high)

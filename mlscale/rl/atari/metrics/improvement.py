@@ -3,7 +3,7 @@
 For agents with R and S runs of a game, P is the mean over all R x S run pairs of 1 (win), 1/2 (tie)
 or 0 (loss). A bootstrap resample changes only the multiplicity of each run pair. Agent pairs with
 the same run counts share these multiplicities, so one matrix product gives every resample of every
-pair. Results match `stats.bootstrap_probability_of_improvement`.
+pair. The default intervals need no resamples. Results match `stats.compute_improvement_interval`.
 
 Shape suffixes: R and S runs of X and Y on one game, N runs of all games (X first), B resamples, Q
 run pairs of all games, K agent pairs.
@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import itertools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
 from mlscale.core.statistics import bootstrap as stats
+from mlscale.core.statistics.intervals import mann_whitney_interval
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -64,6 +65,7 @@ def compute_improvement_probabilities(
     agents: Sequence[tuple[str, RunScoresByGame]],
     pairs: Sequence[tuple[int, int]],
     *,
+    method: stats.IntervalMethod = "t",
     num_resamples: int,
     seed: int,
 ) -> list[ImprovementRow]:
@@ -85,7 +87,7 @@ def compute_improvement_probabilities(
         for start in range(0, len(same_shape), size):
             block = same_shape[start : start + size]
             values = _compare_pairs(
-                [(agents[i][1], agents[j][1]) for i, j in block], shape, num_resamples, seed
+                [(agents[i][1], agents[j][1]) for i, j in block], shape, method, num_resamples, seed
             )
             results |= {
                 pair: (len(shape), *value) for pair, value in zip(block, values, strict=True)
@@ -113,6 +115,7 @@ def compute_improvement_probabilities(
 def _compare_pairs(
     pairs: Sequence[tuple[RunScoresByGame, RunScoresByGame]],
     shape: Sequence[tuple[int, int]],
+    method: stats.IntervalMethod,
     num_resamples: int,
     seed: int,
 ) -> list[tuple[float | None, tuple[float, float] | None]]:
@@ -120,36 +123,42 @@ def _compare_pairs(
     if not shape:
         return [(None, None)] * len(pairs)
     games = [[(x[game], y[game]) for game in x if game in y] for x, y in pairs]
-    bootstrap_kwargs = {
+    bootstrap_kwargs: dict[str, Any] = {
+        "method": method,
         "num_resamples": min(num_resamples, MAX_IMPROVEMENT_RESAMPLES),
         "seed": seed,
     }
     if sum(r * s for r, s in shape) > MAX_RUN_PAIRS:
         return [_compare_single_pair(runs, bootstrap_kwargs) for runs in games]
     wins_QK = np.stack([_compute_weighted_wins(runs) for runs in games], axis=-1)
+    probabilities: list[float] = wins_QK.sum(axis=0).tolist()
+    if min(map(min, shape)) < stats.MIN_RUNS_FOR_INTERVAL:
+        return [(probability, None) for probability in probabilities]
+    if method == "t":
+        return [(value, mann_whitney_interval(value, shape)) for value in probabilities]
     x_Q, y_Q = _index_run_pairs(shape)
     num_runs = [r for r, _ in shape] + [s for _, s in shape]
     num_all = sum(num_runs)
 
     def statistic(run_BN: FloatArray) -> FloatArray:
-        counts_BN = _count_resampled_runs(run_BN.astype(np.intp), num_all)
+        counts_BN = stats.count_rows(run_BN.astype(np.intp), num_all).astype(np.float64)
         result: FloatArray = (counts_BN[:, x_Q] * counts_BN[:, y_Q]) @ wins_QK
         return result
 
     run_indices = np.split(np.arange(float(num_all)), np.cumsum(num_runs)[:-1])
     intervals = stats.stratified_bootstrap(run_indices, statistic, **bootstrap_kwargs)
     return [
-        (float(probability), intervals.at(k) if intervals else None)
-        for k, probability in enumerate(wins_QK.sum(axis=0))
+        (probability, intervals.at(k) if intervals else None)
+        for k, probability in enumerate(probabilities)
     ]
 
 
 def _compare_single_pair(
-    games: Sequence[tuple[FloatArray, FloatArray]], bootstrap_kwargs: Mapping[str, int]
+    games: Sequence[tuple[FloatArray, FloatArray]], bootstrap_kwargs: Mapping[str, Any]
 ) -> tuple[float, tuple[float, float] | None]:
     x, y = [x_R for x_R, _ in games], [y_S for _, y_S in games]
-    interval = stats.bootstrap_probability_of_improvement(x, y, **bootstrap_kwargs)
-    return stats.probability_of_improvement(x, y), interval.at(0) if interval else None
+    interval = stats.compute_improvement_interval(x, y, **bootstrap_kwargs)
+    return stats.probability_of_improvement(x, y), interval
 
 
 def _compute_weighted_wins(games: Sequence[tuple[FloatArray, FloatArray]]) -> FloatArray:
@@ -170,11 +179,3 @@ def _index_run_pairs(shape: Sequence[tuple[int, int]]) -> tuple[IntArray, IntArr
         y_Q.append(np.tile(np.arange(num_y, num_y + s), r))
         num_x, num_y = num_x + r, num_y + s
     return np.concatenate(x_Q), np.concatenate(y_Q)
-
-
-def _count_resampled_runs(run_BN: IntArray, num_runs: int) -> FloatArray:
-    """Count how many times each run appears in each bootstrap resample. Returns (B, N)."""
-    num_rows = len(run_BN)
-    flat = (run_BN + num_runs * np.arange(num_rows)[:, None]).ravel()
-    counts = np.bincount(flat, minlength=num_rows * num_runs)
-    return counts.reshape(num_rows, num_runs).astype(np.float64)

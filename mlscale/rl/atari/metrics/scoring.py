@@ -142,12 +142,13 @@ def _select_games(agent: AgentRuns, games: set[str]) -> AgentRuns:
 
 
 def describe_scoring_options(config: ScoringOptions, reference: ReferenceScores) -> dict[str, Any]:
-    """Return the record list, SABER clip and tie rule to store in the result's `protocol`."""
+    """Return the scoring options to store in the result's `protocol`."""
     return {
         "records": reference.name,
         "references": reference.source,
         "saber_clip": config.saber_clip,
         "ties": config.ties,
+        "interval_method": config.interval_method,
     }
 
 
@@ -180,6 +181,7 @@ def score_agents(
             scales,
             reference,
             config.saber_clip,
+            method=config.interval_method,
             num_resamples=config.resamples,
             seed=config.seed,
         )
@@ -224,11 +226,12 @@ def build_agent_row(
         clip=config.saber_clip,
         ties=config.ties,
         truncated_games=runs.truncated_games,
+        method=config.interval_method,
         num_resamples=config.resamples,
         seed=config.seed,
     )
     predicted = atari5.predict_atari57_median(
-        runs.scores, num_resamples=config.resamples, seed=config.seed
+        runs.scores, method=config.interval_method, num_resamples=config.resamples, seed=config.seed
     )
     all_aggregates = {
         **scored.aggregates,
@@ -303,7 +306,11 @@ def _compute_profiles(
         if not normalized:
             continue
         intervals = stats.bootstrap_performance_profile(
-            normalized, thresholds_T, num_resamples=min(config.resamples, 2_000), seed=config.seed
+            normalized,
+            thresholds_T,
+            method=config.interval_method,
+            num_resamples=min(config.resamples, 2_000),
+            seed=config.seed,
         )
         curves.append(
             {
@@ -340,6 +347,7 @@ def _build_improvement_tables(
     rows = compute_improvement_probabilities(
         [(runs.agent, scores) for runs, scores in zip(agents, comparable, strict=True)],
         selection.pairs,
+        method=config.interval_method,
         num_resamples=config.resamples,
         seed=config.seed,
     )

@@ -76,7 +76,7 @@ def build_learning_curve_figures(
 def _describe_bands(rows: Sequence[Mapping[str, Any]]) -> str:
     if not any(row["low"] for row in rows):
         return " Confidence intervals require at least three seeds."
-    return " Shaded bands are pointwise 95% bootstrap confidence intervals."
+    return " Shaded bands are pointwise 95% confidence intervals."
 
 
 def plot_aggregate_curves(

@@ -21,6 +21,7 @@ from mlscale.rl.atari.report.export_tables import (
     build_publication_table,
 )
 from mlscale.rl.atari.report.labels import (
+    INTERVAL_METHOD_LABELS,
     describe_scored_games,
     get_extra_legend_height,
     shorten_agent_labels,
@@ -66,6 +67,7 @@ METRIC_DEFINITIONS = (
     "from 100%."
 )
 PROTOCOL_VALUE_LABELS = {
+    **INTERVAL_METHOD_LABELS,
     "upper": "capped at 200%",
     "both": "clipped to [0%, 200%]",
     "count": "tying a record counts as breaking it",
@@ -88,6 +90,7 @@ PROTOCOL_KEY_LABELS = {
     "references": "reference scores",
     "saber_clip": "SABER",
     "ties": "ties",
+    "interval_method": "confidence intervals",
 }
 
 
@@ -222,7 +225,7 @@ def _build_aggregate_figures(
             f"is the mean shortfall from the {scale.full}, so lower is better."
         )
         if has_intervals:
-            caption += " Lines are 95% bootstrap confidence intervals for agents with enough seeds."
+            caption += " Lines are 95% confidence intervals for agents with enough seeds."
         else:
             caption += " Confidence intervals require at least three seeds per game."
         alt = f"Aggregates of {scale.title} over games, by agent"
@@ -300,7 +303,7 @@ def _build_profile_figure(
         f"threshold. 100% is the {scale.full}."
     )
     if any(curve["low"] for curve in profiles["curves"]):
-        caption += " Shaded bands are pointwise 95% bootstrap confidence intervals."
+        caption += " Shaded bands are pointwise 95% confidence intervals."
     return FigureBlock(svg=svg, caption=caption, alt=f"Performance profiles over {scale.title}")
 
 
@@ -350,7 +353,7 @@ def _build_improvement_figure(
     else:
         caption += "HNS and HWRNS preserve the order of raw scores, so both give the same result."
     if len(agents) <= 6 and any(pair["ci95"] for pair in pairs):
-        caption += " Ranges are 95% bootstrap confidence intervals for pairs with enough seeds."
+        caption += " Ranges are 95% confidence intervals for pairs with enough seeds."
     if against:
         caption += (
             f" Because there are many agents, each is compared only with {' and '.join(against)}."

@@ -26,6 +26,10 @@ MAX_LABEL_LENGTH = 22
 """Keeps a comparison table with two agent names within an 80-column terminal."""
 MAX_LISTED_NAMES = 6
 _NAME_KEYS = ("agent", "x", "y")
+INTERVAL_METHOD_LABELS = {
+    "t": "t-intervals over seeds; Mann-Whitney test for P(X > Y)",
+    "percentile": "percentile bootstrap over seeds",
+}
 
 
 def truncate_name(name: str, limit: int = MAX_LABEL_LENGTH) -> str:

@@ -168,7 +168,7 @@ def _build_caption(agent: AgentScoreRow, baselines: PublishedBaselines, scale: S
         f"{PROTOCOL_CAVEAT}"
     )
     if agent["aggregates"][f"{scale.name}_mean"]["ci95"]:
-        caption += " The line is a 95% bootstrap confidence interval; published scores have none."
+        caption += " The line is a 95% confidence interval; published scores have none."
     if baselines.excluded:
         names = ", ".join(info.display_name for info, _ in baselines.excluded)
         caption += f" Excluded because they lack scores for some of these games: {names}."

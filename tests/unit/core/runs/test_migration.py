@@ -10,7 +10,7 @@ from mlscale.commands.option_names import iter_options
 from mlscale.commands.registry import get_all_commands, get_command
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.errors import UserError
-from mlscale.core.runs.migration import config_keys, migrate_config, result_keys
+from mlscale.core.runs.migration import config_keys, migrate_config, migrate_result, result_keys
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.stored import flatten_config, read_result, read_run
@@ -99,3 +99,16 @@ def test_earlier_defaults_name_existing_settings():
         filled = flatten_config(migrate_config(command.name, {}, Path("config.json")))
         keys = {option.key for option in iter_options(command.config_type)}
         assert filled.keys() <= keys, command.name
+
+
+@pytest.mark.parametrize(
+    ("stored", "expected"), [({}, "percentile"), ({"interval_method": "t"}, "t")]
+)
+def test_stored_atari_scores_name_their_interval_method(tmp_path, stored, expected):
+    result = {"study": "atari.eval", "protocol": stored, "config": stored}
+    migrated = migrate_result(result, tmp_path / "result.json")
+    assert (
+        migrated["protocol"]["interval_method"] == migrated["config"]["interval_method"] == expected
+    )
+    # A resumed evaluation is scored by today's default.
+    assert "interval_method" not in migrate_config("atari.eval", {}, tmp_path / "config.json")

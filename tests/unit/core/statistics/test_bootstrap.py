@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
+import scipy.stats
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
@@ -131,7 +132,7 @@ def test_performance_profile_rejects_unsorted_thresholds() -> None:
 def test_bootstrap_intervals_of_aggregates_match_rliable() -> None:
     x_RG, _ = make_two_agent_scores()
     assert_bounds_close(
-        stats.stratified_bootstrap(x_RG, compute_four_aggregates),
+        stats.stratified_bootstrap(x_RG, compute_four_aggregates, method="percentile"),
         [0.5273006045986884, 0.4090340978798019, 0.7848853976740027, 0.4762751314114844],
         [0.6258405005086051, 0.4522104933520755, 0.8985060582261835, 0.6739773297290693],
     )
@@ -139,7 +140,7 @@ def test_bootstrap_intervals_of_aggregates_match_rliable() -> None:
 
 def test_bootstrap_performance_profile_matches_rliable() -> None:
     x_RG, _ = make_two_agent_scores()
-    intervals = stats.bootstrap_performance_profile(x_RG, THRESHOLDS)
+    intervals = stats.bootstrap_performance_profile(x_RG, THRESHOLDS, method="percentile")
     low = [1.0, 0.719298, 0.491228, 0.259649, 0.094737, 0.0]
     high = [1.0, 0.796491, 0.561404, 0.329825, 0.150877, 0.0]
     # Fractions are multiples of 1/285, so a quantile may differ from the reference by one step.
@@ -149,14 +150,53 @@ def test_bootstrap_performance_profile_matches_rliable() -> None:
 
 
 def test_bootstrap_probability_of_improvement_matches_rliable() -> None:
-    intervals = stats.bootstrap_probability_of_improvement(*make_two_agent_scores())
-    assert_bounds_close(intervals, [0.5573934837092731], [0.6451253132832079])
+    interval = stats.compute_improvement_interval(*make_two_agent_scores(), method="percentile")
+    assert interval == pytest.approx((0.5573934837092731, 0.6451253132832079), abs=0.0035)
+
+
+@pytest.mark.parametrize("scales", [(1, 1, 1), (10, 1, 1), (1, 1, 5), (0, 1, 0)])
+def test_t_interval_of_mean_over_games_matches_welch(scales: tuple[int, ...]) -> None:
+    rng = np.random.default_rng(0)
+    num_runs_G = np.array([3, 4, 9])
+    games = [scale * rng.normal(size=n) for scale, n in zip(scales, num_runs_G, strict=True)]
+    variances_G = np.array([game.var(ddof=1) / game.size for game in games])
+    degrees = variances_G.sum() ** 2 / (variances_G**2 / (num_runs_G - 1)).sum()
+    half_width = scipy.stats.t.ppf(0.975, degrees) * np.sqrt(variances_G.sum()) / 3
+    intervals = stats.stratified_bootstrap(
+        games, lambda x_BN: stats.game_means_rows(x_BN, num_runs_G).mean(axis=1, keepdims=True)
+    )
+    assert intervals is not None
+    mean = np.mean([game.mean() for game in games])
+    expected = mean - half_width, mean + half_width
+    assert intervals.at(0) == pytest.approx(expected, abs=0.03 * half_width)
+
+
+def test_t_interval_of_large_input_uses_smallest_game(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stats, "MAX_RUNS_FOR_WELCH", 2)
+    intervals = stats.stratified_bootstrap(np.array([[1.0], [2.0], [3.0]]), compute_mean)
+    assert intervals is not None
+    assert intervals.at(0) == pytest.approx((2 - 2.484, 2 + 2.484), abs=0.05)
+
+
+@pytest.mark.parametrize("sizes", [(3, 3), (4, 5), (5, 5), (10, 7)])
+def test_improvement_interval_excludes_one_half_if_mann_whitney_rejects(
+    sizes: tuple[int, int],
+) -> None:
+    rng = np.random.default_rng(0)
+    for shift in np.linspace(-3, 3, 60):
+        x_R, y_S = rng.normal(shift, size=sizes[0]), rng.normal(size=sizes[1])
+        low, high = stats.compute_improvement_interval([x_R], [y_S]) or (0.5, 0.5)
+        assert 0 <= low <= stats.probability_of_improvement([x_R], [y_S]) + 1e-12 <= high + 2e-12
+        test = scipy.stats.mannwhitneyu(x_R, y_S, method="asymptotic")
+        assert (not low <= 0.5 <= high) == (test.pvalue < 0.05)
 
 
 def test_bootstrap_of_one_game_matches_exact_distribution() -> None:
     # The 27 equally likely resamples of 0, 0, 1 have means 0, 1/3, 2/3, 1 with probabilities
     # 8, 12, 6 and 1 in 27, so the 97.5% quantile is 1 (0.963 lies below it), the 2.5% one 0.
-    intervals = stats.stratified_bootstrap(np.array([[0.0], [0.0], [1.0]]), compute_mean)
+    intervals = stats.stratified_bootstrap(
+        np.array([[0.0], [0.0], [1.0]]), compute_mean, method="percentile"
+    )
     assert intervals is not None
     assert intervals.at(0) == (0.0, 1.0)
 
@@ -171,9 +211,7 @@ def test_bootstrap_resamples_within_each_game() -> None:
 
 def test_bootstrap_samples_runs_uniformly() -> None:
     num_draws = 40_000
-    chunks = stats._resample(
-        np.arange(8.0), np.array([3, 5]), num_draws, seed=0, chunk_draws=1 << 17
-    )
+    chunks = stats.iter_resampled_indices(np.array([3, 5]), num_draws, seed=0)
     x_BN = np.concatenate(list(chunks))
     for column, runs in ((0, range(3)), (5, range(3, 8))):
         fractions = [float(np.mean(x_BN[:, column] == run)) for run in runs]
@@ -190,8 +228,8 @@ def test_bootstrap_is_independent_of_chunk_size(chunk_draws: int) -> None:
     )
     assert default is not None
     assert chunked is not None
-    np.testing.assert_array_equal(default.low, chunked.low)
-    np.testing.assert_array_equal(default.high, chunked.high)
+    np.testing.assert_allclose(default.low, chunked.low, rtol=1e-12)
+    np.testing.assert_allclose(default.high, chunked.high, rtol=1e-12)
 
 
 def test_bootstrap_is_determined_by_seed() -> None:
@@ -212,7 +250,7 @@ def test_bootstrap_returns_none_with_fewer_than_three_runs() -> None:
     three_runs = [np.arange(3.0), np.arange(3.0)]
     assert stats.stratified_bootstrap(two_runs, compute_mean) is None
     assert stats.bootstrap_performance_profile(two_runs, THRESHOLDS) is None
-    assert stats.bootstrap_probability_of_improvement(three_runs, two_runs) is None
+    assert stats.compute_improvement_interval(three_runs, two_runs) is None
     assert stats.stratified_bootstrap(three_runs, compute_mean, num_resamples=10) is not None
 
 

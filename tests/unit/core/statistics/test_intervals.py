@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from mlscale.core.statistics.bootstrap import stratified_bootstrap
+from mlscale.core.statistics.bootstrap import IntervalMethod, stratified_bootstrap
 from mlscale.core.statistics.intervals import (
     mean_interval,
     paired_accuracy_interval,
@@ -64,14 +64,20 @@ def test_paired_accuracy_interval_has_nonzero_width_when_models_agree() -> None:
     assert paired_accuracy_interval(0, 0, 98) == pytest.approx((-0.0196, 0.0196), abs=1e-5)
 
 
-@pytest.mark.parametrize(("num_seeds", "documented"), [(3, 0.75), (5, 0.83), (10, 0.89)])
-def test_bootstrap_coverage_with_few_seeds_is_below_nominal(
-    num_seeds: int, documented: float
+@pytest.mark.parametrize(
+    ("method", "num_seeds", "documented"),
+    [("percentile", 3, 0.75), ("percentile", 5, 0.83), ("t", 3, 0.95), ("t", 5, 0.95)],
+)
+def test_bootstrap_coverage_with_few_seeds_is_as_documented(
+    method: IntervalMethod, num_seeds: int, documented: float
 ) -> None:
-    # Each trial is one stratum, so that a single call resamples all of them independently.
+    # Each trial is one value of the statistic, so that a single call resamples all of them.
     trials_RT = np.random.default_rng(0).normal(size=(num_seeds, 1000))
     intervals = stratified_bootstrap(
-        trials_RT, lambda x_BN: x_BN.reshape(-1, 1000, num_seeds).mean(axis=2), num_resamples=500
+        np.arange(float(num_seeds))[:, None],
+        lambda run_BN: trials_RT[run_BN.astype(int)].mean(axis=1),
+        method=method,
+        num_resamples=2000,
     )
     assert intervals is not None
     coverage = ((intervals.low <= 0) & (intervals.high >= 0)).mean()

@@ -145,6 +145,20 @@ def test_score_agent_intervals_match_bootstrap_of_normalized_scores() -> None:
     assert result.aggregates["hwrns_mean"].ci95 == pytest.approx(intervals.at(1))
 
 
+def test_score_agent_keeps_intervals_within_the_range_of_each_aggregate() -> None:
+    result = score_toy_agent({"pong": [1.0, 2.0, 190.0]}, clip="both").aggregates
+    assert result["hwrns_mean"].ci95 == pytest.approx((-2.06, 3.35), abs=0.1)
+    assert result["saber_mean"].ci95 == (0, 2)
+    assert result["chns_iqm"].ci95 == result["saber_gap"].ci95 == (0, 1)
+
+
+def test_records_broken_interval_counts_certain_and_possible_records() -> None:
+    scores = {"pong": [90.0, 95.0, 99.0], "boxing": [40.0, 41.0, 42.0]}
+    assert score_toy_agent(scores).aggregates["records_broken"] == aggregates.AggregateScore(
+        1, (1, 2)
+    )
+
+
 def test_score_agent_omits_intervals_if_scored_game_has_two_runs() -> None:
     three, two = [1.0, 2.0, 3.0], [1.0, 2.0]
     assert score_toy_agent({"pong": three, "boxing": two}).aggregates["hns_mean"].ci95 is None
@@ -223,7 +237,7 @@ def test_score_agent_keeps_hwrns_intervals_when_game_without_record_has_one_run(
     result = aggregates.score_agent(runs, random=random, human=human, record=RECORD)
     assert result.aggregates["hns_mean"].ci95 is None  # Surround has one run, and counts here
     low, high = result.aggregates["hwrns_mean"].ci95 or (math.nan, math.nan)
-    assert 0.2 <= low < 0.3 < high <= 0.4
+    assert (low, high) == pytest.approx((0.3 - 0.2484, 0.3 + 0.2484), abs=0.01)
     pong, surround = result.games
     assert pong.score_ci95 is not None
     assert pong.hwrns_ci95 == tuple(end / 100 for end in pong.score_ci95)

@@ -93,10 +93,11 @@ def test_atari5_prediction_has_interval_with_three_runs() -> None:
         game: [0.5 * find_game(game).human * (1 + 0.1 * k) for k in range(3)]
         for game in ATARI_5_GAMES
     }
-    prediction = predict_atari57_median(scores, **BOOTSTRAP_KWARGS)
+    prediction = predict_atari57_median(scores, method="percentile", **BOOTSTRAP_KWARGS)
     assert prediction is not None
     assert prediction.ci95 is not None
     low, high = prediction.ci95
+    assert predict_atari57_median(scores, **BOOTSTRAP_KWARGS).ci95[0] < low  # type: ignore[union-attr, index]
     assert low < prediction.value < high
     least, most = ({game: [runs[k]] for game, runs in scores.items()} for k in (0, 2))
     assert predict_atari57_median(least, **BOOTSTRAP_KWARGS).value <= low  # type: ignore[union-attr]

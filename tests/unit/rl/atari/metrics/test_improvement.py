@@ -28,13 +28,16 @@ AGENTS = [
 
 
 @pytest.mark.parametrize("limits", [{}, {"MAX_RUN_PAIRS": 20}, {"MAX_WIN_MATRIX_ELEMENTS": 1}])
+@pytest.mark.parametrize("method", ["t", "percentile"])
 def test_improvement_probabilities_match_pairwise_stats(
-    monkeypatch: pytest.MonkeyPatch, limits: dict[str, int]
+    method: stats.IntervalMethod, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int]
 ) -> None:
     for name, value in limits.items():
         monkeypatch.setattr(improvement, name, value)
     pairs = list(itertools.combinations(range(len(AGENTS)), 2))
-    rows = compute_improvement_probabilities(AGENTS, pairs, num_resamples=300, seed=3)
+    rows = compute_improvement_probabilities(
+        AGENTS, pairs, method=method, num_resamples=300, seed=3
+    )
     name_pairs = [(row["x"], row["y"]) for row in rows]
     assert name_pairs == list(itertools.permutations("abcdef", 2))
     by_name, row_by_pair = dict(AGENTS), dict(zip(name_pairs, rows, strict=True))
@@ -48,8 +51,10 @@ def test_improvement_probabilities_match_pairwise_stats(
         runs = [[by_name[name][game] for game in games] for name in (x, y)]
         assert row["probability"] == pytest.approx(stats.probability_of_improvement(*runs))
         assert mirror["probability"] == pytest.approx(1 - row["probability"])
-        expected = stats.bootstrap_probability_of_improvement(*runs, num_resamples=300, seed=3)
-        assert row["ci95"] == (pytest.approx(expected.at(0)) if expected else None)
+        expected = stats.compute_improvement_interval(
+            *runs, method=method, num_resamples=300, seed=3
+        )
+        assert row["ci95"] == (pytest.approx(expected) if expected else None)
 
 
 def test_select_comparison_pairs_uses_first_and_best_for_many_agents(

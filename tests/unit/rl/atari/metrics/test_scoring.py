@@ -115,7 +115,7 @@ def test_game_row_intervals_are_normalized_score_intervals() -> None:
     ]
     alien, pong, breakout = agent["games"]
     low, high = alien["score_ci95"]
-    assert 20 <= low < 50 < high <= 80
+    assert (low, high) == pytest.approx((50 - 74.524, 50 + 74.524), abs=1e-3)  # 4.303 x 30 / √3
     assert alien["hns_ci95"] == pytest.approx([low / 10, high / 10])
     assert alien["hwrns_ci95"] == pytest.approx([low / 100, high / 100])
     assert list(pong["score_ci95"]) == [5, 5]
@@ -276,8 +276,10 @@ def test_score_notes_cover_missing_records_seeds_and_caveats() -> None:
     ]
     assert caveats.startswith("caveats apply to b")
     assert build_score_notes(compute_tables(make_runs(alien=[1, 2] * 5)), REFERENCE) == []
-    (note,) = build_score_notes(compute_tables(make_runs(alien=[1, 2, 3] * 3)), REFERENCE)
-    assert note.startswith("fewer than 10 seeds for a: 95% bootstrap intervals are too narrow")
+    nine_seeds = compute_tables(make_runs(alien=[1, 2, 3] * 3))
+    assert build_score_notes(nine_seeds, REFERENCE) == []
+    (note,) = build_score_notes(nine_seeds, REFERENCE, "percentile")
+    assert note.startswith("fewer than 10 seeds for a: percentile intervals are too narrow")
     played = dataclasses.replace(
         make_runs(alien=[1, 2] * 5), origin=f"evaluated with protocol{FIXED_WEIGHTS_ORIGIN_SUFFIX}"
     )
@@ -313,7 +315,7 @@ def test_detect_normalized_scores_distinguishes_ratios_from_raw_scores() -> None
     assert not example({"pong": -21, "freeway": 0, "skiing": -30_000, "pitfall": -1, "venture": 0})
     assert not example({"battle_zone": 0, "hero": 0, "asterix": 200, "time_pilot": 500})
     assert not example({"bank_heist": 0.5, "zaxxon": 1, "road_runner": 0.4})  # rarely any points
-    assert example({"skiing": 0.3})
+    assert not example({"skiing": -67})  # the reader warns of truncated episodes instead
 
 
 def test_normalized_input_note_applies_only_to_score_files() -> None:
@@ -371,6 +373,7 @@ def test_describe_scoring_options_names_records_clip_and_ties() -> None:
         "references": "made up",
         "saber_clip": "both",
         "ties": "strict",
+        "interval_method": "t",
     }
 
 
