@@ -33,6 +33,8 @@ ARM_BUILDS = {
 """The architectures of PyTorch's published builds, by CUDA version."""
 LAST_RELEASE_WITH_BOTH_BUILDS = (2, 14, 1)
 JETSON_CAPABILITIES = ((5, 3), (6, 2), (7, 2), (8, 7))
+FIRST_UNIFIED_JETSON_CUDA = (13, 2)
+"""From this version, Jetsons run the binaries of other GPUs, according to torch 2.14.1."""
 
 _on_note: ContextVar[Callable[[str], None] | None] = ContextVar("on_gpu_note", default=None)
 
@@ -42,14 +44,15 @@ def can_run(capability: Capability, architecture: str, cuda_version: str) -> boo
 
     Binary code (`sm_80`) runs on the same or a later minor version, and PTX (`compute_80`) also on
     later major versions. The suffix "f" restricts either to its major version, and "a" to exactly
-    its own version. Before CUDA 13, a Jetson Orin (8.7) does not run the binary code of `sm_80`.
+    its own version. Before CUDA 13.2, a Jetson Orin (8.7) does not run the binaries of `sm_80`.
     """
     match = ARCHITECTURE_PATTERN.fullmatch(architecture)
     if match is None:  # e.g. ROCm's gfx90a, whose rules are not known here
         return True
     kind, major, minor, suffix = match.groups()
     target = (int(major), int(minor))
-    is_old_jetson = capability in JETSON_CAPABILITIES and cuda_version.startswith(("11.", "12."))
+    cuda = tuple(map(int, re.findall(r"\d+", cuda_version)))
+    is_old_jetson = capability in JETSON_CAPABILITIES and cuda < FIRST_UNIFIED_JETSON_CUDA
     if suffix == "a" or (kind == "sm" and is_old_jetson):
         return capability == target
     if kind == "compute" and not suffix:

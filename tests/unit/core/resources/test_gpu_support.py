@@ -62,11 +62,13 @@ def test_can_run_follows_binary_and_ptx_compatibility(architecture, runs_on):
     assert [gpu for gpu in gpus if can_run(gpu, architecture, "12.8")] == runs_on
 
 
-def test_can_run_needs_jetson_binaries_only_before_cuda_13():
+def test_can_run_needs_jetson_binaries_only_before_cuda_13_2():
     assert not can_run(ORIN, "sm_80", "12.6")
     assert can_run(ORIN, "sm_87", "12.6")
     assert can_run(ORIN, "compute_80", "12.6")
-    assert can_run(ORIN, "sm_80", "13.0")
+    assert not can_run(ORIN, "sm_80", "13.0")
+    assert can_run(ORIN, "sm_80", "13.2")
+    assert can_run(ORIN, "sm_80", "13.10")
 
 
 @pytest.mark.parametrize("architectures", [[], ["gfx90a", "gfx1100"]])
