@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import transformers
 from PIL import Image
 from torch import nn
 
@@ -19,6 +20,7 @@ from mlscale.core.runs.run import Run
 from mlscale.quant import load_quantized
 from mlscale.quant.calibration.images import crop_sample_photographs
 from mlscale.quant.loading.load import read_checkpoint
+from mlscale.quant.loading.vision.libraries import create_transform
 from mlscale.quant.probe.config import ProbeConfig
 
 torchvision = pytest.importorskip("torchvision")
@@ -169,3 +171,60 @@ def test_checkpoint_of_timm_training_supplies_its_model_and_preprocessing():
     args.model_kwargs = {"act_layer": "gelu"}
     torch.save({"state_dict": model.state_dict(), "args": args}, "model.pt")
     assert "model_kwargs" in load().why_no_model
+
+
+def test_guessed_architecture_that_cannot_run_gets_the_weights_only_report():
+    model = torchvision.models.squeezenet1_1()
+    torch.save(model.state_dict(), "plain.pt")
+    model.classifier = nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 3))
+    torch.save(model.state_dict(), "pooled.pt")
+    for name in ("plain", "pooled"):
+        result = run(f"mlscale quant probe --ckpt {name}.pt --num-sequences 2", name)
+        assert ("does not run" in str(result["protocol"]["weights_only"])) == (name == "pooled")
+        assert Path(name, "tables/all_weights.csv").is_file()
+
+
+def test_transform_has_the_image_size_of_the_model():
+    with torch.device("meta"):
+        model = torchvision.models.vit_h_14()
+    transform, _ = create_transform("torchvision/vit_h_14", model, {}, {})
+    assert transform(Image.new("RGB", (600, 600))).shape == (3, 224, 224)
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("resnet10t", {"act_layer": "gelu", "global_pool": "max", "in_chans": 1}),
+        ("vit_tiny_patch16_224", {"img_size": 64, "depth": 2, "global_pool": "avg"}),
+    ],
+)
+def test_folder_saved_by_timm_is_built_with_its_model_args(name, arguments):
+    model = timm.create_model(name, num_classes=5, **arguments).eval()
+    timm.models._hub.save_for_hf(model, "saved", model_args=arguments, safe_serialization=True)
+    config = ProbeConfig(ckpt=Path("saved"))
+    checkpoint = read_checkpoint(config, Run("quant.probe", config))
+    x = checkpoint.module.transform(Image.fromarray(crop_sample_photographs(1)[0]))[None]
+    run("mlscale quant quantize --ckpt saved --num-sequences 2 --num-eval-sequences 2", "int8")
+    with torch.no_grad():
+        torch.testing.assert_close(checkpoint.model(x), model(x))
+        assert (load_quantized("int8")(x) - model(x)).norm() < 0.1 * model(x).norm()
+
+    settings = json.loads(Path("saved/config.json").read_text())
+    for key in ("checkpoint_path", "unknown_argument"):
+        Path("saved/config.json").write_text(json.dumps(settings | {"model_args": {key: "x"}}))
+        assert key in read_checkpoint(config, Run("quant.probe", config)).why_no_model
+
+
+def test_timm_model_saved_by_transformers_has_its_preprocessing_in_the_config():
+    settings = timm.get_pretrained_cfg("vit_tiny_patch16_224").to_dict()
+    config = transformers.TimmWrapperConfig(
+        architecture="vit_tiny_patch16_224", model_args={"depth": 2}, pretrained_cfg=settings
+    )
+    model = transformers.TimmWrapperForImageClassification(config).eval()
+    model.save_pretrained("tuned")
+    run("mlscale quant quantize --ckpt tuned --num-sequences 2 --num-eval-sequences 2", "int8")
+    processor = transformers.AutoImageProcessor.from_pretrained("int8/model")
+    inputs = processor(Image.fromarray(crop_sample_photographs(1)[0]), return_tensors="pt")
+    with torch.no_grad():
+        expected = model(**inputs).logits
+        assert (load_quantized("int8")(**inputs).logits - expected).norm() < 0.1 * expected.norm()

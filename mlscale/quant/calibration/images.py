@@ -19,6 +19,8 @@ from mlscale.quant.calibration.dataset_reader import mark_sampling
 from mlscale.quant.calibration.examples import CalibrationData, ShortfallNote
 from mlscale.quant.calibration.spread import spread_items
 from mlscale.quant.formatting import sanitize_for_display
+from mlscale.quant.loading.identify.hub_files import PREPROCESSOR_FILE
+from mlscale.quant.loading.identify.preprocessing import find_preprocessor_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,7 +32,6 @@ if TYPE_CHECKING:
 
     ImageArray = NDArray[np.uint8]
 
-PREPROCESSOR_CONFIG_FILE = "preprocessor_config.json"
 MAX_IMAGE_PIXELS = 50_000_000
 """Larger images are rejected before they are decoded."""
 
@@ -99,10 +100,11 @@ def load_processor(checkpoint: Checkpoint, *, audio: bool = False) -> Any:
 
     modality = "audio" if audio else "images"
     hint = (
-        f"copy the model's {PREPROCESSOR_CONFIG_FILE} next to the checkpoint; it defines how to "
+        f"copy the model's {PREPROCESSOR_FILE} next to the checkpoint; it defines how to "
         f"preprocess {modality}"
     )
-    if not (checkpoint.folder / PREPROCESSOR_CONFIG_FILE).is_file():
+    file = find_preprocessor_file(checkpoint.folder)
+    if file is None:
         raise UserError(f"{checkpoint.path} has no preprocessor config for {modality}", hint)
     auto_class: Any = AutoFeatureExtractor if audio else AutoImageProcessor
     try:
@@ -112,9 +114,7 @@ def load_processor(checkpoint: Checkpoint, *, audio: bool = False) -> Any:
             )
     except Exception as error:  # noqa: BLE001 - a malformed file can raise any exception
         reason = sanitize_for_display(summarize_error(error), 160)
-        raise UserError(
-            f"cannot load {checkpoint.folder / PREPROCESSOR_CONFIG_FILE}: {reason}", hint
-        ) from None
+        raise UserError(f"cannot load {file}: {reason}", hint) from None
 
 
 def find_media_files(directory: Path, suffixes: frozenset[str], description: str) -> list[Path]:

@@ -9,6 +9,7 @@ from mlscale.core.data.tokenizer_files import get_tokenizer_notes
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.loading.checkpoint import get_vocab_size, takes_text
+from mlscale.quant.loading.configs import read_adjacent_settings
 from mlscale.quant.loading.identify.catalog import (
     find_base_models_by_shapes,
     find_base_models_by_vocabulary,
@@ -159,7 +160,7 @@ class PreprocessorResolver:
             (LOCAL_FILES_SOURCE, checkpoint.folder),
         ]
         for source, directory in sources:
-            if (directory / PREPROCESSOR_FILE).is_file():
+            if find_preprocessor_file(directory):
                 return _with_preprocessing_dir(checkpoint, directory, source)
         for candidate in (
             [base] if base else find_base_models_by_shapes(self._contents.tensors.weights)
@@ -176,6 +177,16 @@ class PreprocessorResolver:
             "pass a directory that contains it to --base-model"
         )
         return replace(checkpoint, model=None, why_no_model=reason)
+
+
+def find_preprocessor_file(directory: Path) -> Path | None:
+    """Return the file that defines how a model's images or audio are preprocessed, if any."""
+    if (directory / PREPROCESSOR_FILE).is_file():
+        return directory / PREPROCESSOR_FILE
+    # Transformers' wrapper of timm models saves no such file.
+    if "pretrained_cfg" in read_adjacent_settings(directory):
+        return directory / "config.json"
+    return None
 
 
 def _with_preprocessing_dir(checkpoint: Checkpoint, directory: Path, source: str) -> Checkpoint:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import re
 import warnings
 from collections import OrderedDict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 from torch import Tensor, nn
@@ -37,12 +38,14 @@ class VisionArchitecture:
         num_classes: Number of outputs of the head; 0 without a head.
         head_layer: Name of the head's linear layer, if the user's code has moved it.
         has_bias: Whether that layer has a bias.
+        model_args: Arguments of `timm.create_model`, from the model's `config.json`.
     """
 
     name: str
     num_classes: int = 1000
     head_layer: str = ""
     has_bias: bool = True
+    model_args: dict[str, Any] = field(default_factory=dict)
 
 
 def import_library(name: str) -> Any:
@@ -67,25 +70,36 @@ def import_library(name: str) -> Any:
         ) from None
 
 
-def create_model(name: str, num_classes: int = 1000) -> nn.Module:
+def create_model(
+    name: str, num_classes: int = 1000, model_args: Mapping[str, Any] | None = None
+) -> nn.Module:
     """Build an architecture with random weights.
 
     Raises:
-        UserError: The library is missing, or has no such classifier.
+        UserError: The library is missing, has no such classifier, or rejects `model_args`.
     """
     if not (match := ARCHITECTURE_PATTERN.fullmatch(name)):
         raise UserError(f"{sanitize_for_display(name)} is not torchvision/NAME or timm/NAME")
-    create = _create_timm_model if match[1] == "timm" else _create_torchvision_model
-    return create(import_library(name), match[2], num_classes)
+    if match[1] == "timm":
+        arguments = {**(model_args or {}), "num_classes": num_classes}
+        return _create_timm_model(import_library(name), match[2], arguments)
+    return _create_torchvision_model(import_library(name), match[2], num_classes)
 
 
-def _create_timm_model(timm: Any, name: str, num_classes: int) -> nn.Module:
+def _create_timm_model(timm: Any, name: str, arguments: Mapping[str, Any]) -> nn.Module:
     has_tag = "." in name
     if not (name in timm.list_pretrained() if has_tag else timm.is_model(name)):
         names = timm.list_pretrained() if has_tag else timm.list_models()
         listing = "timm.list_models() returns the names"
         raise make_unknown_name_error("timm model", name, names, listing=listing)
-    return cast("nn.Module", timm.create_model(name, num_classes=num_classes))
+    # The factory's own parameters, such as `checkpoint_path`, read or download other files.
+    if own := sorted(arguments.keys() & inspect.signature(timm.create_model).parameters.keys()):
+        raise UserError(f"model_args has {own[0]}, which is not a setting of the architecture")
+    try:
+        return cast("nn.Module", timm.create_model(name, **arguments))
+    except Exception as error:  # noqa: BLE001 - invalid arguments can raise any exception
+        reason = sanitize_for_display(summarize_error(error), 160)
+        raise UserError(f"timm {timm.__version__} cannot build {name} ({reason})") from None
 
 
 def _create_torchvision_model(torchvision: Any, name: str, num_classes: int) -> nn.Module:
@@ -117,7 +131,9 @@ def find_head(model: nn.Module) -> tuple[str, str]:
 
 def build_model(architecture: VisionArchitecture) -> nn.Module:
     """Build an architecture with random weights and the user's head, in evaluation mode."""
-    model = create_model(architecture.name, max(1, architecture.num_classes))
+    model = create_model(
+        architecture.name, max(1, architecture.num_classes), architecture.model_args
+    )
     head, layer = find_head(model)
     if not architecture.num_classes:
         model.set_submodule(layer, nn.Identity())
@@ -148,10 +164,16 @@ def create_transform(
             training_args, pretrained_cfg=model.pretrained_cfg | stated
         )
         transform = library.data.create_transform(**config)
+        if config["input_size"][0] == 1:
+            transform.transforms.insert(0, lambda image: image.convert("L"))
         size = config["input_size"][-1]
         resized, mean, std = int(size / config["crop_pct"]), config["mean"], config["std"]
     else:
-        transform = library.models.get_model_weights(name.partition("/")[2]).DEFAULT.transforms()
+        weights = library.models.get_model_weights(name.partition("/")[2])
+        transforms = [item.transforms() for item in (weights.DEFAULT, *weights)]
+        # vit_h_14 is built for 224 pixels, but its default weights are for 518.
+        fixed_size = getattr(model, "image_size", None)
+        transform = next(item for item in transforms if fixed_size in (None, item.crop_size[0]))
         size, resized = transform.crop_size[0], transform.resize_size[0]
         mean, std = transform.mean, transform.std
     mean_text, std_text = (", ".join(f"{x:.3g}" for x in values) for values in (mean, std))

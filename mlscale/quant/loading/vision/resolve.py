@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.streaming.tensor import materialize
-from mlscale.quant.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, ModuleSource
 from mlscale.quant.loading.configs import read_adjacent_settings
 from mlscale.quant.loading.tensor_names import describe_shape_mismatch, find_wrapper_prefix
@@ -27,7 +27,7 @@ from mlscale.quant.loading.vision.libraries import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from torch import Tensor, nn
 
@@ -81,7 +81,7 @@ def identify_vision_model(checkpoint: Checkpoint, contents: CheckpointContents) 
     if "pretrained_cfg" in settings:  # a timm repository
         source = "config.json"
         name = f"timm/{settings.get('architecture')}"
-        changes = ["model_args"] if settings.get("model_args") else []
+        changes = []
     elif args := _get_timm_training_args(contents):
         source = "the checkpoint's args entry"
         name = f"timm/{args['model']}"
@@ -93,9 +93,10 @@ def identify_vision_model(checkpoint: Checkpoint, contents: CheckpointContents) 
         return replace(checkpoint, why_no_model=reason, likely_architecture=name)
     try:
         return _attach_model(checkpoint, contents, name, f"named in {source}", settings)
-    except MissingLibraryError as error:
-        return _without_model(checkpoint, name, f"{source} names {name}", error)
     except UserError as error:
+        # Shapes alone would select the architecture without the changes of `model_args`.
+        if isinstance(error, MissingLibraryError) or settings.get("model_args"):
+            return _without_model(checkpoint, name, f"{source} names {name}", error)
         checkpoint = checkpoint.with_notes(f"{source} is not used: {error.message}")
     return _identify_by_shapes(checkpoint, contents)
 
@@ -146,23 +147,28 @@ def _attach_model(
 ) -> Checkpoint:
     tensors = contents.tensors
     stored = {**tensors.weights, **tensors.buffers, **tensors.integers}
+    settings = settings or {}
+    model_args = settings.get("model_args") or {}
+    if not isinstance(model_args, dict):
+        raise UserError("its model_args is not a JSON object")
     with torch.random.fork_rng(devices=[]):
-        model = create_model(name)
+        model = create_model(name, model_args=model_args)
         prefix = find_wrapper_prefix(stored, model.state_dict())
         state = {key.removeprefix(prefix): x for key, x in stored.items() if key.startswith(prefix)}
-        architecture = _infer_head(name, model, state)
+        architecture = replace(_infer_head(name, model, state), model_args=model_args)
         unused = [key for key in stored if not key.startswith(prefix)]
         if matrices := [key for key in unused if key.endswith("weight") and stored[key].dim() > 1]:
             raise ArchitectureMismatchError(
                 f"it is part of a larger module, which also has {format_name_list(matrices, 2)}",
                 FACTORY_HINT,
             )
-        if architecture != VisionArchitecture(name):
+        if architecture != VisionArchitecture(name, model_args=model_args):
             model = build_model(architecture)
     _load_state(model.eval(), state, name)
     transform, preprocessing = create_transform(
-        name, model, (settings or {}).get("pretrained_cfg") or {}, _get_timm_training_args(contents)
+        name, model, settings.get("pretrained_cfg") or {}, _get_timm_training_args(contents)
     )
+    _check_forward(model, transform, name)
 
     notes = [
         *contents.notes,
@@ -193,6 +199,20 @@ def _attach_model(
             transform=transform,
         ),
     )
+
+
+def _check_forward(model: nn.Module, transform: Callable[[Any], Tensor], name: str) -> None:
+    """Run one image. Layers without weights, such as the pooling in a new head, may be missing."""
+    from PIL import Image
+
+    try:
+        with torch.no_grad():
+            model(transform(Image.new("RGB", (64, 64)))[None])
+    except Exception as error:  # noqa: BLE001 - the libraries check shapes with any exception
+        reason = sanitize_for_display(summarize_error(error), 160)
+        raise ArchitectureMismatchError(
+            f"{name} does not run with these weights ({reason})", FACTORY_HINT
+        ) from None
 
 
 def _infer_head(name: str, model: nn.Module, state: Mapping[str, Tensor]) -> VisionArchitecture:

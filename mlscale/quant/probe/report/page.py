@@ -75,6 +75,9 @@ def write_report(run: Run, result: Result) -> None:
             *weights.build_weight_sections(run, tables),
         ]
     )
+    if has_model and str(protocol.get("family")).startswith(("torchvision/", "timm/")):
+        # Without its library, this checkpoint gets a weights-only report with these tables.
+        sections += weights.build_weight_table_sections(tables)
     metrics = dict(result.metrics)
     if has_model:
         metrics.pop("worst_weight_sqnr", None)  # a headline only in weights-only reports

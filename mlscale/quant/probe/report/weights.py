@@ -55,33 +55,36 @@ def build_not_measured_section(protocol: Mapping[str, Any]) -> Section:
 def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
     """Build the sections of a weights-only probe report."""
     rows = _sort_and_shorten(tables["weights"])
-    gains = tables.get("gains") or []
+    lowest, *others = build_weight_table_sections(tables)
+    return [
+        _build_heatmap_section(run, rows),
+        lowest,
+        *build_sqnr_distribution_section(run, rows, key=WEIGHT_SQNR_KEY, min_sqnr_db=None),
+        *others,
+    ]
+
+
+def build_weight_table_sections(tables: Mapping[str, Any]) -> list[Section]:
+    """Build the tables of the lowest-SQNR weights, of all weights and of normalization gains."""
+    rows = _sort_and_shorten(tables["weights"])
     full_table = _build_weights_table(
         rows, f"All {len(rows)} weight matrices. A dash means no error."
     )
-    report_sections = [
-        _build_heatmap_section(run, rows),
+    sections = [
         Section(
             "Lowest-SQNR layers",
             (build_lowest_sqnr_table(tables["weights"]),),
             export_name="the_ten_worst_weights",
         ),
-        *build_sqnr_distribution_section(run, rows, key=WEIGHT_SQNR_KEY, min_sqnr_db=None),
         Section(
             "All weights",
             (describe_schemes(list_measured_schemes(rows, WEIGHT_SQNR_KEY)), full_table),
         ),
     ]
-    return (
-        [
-            *report_sections,
-            Section(
-                "Normalization gains", (_build_gains_table(gains),), export_name="gains_of_norms"
-            ),
-        ]
-        if gains
-        else report_sections
-    )
+    if gains := tables.get("gains"):
+        table = _build_gains_table(gains)
+        sections.append(Section("Normalization gains", (table,), export_name="gains_of_norms"))
+    return sections
 
 
 def build_lowest_sqnr_table(rows: Sequence[WeightStatsRow]) -> SortableTable:
