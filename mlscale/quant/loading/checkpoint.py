@@ -23,9 +23,13 @@ EMBEDDING_WEIGHT_SUFFIXES = (
 
 
 class CustomModelCodeNote(str):
-    """A note that the config names a model class in the checkpoint's own code."""
+    """A note that the config names a model class in the checkpoint's own code.
 
-    __slots__ = ()
+    Attributes:
+        unknown_classes: The names of those classes that Transformers has not adopted.
+    """
+
+    unknown_classes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,6 +136,12 @@ class Checkpoint:
     def ignores_custom_code(self) -> bool:
         """Whether `model` has a class from Transformers instead of the checkpoint's own."""
         return any(isinstance(note, CustomModelCodeNote) for note in self.notes)
+
+    @property
+    def unknown_model_classes(self) -> list[str]:
+        """The model classes of the checkpoint's own code that Transformers lacks."""
+        notes = (note for note in self.notes if isinstance(note, CustomModelCodeNote))
+        return [name for note in notes for name in note.unknown_classes]
 
     def with_notes(self, *notes: str) -> Checkpoint:
         """Return a copy with additional notes."""

@@ -11,6 +11,8 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import transformers
+
 from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.resources.allocations import format_bytes
@@ -183,9 +185,7 @@ def _make_config_info(
 ) -> ModelConfigInfo:
     notes = []
     if auto_map := settings.get("auto_map"):
-        note = f"{source} refers to custom code (auto_map), which is not run"
-        has_model = isinstance(auto_map, dict) and any("AutoModel" in str(key) for key in auto_map)
-        notes.append(CustomModelCodeNote(note) if has_model else note)
+        notes.append(_describe_custom_code(auto_map, source))
     return ModelConfigInfo(
         settings=drop_ignored_config_keys(settings),
         source=source,
@@ -193,6 +193,20 @@ def _make_config_info(
         declares_quantization=bool(settings.get("quantization_config")),
         notes=tuple(notes),
     )
+
+
+def _describe_custom_code(auto_map: Any, source: str) -> str:
+    """Return a note on an `auto_map`, which is a `CustomModelCodeNote` if it names a model."""
+    text = f"{source} refers to custom code (auto_map), which is not run"
+    entries = auto_map.items() if isinstance(auto_map, dict) else ()
+    names = [str(path).rpartition(".")[2] for key, path in entries if "AutoModel" in str(key)]
+    if not names:
+        return text
+    # Transformers adopted Phi-3.5-MoE's PhiMoEForCausalLM as PhimoeForCausalLM.
+    known = {name.lower() for name in dir(transformers)}
+    note = CustomModelCodeNote(text)
+    note.unknown_classes = tuple(dict.fromkeys(name for name in names if name.lower() not in known))
+    return note
 
 
 def drop_ignored_config_keys(value: Any, levels: int = 6) -> Any:

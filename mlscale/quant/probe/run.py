@@ -230,7 +230,7 @@ def probe_model(
     # Select the layers to keep, and measure the result on examples that did not select them.
     layout = Int8Layout(
         prober,
-        is_exportable=checkpoint.module is not None or not config.model_factory,
+        is_exportable=_is_exportable(config, checkpoint),
         module_plan=None if checkpoint.module is None else ModulePlan(prober),
     )
     advice, kept = write_quantization_advice(
@@ -279,6 +279,13 @@ def probe_model(
         },
         tables=tables,
     )
+
+
+def _is_exportable(config: ProbeConfig, checkpoint: Checkpoint) -> bool:
+    """Return whether `quant quantize` accepts the model."""
+    if checkpoint.module is not None:
+        return True
+    return not config.model_factory and not checkpoint.unknown_model_classes
 
 
 def _select_schemes(config: ProbeConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:

@@ -21,6 +21,7 @@ from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.load import load_model
 from mlscale.quant.evidence import MIN_PREDICTIONS, find_weak_evidence, get_data_flag
 from mlscale.quant.export_schemes import CALIBRATED_SCHEMES
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.planning.placement import Placement, move_model
 from mlscale.quant.planning.workload import MAX_VERIFICATION_TOKENS
 from mlscale.quant.quantize.blocks import BlockStore, fingerprint_inputs
@@ -181,6 +182,12 @@ def _load_model(
             f"{checkpoint.why_no_model}"
         )
     check_model_directory(config, checkpoint, run)
+    if names := checkpoint.unknown_model_classes:
+        raise UserError(
+            f"cannot quantize {config.ckpt}: its model is {format_name_list(names, 1)} from its "
+            f"own code (auto_map), but the export would be a {type(checkpoint.model).__name__}",
+            "build the model with --model-factory FILE.py:FUNCTION",
+        )
     if checkpoint.module is not None:
         format_class = ModuleFormat
     return format_class(config, checkpoint, run), batches

@@ -14,6 +14,7 @@ from matrix import nightly
 from torch import nn
 from torch.nn.utils import parametrizations, prune
 
+import mlscale
 from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
 from mlscale.quant import probe_model
@@ -110,12 +111,24 @@ def test_printed_command_reproduces_size_and_error(name, flags, offset, run):
 @pytest.mark.slow
 def test_probe_and_export_warn_that_they_ignore_custom_model_code(run):
     model = make_model("LlamaForCausalLM")
-    model.config.auto_map = {"AutoModelForCausalLM": "modeling_own.OwnModel"}
+    model.config.auto_map = {"AutoModelForCausalLM": "modeling_llama.LLaMAForCausalLM"}
     model.save_pretrained("model")
     for command in ("probe", "quantize"):
         result, output = run(f"mlscale quant {command} --ckpt model --text ids.npy", command)
         assert result["protocol"]["ignores_custom_code"]
         assert any("WARNING" in line and "custom code" in line for line in output.splitlines())
+
+
+@pytest.mark.slow
+def test_checkpoint_with_an_unknown_model_class_is_probed_but_not_exported(run):
+    model = make_model("LlamaForCausalLM")
+    model.config.auto_map = {"AutoModelForCausalLM": "owner/name--modeling_own.OwnModel"}
+    model.save_pretrained("model")
+    result, _ = run("mlscale quant probe --ckpt model --text ids.npy", "probe")
+    assert result["protocol"]["quantize_command"] is None
+    with pytest.raises(UserError, match="OwnModel") as error:
+        mlscale.run("quant.quantize", ckpt="model", text="ids.npy")
+    assert "--model-factory" in error.value.hint
 
 
 def test_bitsandbytes_settings_follow_its_own_ranking():
