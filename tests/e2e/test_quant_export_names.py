@@ -44,6 +44,7 @@ ARCHITECTURES = {
     "opt": ("CausalLM", PLAIN | {"ffn_dim": 64, "word_embed_proj_dim": 64}),
     "bloom": ("CausalLM", PLAIN),
     "mixtral": ("CausalLM", MOE | {"num_local_experts": 2}),
+    "phimoe": ("CausalLM", MOE | {"num_local_experts": 2}),
     "qwen3_moe": ("CausalLM", MOE | {"num_experts": 4}),
     "deepseek_v3": ("CausalLM", DEEPSEEK | {"n_group": 1, "topk_group": 1}),
     "granitemoe": ("CausalLM", MOE | {"num_local_experts": 2}),
@@ -94,8 +95,8 @@ CI_CASES = {
 IDS = torch.randint(7, 64, (4, 16), generator=torch.Generator().manual_seed(0))
 
 
-def save_checkpoint(name, directory):
-    """Save a bfloat16 model with all its preprocessing files, and return its tensors."""
+def save_checkpoint(name, directory, dtype=torch.bfloat16):
+    """Save a model with all its preprocessing files, and return its tensors."""
     torch.manual_seed(0)
     if ARCHITECTURES[name] is None:
         model, processor = getattr(vision_language, f"build_{name}")()
@@ -112,7 +113,7 @@ def save_checkpoint(name, directory):
         param.data += 0.05 * torch.randn_like(param)
     if model.can_generate():
         model.generation_config.update(do_sample=True, top_k=7)
-    model.bfloat16().save_pretrained(directory)
+    model.to(dtype).save_pretrained(directory)
     pattern, replacement = PUBLISHED_NAMES.get(name, ("^", ""))
     tensors = load_file(directory / "model.safetensors")
     tensors = {re.sub(pattern, replacement, key): value.clone() for key, value in tensors.items()}
@@ -187,14 +188,70 @@ def test_export_has_the_tensors_and_files_of_its_source(name, option, tmp_path):
     assert load_file(tmp_path / "copy/model.safetensors").keys() == after.keys()
 
 
-@pytest.mark.parametrize("name", ["mixtral", nightly("deepseek_v3")])
-def test_export_names_the_unquantized_experts_that_stay_fused(name, tmp_path):
+def quantize_source(directory, **options):
+    """Export `source`, and check that Transformers and a saved copy have all of its tensors."""
+    np.save(directory / "ids.npy", IDS.numpy())
+    options |= {"text": str(directory / "ids.npy"), "seq_len": 16, "out": directory / "run"}
+    result = mlscale.run("quant.quantize", ckpt=directory / "source", quiet=True, **options)
+    export = directory / "run/model"
+    tensors = load_file(export / "model.safetensors")
+    model, info = hf.AutoModelForCausalLM.from_pretrained(export, output_loading_info=True)
+    assert not any(info.values())
+    experts = [param for name, param in model.named_parameters() if ".0.mlp.experts." in name]
+    assert {param.dtype for param in experts} <= {model.config.dtype}
+    restored = load_quantized(export)
+    expected = compute_logits(restored)
+    assert (compute_logits(model) - expected).norm() < 0.2 * expected.norm()
+    restored.save_pretrained(directory / "copy")
+    assert load_file(directory / "copy/model.safetensors").keys() == tensors.keys()
+    return result, tensors
+
+
+@pytest.mark.parametrize(
+    ("name", "keep", "options"),
+    [
+        ("mixtral", "*.experts.*", {}),
+        nightly("mixtral", "*.experts.*", OPTIONS["w4-streamed"]),
+        nightly("mixtral", "*.0.mlp.experts*", {"scheme": "fp8"}),
+        nightly("phimoe", "*.experts.*", {"scheme": "fp8"}),
+    ],
+)
+def test_export_stores_kept_mixtral_experts_under_their_own_names(name, keep, options, tmp_path):
+    before = save_checkpoint(
+        name, tmp_path / "source", torch.bfloat16 if options else torch.float32
+    )
+    result, after = quantize_source(tmp_path, keep=keep, **options)
+    assert not any("other names" in note or "vLLM cannot" in note for note in result.notes)
+    config = json.loads((tmp_path / "run/model/config.json").read_text())
+    kept = [key for key in before if ".0.block_sparse_moe." in key]
+    assert len(kept) == 7
+    for key in kept:
+        torch.testing.assert_close(after[key], before[key], atol=1e-6, rtol=1e-3)
+        assert matches(key.removesuffix(".weight"), config["quantization_config"]["ignore"])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("name", "keep"), [("mixtral", "*.0.mlp.experts*"), ("deepseek_v3", "*.experts.*")]
+)
+def test_export_names_the_unquantized_experts_that_stay_fused(name, keep, tmp_path):
     save_checkpoint(name, tmp_path / "source")
-    np.save(tmp_path / "ids.npy", IDS.numpy())
-    options = {"text": str(tmp_path / "ids.npy"), "seq_len": 16, "out": tmp_path / "run"}
-    options |= {"keep": "*.experts.*", "format": "compressed-tensors", "quiet": True}
-    result = mlscale.run("quant.quantize", ckpt=tmp_path / "source", **options)
+    result, _ = quantize_source(tmp_path, keep=keep)
     assert any("other names" in note and "experts.down_proj" in note for note in result.notes)
+    assert any("vLLM cannot load" in note for note in result.notes) == (name == "mixtral")
+
+
+@pytest.mark.parametrize("name", ["starcoder2", nightly("bloom"), nightly("opt")])
+def test_export_stores_a_tied_embedding_under_its_own_name(name, tmp_path):
+    tensors = save_checkpoint(name, tmp_path / "source")
+    (embedding,) = (key for key in tensors if re.search(r"(embed_tokens|word_embeddings)\.", key))
+    tensors["lm_head.weight"] = tensors.pop(embedding)
+    save_file(tensors, tmp_path / "source/model.safetensors", {"format": "pt"})
+    result, after = quantize_source(tmp_path)
+    assert not any("other names" in note for note in result.notes)
+    (stored,) = (key for key in after if key.endswith((embedding, "lm_head.weight")))
+    assert stored != "lm_head.weight"
+    assert torch.equal(after[stored], tensors["lm_head.weight"])
 
 
 def test_export_of_a_state_dict_has_the_published_names(tmp_path):

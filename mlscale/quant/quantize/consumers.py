@@ -25,6 +25,7 @@ from mlscale.core.streaming.sources import ZeroSource
 from mlscale.core.streaming.tensor import LazyTensor, defer_operations, has_lazy_tensors
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.core.system.shell import format_install_command
+from mlscale.quant.experts import has_fused_experts
 from mlscale.quant.runtime.gpt2 import GPT2_TO_OPT_CLASSES, can_export_as_opt
 from mlscale.quant.runtime.layers import Int4Linear
 from mlscale.quant.runtime.restore import (
@@ -149,7 +150,16 @@ def _load_compressed(directory: Path) -> nn.Module:
     model: nn.Module = _get_loading_class(directory).from_pretrained(
         directory, local_files_only=True, trust_remote_code=False, dtype=torch.float32
     )
+    _upcast_experts(model)
     return model
+
+
+def _upcast_experts(model: nn.Module) -> None:
+    """Convert the unquantized experts that Transformers has loaded in the dtype of the file."""
+    for module in filter(has_fused_experts, model.modules()):
+        for name, weight in list(module.named_parameters(recurse=False)):
+            if weight.dtype != torch.float32:
+                setattr(module, name, nn.Parameter(weight.detach().float(), requires_grad=False))
 
 
 class _LazyExpertBuffers(TorchFunctionMode):
@@ -182,6 +192,7 @@ def _stream_compressed(directory: Path) -> nn.Module:
         )
         if quantizer := getattr(model, "hf_quantizer", None):  # None if it dequantized on loading
             quantizer.compressor.decompress_model(model)
+        _upcast_experts(model)
     select_eager_experts(model)
     reloaded: nn.Module = model
     return reloaded

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.quantize.rows import SpeedTable, TaskMetricRow, VerificationTable
 
+INT8_ACTIVATION_SCHEMES = ("w8a8", "smoothquant")
 LOAD_INSTRUCTIONS = {
     "mlscale": "saved to model/ in the run directory; load it with "
     "mlscale.quant.load_quantized() or from_pretrained(..., trust_remote_code=True)",
@@ -65,6 +66,7 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     if document["artifacts"]:
         yield ""
         yield from _summarize_export(_get_load_instruction(protocol), tables.get("verification"))
+        yield from _summarize_vllm(tables)
         links = fnmatch.filter(document["artifacts"], "model/*-*.gguf")
         yield from (f"also linked as {name}" for name in links)
     if protocol.get("ignores_custom_code"):
@@ -159,9 +161,17 @@ def _summarize_export(
             lines.append(f"verified: {', '.join(checks)}")
         if verification["status"] == "skipped":
             lines.append("NOT verified with any loader: none is installed")
-        if "vllm" in verification and verification["vllm"]["meets_requirements"]:
-            lines.append("layer schemes meet the requirements for vLLM (vLLM was not run)")
     yield from lines
+
+
+def _summarize_vllm(tables: Mapping[str, Any]) -> Iterator[SummaryBlock]:
+    verification = tables.get("verification") or {}
+    if not verification.get("vllm", {}).get("meets_requirements"):
+        return
+    yield "layer schemes meet the requirements for vLLM (vLLM was not run)"
+    # vLLM 0.36 selects its CUTLASS int8 kernel on every GPU, but it fails from capability 10.0.
+    if any(row["scheme"] in INT8_ACTIVATION_SCHEMES for row in tables["layers"]):
+        yield "on Blackwell GPUs (B200, RTX 50), vLLM needs --scheme fp8 instead of int8"
 
 
 def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:

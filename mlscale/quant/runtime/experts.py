@@ -39,7 +39,7 @@ from mlscale.quant.runtime.standalone import run_experts
 from mlscale.quant.schemes.fp8 import FP8_DTYPE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 MERGE_OPERATIONS = (["MergeModulelist"], ["MergeModulelist", "Concatenate"])
 """Conversions with which Transformers builds a fused parameter from per-expert weights."""
@@ -116,15 +116,19 @@ def describe_unfused_experts(model: nn.Module) -> dict[str, dict[str, Any]]:
 
 def find_expert_layouts(model: Any) -> dict[str, ExpertsLayout]:
     """Return the layout of each unfused experts module that Transformers loads expert by expert."""
-    unfused = find_unfused_experts(model)
-    if not unfused:
+    return describe_layouts(model, find_unfused_experts(model))
+
+
+def describe_layouts(model: Any, modules: Mapping[str, Iterable[str]]) -> dict[str, ExpertsLayout]:
+    """Like `find_expert_layouts`, given the names of the fused parameters of some modules."""
+    if not modules:
         return {}
     transforms = get_model_conversion_mapping(model, add_legacy=False)
     renamings = [transform for transform in transforms if not hasattr(transform, "operations")]
     converters = [transform for transform in transforms if hasattr(transform, "operations")]
     reverse_renamings = [renaming.reverse_transform() for renaming in reversed(renamings)]
     layouts: dict[str, ExpertsLayout] = {}
-    for name, parameters in unfused.items():
+    for name, parameters in modules.items():
         block = name.rpartition(".")[0]
 
         def get_stored_name(key: str, layer: str = block.rpartition(".")[0]) -> str:
@@ -146,6 +150,7 @@ def find_expert_layouts(model: Any) -> dict[str, ExpertsLayout]:
                 *child.named_parameters(recurse=False),
                 *child.named_buffers(recurse=False),
             )
+            if prefix != name or key not in parameters
         ]
         if all(projections.values()):
             renamed = {key: stored for key in others if (stored := get_stored_name(key)) != key}

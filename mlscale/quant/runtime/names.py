@@ -9,7 +9,9 @@ names:
     ViT       encoder.layer.0.attention.attention.query  layers.0.attention.q_proj
 
 Applying Transformers' own rules to the checkpoint's names shows where each tensor went.
-Unquantized experts stay fused, because Transformers cannot load them one by one from this format.
+
+A tied tensor is the exception. safetensors' `save_model` keeps a tied embedding only as
+`lm_head.weight`, from which vLLM would not load the embedding, so it always gets its own name.
 """
 
 from __future__ import annotations
@@ -62,9 +64,6 @@ def plan_stored_names(
     rules = WeightConversions(model)
     originals = {rules.match_prefix(rules.rename(name)): name for name in source}
     modules = {key.rpartition(".")[0]: old.rpartition(".")[0] for key, old in originals.items()}
-    for alias, name in tied.items():  # a checkpoint may have any one name of a tied tensor
-        if name not in originals and alias in originals:
-            originals[name] = originals[alias]
     renamed = {}
     for name in dict.fromkeys(map(strip_quantized_suffix, [*tensors, *tied])):
         module, _, attribute = name.rpartition(".")

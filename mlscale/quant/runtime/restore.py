@@ -33,6 +33,7 @@ from mlscale.quant.runtime.gpt2 import (
     is_exported_as_opt,
     map_gpt2_to_opt_names,
 )
+from mlscale.quant.runtime.kept_experts import fuse_kept_experts
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.module_files import MODULE_FORMAT_VERSION, restore_module
 from mlscale.quant.runtime.names import from_stored_tensors
@@ -276,7 +277,7 @@ def read_quantized_state_dict(
             if is_exported_as_opt(metadata, model_config):
                 state_dict = from_opt_state_dict(state_dict, map_gpt2_to_opt_names(model_config))
             state_dict = from_stored_experts(from_stored_tensors(state_dict, metadata), metadata)
-            state_dict = from_compressed_tensors(state_dict)
+            state_dict = from_compressed_tensors(fuse_kept_experts(state_dict, metadata))
     except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
         raise _corrupt_model_error(
             directory, sanitize_for_display(summarize_error(error))

@@ -33,6 +33,7 @@ from mlscale.quant.multimodal import find_vision_prefixes
 from mlscale.quant.runtime import standalone
 from mlscale.quant.runtime.compressed import (
     COMPRESSED_TENSORS,
+    FP8_FORMAT,
     build_quantization_config,
     to_compressed_tensors,
 )
@@ -43,6 +44,7 @@ from mlscale.quant.runtime.experts import (
     find_expert_layouts,
     find_expert_slices,
     find_stored_experts_kind,
+    iter_stored_layer_names,
     to_stored_experts,
 )
 from mlscale.quant.runtime.fp8 import Fp8Linear
@@ -51,6 +53,11 @@ from mlscale.quant.runtime.gpt2 import (
     map_gpt2_to_opt_names,
     to_opt_config,
     to_opt_state_dict,
+)
+from mlscale.quant.runtime.kept_experts import (
+    find_kept_expert_layouts,
+    list_kept_weights,
+    split_kept_experts,
 )
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.names import (
@@ -63,7 +70,7 @@ from mlscale.quant.runtime.names import (
 from mlscale.quant.runtime.standalone import QuantisedModel
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Container, Iterator, Mapping
 
     from torch import Tensor
 
@@ -127,22 +134,27 @@ def save_quantized(
         model_config.pop(source_key, None)
     model_config["architectures"] = [type(model).__name__]
     layouts = find_expert_layouts(model) if export_format == COMPRESSED_TENSORS else {}
+    kept_layouts = find_kept_expert_layouts(model) if export_format == COMPRESSED_TENSORS else {}
     stored_names = metadata.get("stored_names") or UNCHANGED_NAMES
     if export_format == COMPRESSED_TENSORS:
+        dtype = metadata.get("dtype", "float32")
         slices = find_expert_slices(model)
         dense = {name: layer for name, layer in layers.items() if name not in slices}
         with defer_operations():
             tensors = to_stored_experts(_rename_quantized_tensors(tensors, dense), layouts, model)
+            tensors = split_kept_experts(tensors, kept_layouts, getattr(torch, dtype))
             if source is not None and not can_export_as_opt(model):
                 stored_names = plan_stored_names(model, tensors, tied, source)
             tensors, model_config = _convert_to_compressed_format(
-                model, dense, layouts, stored_names, tensors, model_config
+                model, dense, {**layouts, **kept_layouts}, stored_names, tensors, model_config
             )
-        _set_dtype(model_config, metadata.get("dtype", "float32"))
+        _set_dtype(model_config, dtype)
     else:
         loader = f"{REMOTE_CODE_MODULE}.{QuantisedModel.__name__}"
         model_config["auto_map"] = dict.fromkeys(find_auto_classes(type(model).__name__), loader)
-    names = write_weights(directory, WEIGHT_FILE_STEMS[export_format], tensors, shard_bytes)
+    unchanged = {stored_names["renamed"].get(key, key) for key in list_kept_weights(kept_layouts)}
+    stem = WEIGHT_FILE_STEMS[export_format]
+    names = write_weights(directory, stem, tensors, shard_bytes, unchanged=unchanged)
     if export_format != COMPRESSED_TENSORS:
         names.append(f"{REMOTE_CODE_MODULE}.py")
         write_atomic(directory / names[-1], Path(standalone.__file__).read_text(encoding="utf-8"))
@@ -156,6 +168,7 @@ def save_quantized(
         "tied": tied,
         "experts": describe_unfused_experts(model),
         "stored_experts": layouts,
+        "kept_experts": kept_layouts,
         "stored_names": stored_names,
     }
     write_atomic(directory / QUANT_METADATA_FILE, to_json(full_metadata) + "\n")
@@ -221,10 +234,13 @@ def _convert_to_compressed_format(
             *dict.fromkeys([layer, get_stored_module(layer, stored_names)])
         ]
 
+    experts_kind = find_stored_experts_kind(model)
+    if layouts and experts_kind is None:  # all are kept; see `kept_experts.py`
+        experts_kind = (FP8_FORMAT, None)
     model_config["quantization_config"] = build_quantization_config(
         {name: layer for key, layer in layers.items() for name in list_names(key)},
         list(dict.fromkeys(name for key in float_layers for name in list_names(key))),
-        find_stored_experts_kind(model),
+        experts_kind,
     )
     # Otherwise, a hook decompresses the weights when the model is first called. `generate` runs the
     # vision tower before that, and sentence-transformers calls `forward` directly.
@@ -251,6 +267,9 @@ def _list_float_moe_layers(
         if has_fused_experts(module):
             # The attribute name of the MoE block differs between Transformers and vLLM
             stored_name = get_stored_module(name, stored_names, "down_proj")
+            if name in layouts:
+                first = next(iter_stored_layer_names(layouts[name], "down_proj", 0))
+                stored_name = get_stored_module(first, stored_names).rsplit(".", 2)[0]
             layers = (re.escape(item.rsplit(".", 2)[0]) for item in (name, stored_name))
             names += [rf"re:{layer}\.(.+\.)?experts(\.\d+\..+)?$" for layer in layers]
     stored = (key for layout in layouts.values() for key in layout["renamed"].values())
@@ -312,14 +331,26 @@ def deduplicate_state_dict(model: nn.Module) -> tuple[dict[str, Tensor], dict[st
 
 
 def write_weights(
-    directory: Path, stem: str, tensors: Mapping[str, Tensor], shard_bytes: int
+    directory: Path,
+    stem: str,
+    tensors: Mapping[str, Tensor],
+    shard_bytes: int,
+    *,
+    unchanged: Container[str] = (),
 ) -> list[str]:
-    """Write tensors as one safetensors file, or as shards with an index. Return the file names."""
-    return write_shards(directory, stem, tensors, shard_bytes, _write_shard)
+    """Write tensors as one safetensors file, or as shards with an index. Return the file names.
+
+    Those that are not named in `unchanged` are stored in 16 bits if that is lossless.
+    """
+    write_shard = functools.partial(_write_shard, unchanged=unchanged)
+    return write_shards(directory, stem, tensors, shard_bytes, write_shard)
 
 
-def _write_shard(path: Path, tensors: Mapping[str, Tensor]) -> None:
-    compact = {name: _downcast_if_lossless(tensor) for name, tensor in tensors.items()}
+def _write_shard(path: Path, tensors: Mapping[str, Tensor], unchanged: Container[str]) -> None:
+    compact = {
+        name: tensor if name in unchanged else _downcast_if_lossless(tensor)
+        for name, tensor in tensors.items()
+    }
     write_safetensors(path, compact, {"format": "pt"})  # Transformers requires this metadata
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.export_schemes import EXPORT_SCHEMES
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.consumers import (
@@ -27,9 +28,10 @@ from mlscale.quant.quantize.formats.safetensors import (
 from mlscale.quant.quantize.layers import calibrate_layers
 from mlscale.quant.runtime.experts import ExpertLinear, find_unfused_experts
 from mlscale.quant.runtime.gpt2 import can_export_as_opt
+from mlscale.quant.runtime.kept_experts import find_experts_skipped_by_vllm
 from mlscale.quant.runtime.layers import Int8Linear
 from mlscale.quant.runtime.names import strip_quantized_suffix
-from mlscale.quant.runtime.restore import read_stored_tensors
+from mlscale.quant.runtime.restore import read_quant_metadata, read_stored_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -65,6 +67,14 @@ class CompressedTensorsFormat(SafetensorsFormat):
             self.run.note(
                 "8-bit experts are exported as weight-only (W8A16), the form that transformers "
                 "loads; load_quantized and the reported error also quantize their activations"
+            )
+        if summary.export_format is self and (names := find_experts_skipped_by_vllm(self.model)):
+            self.run.note(
+                WarningNote(
+                    f"vLLM cannot load this export: it skips the 16-bit experts "
+                    f"{format_name_list(names, 2)}, which Transformers needs fused next to "
+                    "integer experts; use --scheme fp8, or keep all experts or none"
+                )
             )
         return summary
 
@@ -136,6 +146,9 @@ class CompressedTensorsFormat(SafetensorsFormat):
             strip_quantized_suffix(name) for name, tensor in stored.items() if tensor.dim() > 1
         }
         weights -= {name for name, _ in self.model.named_buffers()}
+        metadata = read_quant_metadata(directory)
+        renamed = metadata["stored_names"]["renamed"]
+        weights -= {renamed.get(name, name) for name in metadata["tied"].values()}
         if new_names := sorted(weights - self.checkpoint.state.keys()):
             self.run.note(
                 "the checkpoint has other names for these tensors of the export, which loaders "
