@@ -61,8 +61,9 @@ def parse_yaml(text: str, **components: type) -> Any:
         ValueError: The text is malformed, nested too deeply or has several documents, or its
             aliases expand beyond `MAX_SETTINGS_BYTES`.
     """
-    from ruamel.yaml import YAML, YAMLError
+    from ruamel.yaml import YAML
     from ruamel.yaml.composer import MaxDepthExceededError
+    from ruamel.yaml.error import YAMLError
 
     yaml: Any = YAML(typ="base", pure=True)
     for name, component in components.items():

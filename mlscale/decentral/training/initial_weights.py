@@ -63,8 +63,8 @@ def load_initial_weights(setup: TrainingSetup, replicas: Replicas) -> None:
 
     buffers = replicas.buffers()
     for name, buffer in buffers.items():
-        if values_N := stored.read_buffer(name):
-            mean = average_buffer(values_N)
+        if stored_buffers := stored.read_buffer(name):
+            mean = average_buffer(stored_buffers)
             is_stacked = replicas.x.ndim == 2
             buffers[name] = mean.expand(len(buffer), *mean.shape) if is_stacked else mean
     replicas.load_buffers(buffers)

@@ -46,7 +46,7 @@ def check_metadata(header: GgufHeader, model: Any, tokenizer: Any | None) -> lis
         UserError: A token or a merge differs.
     """
     differences = list(_iter_setting_differences(header, model.config.get_text_config().to_dict()))
-    notes = []
+    notes: list[str] = []
     if "tokenizer.ggml.tokens" not in header.arrays:
         notes.append(
             WarningNote("the template has no tokenizer, so llama.cpp cannot run it on text")

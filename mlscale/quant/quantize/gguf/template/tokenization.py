@@ -202,7 +202,7 @@ def _add_stop_tokens(
         if index not in stored and tokens[index] not in STOP_TOKEN_NAMES
     ]
     free_keys = [key for key in STOP_KEYS if _get(header, key) is None]
-    notes = []
+    notes: list[str] = []
     if ignored := [tokens[index] for index in missing[len(free_keys) :]]:
         notes.append(
             WarningNote(f"llama.cpp may not stop generating at {format_name_list(ignored)}")
