@@ -234,7 +234,7 @@ class BatchPlan:
             except UserError as error:
                 if has_explicit_state(self.controller):
                     raise
-                # Earlier releases accepted instances with any attributes.
+                # The attribute may be irrelevant, such as a logger, so saving must not fail.
                 message = f"{error.message}, so it restarts on resume; {error.hint}"
                 warnings.warn(message, stacklevel=3)
         return state | {"num_ranks": self._num_ranks}

@@ -71,8 +71,7 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
             build_nearest_fixed_table(rows),
         )
         yield from summarize_findings(tables["findings"])
-        if "recommendation" in tables:  # missing in older results
-            choice = tables["recommendation"]
+        if (choice := tables["recommendation"]) != {}:  # empty if it was not determined
             yield to_plain_text(f"recommendation: {describe_recommendation(choice)}")
             if choice and "command" in choice:
                 yield StyledText(choice["command"], wrap=False)

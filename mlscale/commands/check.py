@@ -26,6 +26,7 @@ from mlscale.core.gates.report import discard_junit_report, summarize_gates, to_
 from mlscale.core.gates.thresholds import evaluate_gate, get_stored_gates, parse_gates
 from mlscale.core.report.summary import plain_table
 from mlscale.core.runs.files import RunPolicy, find_run_files
+from mlscale.core.runs.migration.result_fields import fill_failed_seeds
 from mlscale.core.runs.ownership import check_replaceable
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Result, is_finite_number
@@ -148,7 +149,7 @@ def _check(config: CheckConfig, run: Run) -> Result:
     command = get_command(document["study"])
     if command.metrics is None:
         raise UserError(f"{config.run} is a run of {command.name}, which produces no metrics")
-    _add_failed_seeds(command.metrics, document)
+    fill_failed_seeds(document, command.metrics.count_failed_seeds)
     gates = parse_gates(config.thresholds)
     if not gates and config.baseline is None:
         gates = get_stored_gates(document)
@@ -165,19 +166,12 @@ def _check(config: CheckConfig, run: Run) -> Result:
     if config.baseline is not None:
         baseline = read_result(config.baseline)
         _check_comparable(command, document, baseline, config)
-        _add_failed_seeds(command.metrics, baseline)
+        fill_failed_seeds(baseline, command.metrics.count_failed_seeds)
         _note_baseline_limits(document, baseline, run)
         outcomes += _compare(command.metrics, document, baseline, config, run)
         protocol |= {"baseline": config.baseline.as_posix(), "tolerance": config.tolerance or "0"}
         tables["differences"] = list_differences(document["config"], baseline["config"])
     return Result(study=run.study, protocol=protocol, tables=tables, gates=tuple(outcomes))
-
-
-def _add_failed_seeds(metric_set: MetricSet, document: Document) -> None:
-    """Count the failed seeds of a result from an earlier release, which does not record them."""
-    for name, metric in document["metrics"].items():
-        if num_failed := metric_set.count_failed_seeds(document["config"], name, metric.get("n")):
-            metric.setdefault("failed_seeds", num_failed)
 
 
 def _note_baseline_limits(document: Document, baseline: Document, run: Run) -> None:

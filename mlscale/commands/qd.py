@@ -43,7 +43,7 @@ STUDY_METRICS = MetricSet(
     placeholders=lambda config: {"size": config["batch_sizes"]},
     conditions={
         **read_conditions("protocol", "task", "cells"),
-        # Studies of earlier releases record these only through their config's defaults.
+        # The protocol has the resolved values, and the config only those that were given.
         "offset": ("protocol.offset", "config.offset"),
         "descriptors": ("protocol.descriptors", "config.descriptor"),
         **read_conditions("config", "genes", "gene_bounds"),

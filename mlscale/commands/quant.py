@@ -17,6 +17,7 @@ from mlscale.core.gates.declarations import (
     read_conditions,
 )
 from mlscale.core.runs.files import RunPolicy
+from mlscale.core.runs.migration.result_fields import COMPARABLE_CORPUS_HASHES
 from mlscale.core.runs.state_files import MODEL_FILES, in_directory
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
@@ -51,12 +52,10 @@ def _label_quantize_run(config: QuantizeConfig) -> str:
 def _identify_data(path: str) -> tuple[ConditionSource, ...]:
     """Return the identities of the data at a path. The first that two results have is compared.
 
-    Results of 0.2.0 hashed all of a large corpus instead of the part that is read, so they share
-    only its name with later ones. Generated tokens change with the seed and the model, so they are
-    also identified by their name.
+    Generated tokens change with the seed and the model, so they are identified by their name.
     """
 
-    def read_source(*extents: bool | None) -> ConditionSource:
+    def read_source(extents: tuple[bool | None, ...]) -> ConditionSource:
         def read(document: Mapping[str, Any]) -> Any:
             source = read_path(document, path)
             is_generated = source["name"] in ("random tokens", "sampled tokens")
@@ -65,7 +64,7 @@ def _identify_data(path: str) -> tuple[ConditionSource, ...]:
 
         return read
 
-    return read_source(True, False), read_source(True, None), f"{path}.name"
+    return *map(read_source, COMPARABLE_CORPUS_HASHES), f"{path}.name"
 
 
 def _read_spread(document: Mapping[str, Any]) -> str:

@@ -51,7 +51,7 @@ def get_task_kind(settings: Mapping[str, Any]) -> str:
 
 
 def _get_data_name(document: Mapping[str, Any]) -> Any:
-    """Identify the data of a result that has no digest: from the Hub, or of an older release."""
+    """Identify the data of a result that has no digest, such as data from the Hub."""
     config = document["config"]
     if config["model"] is not None:
         return [config["data"], config["test_data"]]

@@ -23,7 +23,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
         yield metrics_table(document["metrics"], labels={"test_loss": "test loss"})
     protocol = document["protocol"]
     layers = ", ".join(map(str, protocol["layers_in_stages"]))
-    weight = protocol.get("local_loss_weight")  # missing in older results
+    weight = protocol["local_loss_weight"]
     suffix = f" with local loss weight {weight:g}" if weight else ""
     yield f"{protocol['strategy']}{suffix}, layers per stage: {layers}"
 
@@ -43,7 +43,7 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
             build_strategies_table(rows),
             build_time_table(rows),
             build_metrics_table(rows),
-            build_costs_table(tables.get("costs", [])),  # missing in older results
+            build_costs_table(tables["costs"]),
         )
         yield from summarize_findings(tables["findings"])
         if tables.get("answer"):

@@ -123,7 +123,7 @@ def summarize_finetune(document: Document) -> Iterator[SummaryBlock]:
     if 0 < len(classes) <= MAX_PRINTED_CLASSES:  # report.html has all classes and baselines
         title = f"{rows[0]['model']}, by class"
         yield short_table(build_classes_table(classes), first_header=title)
-    best = protocol.get("model")  # earlier versions saved no model
+    best = protocol.get("model")
     if best:
         yield (
             f"saved to model/: seed {best['seed']}, epoch {best['epoch']} (best validation "
@@ -216,9 +216,9 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
         yield short_table(build_cells_table(list(rows)))
         yield finding["answer"]
         yield ""
-    seed_only_tasks = [entry["task"] for entry in tables["answers"] if not entry.get("over_texts")]
+    seed_only_tasks = [entry["task"] for entry in tables["answers"] if not entry["over_texts"]]
     ci_scope = "seeds and examples"
-    if seed_only_tasks:  # runs of earlier versions stored no per-example predictions
+    if seed_only_tasks:
         is_all = len(seed_only_tasks) == len(tables["answers"])
         ci_scope = (
             "seeds"

@@ -173,12 +173,6 @@ class LoadedEncoder:
         """
         return self.collate(self.tokenize([[text] for text in texts], length=length))
 
-    # Released names.
-    most_tokens = max_length
-    for_tuning = for_finetuning
-    read = tokenize
-    batch = collate
-
 
 def activate_finetune_embedding(boundary: BoundaryMethod) -> BoundaryMethod:
     """Return the word-boundary method with its fine-tuning embedding activated."""

@@ -79,7 +79,7 @@ def test_summarize_finetune_shows_scores_and_baselines(capsys: pytest.CaptureFix
         "saved to model/: seed 1, epoch 4 (best validation macro f1: 0.812)",
     ]
     document["tables"]["classes"] = [by_class("trained", str(index)) for index in range(11)]
-    del document["tables"]["differences"][1]["p_texts"]  # as in a run of an earlier version
+    del document["tables"]["differences"][1]["p_texts"]
     print_summary(summarize_finetune(document), make_console())
     out = capsys.readouterr().out
     assert "by class" not in out

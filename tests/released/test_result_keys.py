@@ -73,7 +73,9 @@ def migrate(study: str, **entries: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("commit", COMMANDS)
-def test_migrated_runs_contain_no_old_word_and_lose_no_entry(commit):
+def test_migrated_runs_contain_no_old_word_and_lose_no_entry(commit, monkeypatch):
+    # Added fields could hide lost ones.
+    monkeypatch.setattr("mlscale.core.runs.migration.documents.fill_result_fields", lambda *_: None)
     before, after = set(), set()
     for result, records in read_stored_runs(commit):
         study = result["study"]

@@ -12,12 +12,7 @@ from mlscale.core.training.optimizers import PARAMETER_KEY_PREFIX
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from torch import Tensor, nn
-
-
-def upgrade_checkpoint(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return the tensors under today's keys. 0.1.0 called the CPU generator `dropout`."""
-    return {"rng/cpu" if key == "dropout" else key: tensor for key, tensor in tensors.items()}
+    from torch import nn
 
 
 def load_initial_weights(model: nn.Module, directory: Path, device: str) -> None:

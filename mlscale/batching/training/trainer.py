@@ -20,8 +20,9 @@ from mlscale.batching.controllers.schedules import DoublingBatchSchedule
 from mlscale.batching.loop import Batching
 from mlscale.batching.training.batch_sizes import count_training_samples
 from mlscale.batching.training.buffers import collect_buffers, load_buffers
-from mlscale.batching.training.checkpoints import load_initial_weights, upgrade_checkpoint
+from mlscale.batching.training.checkpoints import load_initial_weights
 from mlscale.core.errors import DivergenceError, WorkFailed
+from mlscale.core.runs.migration.checkpoint_keys import rename_batch_tensors
 from mlscale.core.seeding import derive_seed, get_rng_states, set_rng_states
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.core.tasks.loader import BatchLoader, BatchRequest
@@ -346,7 +347,7 @@ class AdaptiveBatchTrainer:
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the training state from a checkpoint, whose tensors are copied."""
-        tensors = upgrade_checkpoint(tensors)
+        tensors = rename_batch_tensors(tensors)
         load_training_state(self._parameters, self._optimizer.optimizer, tensors)
         load_buffers(self.model, tensors, self._device)
         self._augment_rng.set_state(tensors["changes"])

@@ -60,7 +60,7 @@ def admit_replicas(
     known = {
         member: cast("ReplicaReport", report)
         for member, report in reports.items()
-        if report.keys() >= {"launch", "inputs", "is_member", "round"}  # all releases have these
+        if report.keys() >= {"launch", "inputs", "is_member", "round"}
     }
     identities = {member: _get_identity(report) for member, report in known.items()}
     counts = Counter(identities.values())

@@ -16,6 +16,10 @@ from mlscale.core.distributed.tensor_specs import (
     find_new_parameter,
 )
 from mlscale.core.errors import DivergenceError, UserError
+from mlscale.core.runs.migration.checkpoint_keys import (
+    get_stored_parameters,
+    rename_decentral_tensors,
+)
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training.divergence import LossMonitor
 from mlscale.decentral.algorithms.base import Algorithm, finish_step, overrides_hook
@@ -206,9 +210,8 @@ class Trainer:
 
     def check_checkpoint(self, state: Mapping[str, Any]) -> None:
         """Raise `UserError` if a checkpoint has other parameters, or another order of them."""
-        if "parameters" in state:  # Earlier releases did not store the names.
-            specs = [state["parameters"], self.parameter_specs]
-            check_same_tensors(specs, ["the checkpoint", "this process"])
+        specs = [get_stored_parameters(state, self.parameter_specs), self.parameter_specs]
+        check_same_tensors(specs, ["the checkpoint", "this process"])
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the tensors and JSON state of a checkpoint, for `load_state_dict`."""
@@ -304,11 +307,8 @@ class Trainer:
 def _group_tensors(tensors: Mapping[str, Tensor]) -> dict[str, dict[str, Tensor]]:
     """Group a checkpoint's tensors by the first component of their names."""
     groups: dict[str, dict[str, Tensor]] = {}
-    for key, tensor in tensors.items():
+    for key, tensor in rename_decentral_tensors(tensors).items():
         prefix, _, name = key.partition("/")
-        if prefix == "optimizer":  # the format of earlier releases: optimizer/INDEX/NAME
-            prefix = "optimizer-0"
-            name = "/".join(reversed(name.split("/", 1)))
         groups.setdefault(prefix, {})[name] = tensor
     return groups
 

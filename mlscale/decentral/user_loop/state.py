@@ -8,6 +8,7 @@ from mlscale.core.distributed.tensor_specs import (
     check_same_tensors,
 )
 from mlscale.core.errors import UserError
+from mlscale.core.runs.migration.checkpoint_keys import get_stored_parameters
 from mlscale.decentral.algorithms.names import ALGORITHM_NAMES
 
 if TYPE_CHECKING:
@@ -80,9 +81,9 @@ def _check_same_settings(stepper: AlgorithmStepper, state: Mapping[str, Any]) ->
             f"cannot load the state of {shard} into a Gossip that has {_describe_shard(stepper)}",
             "save and load one state per rank, with the same device mesh",
         )
-    if "parameters" in state:  # Earlier releases did not store the names.
-        specs = [state["parameters"], stepper.flat.layout.describe()]
-        check_same_tensors(specs, ["the saved state", "this process"])
+    current = stepper.flat.layout.describe()
+    specs = [get_stored_parameters(state, current), current]
+    check_same_tensors(specs, ["the saved state", "this process"])
 
 
 def _describe_sync(stepper: AlgorithmStepper) -> str:

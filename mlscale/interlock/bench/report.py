@@ -152,7 +152,7 @@ def build_time_table(rows: Sequence[StrategyRow]) -> SortableTable:
     return build_table(
         "Means with 95% t-intervals over seeds. The time is predicted, as a fraction of the time "
         "of all epochs with 1F1B. The protocol states the target loss.",
-        [row for row in rows if "time_to_target" in row],  # missing in older results
+        [row for row in rows if "time_to_target" in row],  # None means not reached
         [
             STRATEGY_FIELD,
             make_field("loss reduction vs. local", "loss_vs_local", None),

@@ -14,6 +14,7 @@ from mlscale.core.distributed.tensor_specs import (
 )
 from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import load_checkpoint
+from mlscale.core.runs.migration.checkpoint_keys import get_stored_parameters
 from mlscale.core.seeding import RNG_KEY_PREFIX, derive_seed, get_rng_states, set_rng_states
 from mlscale.core.streaming.modules import materialize_part
 from mlscale.core.streaming.tensor import LazyTensor, materialize
@@ -207,9 +208,8 @@ class StageTrainer:
     def load_state_dict(self, tensors: Mapping[str, Tensor], state: Mapping[str, Any]) -> None:
         """Restore a checkpoint. Older checkpoints have only the weights and the optimizer state."""
         stage = self.stage
-        if "parameters" in state:
-            specs = [state["parameters"], self.network_specs]
-            check_same_tensors(specs, ["the checkpoint", "this process"])
+        specs = [get_stored_parameters(state, self.network_specs), self.network_specs]
+        check_same_tensors(specs, ["the checkpoint", "this process"])
         for key, tensor in get_checkpoint_weights(self._pipeline, self._modules).items():
             tensor.copy_(tensors[key])
         if self._optimizer is not None:

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     ExampleStatistics = NDArray[Any]
 
 ScoresBySeed = dict[int, tuple[float, "ExampleStatistics | None"]]
-"""For each seed, the primary metric and per-example statistics (None for older records)."""
+"""For each seed, the primary metric and per-example statistics (None without predictions)."""
 MAX_RESAMPLES, MIN_RESAMPLES = 2_000, 200
 RESAMPLES_PER_CHUNK = 100
 """Number of resamples computed at once, which bounds memory use."""

@@ -28,7 +28,7 @@ def unpack(text: str) -> list[Any]:
 
 
 def collect_predictions(records: Sequence[Mapping[str, Any]]) -> Predictions:
-    """Collect the predictions stored in log records. Records of earlier versions have none."""
+    """Collect the predictions stored in log records."""
     predictions: Predictions = {}
     for record in records:
         if "predictions" in record and "outcome" in record:

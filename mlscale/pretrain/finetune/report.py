@@ -87,7 +87,7 @@ def _score_column(name: str) -> Column:
 
 def build_baselines_table(rows: Sequence[BaselineComparisonRow]) -> SortableTable:
     """Build the table of the pretrained model's improvement over each baseline."""
-    has_p = all(row.get("p_texts") is not None for row in rows)  # missing in older runs
+    has_p = all(row.get("p_texts") is not None for row in rows)
     return SortableTable(
         caption="Improvement of the pretrained model, with CIs over seeds"
         + (" and examples; p is from a permutation test." if has_p else "."),

@@ -37,8 +37,8 @@ SEED_AND_EXAMPLE_CI_NOTE = (
     "examples."
 )
 SEED_ONLY_CI_NOTE = (
-    "Differences that involve a run of an earlier version, which stored no per-example "
-    "predictions, are tested over seeds only and may not generalize to other examples."
+    "Differences that involve a run without per-example "
+    "predictions are tested over seeds only and may not generalize to other examples."
 )
 
 

@@ -59,10 +59,7 @@ PROTOCOL_DEFINITIONS = {
         "a difference is significant if its 95% CI (variance over seeds plus a bootstrap over "
         "examples) excludes zero and p_texts (permutation test over examples) is at most 0.05"
     ),
-    "over seeds only": (
-        "the CIs of scores, of pretraining metrics and of `above` in the cells table; also "
-        "differences that involve runs of earlier versions, which stored no predictions"
-    ),
+    "over seeds only": "the CIs of scores, pretraining metrics and `above` in the cells table",
     "masked words": (
         "nats per character of masked whole words in held-out text; comparable between "
         "tokenizers, but not between word-boundary methods, whose prediction tasks differ"

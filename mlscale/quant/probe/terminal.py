@@ -164,7 +164,7 @@ def _summarize_advice(document: Document) -> Iterator[SummaryBlock]:
             f"{advice['target']:g}: "
             f"measured {_format_number(advice['quantization_error'])}"
         )
-    elif keep and "recommendation" not in document["tables"]:  # older results
+    elif keep and "recommendation" not in document["tables"]:  # otherwise, that table names them
         yield f"keep in 16-bit precision: {format_name_list(keep, MAX_LISTED_NAMES)}"
     if document["artifacts"]:
         yield "bitsandbytes, torchao and llm-compressor settings: advice/ in the run directory"

@@ -105,7 +105,7 @@ def _summarize_layers(
 
 
 def _describe_size(metrics: Mapping[str, Any]) -> str:
-    if "input_bytes" not in metrics:  # older results
+    if "input_bytes" not in metrics:  # The files were not measured.
         before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
         return f"{format_bytes(after)} ({after / before:.0%} of {format_bytes(before)} in float32)"
     before, after = metrics["input_bytes"]["value"], metrics["output_bytes"]["value"]
@@ -142,7 +142,7 @@ def _get_load_instruction(protocol: Mapping[str, Any]) -> str:
             "saved to model/ in the run directory; load it with "
             f"mlscale.quant.load_quantized({arguments})"
         )
-    return LOAD_INSTRUCTIONS[protocol.get("format", "mlscale")]
+    return LOAD_INSTRUCTIONS[protocol["format"]]
 
 
 def _summarize_export(
@@ -150,7 +150,7 @@ def _summarize_export(
 ) -> Iterator[SummaryBlock]:
     """Yield the export's location and the loaders that reproduced the in-memory model."""
     lines = [load_instruction]
-    if verification is not None:  # older results have none
+    if verification is not None:
         for row in verification["loaders"]:
             if row["status"] != "passed":
                 lines.append(f"NOT verified with {row['loader']}: {row['reason']}")

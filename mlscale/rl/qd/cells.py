@@ -26,7 +26,7 @@ CELL_EDGE_EPSILON = 1e-6
 It is in the descriptor's unit, so it shrinks for a range below 1.
 """
 UNITS_KEY = "cell_units"
-"""Checkpoint key of the descriptors' units. States of earlier releases use units of 1."""
+"""Checkpoint key of the descriptors' units. It is omitted if they are all 1."""
 MAX_DISTANCES_PER_CHUNK = 2**24
 
 

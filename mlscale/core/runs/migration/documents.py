@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.migration.changed_rules import RULE_SETTINGS, EarlierRun, select_rules
 from mlscale.core.runs.migration.config_keys import rename_config
+from mlscale.core.runs.migration.result_fields import fill_result_fields
 from mlscale.core.runs.migration.result_keys import rename_result
 from mlscale.core.runs.migration.settings import fill_earlier_defaults
 from mlscale.core.runs.migration.versions import read_version
@@ -59,7 +61,8 @@ def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
     document = dict(stored)
     version = read_version(stored, file)
     if version < FORMAT_VERSION:
-        document = _rename_repeated_settings(study, rename_result(study, document))
+        document = _rename_repeated_settings(study, rename_result(study, copy.deepcopy(document)))
+        fill_result_fields(study, document)
         document |= {"schema": RESULT_SCHEMA_ID}
     if study in ("atari.score", "atari.compare", "atari.eval"):
         document = _add_interval_method(document)

@@ -44,20 +44,13 @@ def describe_recommendation(
     errors = {name: get_error(row) for name, row in table["models"].items()}
     plain = errors.pop("w8a8")
     recommended = errors.pop("recommended")
-    verdict = table.get("verdict") or {  # older results
-        "status": "good enough" if plain <= table["acceptable_error"] else "not good enough",
-        "reason": None,
-    }
+    verdict = table["verdict"]
     is_sufficient = verdict["status"] != "not good enough"
     statement = _describe_verdict(table, verdict, plain, recommended)
     facts = {"recommendation": _add_scope(statement, tables, protocol)}
     if table["keep"]:
         facts["layers in keep.json"] = format_name_list(table["keep"], 2)
-    best = (
-        min(errors, key=errors.__getitem__, default="")
-        if table.get("compares_schemes", True)
-        else ""
-    )
+    best = min(errors, key=errors.__getitem__, default="") if table["compares_schemes"] else ""
     if best and not is_sufficient and errors[best] < BETTER_SCHEME_RATIO * min(plain, recommended):
         facts["better remedy"] = f"{best} has a lower error without keeping any layer"
         if protocol["quantize_command"]:

@@ -184,8 +184,7 @@ TRAIN_PRESETS: dict[str, Callable[[], AtariTrainConfig]] = {
 def choose_default_preset(given: Mapping[str, Any]) -> str:
     """Return the name of the default preset, given the settings from flags and the config file.
 
-    Settings under `learn` imply the replay learner. Older stored runs have them without a `learner`
-    key.
+    Settings under `learn` imply the replay learner.
     """
     learner = given.get("learner", "replay" if "learn" in given else "parallel")
     if given.get("agent") == "dqn_rnd" and "learner" not in given:

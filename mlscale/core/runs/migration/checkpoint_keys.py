@@ -1,0 +1,32 @@
+"""Tensor names and state that have changed in the checkpoints of training runs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+T = TypeVar("T")
+
+
+def rename_batch_tensors(tensors: Mapping[str, T]) -> dict[str, T]:
+    """Rename the tensors of `batch train`. 0.1.0 called the CPU generator `dropout`."""
+    return {"rng/cpu" if key == "dropout" else key: tensor for key, tensor in tensors.items()}
+
+
+def rename_decentral_tensors(tensors: Mapping[str, T]) -> dict[str, T]:
+    """Rename the tensors of `decentral train`, whose only optimizer was `optimizer/INDEX/NAME`."""
+    renamed = {}
+    for key, tensor in tensors.items():
+        if key.startswith("optimizer/"):
+            _, index, name = key.split("/", 2)
+            renamed[f"optimizer-0/{name}/{index}"] = tensor
+        else:
+            renamed[key] = tensor
+    return renamed
+
+
+def get_stored_parameters(state: Mapping[str, Any], current: Any) -> Any:
+    """Return the parameter names and shapes of a checkpoint, or `current` if it predates them."""
+    return state.get("parameters", current)
