@@ -147,6 +147,7 @@ def test_summarize_study_shows_boundary_effects_within_80_columns(
         "scale": "low",
         "score": "macro_f1",
         "answer": "no difference",
+        "over_texts": False,
     }
     document = {
         "protocol": {"chars": 20_000_000, "epochs": 1.0, "seeds": 1},

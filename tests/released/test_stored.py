@@ -28,7 +28,6 @@ from commands import (
     STOPPED_AFTER_BLOCKS,
     Command,
     read_records,
-    resume,
     run,
 )
 from declared_metrics import find_undeclared_metrics
@@ -42,6 +41,8 @@ from mlscale.commands.registry import get_command
 from mlscale.core.config import fill_missing_defaults, from_dict, to_dict
 from mlscale.core.runs.files import find_run_files
 from mlscale.core.runs.migration import rename_record
+from mlscale.core.runs.migration.changed_rules import ChangedRule
+from mlscale.core.runs.migration.resuming import CONTINUABLE_STUDIES, find_earlier_rules
 from mlscale.core.runs.stored import flatten_config, read_run
 
 HERE = Path(__file__).parent
@@ -80,21 +81,41 @@ READERS = [
     for command in commands
     if command.after and command.has_run_dir and (commit, command.out) not in SKIPPED_READERS
 ]
-CHANGED_RULES = {
-    ("9b14b53", "tuned"): "fine-tuning protocol",
-    ("9b14b53", "encoders-study"): "fine-tuning protocol",
-    ("9b14b53", "vocabularies-compared"): "word splitting",
-    ("6fd205aa", "chat-tuned"): "chat labels",
-    ("8b5d5ca3", "columns-questions"): "column detection",
-    ("8b5d5ca3", "columns-documents"): "column detection",
+BASELINE_RUNS = (
+    *("score", "played", "agent", "replicas", "bench", "probe", "int8", "encoder", "tuned"),
+    *("vocabulary-eval", "qd-map-elites", "qd-study", "batch-train", "interlock-train"),
+    *("custom-decentral", "language-model-tuned"),
+)
+BASELINES = [
+    pytest.param(
+        commit,
+        command,
+        marks=pytest.mark.slow if command.out in ("replicas", "probe") else pytest.mark.nightly,
+        id=f"{commit}-{command.out}",
+    )
+    for commit, commands in COMMANDS.items()
+    for command in commands
+    if command.out in BASELINE_RUNS
+]
+AFFECTED_RUNS = {
+    "chat labels": {("6fd205aa", "chat-tuned")},
+    "column detection": {("8b5d5ca3", "columns-questions"), ("8b5d5ca3", "columns-documents")},
+    "corpus column": set(),
+    "corpus reading": set(),
+    "dtype of frozen weights": set(),
+    "frozen towers": set(),
+    "token rows": set(),
 }
-"""Interrupted runs that cannot resume, with the rule that has changed."""
+"""The interrupted runs to which a rule with `confirmed_by` makes a difference.
+
+The other runs must resume despite it. A rule that is not listed may stop any run it applies to.
+"""
 RESUMED = [
     pytest.param(commit, name, marks=get_mark(commit, name))
     for commit, names in INTERRUPTED.items()
     for name in names
-    if (commit, name) not in CHANGED_RULES
 ]
+TEST_SCORES = {"test_loss", "accuracy", "local_accuracy", "perplexity"}
 WITHOUT_MANIFESTS = ("9b14b53", "9c5f501")
 NOT_COMPARED = {
     ("9b14b53", "tuned"): "the classification head has since become that of Transformers",
@@ -318,16 +339,64 @@ def test_walk_export_keeps_onnx_interface(commit: str, stored: Path) -> None:
     assert not differences(expected["action"], today["action"])
 
 
+def read_files(path: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
+
+
+def assert_remedy_works(path: Path, error: mlscale.UserError, rules: list[ChangedRule]) -> None:
+    """Check that a training run continues from its weights, and that any other starts again."""
+    earlier = read_run(path)
+    options = {"config": path / "config.json", "quiet": True}
+    if earlier.config.get("trust"):
+        options["trust"] = True
+    assert "--overwrite" in error.hint
+    assert ("--continue-from" in error.hint) == (earlier.study in CONTINUABLE_STUDIES)
+    if earlier.study not in CONTINUABLE_STUDIES:
+        with pytest.raises(mlscale.UserError, match=rules[0].name):
+            mlscale.run(earlier.study, out=path, **options)
+        assert mlscale.run(earlier.study, out=path, overwrite=True, **options).status == "complete"
+        return
+    files = read_files(path)
+    out = path.with_name("continued")
+    result = mlscale.run(earlier.study, out=out, continue_from=path, epochs=1, **options)
+    assert result.status == "complete"
+    assert read_files(path) == files
+    has_other_split = any(rule.confirmed_by == "data" or rule.changes_test_set for rule in rules)
+    if earlier.config["model"] and has_other_split:
+        assert not TEST_SCORES & result.metrics.keys()
+
+
 @pytest.mark.parametrize(("commit", "name"), RESUMED)
-def test_runs_resume_completes_stored_run(
+def test_runs_resume_completes_stored_run_or_names_changed_rule(
     commit: str, name: str, stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if name in STOPPED_AFTER_BLOCKS:
         report_stored_transformers_version(stored / name, monkeypatch)
     if name == "custom-elastic" and not importlib.util.find_spec("torchft"):
         pytest.skip("needs the elastic extra")
-    shutil.copytree(stored / "stopped" / name, tmp_path / name)
-    result = resume(tmp_path / name)
+    path = shutil.copytree(stored / "stopped" / name, tmp_path / name)
+    rules = find_earlier_rules(read_run(path).study, path)
+    certain = [
+        rule
+        for rule in rules
+        if rule.confirmed_by is None or (commit, name) in AFFECTED_RUNS.get(rule.name, ())
+    ]
+    possible = certain + [rule for rule in rules if rule.name not in AFFECTED_RUNS]
+    files = read_files(path)
+    error = None
+    try:
+        mlscale.run("runs.resume", run=path, trust=name.startswith("custom-"), quiet=True)
+    except mlscale.UserError as caught:
+        error = caught
+    if error is not None:
+        named = [rule for rule in possible if rule.name in error.message]
+        assert named, error.message
+        assert read_files(path) == files
+        assert_remedy_works(path, error, named)
+        return
+    assert not certain
+
+    result = read_result(path)
     assert result["status"] == "complete"
     assert_states_answer(result, tmp_path / name)
     is_unchecked = any("no input fingerprints" in note for note in result["notes"])
@@ -350,25 +419,27 @@ def test_runs_resume_completes_stored_run(
     assert not differences(expected, {"metrics": result["metrics"], "records": records})
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("commit", "name"), list(CHANGED_RULES)[:3])
-def test_runs_resume_names_changed_rule_and_a_way_to_continue(
-    commit: str, name: str, stored: Path, tmp_path: Path
+@pytest.fixture(scope="module")
+def repeat(extract: Callable[[str], Path]) -> Callable[[Command], Path]:
+    """Return a function that runs a command on the stored inputs, once for all releases."""
+    folder = extract(list(COMMANDS)[-1])
+
+    @functools.cache
+    def run_once(command: Command) -> Path:
+        run(command._replace(out=f"today/{command.out}"), folder)
+        return folder / "today" / command.out
+
+    return run_once
+
+
+@pytest.mark.parametrize(("commit", "command"), BASELINES)
+def test_stored_run_is_a_baseline_for_its_command_unless_its_test_set_has_changed(
+    command: Command, stored: Path, repeat: Callable[[Command], Path]
 ) -> None:
-    path = shutil.copytree(stored / "stopped" / name, tmp_path / name)
-    files = {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
-    with pytest.raises(mlscale.UserError, match=CHANGED_RULES[commit, name]) as caught:
-        mlscale.run("runs.resume", run=path, quiet=True)
-    assert "--overwrite" in caught.value.hint
-    study = read_run(path).study
-    assert ("--continue-from" in caught.value.hint) == (study == "decentral.train")
-    if study == "decentral.train":
-        options = {"config": path / "config.json", "continue_from": path, "epochs": 1}
-        result = mlscale.run(study, out=tmp_path / "continued", quiet=True, **options)
-        assert result.status == "complete"
-        assert not {"test_loss", "accuracy", "local_accuracy", "perplexity"} & result.metrics.keys()
-        assert any((tmp_path / "continued" / "model").glob("*.safetensors"))
-    assert {file: file.read_bytes() for file in path.rglob("*") if file.is_file()} == files
+    baseline = read_result(stored / command.out)
+    check = ["runs", "check", str(repeat(command)), "--baseline", command.out, "--json"]
+    # Defaults have changed, so a gate may fail. Exit code 2 means that the runs are not comparable.
+    assert run_command(check) in ((2,) if baseline.get("earlier_rules") else (0, 3))
 
 
 @pytest.mark.parametrize("commit", ["6fd205aa"])
