@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import (
+    ChangedInputError,
     Fingerprint,
     compute_fingerprint,
     describe_change,
@@ -97,14 +98,16 @@ class InputRecorder:
         """Record the fingerprint of an input.
 
         Raises:
-            UserError: The run has already used other content under the same name.
+            ChangedInputError: The run has already used other content under the same name.
         """
         earlier = self.fingerprints.get(fingerprint.name)
         if earlier is None:
             self.fingerprints[fingerprint.name] = fingerprint
             self._unsaved.add(fingerprint.name)
         elif change := describe_change(earlier, fingerprint):
-            raise UserError(f"cannot reuse the run's earlier results: {change}", CHANGED_INPUT_HINT)
+            raise ChangedInputError(
+                f"cannot reuse the run's earlier results: {change}", CHANGED_INPUT_HINT
+            )
         self.tracked[fingerprint.name] = fingerprint
 
     def add_decision(self, question: str, answer: Any) -> None:
