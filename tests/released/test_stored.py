@@ -97,6 +97,8 @@ BASELINES = [
     for command in commands
     if command.out in BASELINE_RUNS
 ]
+OTHER_DATA = {(commit, name) for commit in ("9b14b53", "9c5f501") for name in ("probe", "int8")}
+"""Runs that were calibrated on random tokens. Today's commands sample them from the model."""
 AFFECTED_RUNS = {
     "chat labels": {("6fd205aa", "chat-tuned")},
     "column detection": {("8b5d5ca3", "columns-questions"), ("8b5d5ca3", "columns-documents")},
@@ -434,12 +436,13 @@ def repeat(extract: Callable[[str], Path]) -> Callable[[Command], Path]:
 
 @pytest.mark.parametrize(("commit", "command"), BASELINES)
 def test_stored_run_is_a_baseline_for_its_command_unless_its_test_set_has_changed(
-    command: Command, stored: Path, repeat: Callable[[Command], Path]
+    commit: str, command: Command, stored: Path, repeat: Callable[[Command], Path]
 ) -> None:
     baseline = read_result(stored / command.out)
     check = ["runs", "check", str(repeat(command)), "--baseline", command.out, "--json"]
     # Defaults have changed, so a gate may fail. Exit code 2 means that the runs are not comparable.
-    assert run_command(check) in ((2,) if baseline.get("earlier_rules") else (0, 3))
+    has_changed = baseline.get("earlier_rules") or (commit, command.out) in OTHER_DATA
+    assert run_command(check) in ((2,) if has_changed else (0, 3))
 
 
 @pytest.mark.parametrize("commit", ["6fd205aa"])
