@@ -145,6 +145,7 @@ def measure(method: str, file: Path, tokenizer: str, num_workers: int) -> Result
         else:
             arguments = ["-m", "mlscale", "tokenize", "encode", file, *method.split()[1:]]
             arguments += ["--tokenizer", tokenizer, "--out", out, "--workers", workers]
+            arguments += ["--line-ends", "space"]  # the documents that the peers get
         parallel = str(method in PEERS and num_workers > 1).lower()
         env = {"RAYON_NUM_THREADS": workers, "TOKENIZERS_PARALLELISM": parallel}
         usage = run_command([sys.executable, *arguments], env=env)

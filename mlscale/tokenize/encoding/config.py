@@ -45,8 +45,8 @@ class EncodeConfig(CorpusConfig):
         "auto",
         help=(
             "Whether newlines within a document are replaced with a space or kept; exact encodes "
-            "each text file unchanged, as one document. auto is exact for a tokenizer trained with "
-            "--spaces code, and otherwise replaces newlines only in text files."
+            "each text file unchanged, as one document. auto keeps all text, including the blank "
+            "lines between documents, unless the tokenizer lacks newlines or --documents is given."
         ),
     )
     trim_records: bool = opt(
@@ -94,18 +94,6 @@ class EncodeConfig(CorpusConfig):
                 "newlines between documents",
                 "omit --documents, or use --line-ends keep",
             )
-
-
-def resolve_text_layout(
-    config: EncodeConfig, *, is_code: bool
-) -> tuple[DocumentBoundary, NewlineMode]:
-    """Return the document boundary and newline mode for a `code` tokenizer, or for any other."""
-    line_ends = config.line_ends
-    if line_ends == "auto" and is_code:
-        line_ends = "exact" if config.documents in ("auto", "files") else "keep"
-    if config.documents != "auto":
-        return config.documents, line_ends
-    return "files" if line_ends == "exact" else "blank-lines", line_ends
 
 
 def resolve_output_path(config: EncodeConfig, out: Path | None) -> tuple[EncodeConfig, Path | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -22,8 +22,9 @@ from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.files import find_matching_files
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
-from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM, resolve_text_layout
+from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
 from mlscale.tokenize.encoding.events import ProgressTracker, run_in_process
+from mlscale.tokenize.encoding.layout import TextLayout, resolve_text_layout
 from mlscale.tokenize.encoding.outputs import SHARD_FILES, append_suffix
 from mlscale.tokenize.encoding.selection import check_flota_support
 from mlscale.tokenize.encoding.shards import (
@@ -75,8 +76,8 @@ def run(config: EncodeConfig, run: Run) -> Result:
     encoding = CorpusEncodingRun(config, run)
 
     # Split the corpus into shards and encode the missing ones.
-    corpus = open_configured_corpus(config, run, "all")
-    shards = split_into_shards(corpus, encoding.documents, int(config.stretch_mb * 1e6))
+    corpus = open_configured_corpus(config, run)
+    shards = split_into_shards(corpus, encoding.layout, int(config.stretch_mb * 1e6))
     plan = encoding.compute_fingerprint(corpus, shards)
     missing = encoding.find_missing_shards(shards, plan)
     if missing:
@@ -92,14 +93,14 @@ def run(config: EncodeConfig, run: Run) -> Result:
     if num_replaced and config.line_ends == "auto":
         run.note(
             f"replaced {format_count(num_replaced, 'line break')} in text files with spaces; use "
-            "--line-ends keep to keep them, or --line-ends exact for source code"
+            "--line-ends keep to pass them to the tokenizer"
         )
     metadata = {
         **totals,
         "spaces": encoding.stream,
         "flota": config.flota,
-        "documents": encoding.documents,
-        "line_ends": _resolve_line_ends(encoding.line_ends, shards),
+        "documents": encoding.layout.documents,
+        "line_ends": _resolve_line_ends(encoding.layout, shards),
         "corpus": list(corpus.names),
         "tokenizer": encoding.describe_tokenizer(),
     }
@@ -127,9 +128,12 @@ def run(config: EncodeConfig, run: Run) -> Result:
     )
 
 
-def _resolve_line_ends(mode: NewlineMode, shards: Sequence[CorpusShard]) -> NewlineMode:
+def _resolve_line_ends(layout: TextLayout, shards: Sequence[CorpusShard]) -> NewlineMode:
     """Resolve "auto" to a newline mode, unless the corpus has both text files and records."""
+    mode = layout.line_ends
     is_text = {span["kind"] == "text" for shard in shards for span in shard["spans"]}
+    if layout.keeps_separators and is_text == {False}:
+        return "keep"
     if mode != "auto" or len(is_text) != 1:
         return mode
     return "space" if is_text.pop() else "keep"
@@ -141,8 +145,7 @@ class CorpusEncodingRun:
     Attributes:
         directory: Directory of the encoded shards that have not been merged yet.
         stream: Whether whitespace tokens are kept or removed.
-        documents: Document boundary in text files.
-        line_ends: Handling of newlines; "auto" depends on the kind of each file.
+        layout: How text files are read.
         eos_id: ID of the token that is appended to each document, or None.
     """
 
@@ -161,9 +164,7 @@ class CorpusEncodingRun:
         self.stream: TokenStream = (
             self._tokenizer.default_stream if config.spaces == "own" else config.spaces
         )
-        self.documents, self.line_ends = resolve_text_layout(
-            config, is_code=self._tokenizer.spaces == "code"
-        )
+        self.layout: TextLayout = resolve_text_layout(config, self._tokenizer, self.stream)
         check_flota_support(self._tokenizer, config.flota)
         self.eos_id: int | None = self._find_eos_id()
 
@@ -188,6 +189,8 @@ class CorpusEncodingRun:
         inputs = [fingerprint_corpus(corpus), self.describe_tokenizer()["sha256"]]
         if self.eos_id is not None:
             inputs.append(self.eos_id)
+        if self._keeps_newlines_by_default(shards):
+            inputs.append(asdict(self.layout))
         plan = hashlib.sha256(to_json(inputs).encode()).hexdigest()[:16]
         if any(len(shard["spans"]) != 1 for shard in shards):
             plan = f"{plan}-together"
@@ -198,6 +201,12 @@ class CorpusEncodingRun:
         if tokenizer.path is None or tokenizer.path.name != TOKENIZER_JSON:
             return plan
         return f"{plan}-as-written"
+
+    def _keeps_newlines_by_default(self, shards: Sequence[CorpusShard]) -> bool:
+        """Return whether text files have a layout that was inferred from the tokenizer's output."""
+        has_text = any(span["kind"] == "text" for shard in shards for span in shard["spans"])
+        is_inferred = self._config.line_ends == "auto" and self._tokenizer.spaces != "code"
+        return has_text and is_inferred and self.layout.line_ends == "exact"
 
     def describe_tokenizer(self) -> dict[str, Any]:
         """Return the tokenizer's name, SHA-256 hash and vocabulary size."""
@@ -255,8 +264,7 @@ class CorpusEncodingRun:
                         replace(self._config, tokenizer=tokenizer, text_column=column)
                     ),
                     "stream": self.stream,
-                    "documents": self.documents,
-                    "line_ends": self.line_ends,
+                    "layout": asdict(self.layout),
                     "eos_id": self.eos_id,
                     "folder": str(self.directory.absolute()),
                     "shards": [(index, shards[index]) for index in group],

@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from mlscale.core.system.encodings import is_seekable_encoding
+from mlscale.tokenize.encoding.exact_documents import BLANK_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.corpus.read import Corpus, CorpusFileFormat
     from mlscale.tokenize.encoding.config import DocumentBoundary
+    from mlscale.tokenize.encoding.layout import TextLayout
 
 NEWLINE_PATTERN = re.compile(rb"\n")
 BLANK_LINE_PATTERN = re.compile(rb"\n[ \t\r]*\n")
@@ -54,9 +56,7 @@ class CorpusShard(TypedDict):
     size: int
 
 
-def split_into_shards(
-    corpus: Corpus, documents: DocumentBoundary, shard_bytes: int
-) -> list[CorpusShard]:
+def split_into_shards(corpus: Corpus, layout: TextLayout, shard_bytes: int) -> list[CorpusShard]:
     """Split a corpus into shards deterministically.
 
     Compressed files, tables, Hub datasets and single-document text files are not split.
@@ -66,7 +66,7 @@ def split_into_shards(
     """
     shards: list[CorpusShard] = []
     for path in corpus.paths:
-        for span in _iter_file_spans(path, corpus.get_format(path), documents, shard_bytes):
+        for span in _iter_file_spans(path, corpus.get_format(path), layout, shard_bytes):
             if shards and _fits_previous_shard(span, shard_bytes - shards[-1]["size"]):
                 shards[-1]["spans"].append(span)
                 shards[-1]["size"] += span["size"]
@@ -84,16 +84,18 @@ def _fits_previous_shard(span: SourceSpan, remaining_bytes: int) -> bool:
 
 
 def _iter_file_spans(
-    path: Path, file_format: CorpusFileFormat, documents: DocumentBoundary, shard_bytes: int
+    path: Path, file_format: CorpusFileFormat, layout: TextLayout, shard_bytes: int
 ) -> Iterator[SourceSpan]:
     size = path.stat().st_size
     begin = 0
-    pattern = _get_document_separator(file_format, documents)
+    pattern = _get_document_separator(file_format, layout.documents)
     if pattern is None or size <= shard_bytes:
         yield _make_span(path, file_format, 0, None, size)
         return
     while begin < size:
         end = _find_next_document_end(path, min(begin + shard_bytes, size), pattern)
+        if layout.keeps_separators and file_format.kind == "text":
+            end = _skip_blank_lines(path, end)
         yield _make_span(path, file_format, begin, end, end - begin)
         begin = end
 
@@ -143,6 +145,15 @@ def _get_document_separator(
     if file_format.kind == "records":
         return NEWLINE_PATTERN
     return {"lines": NEWLINE_PATTERN, "blank-lines": BLANK_LINE_PATTERN, "files": None}[documents]
+
+
+def _skip_blank_lines(path: Path, position: int) -> int:
+    """Return the offset of the first line from `position` on that is not blank."""
+    with path.open("rb") as file:
+        file.seek(position)
+        while (line := file.readline(SEPARATOR_SCAN_BYTES)) and not line.strip(BLANK_BYTES):
+            position += len(line)
+    return position
 
 
 def _find_next_document_end(path: Path, position: int, pattern: re.Pattern[bytes]) -> int:

@@ -31,6 +31,12 @@ from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
 from mlscale.tokenize.encoding.chunk_encoder import find_chunk_split_point
 from mlscale.tokenize.encoding.config import EncodeConfig
+from mlscale.tokenize.encoding.exact_documents import (
+    CONTINUATION_BYTE,
+    NewlineContext,
+    iter_exact_documents,
+)
+from mlscale.tokenize.encoding.layout import TextLayout
 from mlscale.tokenize.encoding.selection import (
     WholeTextEncoder,
     is_exact_on_sample,
@@ -77,6 +83,7 @@ def encode_shards(
         keep_freed_memory()
     tokenizer = tokenizer or load_tokenizer(config.tokenizer)
     encoder = _ShardEncoder(config, tokenizer, payload["stream"], payload.get("eos_id"))
+    layout = TextLayout(**payload["layout"])
     finished_shards = {record["stretch"] for record in finished}
     for index, shard in payload["shards"]:
         if index not in finished_shards:
@@ -86,7 +93,7 @@ def encode_shards(
                 whole_documents=config.format == "parquet",
                 words=config.words,
             )
-            reader = _ShardReader(config, index, shard, payload["documents"], payload["line_ends"])
+            reader = _ShardReader(config, index, shard, layout)
             yield from encoder.encode(reader, writer)
 
 
@@ -95,6 +102,7 @@ class _ShardReader:
 
     Attributes:
         index: Index of the shard.
+        layout: How text files are read.
         num_bytes: Bytes of text yielded so far.
         num_read: Bytes read from the shard's files so far.
         num_replaced: Newlines in text files that were replaced with spaces so far.
@@ -106,12 +114,10 @@ class _ShardReader:
         config: EncodeConfig,
         index: int,
         shard: CorpusShard,
-        documents: DocumentBoundary,
-        line_ends: NewlineMode,
+        layout: TextLayout,
     ) -> None:
         self._config = config
-        self._documents = documents
-        self._line_ends = line_ends
+        self.layout = layout
         self._shard = shard
         self.index = index
         self.num_bytes = 0
@@ -125,16 +131,15 @@ class _ShardReader:
             self._shard,
             rules=config.rules,
             column=config.text_column,
-            documents=self._documents,
-            line_ends=self._line_ends,
+            layout=self.layout,
             on_progress=self._on_progress,
             on_replace=self._on_replace,
             trim_records=config.trim_records,
         ):
             # NumPy counts several times faster than `bytes.count`.
-            is_text = np.frombuffer(data, np.uint8) != TEXT_START_BYTE[0]
+            is_text = np.frombuffer(data, np.uint8) < CONTINUATION_BYTE[0]
             self.num_bytes += int(np.count_nonzero(is_text))
-            self.digest.update(data)
+            self.digest.update(data.replace(CONTINUATION_BYTE, TEXT_START_BYTE))
             yield data
 
     def _on_progress(self, num_read: int) -> None:
@@ -161,7 +166,7 @@ class _ShardEncoder:
         unk_id = self._tokenizer.unk_id
         eos_id = self._eos_id
         documents = tokens = words = unknown = 0
-        for codes in self._encode_blocks(iter(texts)):
+        for codes in self._encode_documents(texts):
             if self._config.words:
                 words += int(np.count_nonzero(codes.word_starts()))
             if unk_id is not None:
@@ -189,6 +194,12 @@ class _ShardEncoder:
             "replaced_newlines": texts.num_replaced,
             "text_sha256": texts.digest.hexdigest(),
         }
+
+    def _encode_documents(self, texts: _ShardReader) -> Iterator[TokenCodes]:
+        if not texts.layout.num_context_tokens:
+            return self._encode_blocks(iter(texts))
+        context = NewlineContext(texts.layout.num_context_tokens)
+        return map(context.drop, self._encode_blocks(map(context.add, texts)))
 
     def _encode_blocks(self, blocks: Iterator[bytes]) -> Iterator[TokenCodes]:
         first = next(blocks, None)
@@ -268,21 +279,6 @@ def iter_text_documents(
         yield last
 
 
-def iter_exact_document(blocks: Iterable[str]) -> Iterator[bytes]:
-    """Yield a text file unchanged as one document, in blocks; an empty file yields nothing."""
-    pending = TEXT_START_BYTE
-    for block in blocks:
-        data = pending + block.encode()
-        text = data.rstrip()  # a run of whitespace can continue in the next block
-        if text in (b"", TEXT_START_BYTE):
-            pending = data
-            continue
-        pending = data[len(text) :]
-        yield text
-    if pending not in (b"", TEXT_START_BYTE):
-        yield pending
-
-
 def iter_record_documents(
     texts: Iterable[str], line_ends: NewlineMode, *, trim: bool = False
 ) -> Iterator[bytes]:
@@ -314,8 +310,7 @@ def read_shard(
     *,
     rules: TextReadOptions,
     column: str,
-    documents: DocumentBoundary,
-    line_ends: NewlineMode,
+    layout: TextLayout,
     on_progress: Callable[[int], None],
     on_replace: Callable[[int], None] = lambda _: None,
     trim_records: bool = False,
@@ -329,14 +324,16 @@ def read_shard(
     """
     offset = 0
     buffer = b""
+    line_ends = layout.line_ends
     from_records = partial(iter_record_documents, line_ends=line_ends, trim=trim_records)
 
     def from_text(file: TextFile, on_read: Callable[[int], None]) -> Iterator[bytes]:
-        chunks = iter_utf8_chunks(file, on_read, convert_cr=line_ends != "exact")
+        convert_cr = line_ends != "exact" or layout.converts_cr
+        chunks = iter_utf8_chunks(file, on_read, convert_cr=convert_cr)
         blocks = iter_line_blocks(chunks, rules, file.name)
         if line_ends == "exact":
-            return iter_exact_document(blocks)
-        return iter_text_documents(blocks, documents, line_ends, on_replace)
+            return iter_exact_documents(blocks, layout, is_file_start=not file.begin)
+        return iter_text_documents(blocks, layout.documents, line_ends, on_replace)
 
     for span in shard["spans"]:
 

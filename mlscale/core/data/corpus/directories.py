@@ -58,7 +58,7 @@ FileRole = Literal["read", "fallback", "wikitext", "skip"]
 """A directory gives the files of the first of these roles that it has."""
 MAX_LISTED_EXCLUSIONS = 5
 DOCUMENTATION_FILE = re.compile(r"(.*/)?(readme|licen[sc]e|citation)(\.\w+)?", re.IGNORECASE)
-CorpusSplit = Literal["train", "held_out", "all"]
+CorpusSplit = Literal["train", "held_out"]
 """The files to read from a directory with several splits."""
 
 
@@ -87,8 +87,7 @@ def list_corpus_files(
     Args:
         path: A file, a directory of files, a pattern, or a directory written by `save_to_disk`.
         column: Name of the text column, by which JSON Lines files with other names are recognized.
-        split: The training files, the validation (or else test) files, or all files. A
-            `DatasetDict` provides only one split. A pattern has no splits.
+        split: The training files, or the validation (or else test) files. A pattern has no splits.
         errors: Handling of invalid UTF-8, which decides whether a match of a pattern is text.
 
     Raises:
@@ -234,9 +233,6 @@ def select_split_files(
         evidence=names,
     )
     all_held_out = {name for group in held_out.values() for name in group}
-    if split == "all":
-        note = f"{root}: including the held-out {describe_files(sorted(all_held_out))}"
-        return names, [note] if held_out else []
     if not held_out:
         if split == "held_out" and all(
             infer_split(name, is_strict=True) == "train" for name in names

@@ -236,6 +236,20 @@ CHANGED_RULES = (
         confirmed_by="data",
     ),
     ChangedRule(
+        name="encoded text",
+        change=(
+            "text files keep their line breaks if the tokenizer has them, and the validation and "
+            "test files of a directory are left out"
+        ),
+        version=2,
+        studies=("tokenize.encode",),
+        applies=lambda run: (
+            run.config.get("line_ends") == run.config.get("documents") == "auto"
+            or any(entry.kind != "file" for entry in run.manifest.inputs)
+        ),
+        confirmed_by="data",
+    ),
+    ChangedRule(
         name="Stable-Baselines3 actions",
         change="actions are sampled, and FIRE is pressed as during training",
         version=2,

@@ -129,7 +129,6 @@ def test_text_directories_hold_out_only_files_named_as_splits(names, train):
     write_files(*(f"set/{name}" for name in names))
     assert open_corpus(["set"]).paths == tuple(Path("set", name) for name in train)
     assert len(load_text_dataset(Path("set")).train) == len(train)
-    assert len(open_corpus(["set"], split="all").paths) == len(names)
 
 
 @pytest.mark.parametrize(

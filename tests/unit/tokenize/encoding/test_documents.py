@@ -12,6 +12,7 @@ from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.errors import UserError
 from mlscale.core.system.encodings import use_encoding
 from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
+from mlscale.tokenize.encoding.layout import TextLayout
 from mlscale.tokenize.encoding.shards import (
     CorpusShard,
     assign_shards_to_workers,
@@ -76,8 +77,7 @@ def read_documents(shard: CorpusShard, documents: DocumentBoundary) -> list[str]
         shard,
         rules=TextReadOptions(),
         column="text",
-        documents=documents,
-        line_ends="space",
+        layout=TextLayout(documents, "space"),
         on_progress=lambda _: None,
     )
     return split_documents(b"".join(parts))
@@ -93,13 +93,17 @@ def test_split_into_shards_never_splits_documents(
     (tmp_path / "a.txt").write_text(text, encoding="utf-8", newline="")
     corpus = open_corpus([str(tmp_path)])
     for size in (1, 7, 50, 10_000):
-        shards = split_into_shards(corpus, documents, size)
+        shards = split_into_shards(corpus, TextLayout(documents, "space"), size)
         assert sum(shard["size"] for shard in shards) == len(text)
         actual = [document for shard in shards for document in read_documents(shard, documents)]
-        whole = read_documents(split_into_shards(corpus, documents, 10_000)[0], documents)
+        whole = read_documents(
+            split_into_shards(corpus, TextLayout(documents, "space"), 10_000)[0], documents
+        )
         assert actual == whole
         assert re.findall(r"\d+", " ".join(actual)) == [str(n) for n in range(60)]
-    assert (len(split_into_shards(corpus, documents, 50)) == 1) == (documents == "files")
+    assert (len(split_into_shards(corpus, TextLayout(documents, "space"), 50)) == 1) == (
+        documents == "files"
+    )
 
 
 @pytest.mark.parametrize(
@@ -111,7 +115,7 @@ def test_split_into_shards_splits_only_single_byte_encodings(
     file = tmp_path / "a.txt"
     file.write_bytes(("good\n" * 20 + "да\n").encode(encoding))
     with use_encoding(encoding):
-        shards = split_into_shards(open_corpus([str(file)]), "lines", 50)
+        shards = split_into_shards(open_corpus([str(file)]), TextLayout("lines", "space"), 50)
     assert (len(shards) > 1) == is_split
     assert read_documents(shards[-1], "lines")[-1] == "да"
 
@@ -120,7 +124,9 @@ def test_split_into_shards_merges_small_files(tmp_path: Path) -> None:
     for number in range(5):
         (tmp_path / f"{number}.txt").write_text(f"a{number}\n\nb{number}")
     corpus = open_corpus([str(tmp_path)])
-    shards = split_into_shards(corpus, "blank-lines", 14)  # each file has six bytes
+    shards = split_into_shards(
+        corpus, TextLayout("blank-lines", "space"), 14
+    )  # each file has six bytes
     assert [len(shard["spans"]) for shard in shards] == [2, 2, 1]
     documents = [document for shard in shards for document in read_documents(shard, "blank-lines")]
     assert documents == [f"{letter}{number}" for number in range(5) for letter in "ab"]
@@ -129,7 +135,7 @@ def test_split_into_shards_merges_small_files(tmp_path: Path) -> None:
 def test_jsonl_shard_error_reports_absolute_line_number(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
     file.write_text('{"text": "a"}\n' * 10 + '{"text": 1}\n', encoding="utf-8")
-    shards = split_into_shards(open_corpus([str(file)]), "files", 50)
+    shards = split_into_shards(open_corpus([str(file)]), TextLayout("files", "space"), 50)
     assert len(shards) > 1
     with pytest.raises(UserError, match=r"a\.jsonl, line 11 has no text"):
         read_documents(shards[-1], "files")

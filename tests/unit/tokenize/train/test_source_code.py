@@ -14,8 +14,9 @@ from transformers import AutoTokenizer
 import mlscale
 from mlscale.core.errors import UserError
 from mlscale.tokenize import load_tokenizer, open_ids
+from mlscale.tokenize.encoding.exact_documents import iter_exact_documents
+from mlscale.tokenize.encoding.layout import TextLayout
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
-from mlscale.tokenize.encoding.worker import iter_exact_document
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import count_pre_tokens
 from mlscale.tokenize.train.words import WordCounts
@@ -97,16 +98,21 @@ def test_encode_code_round_trips_with_the_ids_of_other_libraries(
 
 
 @pytest.mark.parametrize(
-    ("line_ends", "text", "num_notes"),
-    [("auto", "a b", 1), ("keep", "a\nb", 0), ("exact", "a\r\nb\n\nc\n", 0)],
+    ("options", "text", "num_notes"),
+    [
+        ({}, "a\r\nb\n\n", 0),
+        ({"documents": "blank-lines"}, "a b", 1),
+        ({"line_ends": "keep"}, "a\nb", 0),
+        ({"line_ends": "exact"}, "a\r\nb\n\nc\n", 0),
+    ],
 )
-def test_encode_notes_replaced_line_breaks(tmp_path, line_ends, text, num_notes):
+def test_encode_notes_replaced_line_breaks(tmp_path, options, text, num_notes):
     directory = train(tmp_path, byte_level=True, vocab_size=300).path
     file = tmp_path / "a.txt"
     file.write_bytes(b"a\r\nb\n\nc\n")
     out = tmp_path / "ids.bin"
     result = mlscale.run(
-        "tokenize.encode", corpus=str(file), tokenizer=directory, line_ends=line_ends, out=out
+        "tokenize.encode", corpus=str(file), tokenizer=directory, out=out, **options
     )
     assert load_tokenizer(directory).decode(open_ids(out).document(0).ids_W) == text
     assert sum("1 line break " in note for note in result.notes) == num_notes
@@ -120,4 +126,6 @@ def test_encode_rejects_exact_with_split_files():
 @given(st.lists(st.text(" \r\na", max_size=4)))
 def test_iter_exact_document_keeps_every_byte(blocks):
     data = "".join(blocks).encode()
-    assert b"".join(iter_exact_document(blocks)) == (data and TEXT_START_BYTE + data)
+    assert b"".join(iter_exact_documents(blocks, TextLayout("files", "exact"))) == (
+        data and TEXT_START_BYTE + data
+    )
