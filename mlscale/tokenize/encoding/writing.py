@@ -112,6 +112,8 @@ def write_ids(target: Path, parts: Iterable[TokenCodes], metadata: dict[str, Any
                 for file in outputs:
                     file.flush()
                     os.fsync(file.fileno())
+            # Consuming the parts may have completed the metadata, e.g. with their number of tokens.
+            write_atomic(unfinished_metadata, to_json(document | dict(metadata)) + "\n")
         except BaseException:
             for path in unfinished:
                 path.unlink(missing_ok=True)
