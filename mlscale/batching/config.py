@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.config.options import checkpoint_interval_option, device_option, seeds_option
@@ -12,7 +12,12 @@ from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
-from mlscale.core.tasks.options import TaskOptions, continue_from_option, task_option
+from mlscale.core.tasks.options import (
+    TaskOptions,
+    continue_from_option,
+    holds_out_validation_option,
+    task_option,
+)
 from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
 from mlscale.core.training.options import warmup_option, weight_decay_option
 
@@ -86,6 +91,7 @@ class TrainConfig(TrainingRecipe, SeededConfig):
     """Config of `mlscale batch train`."""
 
     continue_from: Path | None = continue_from_option()
+    holds_out_validation: bool = holds_out_validation_option()
     controller: str = opt(
         "noise-scale",
         help=(
@@ -199,6 +205,7 @@ class ProbeConfig(TrainingRecipe, SeededConfig):
 class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
     """Config of `mlscale batch study`."""
 
+    holds_out_validation: ClassVar[bool] = True
     fixed_batch_sizes: tuple[int, ...] = opt(
         DEFAULT_FIXED_BATCH_SIZES,
         help="Comma-separated fixed batch sizes to use as baselines.",

@@ -100,12 +100,12 @@ class BenchCellRow(BenchCellKeys):
 
 
 class TuningRow(BenchCellKeys):
-    """The final test loss of one configuration at one learning rate, over the tuning seeds."""
+    """The final validation loss of one configuration at one rate, over the tuning seeds."""
 
     lr: float
     seeds: list[int]
     diverged: list[int]
-    test_loss: SeedSummary | None
+    validation_loss: SeedSummary | None
     is_selected: bool
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.config.options import checkpoint_interval_option, device_option, seeds_option
@@ -13,7 +13,12 @@ from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
 from mlscale.core.system.torchrun import get_torchrun_world_size
-from mlscale.core.tasks.options import TaskOptions, continue_from_option, task_option
+from mlscale.core.tasks.options import (
+    TaskOptions,
+    continue_from_option,
+    holds_out_validation_option,
+    task_option,
+)
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.training.options import max_grad_norm_option, warmup_option, weight_decay_option
 from mlscale.interlock.strategies import (
@@ -115,6 +120,7 @@ class TrainConfig(TrainingRecipe, SeededConfig):
     """Configuration of `mlscale interlock train`."""
 
     continue_from: Path | None = continue_from_option()
+    holds_out_validation: bool = holds_out_validation_option()
     strategy: str = opt(
         "pairwise",
         help="Gradient routing strategy: local, pairwise, 3-wise, ..., end-to-end, gpipe or 1f1b.",
@@ -250,6 +256,7 @@ class TrainConfig(TrainingRecipe, SeededConfig):
 class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
     """Configuration of `mlscale interlock bench`."""
 
+    holds_out_validation: ClassVar[bool] = True
     strategies: tuple[str, ...] = opt(
         DEFAULT_STRATEGIES,
         help=(
@@ -345,6 +352,7 @@ class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
             seed=seed,
             micro_batches=micro_batches,
             engine="one",
+            holds_out_validation=True,
         )
 
 

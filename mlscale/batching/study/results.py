@@ -82,7 +82,7 @@ def compare_methods(
     fixed_rows = [row for row in rows if row["method"].startswith(FIXED_BATCH_NAME_PREFIX)]
     findings: dict[str, str] = {}
     if fixed_rows:
-        baseline = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
+        baseline = min(fixed_rows, key=lambda row: row["validation_loss"]["mean"])
         _add_baseline_comparison(rows, baseline, config.loss_margin)
         for row in rows:
             if row not in fixed_rows:
@@ -134,6 +134,7 @@ def _build_row(
         "method": method,
         "lr": lr,
         "seeds": seeds,
+        "validation_loss": summarize_values(end["validation_loss"] for end in outcomes),
         "test_loss": summarize_values(point["test_loss"] for point in final_points),
         "steps": float(np.mean([point["steps"] for point in final_points])),
         "mean_batch": float(np.mean([point["step"] / point["steps"] for point in final_points])),

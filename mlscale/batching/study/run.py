@@ -91,7 +91,9 @@ def run(config: StudyConfig, run: Run) -> Result:
     rows = {row["method"]: row for row in result.tables["methods"]}
     result = compare_with_baseline(run, result, baseline, rows)
     if run.path is not None and (choice := result.tables["recommendation"]):
-        settings = replace(methods[choice["method"]], lr=choice["lr"], seed=config.seed)
+        settings = replace(
+            methods[choice["method"]], lr=choice["lr"], seed=config.seed, holds_out_validation=False
+        )
         run.write(RECOMMENDED_CONFIG_FILE, to_json(to_dict(settings)) + "\n")
         file = run.path / RECOMMENDED_CONFIG_FILE
         choice["command"] = format_shell_command(["mlscale", "batch", "train", "--config", file])
@@ -128,6 +130,7 @@ def _configure_method(
         controller="fixed" if method in fixed_sizes else method,
         simigrad_target=config.simigrad_target,
         batch_size=batch_size,
+        holds_out_validation=True,
         max_batch_size=config.max_batch_size and max(config.max_batch_size, batch_size),
     )
     controller = resolve_controller(settings.controller_spec, 1)
@@ -165,6 +168,7 @@ def run_training_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
                     if num_evaluations > len(finished):
                         yield {**job_fields, **{key: record.get(key) for key in logged_keys}}
                 records.clear()
+            validation_loss = yield from trainer.iter_validation_loss()
         except DivergenceError as error:
             yield {**job_fields, "outcome": "diverged", "why": error.message}
             return
@@ -173,6 +177,7 @@ def run_training_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
     yield {
         **job_fields,
         "outcome": "complete",
+        "validation_loss": validation_loss,
         "seconds": trainer.seconds,
         **{f"rounds_{workers}": trainer.rounds[workers] for workers in PROJECTED_WORKER_COUNTS},
     }

@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class Recommendation(TypedDict):
-    """The method with the fewest steps whose mean test loss is within `margin` of the best.
+    """The method with the fewest steps whose mean validation loss is within `margin` of the best.
 
-    `noninferiority` states whether the paired interval also lies within the margin. It is None if
-    the method is the best one.
+    `noninferiority` states whether the paired interval of the test loss also lies within the
+    margin. It is None if the method is the best one.
     """
 
     method: str
@@ -58,22 +58,23 @@ def recommend_method(
 
     Args:
         rows: Each method at its best learning rate.
-        margin: The largest acceptable increase in mean test loss, relative to the lowest one.
+        margin: The largest acceptable increase in mean loss, relative to the lowest one.
         num_seeds: The number of seeds of the study.
     """
     stable = [row for row in rows if len(row["seeds"]) == num_seeds]
     if not stable:
         return None
-    best = min(stable, key=lambda row: row["test_loss"]["mean"])
-    allowance = margin * abs(best["test_loss"]["mean"])
+
+    def get_loss(row: MethodSummaryRow) -> float:
+        return row["validation_loss"]["mean"]
+
+    best = min(stable, key=get_loss)
+    limit = get_loss(best) + margin * abs(get_loss(best))
     chosen = min(
-        (
-            row
-            for row in stable
-            if row["test_loss"]["mean"] <= best["test_loss"]["mean"] + allowance
-        ),
-        key=lambda row: (row["steps"], row["test_loss"]["mean"]),
+        (row for row in stable if get_loss(row) <= limit),
+        key=lambda row: (row["steps"], get_loss(row)),
     )
+    allowance = margin * abs(best["test_loss"]["mean"])
     noninferiority = None
     if chosen is not best and (difference := compare_losses(chosen, best).difference):
         noninferiority = assess_noninferiority(difference["ci95"], allowance)
@@ -95,12 +96,13 @@ def describe_recommendation(choice: Recommendation | None) -> str:
     margin = f"{100 * choice['margin']:g}%"
     if choice["method"] == choice["best"]:
         return (
-            f"{method}. It has the lowest mean test loss, and no method with fewer steps is "
+            f"{method}. It has the lowest mean loss, and no method with fewer steps is "
             f"within {margin} of it (--loss-margin)."
         )
     is_confirmed = choice["noninferiority"] == "non-inferior"
     evidence = "rules out" if is_confirmed else "does not rule out"
     return (
-        f"{method}. Its mean test loss is within {margin} of the best ({choice['best']}), with "
-        f"{choice['steps_ratio']:.0%} of the steps. The 95% CI {evidence} a larger increase."
+        f"{method}. Its mean loss is within {margin} of the best ({choice['best']}), with "
+        f"{choice['steps_ratio']:.0%} of the steps. The 95% CI of the test loss {evidence} a "
+        "larger increase."
     )

@@ -27,6 +27,7 @@ from mlscale.core.seeding import derive_seed, get_rng_states, set_rng_states
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.tasks.objective import upcast
+from mlscale.core.tasks.validation_split import get_validation_loss, make_validation_task
 from mlscale.core.training.divergence import CHECK_INTERVAL_STEPS
 from mlscale.core.training.optimizers import (
     collect_training_state,
@@ -178,7 +179,7 @@ class AdaptiveBatchTrainer:
         if self.evaluates and is_due:
             *earlier, record = self._read_steps()
             self._write(earlier)
-            record |= yield from self._iter_test_metrics(is_final=is_last)
+            record |= yield from self._iter_test_metrics(self._task, is_final=is_last)
             self._log(record)
         elif (
             self._is_on_cpu or self.step == self.until or len(self._unread) >= CHECK_INTERVAL_STEPS
@@ -187,13 +188,22 @@ class AdaptiveBatchTrainer:
 
     def evaluate_test_set(self) -> dict[str, float]:
         """Return the test metrics of the current model, which are NaN if it has diverged."""
-        batches = self._iter_test_metrics(is_final=False)
+        batches = self._iter_test_metrics(self._task, is_final=False)
         try:
             while True:
                 next(batches)
                 self._report_progress()
         except StopIteration as finished:
             return dict(finished.value)
+
+    def iter_validation_loss(self) -> Generator[None, None, float]:
+        """Yield after each batch of the validation set, and return the current model's loss.
+
+        Raises:
+            DivergenceError: The loss is not finite.
+        """
+        task = make_validation_task(self._task)
+        return get_validation_loss((yield from self._iter_test_metrics(task, is_final=False)))
 
     def get_final_model(self) -> nn.Module:
         """Return the model in eval mode, with the weights that are evaluated."""
@@ -204,13 +214,15 @@ class AdaptiveBatchTrainer:
         if self.on_progress is not None:
             self.on_progress()
 
-    def _iter_test_metrics(self, *, is_final: bool) -> Generator[None, None, dict[str, float]]:
+    def _iter_test_metrics(
+        self, task: TrainingTask, *, is_final: bool
+    ) -> Generator[None, None, dict[str, float]]:
         """Yield after each batch of the test set, and return the test metrics."""
         config = self._config
         self.is_evaluating = True
         with self._optimizer.evaluation():
             (metrics,) = yield from iter_evaluation(
-                self._task,
+                task,
                 [self.model],
                 self._device,
                 dtype=config.dtype,

@@ -76,10 +76,7 @@ def _find_best_lr(run: Run, sweep: SeedSweep, method: Mapping[str, str]) -> floa
     costs: dict[float, tuple[int, float]] = {}
     for lr in sweep.axes[LR_AXIS]:
         runs = sweep.group_by_seed(run.records, is_job_complete, **method, lr=lr)
-        losses = [
-            next(record["test_loss"] for record in reversed(records) if "test_loss" in record)
-            for records in runs.values()
-        ]
+        losses = [records[-1]["validation_loss"] for records in runs.values()]
         if losses:
             costs[lr] = -len(losses), statistics.fmean(losses)
     return min(costs, key=costs.__getitem__, default=None)

@@ -44,7 +44,7 @@ class ModelSelection:
 
     mode: SaveModels
     method_fields: tuple[str, ...]
-    metric: str = "test_loss"
+    metric: str = "validation_loss"
     higher_is_better: bool = False
 
     def compute_cost(self, records: Sequence[Record]) -> float:

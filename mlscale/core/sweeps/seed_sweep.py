@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 RecordsBySeed = dict[int, list[dict[str, Any]]]
 """The logged records of one combination of settings, by seed in ascending order."""
 
-LR_SELECTION_METHOD = "learning rate with the lowest mean final test loss"
+LR_SELECTION_METHOD = "learning rate with the lowest mean final validation loss"
 
 
 class SeedSettings(Protocol):
@@ -175,6 +175,7 @@ class LearningRateRow(TypedDict):
 
     lr: float
     seeds: list[int]
+    validation_loss: SeedSummary
     test_loss: SeedSummary
     accuracy: NotRequired[SeedSummary]
 
@@ -183,12 +184,14 @@ LearningRateRowT = TypeVar("LearningRateRowT", bound=LearningRateRow)
 
 
 def select_best_lr(rows: Iterable[LearningRateRowT]) -> LearningRateRowT | None:
-    """Return the row with the lowest mean test loss among those with the most completed seeds.
+    """Return the row with the lowest validation loss among those with the most completed seeds.
 
     A learning rate at which a seed diverged is therefore chosen only if no rate is more stable.
     Ties go to the first row. Returns None if there are no rows.
     """
-    return min(rows, key=lambda row: (-len(row["seeds"]), row["test_loss"]["mean"]), default=None)
+    return min(
+        rows, key=lambda row: (-len(row["seeds"]), row["validation_loss"]["mean"]), default=None
+    )
 
 
 class SeedValues(NamedTuple):

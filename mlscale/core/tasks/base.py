@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from mlscale.core.data.holdout import SplitKeys
     from mlscale.core.tasks.pretrained.causal_loss import ChunkedLoss
 
     Augment = Callable[[Tensor, torch.Generator], Tensor]
@@ -112,6 +113,8 @@ class TrainingTask:
         name: Task name, as passed to `--task`.
         train: Training split.
         test: Test split.
+        validation: The examples on which a sweep makes its choices. See `hold_out_validation`.
+        list_split_keys: For `--model`, describes the whole training set for `assign_splits`.
         num_classes: Number of classes, vocabulary size, or number of regression outputs (C).
         source: Provenance of the data.
         build: Model factory. Callers should use `make_model`, which seeds it.
@@ -143,6 +146,8 @@ class TrainingTask:
     name: str
     train: IndexedDataset
     test: IndexedDataset
+    validation: IndexedDataset | None = None
+    list_split_keys: Callable[[], SplitKeys] | None = None
     num_classes: int
     source: DataSource
     build: Build

@@ -95,7 +95,7 @@ def prepare_task(
         with seed_global_rngs(DEFINITION_SEED):
             train, unused_train = remove_unused_columns(train, model)
             test, unused_test = remove_unused_columns(test, model)
-        digest, is_reproducible = _hash_examples(train, test)
+        digest, is_reproducible = hash_examples(train, test)
         source = DataSource(
             name=name,
             origin=name,
@@ -119,7 +119,16 @@ def prepare_task(
         )
     assert isinstance(task.train, CollatedDataset)  # noqa: S101
     subset = replace(task.train, indices=sample_subset_indices(len(train), max_train_samples, seed))
-    return replace(task, train=subset, notes=tuple(notes))
+    validation = None
+    if definition.validation is not None:
+        with seed_global_rngs(DEFINITION_SEED):
+            wrapped, _ = remove_unused_columns(
+                _wrap_dataset(definition, "validation", model), model
+            )
+        validation = replace(
+            wrapped, input_format=subset.input_format, num_classes=subset.num_classes
+        )
+    return replace(task, train=subset, validation=validation, notes=tuple(notes))
 
 
 def _describe_modes(model: nn.Module, factory: ModelFactory) -> Iterator[str]:
@@ -192,7 +201,7 @@ def _wrap_dataset(definition: Task, split: str, model: nn.Module) -> CollatedDat
     )
 
 
-def _hash_examples(*datasets: CollatedDataset) -> tuple[str, bool]:
+def hash_examples(*datasets: CollatedDataset) -> tuple[str, bool]:
     """Return a digest of the datasets, and whether reading an example twice gives equal values."""
 
     def describe_examples() -> Iterator[str]:

@@ -33,6 +33,8 @@ class Task:
         head: Builds a pipeline stage's auxiliary head, given an example of the stage's output.
         loss_denominator: Maps a batch's targets, or its inputs if it has none, to the number that
             the summed loss is divided by. Default: inferred from the loss, and verified.
+        validation: Dataset on which sweeps choose learning rates and models. Default: a fixed tenth
+            of `train`, which they then do not train on. A single run does not use it.
 
     Example:
         >>> def make_task():
@@ -54,3 +56,4 @@ class Task:
     layers: Callable[[Any], Sequence[nn.Module]] | None = None
     head: Callable[[Tensor], nn.Module] | None = None
     loss_denominator: Callable[[Any], Tensor | float] | None = None
+    validation: Dataset[Any] | Sequence[Any] | None = None

@@ -71,6 +71,13 @@ continue_from_option = partial(
     section="Execution",
 )
 
+holds_out_validation_option = partial(
+    opt,
+    default=False,
+    help="Whether to exclude the validation examples from training, as the runs of a sweep do.",
+    flag=False,
+)
+
 
 @dataclass(frozen=True, kw_only=True)
 class TaskOptions:
@@ -233,6 +240,11 @@ class TaskOptions:
         if not location:
             return self.task
         return f"{PurePath(location).name.removesuffix('.py')}-{function}"
+
+
+def needs_validation(config: TaskOptions) -> bool:
+    """Return whether a config is that of a sweep, or of one of its training runs."""
+    return getattr(config, "holds_out_validation", False)
 
 
 def is_custom_task(task: str) -> bool:

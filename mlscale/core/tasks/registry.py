@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 import importlib
+import math
 import statistics
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.inputs import track_digest
-from mlscale.core.tasks.options import TaskOptions, is_custom_task
+from mlscale.core.tasks.options import TaskOptions, is_custom_task, needs_validation
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,6 +22,8 @@ ConfigT = TypeVar("ConfigT", bound=TaskOptions)
 
 EVAL_BATCH_SIZE_MULTIPLIER = 4
 """A custom task's evaluation batches are at most this many times as large as a training pass."""
+LOADED_EXAMPLES_FACTOR = 1.25
+"""Leaves `--max-train-samples` examples after a tenth, more or less, has been held out."""
 
 
 class TaskFactory(Protocol):
@@ -129,11 +132,26 @@ def load_task(config: TaskOptions, *, lazy: bool = False) -> TrainingTask:
 
 
 def _load_task(config: TaskOptions, *, lazy: bool) -> TrainingTask:
+    if not needs_validation(config):
+        return _load_examples(config, config.max_train_samples, lazy=lazy)
+    from mlscale.core.tasks.validation_split import hold_out_validation
+
+    # `--max-train-samples` counts the examples that remain. `--model` tokenizes only those it needs.
+    max_loaded = None
+    if config.model is not None and config.max_train_samples is not None:
+        max_loaded = math.ceil(LOADED_EXAMPLES_FACTOR * config.max_train_samples)
+    task = _load_examples(config, max_loaded, lazy=lazy)
+    return hold_out_validation(task, config.max_train_samples, getattr(config, "seed", 0))
+
+
+def _load_examples(
+    config: TaskOptions, max_train_samples: int | None, *, lazy: bool
+) -> TrainingTask:
     settings: Any = (
         config  # The subclass declares `task`, `data_dir`, `max_train_samples` and `seed`.
     )
     name = settings.task
-    subset = {"max_train_samples": settings.max_train_samples, "seed": settings.seed}
+    subset = {"max_train_samples": max_train_samples, "seed": settings.seed}
     if config.model is not None:
         from mlscale.core.tasks.pretrained.load import load_pretrained_task
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.config.options import encoding_option, report_option, seeds_option
@@ -57,6 +57,7 @@ ALGORITHMS_OR_GRAPHS_BY_OPTION = {
 class BenchConfig(TrainingRecipe, SweepSettings):
     """Configuration of `mlscale decentral bench`."""
 
+    holds_out_validation: ClassVar[bool] = True
     graphs: tuple[str, ...] = opt(
         ("complete", "exp", "torus", "ring", "onepeer", ADA_GRAPH_NAME),
         help="Comma-separated communication topologies to compare.",
@@ -182,6 +183,7 @@ class BenchConfig(TrainingRecipe, SweepSettings):
             "algorithm": algorithm,
             "graph": graph or "complete",
             "gpus": n,
+            "holds_out_validation": True,
             "seed": seed,
             "epochs": epochs,
             "engine": self.replica_engine,

@@ -26,7 +26,7 @@ GRID_LR_KEY = "grid_lr"
 
 
 def build_tuning_rows(records: Records, config: BenchConfig) -> list[TuningRow]:
-    """Return the final test loss of each method at each rate, over the tuning seeds."""
+    """Return the final validation loss of each method at each rate, over the tuning seeds."""
     seeds = config.get_tuning_seeds()
     rows: dict[BenchCell, list[TuningRow]] = {}
     for lr in sorted(config.lrs):
@@ -41,7 +41,9 @@ def build_tuning_rows(records: Records, config: BenchConfig) -> list[TuningRow]:
                 "lr": lr,
                 "seeds": [training.seed for training in trained],
                 "diverged": [item.seed for item in cell_runs if item.outcome == "diverged"],
-                "test_loss": summarize_seeds([item.epochs[-1]["test_loss"] for item in trained]),
+                "validation_loss": summarize_seeds(
+                    [item.epochs[-1]["validation_loss"] for item in trained]
+                ),
                 "is_selected": False,
             }
             rows.setdefault(cell, []).append(cast("TuningRow", row))
@@ -78,4 +80,4 @@ def collect_reported_runs(records: Records, config: BenchConfig) -> list[Trainin
 def describe_tuning(config: BenchConfig) -> str:
     """Describe how the learning rates were selected, for the result's protocol."""
     seeds = ", ".join(map(str, config.get_tuning_seeds()))
-    return f"lowest mean final test loss on seeds that are not reported ({seeds})"
+    return f"lowest mean final validation loss on seeds that are not reported ({seeds})"

@@ -11,7 +11,12 @@ from mlscale.core.config.options import device_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.system.torchrun import get_torchrun_world_size
-from mlscale.core.tasks.options import TaskOptions, continue_from_option, make_task_defaults
+from mlscale.core.tasks.options import (
+    TaskOptions,
+    continue_from_option,
+    holds_out_validation_option,
+    make_task_defaults,
+)
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.training.options import max_grad_norm_option, weight_decay_option
 from mlscale.core.user_code.trust import is_class_reference
@@ -221,6 +226,7 @@ class TrainConfig(TrainingRecipe):
     """Configuration of `mlscale decentral train`."""
 
     continue_from: Path | None = continue_from_option()
+    holds_out_validation: bool = holds_out_validation_option()
     graph: str = opt(
         "exp",
         help="Communication topology, e.g. exp, ring, torus, onepeer, lattice-4, ada or file:PATH.",

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor, nn
 
+    from mlscale.core.tasks.base import TrainingTask
     from mlscale.decentral.training.setup import TrainingSetup
     from mlscale.decentral.training.trainer import Replicas
 
@@ -248,12 +249,14 @@ class MeanModel:
         for name, buffer in others.items():
             set_buffer(model, name, buffer)
 
-    def evaluate(self, *, is_final: bool) -> Generator[None, None, dict[str, float]]:
-        """Return the test metrics, yielding after each batch. See `iter_evaluation`."""
+    def evaluate(
+        self, *, is_final: bool, task: TrainingTask | None = None
+    ) -> Generator[None, None, dict[str, float]]:
+        """Return the test metrics of the run's task or of another. See `iter_evaluation`."""
         config = self._setup.config
         with seed_model_rngs(derive_seed(config.seed, "evaluation"), self._device):
             (metrics,) = yield from iter_evaluation(
-                self._setup.task,
+                task or self._setup.task,
                 [self.model.eval()],
                 self._device,
                 dtype=config.dtype,

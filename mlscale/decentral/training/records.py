@@ -11,7 +11,7 @@ RESERVED_KEYS = frozenset(
     {"epoch", "step", "lr", "train_loss", "test_loss", "accuracy", "seconds", "waited_s"}
     | {f"local_{key}{end}" for key in ("accuracy", "test_loss") for end in ("", "_min", "_max")}
     | {"disagreement", "gini", "cv", "iod", "qcd", "neighbors", "replicas", "sent_bytes_per_step"}
-    | {"algorithm", "graph", "n", "seed", "grid_lr", "outcome", "why"}
+    | {"algorithm", "graph", "n", "seed", "grid_lr", "validation_loss", "outcome", "why"}
 )
 """The keys that `decentral train` and `decentral bench` log for any task."""
 

@@ -206,6 +206,7 @@ def _build_row(
         "lr": lr,
         "seeds": list(runs),
         "missing_seeds": [seed for seed in get_seeds(config) if seed not in runs],
+        "validation_loss": summarize_values(final["validation_loss"] for final in finals),
         "test_loss": summarize_values(final["test_loss"] for final in finals),
         "curve": [
             sum(records[index]["test_loss"] for records in runs.values()) / len(runs)

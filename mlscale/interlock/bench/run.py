@@ -30,6 +30,7 @@ from mlscale.core.tasks.evaluation import check_test_metrics
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.core.tasks.saving import serialize_model
+from mlscale.core.tasks.validation_split import get_validation_loss, make_validation_task
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.interlock.bench.costs import measure_costs
 from mlscale.interlock.bench.report import write_report
@@ -48,7 +49,7 @@ from mlscale.interlock.training.processes import list_preloaded_modules
 from mlscale.interlock.training.setup import build_pipeline_setup, choose_local_loss_weight
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Generator, Iterator, Mapping, Sequence
 
     from torch import nn
 
@@ -160,6 +161,10 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
             load_eval_weights(pipeline, body, learner.get_eval_weights())
         return build_network().model
 
+    def compute_validation_loss() -> Generator[None, None, float]:
+        validation = pipeline._replace(task=make_validation_task(pipeline.task))
+        return get_validation_loss((yield from evaluate_stages(validation, learners)))
+
     torch.manual_seed(derive_seed(config.seed, "stages"))
     pending_steps = _list_evaluation_steps(pipeline, payload["evaluations_per_epoch"])
     pending_steps = pending_steps[len(finished) :]
@@ -176,6 +181,7 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
                 if event.reports is not None:
                     record |= {"epoch": event.epoch + 1} | summarize_activations(event.reports)
                 if event.num_steps == pipeline.num_steps:
+                    record["validation_loss"] = yield from compute_validation_loss()
                     record["outcome"] = "complete"
                     if payload["model_dir"]:
                         files = serialize_model(pipeline.task, assemble_model())

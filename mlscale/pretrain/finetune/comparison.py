@@ -81,7 +81,7 @@ class TaskScores:
             if record.get("outcome") != "trained":
                 continue
             statistics = (
-                compute_example_statistics(task, task.eval_split, unpack(record["predictions"]))
+                compute_example_statistics(task, task.test, unpack(record["predictions"]))
                 if "predictions" in record
                 else None
             )
@@ -142,7 +142,7 @@ class TaskScores:
                 "mean": summary["mean"],
                 "ci95": summary["ci95"],
             }
-        resampled = resample_difference(self._task, self._task.eval_split, first, second)
+        resampled = resample_difference(self._task, self._task.test, first, second)
         ci95 = compute_combined_interval(summary, resampled.variance, resampled.num_texts)
         return {
             "seeds": seeds,

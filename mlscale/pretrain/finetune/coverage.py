@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.holdout import SPLIT_TITLES
 from mlscale.core.data.labeled.base import get_split_keys
 from mlscale.core.data.labeled.stratify import NO_CLASS, get_automatic_fractions, list_strata
 from mlscale.core.data.labeled.tags import are_span_tags
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from mlscale.core.data.labeled.base import Example, LabeledDataset, SplitName
 
 MAX_LISTED_CLASSES = 5
-SPLIT_TITLES: dict[SplitName, str] = {"train": "training", "dev": "validation", "test": "test"}
 
 
 def collect_classes(task: LabeledDataset, examples: Sequence[Example]) -> set[str]:
@@ -39,10 +39,10 @@ def describe_class_coverage(
     if len(train) < len(task.train):
         automatic.add("train")
     notes = list(_describe_undefined_metrics(task))
-    if not task.test:
+    if task.source_splits.get("dev") and not task.source_splits.get("test"):
         notes.append(
-            f"{task.name} has no labeled test split, so it is evaluated on the validation split, "
-            "which also selects the best epoch"
+            f"{task.name} has no labeled test split, so its validation split is the test set, and "
+            "a tenth of the training examples selects the epoch"
         )
     if is_stratified and not automatic:
         notes.append("--stratify has no effect, because the data defines its own splits")

@@ -21,7 +21,6 @@ from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import set_torch_threads
-from mlscale.core.runs.migration import rename_record
 from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
@@ -71,8 +70,8 @@ def run_finetune_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
     yield None
     # The bag-of-words baseline needs no training loop.
     if names["model"] == BAG_OF_WORDS_BASELINE:
-        predicted = predict_bag_of_words(task, examples, task.eval_split)
-        metrics = compute_metrics(task, task.targets(task.eval_split), predicted)
+        predicted = predict_bag_of_words(task, examples, task.test)
+        metrics = compute_metrics(task, task.targets(task.test), predicted)
         yield {**names, "outcome": "trained", **metrics}
         return
     # Fine-tune the encoder, resuming from its last checkpoint.
@@ -134,6 +133,12 @@ def load_configured_task(
     task = load_labeled_dataset(config.task, config.data, columns, kind=config.kind)
     if config.stratify:
         task = stratify_dataset(task)
+    if not task.dev or not task.test:
+        raise UserError(
+            f"{task.source.origin} has too few distinct texts for training, validation and test "
+            "splits",
+            "add examples; copies of a text always share a split",
+        )
     if task.kind != "number" and len(task.labels) < 2:
         raise UserError(
             f"{task.source.origin}: all training examples have the label {task.labels[0]!r}",
@@ -182,11 +187,9 @@ def _run_finetune_loop(
     state: dict[str, Any] = {"records": [], "loss": 0.0, "best": {}}
     if checkpoint_dir is not None:
         state = tuner.load_checkpoint(checkpoint_dir) or state
-    if best := state["best"]:
-        best["scores"] = rename_record("pretrain.finetune", best["scores"])
     yield from state["records"]
     dev = tuner.tokenize(task.dev)
-    test = tuner.tokenize(task.test) if task.test else None
+    test = tuner.tokenize(task.test)
     # Train, and evaluate on the validation split after each epoch.
     heartbeat_s = saved_s = time.monotonic()
     while tuner.step < config.epochs * tuner.steps_per_epoch:
@@ -203,11 +206,8 @@ def _run_finetune_loop(
         if time.monotonic() - heartbeat_s > HEARTBEAT_INTERVAL_S:
             heartbeat_s = time.monotonic()
             yield Progress({"step": tuner.step})
-    # Evaluate the best epoch on the test split, if there is one.
-    metrics = state["best"]["scores"]
-    if test is not None:
-        tuner.restore_best_weights()
-        metrics = compute_metrics(task, test.targets, (yield from tuner.predict(test)))
+    tuner.restore_best_weights()
+    metrics = compute_metrics(task, test.targets, (yield from tuner.predict(test)))
     outcome = {"outcome": "trained", "head": type(tuner.model).__name__}
     yield {**outcome, **state["best"]["chosen"], **metrics}
 
@@ -221,7 +221,7 @@ def _end_epoch(
     epoch = tuner.step // tuner.steps_per_epoch
     if not state["best"] or value > state["best"]["chosen"]["dev"]:
         tuner.snapshot_best_weights()
-        state["best"] = {"chosen": {"best_epoch": epoch, "dev": value}, "scores": metrics}
+        state["best"] = {"chosen": {"best_epoch": epoch, "dev": value}}
     record: Record = {
         "epoch": epoch,
         "train_loss": state["loss"],

@@ -100,7 +100,7 @@ def build_finetune_result(
             "dev": len(task.dev),
             "test": len(task.test),
         },
-        "measured_on": "test" if task.test else "dev",
+        "measured_on": "test",
         "epoch": "for each run, the epoch with the best primary metric on the validation split",
         "boundary": trained.boundary.name,
         "tokenizer": trained.tokenizer.name,
@@ -131,7 +131,7 @@ def build_finetune_result(
             **build_class_tables(
                 task, {row["model"]: predicted.get(row["model"], {}) for row in rows}
             ),
-            "measured_texts": len(task.eval_split),
+            "measured_texts": len(task.test),
         },
         status=status,
     )
@@ -208,7 +208,7 @@ def build_class_tables(task: LabeledDataset, predicted: Predictions) -> PerClass
     runs_by_model = {model: list(runs.values()) for model, runs in predicted.items() if runs}
     if task.kind == "number" or not runs_by_model:
         return {"classes": [], "confusion": {}}
-    true = task.targets(task.eval_split)
+    true = task.targets(task.test)
     classes: list[ClassMetricsRow] = [
         {"model": model, **row}
         for model, runs in runs_by_model.items()

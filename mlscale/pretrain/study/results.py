@@ -235,7 +235,7 @@ def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Res
                 "num_train_examples": min(
                     len(task.train), setup.config.max_train_samples or len(task.train)
                 ),
-                "measured_on": len(task.eval_split),
+                "measured_on": len(task.test),
                 "data": task.source.to_json(),
             }
             for name, task in tasks.items()

@@ -121,17 +121,23 @@ class Corpus:
                 yield self._track_block(block)
                 on_progress(self.num_bytes, None, f"bytes of text read, {spec}")
 
-    def iter_texts(self) -> Iterator[tuple[str, bool]]:
-        """Yield each record unchanged with True, and plain text in blocks of lines with False.
+    def iter_sources(self) -> Iterator[tuple[Iterator[str], bool]]:
+        """Yield the texts of each file or Hub dataset, and whether they are records.
+
+        Records are unchanged, and plain text comes in blocks of lines.
 
         Raises:
             UserError: A source is unreadable or is not text.
         """
         for path in self.paths:
-            is_record = self.get_format(path).kind != "text"
-            yield from ((text, is_record) for text in self._read_texts(path, lambda _: None))
+            yield self._read_texts(path, lambda _: None), self.get_format(path).kind != "text"
         for spec in self.hub:
-            yield from ((text, True) for text in iter_hub_texts(spec, self.column))
+            yield iter_hub_texts(spec, self.column), True
+
+    def iter_texts(self) -> Iterator[tuple[str, bool]]:
+        """Yield each text of `iter_sources`, and whether it is a record."""
+        for texts, are_records in self.iter_sources():
+            yield from ((text, are_records) for text in texts)
 
     def source(self) -> DataSource:
         """Return the corpus's provenance and hash; valid after `iter_blocks` has been consumed."""

@@ -123,7 +123,7 @@ def _inspect_images(config: InspectConfig) -> DatasetSummary:
 
     if config.text_column:
         raise UserError("--text-column does not apply to images", "remove it")
-    train, test = open_image_splits(config.path, config.label_column)
+    train, test, _ = open_image_splits(config.path, config.label_column)
     counts = {"train": len(train.labels), **({"test": len(test.labels)} if test else {})}
     return DatasetSummary(
         kind="images with one class each",

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from mlscale.core.data.holdout import (
+    MIN_DISTINCT_INPUTS,
+    SplitAssignment,
+    SplitKeys,
+    assign_splits,
+    compute_position,
+)
 from mlscale.core.data.labeled.tags import are_span_tags, convert_to_iob2
 from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.splits import DatasetFiles
@@ -18,6 +26,7 @@ TaskType = Literal["classes", "number", "tags", "labels"]
 
 VALIDATION_FRACTION, TEST_FRACTION = 0.1, 0.2
 """Fractions of examples (or example groups) held out if the source defines no splits."""
+MIN_EXAMPLES = 3
 DEFAULT_PRIMARY_METRICS: dict[TaskType, str] = {
     "classes": "macro_f1",
     "number": "spearman",
@@ -59,7 +68,7 @@ class LabeledDataset:
         class_order: The class names as the source declares them, if it does.
         train: Training split.
         dev: Validation split, used to select the best epoch.
-        test: Test split. Empty if its labels are not public, as in GLUE.
+        test: Test split, which selects nothing.
         source: Provenance of the dataset.
         reader_notes: Messages for the user about how the dataset was read.
         split_notes: Messages for the user about the contents of the splits.
@@ -96,11 +105,6 @@ class LabeledDataset:
         """The labels of all splits, in the order of the indices of `targets`."""
         return (*self.labels, *self.unseen_labels)
 
-    @property
-    def eval_split(self) -> tuple[Example, ...]:
-        """The evaluation split: the test split if there is one, otherwise the validation split."""
-        return self.test or self.dev
-
     def targets(self, examples: Sequence[Example]) -> list[Any]:
         """Convert each example's label to its numeric target.
 
@@ -131,13 +135,14 @@ def make_labeled_dataset(
     version: str = "",
     license_name: str = "",
     notes: tuple[str, ...] = (),
+    is_fixed: bool = False,
 ) -> LabeledDataset:
-    """Build a task, splitting off validation and test data if there is no validation split.
+    """Build a task, splitting off the validation and test data that the source lacks.
 
     Args:
         name: Name of the task.
-        splits: Examples by split; "train" is required. With "dev" but no "test", the test labels
-            are assumed not to be public.
+        splits: Examples by split; "train" is required. A lone held-out split is the test split,
+            whatever its name.
         origin: Where the data came from: a directory, a file, a package or the Hub.
         kind: The task type. `resolve_labels` can infer it.
         classes: Class names in index order, which determines the positive class of binary F1.
@@ -146,21 +151,29 @@ def make_labeled_dataset(
         version: Version of the source.
         license_name: License stated by the dataset's owner.
         notes: Messages for the user.
+        is_fixed: Whether the examples are those of a built-in task, which never change.
 
     Raises:
         UserError: There are too few examples, or fewer than two labels.
     """
     # Create the splits that the source lacks.
-    train, dev, test = (
-        tuple(splits.get(split_name, ())) for split_name in ("train", "dev", "test")
-    )
+    train, dev, test = get_given_splits(splits)
+    split_notes: list[str] = []
     if not dev:
-        train, dev, rest = split_examples(train, has_test=bool(test))
-        test = test or rest
-    if not train or not dev:
-        raise UserError(
-            f"{origin} has too few examples to split: {len(train) + len(dev) + len(test)}"
-        )
+        examples = train
+        if len(examples) + len(test) < MIN_EXAMPLES:
+            raise UserError(f"{origin} has too few examples to split: {len(examples) + len(test)}")
+        if is_fixed:
+            assignment = _shuffle_into_splits(examples)
+        else:
+            assignment = split_examples(
+                examples, kind, test=0 if test else TEST_FRACTION, validation=VALIDATION_FRACTION
+            )
+        train, dev = (tuple(assignment.select(examples, split)) for split in ("train", "dev"))
+        test = test or tuple(assignment.select(examples, "test"))
+        split_notes = assignment.notes
+    if not train:
+        raise UserError(f"{origin} has no training examples")
     # Collect the labels and record the provenance.
     everything = (*train, *dev, *test)
     labels = _collect_labels(everything if kind == "labels" else train, kind, classes)
@@ -196,36 +209,67 @@ def make_labeled_dataset(
         ),
         class_order=tuple(classes),
         reader_notes=notes,
-        split_notes=_note_leakage(train, (*dev, *test)),
+        split_notes=(*split_notes, *note_leakage(train, (*dev, *test))),
         source_splits=splits,
     )
 
 
-def split_examples(
-    examples: Sequence[Example], *, has_test: bool
+def get_given_splits(
+    splits: Mapping[SplitName, Sequence[Example]],
 ) -> tuple[tuple[Example, ...], tuple[Example, ...], tuple[Example, ...]]:
-    """Split examples deterministically into training, validation and test splits.
+    """Return a source's training, validation and test examples. A lone held-out split is last."""
+    train, dev, test = (tuple(splits.get(name, ())) for name in ("train", "dev", "test"))
+    return (train, dev, test) if test else (train, (), dev)
 
-    Examples of one group stay together, as do duplicate texts without a group. If `has_test` is
-    true, a test split already exists and the returned one is empty.
+
+def split_examples(
+    examples: Sequence[Example], kind: TaskType, *, test: float, validation: float = 0.0
+) -> SplitAssignment:
+    """Split labeled texts by their contents. See `assign_splits`."""
+    positions, classes = list_text_keys(examples, kind)
+    return assign_splits(positions, test=test, validation=validation, classes=classes)
+
+
+def list_text_keys(examples: Sequence[Example], kind: TaskType) -> SplitKeys:
+    """Return the position and the classes of each example."""
+    classes = [_collect_labels([example], kind, ()) for example in examples]
+    return SplitKeys(_list_positions(examples), classes)
+
+
+def _list_positions(examples: Sequence[Example]) -> list[float]:
+    """Return the position of each example's document, or of its text if documents are few.
+
+    The name of a document is its line number in a file, so its text identifies it instead.
     """
+    texts = [f"{example.text} \0 {example.pair or ''}" for example in examples]
+    documents = defaultdict(list)
+    for example, text in zip(examples, texts, strict=True):
+        if example.group:
+            documents[example.group].append(text)
+    by_group = {group: compute_position(" ".join(parts)) for group, parts in documents.items()}
+    if len(set(by_group.values())) < MIN_DISTINCT_INPUTS:
+        by_group = {}
+    return [
+        by_group[example.group] if example.group in by_group else compute_position(text)
+        for example, text in zip(examples, texts, strict=True)
+    ]
+
+
+def _shuffle_into_splits(examples: Sequence[Example]) -> SplitAssignment:
+    """Split a built-in task's texts or groups in exact proportions."""
     keys = get_split_keys(examples)
     names = sorted(set(keys))
-    order = make_rng(0, "parts").permutation(len(names))
-    num_test = 0 if has_test else round(TEST_FRACTION * len(names))
-    num_dev = round(VALIDATION_FRACTION * len(names))
-    rank = {names[index]: position for position, index in enumerate(order)}
-    splits: tuple[list[Example], list[Example], list[Example]] = ([], [], [])
-    for key, example in zip(keys, examples, strict=True):
-        position = rank[key]
-        splits[2 if position < num_test else 1 if position < num_test + num_dev else 0].append(
-            example
-        )
-    return tuple(splits[0]), tuple(splits[1]), tuple(splits[2])
+    num_test = round(TEST_FRACTION * len(names))
+    num_held_out = num_test + round(VALIDATION_FRACTION * len(names))
+    splits: dict[str, SplitName] = {}
+    for rank, index in enumerate(make_rng(0, "parts").permutation(len(names))):
+        held_out: SplitName = "test" if rank < num_test else "dev"
+        splits[names[index]] = held_out if rank < num_held_out else "train"
+    return SplitAssignment([splits[key] for key in keys], [])
 
 
 def get_split_keys(examples: Sequence[Example]) -> list[str]:
-    """Return a key per example, such that examples with equal keys go to the same split.
+    """Return a key per example, which stratified and built-in splits keep together.
 
     The key is the group, or the text for examples without one. If there are too few groups to
     split, it is the text; if there are also too few distinct texts, it is the row index.
@@ -238,7 +282,7 @@ def get_split_keys(examples: Sequence[Example]) -> list[str]:
     )
 
 
-def _note_leakage(train: Sequence[Example], held_out: Sequence[Example]) -> tuple[str, ...]:
+def note_leakage(train: Sequence[Example], held_out: Sequence[Example]) -> tuple[str, ...]:
     """Return a note if held-out examples also occur in the training split."""
     train_texts = {(example.text, example.pair) for example in train}
     num_leaked = sum((example.text, example.pair) in train_texts for example in held_out)

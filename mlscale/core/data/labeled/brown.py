@@ -69,7 +69,7 @@ def load_brown_genre(data: Path | None) -> LabeledDataset:
             ]
             examples.append(Example(" ".join(words), BROWN_GENRES[name[1]], group=name))
     return make_labeled_dataset(
-        "brown-genre", {"train": examples}, origin=str(data or BROWN_INSTALL_DIR)
+        "brown-genre", {"train": examples}, origin=str(data or BROWN_INSTALL_DIR), is_fixed=True
     )
 
 
@@ -117,7 +117,12 @@ def _load_tagging_task(
         for sentence in sentences
     ]
     return make_labeled_dataset(
-        name, {"train": examples}, origin=str(data or BROWN_INSTALL_DIR), kind="tags", notes=notes
+        name,
+        {"train": examples},
+        origin=str(data or BROWN_INSTALL_DIR),
+        kind="tags",
+        notes=notes,
+        is_fixed=True,
     )
 
 

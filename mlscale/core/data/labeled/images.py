@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import functools
 import io
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from PIL.Image import Image
 
 from mlscale.core.data.binary_tables import read_arrow_schema
+from mlscale.core.data.holdout import SplitKeys, compute_position
 from mlscale.core.data.hub import load_hub_split, parse_dataset_spec
 from mlscale.core.data.image_folder import list_images, read_rgb_image
 from mlscale.core.data.labeled.files import find_split_directories
@@ -20,13 +22,16 @@ from mlscale.core.data.resolve import resolve_dataset
 from mlscale.core.data.saved_datasets import is_saved_dataset, list_saved_shards
 from mlscale.core.data.splits import SPLIT_ALIASES
 from mlscale.core.errors import UserError
-from mlscale.core.inputs import track_inputs
+from mlscale.core.inputs import pause_file_tracking, track_inputs
+from mlscale.core.runs.reporter import get_active_reporter
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
-HUB_TEST_SPLITS = SPLIT_ALIASES["test"] + SPLIT_ALIASES["dev"]
+NUM_KEY_BYTES = 32_768
+"""This many bytes from each end of an image file identify it, so that large ones are not read."""
+PROGRESS_INTERVAL_IMAGES = 2_000
 HUB_OFFLINE_HINT = "pass a directory with one subdirectory of images per class"
 
 
@@ -36,17 +41,51 @@ class ImageSplit:
 
     Args:
         read: Decodes the image with a given index.
+        locate: Returns the file of the image with a given index, or its contents.
         labels: The class name of each image.
         classes: All class names, in order.
     """
 
     read: Callable[[int], Image]
+    locate: Callable[[int], Path | IO[bytes]]
     labels: Sequence[str]
     classes: Sequence[str]
 
+    def list_split_keys(self) -> SplitKeys:
+        """Return each image's class, and its position, which its copies share.
 
-def open_image_splits(data: str, label_column: str | None) -> tuple[ImageSplit, ImageSplit | None]:
-    """Return the training images, and the test or validation images if there are any."""
+        Raises:
+            UserError: A file is unreadable.
+        """
+        positions = []
+        for index in range(len(self.labels)):
+            source = self.locate(index)
+            try:
+                with (
+                    pause_file_tracking(),
+                    source.open("rb") if isinstance(source, Path) else source as file,
+                ):
+                    head = file.read(NUM_KEY_BYTES)
+                    size = file.seek(0, os.SEEK_END)
+                    file.seek(max(len(head), size - NUM_KEY_BYTES))
+                    positions.append(compute_position(size.to_bytes(8) + head + file.read()))
+            except OSError as error:
+                raise UserError(f"cannot read {source}: {error.strerror}") from None
+            if index and index % PROGRESS_INTERVAL_IMAGES == 0:
+                get_active_reporter().progress(index, len(self.labels), "splitting the images")
+        return SplitKeys(positions, [[label] for label in self.labels])
+
+
+class ImageSplits(NamedTuple):
+    """The labeled splits of a dataset. A lone held-out split is the test split."""
+
+    train: ImageSplit
+    test: ImageSplit | None = None
+    validation: ImageSplit | None = None
+
+
+def open_image_splits(data: str, label_column: str | None) -> ImageSplits:
+    """Return the training images, and the held-out images if there are any."""
     if data.startswith(HUB_PREFIX):
         return _open_hub_splits(data, label_column)
     if is_saved_dataset(Path(data)):
@@ -56,27 +95,30 @@ def open_image_splits(data: str, label_column: str | None) -> tuple[ImageSplit, 
         raise UserError(f"{data} is not a directory of image classes", HUB_OFFLINE_HINT)
     # A test directory without class subdirectories is unlabeled.
     candidates = [directories.get("test"), directories.get("dev")]
-    test_dir = next((path for path in candidates if path and any(path.glob("*/*"))), None)
-    return _open_folder(directories["train"]), None if test_dir is None else _open_folder(test_dir)
+    held_out = [path for path in candidates if path and any(path.glob("*/*"))]
+    return ImageSplits(*map(_open_folder, (directories["train"], *held_out)))
 
 
 def _open_folder(directory: Path) -> ImageSplit:
     track_inputs([directory])
     folder = list_images(directory)
     labels = [folder.classes[label] for label in folder.labels_N]
-    return ImageSplit(lambda index: read_rgb_image(folder.paths[index]), labels, folder.classes)
+    return ImageSplit(
+        lambda index: read_rgb_image(folder.paths[index]),
+        folder.paths.__getitem__,
+        labels,
+        folder.classes,
+    )
 
 
-def _open_hub_splits(data: str, label_column: str | None) -> tuple[ImageSplit, ImageSplit | None]:
+def _open_hub_splits(data: str, label_column: str | None) -> ImageSplits:
     spec = parse_dataset_spec(data)
     loaded = load_hub_split(spec.repository, spec.config, spec.split, HUB_OFFLINE_HINT)
     loaded = loaded if spec.split is None else {"train": loaded}
     return _select_splits(loaded, spec.repository, spec.column, label_column)
 
 
-def _open_saved_splits(
-    path: Path, label_column: str | None
-) -> tuple[ImageSplit, ImageSplit | None]:
+def _open_saved_splits(path: Path, label_column: str | None) -> ImageSplits:
     """Open a directory written by `save_to_disk`."""
     import datasets  # type: ignore[import-untyped]
 
@@ -92,8 +134,8 @@ def _open_saved_splits(
 
 def _select_splits(
     loaded: Mapping[str, Any], name: str, image_column: str | None, label_column: str | None
-) -> tuple[ImageSplit, ImageSplit | None]:
-    """Return the training split and the first labeled test split of a `DatasetDict`."""
+) -> ImageSplits:
+    """Return the labeled splits of a `DatasetDict`."""
     if "train" not in loaded:
         raise UserError(f"{name} has no split 'train'", f"splits: {', '.join(loaded)}")
     open_split = functools.partial(
@@ -102,8 +144,12 @@ def _select_splits(
     train = open_split(loaded["train"])
     if train is None:
         raise UserError(f"{name} contains training images without a label")
-    tests = (open_split(loaded[split]) for split in HUB_TEST_SPLITS if split in loaded)
-    return train, next((split for split in tests if split is not None), None)
+    held_out = []
+    for aliases in (SPLIT_ALIASES["test"], SPLIT_ALIASES["dev"]):
+        opened = (open_split(loaded[alias]) for alias in aliases if alias in loaded)
+        if (split := next(filter(None, opened), None)) is not None:
+            held_out.append(split)
+    return ImageSplits(train, *held_out)
 
 
 def _open_hub_split(
@@ -122,12 +168,14 @@ def _open_hub_split(
         image_column, datasets.Image(decode=False)
     )
 
-    def read(index: int) -> Image:
+    def locate(index: int) -> Path | IO[bytes]:
         file = files[index][image_column]
-        content = Path(file["path"]) if file["bytes"] is None else io.BytesIO(file["bytes"])
-        return read_rgb_image(content, name=f"image {index:,} of {name}")
+        return Path(file["path"]) if file["bytes"] is None else io.BytesIO(file["bytes"])
 
-    return ImageSplit(read, [classes[label] for label in label_ids], classes)
+    def read(index: int) -> Image:
+        return read_rgb_image(locate(index), name=f"image {index:,} of {name}")
+
+    return ImageSplit(read, locate, [classes[label] for label in label_ids], classes)
 
 
 def _find_column(rows: Any, name: str, requested: str | None, feature: type, role: str) -> str:

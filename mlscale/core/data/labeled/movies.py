@@ -60,6 +60,7 @@ def load_movie_sentiment(data: Path | None) -> LabeledDataset:
         origin=str(data),
         license_name="MIT",
         notes=(note,),
+        is_fixed=True,
     )
 
 
@@ -92,5 +93,10 @@ def load_rotten_tomatoes(data: Path | None) -> LabeledDataset:
         if row["category"] in ("fresh", "rotten")
     ]
     return make_labeled_dataset(
-        "rotten", {"train": examples}, origin=str(data), version=version, license_name="Apache-2.0"
+        "rotten",
+        {"train": examples},
+        origin=str(data),
+        version=version,
+        license_name="Apache-2.0",
+        is_fixed=True,
     )

@@ -17,6 +17,7 @@ from mlscale.core.data.labeled.base import (
     MULTILABEL_SEPARATOR,
     TEST_FRACTION,
     VALIDATION_FRACTION,
+    get_given_splits,
     get_split_keys,
     make_labeled_dataset,
 )
@@ -60,9 +61,10 @@ def get_automatic_fractions(task: LabeledDataset) -> dict[SplitName, float]:
 
     The splits are in the order in which they receive the examples of a rare class.
     """
-    if task.source_splits.get("dev"):
+    _, dev, test = get_given_splits(task.source_splits)
+    if dev:
         return {}
-    if task.source_splits.get("test"):
+    if test:
         return {"train": 1 - VALIDATION_FRACTION, "dev": VALIDATION_FRACTION}
     train = 1 - VALIDATION_FRACTION - TEST_FRACTION
     return {"train": train, "test": TEST_FRACTION, "dev": VALIDATION_FRACTION}
@@ -93,7 +95,7 @@ def stratify_dataset(task: LabeledDataset) -> LabeledDataset:
         )
     stratified = make_labeled_dataset(
         task.name,
-        {**task.source_splits, **splits},
+        {"test": get_given_splits(task.source_splits)[2], **splits},
         origin=task.source.origin,
         kind=task.kind,
         classes=task.class_order,

@@ -8,15 +8,16 @@ from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.errors import UserError, format_truncated_list
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     import numpy as np
     from numpy.typing import NDArray
 
+    from mlscale.core.data.holdout import SplitKeys
     from mlscale.core.tasks.definition import Task
 
-HELD_OUT_FRACTION = 0.1
-"""Fraction of the data that is used for testing if it has no test split."""
+SPLIT_BY_CONTENT = "by the hash of each input"
+"""The `test_selection` of an automatic split."""
 MAX_LISTED_CLASSES = 5
 
 
@@ -32,6 +33,7 @@ class PretrainedTask(NamedTuple):
         max_length: For a language model, the number of tokens of the longest training example.
         train_tokens_P: For a causal language model, all training tokens: a target as its ID, and
             any other token as `~ID`.
+        list_split_keys: See `TrainingTask`.
     """
 
     definition: Task
@@ -41,6 +43,7 @@ class PretrainedTask(NamedTuple):
     test_selection: str = "default"
     max_length: int = 0
     train_tokens_P: NDArray[np.int32] | None = None
+    list_split_keys: Callable[[], SplitKeys] | None = None
 
 
 def describe_data(

@@ -306,6 +306,10 @@ def prepare_causal_task(
         )
         for name, dataset in datasets.items()
     )
+    validation = None
+    if (examples := definition.validation) is not None:
+        indices = np.arange(len(examples))  # type: ignore[arg-type]
+        validation = replace(test, name="Task.validation", dataset=examples, indices=indices)
     _, labels_BT = test.take(spread_indices(len(test), NUM_FORWARD_EXAMPLES))
     has_router_loss = getattr(config, "output_router_logits", False)
     notes = [*models.tokens.notes, *describe_quantization(models.skeleton)]
@@ -319,6 +323,7 @@ def prepare_causal_task(
         name=checkpoint.name,
         train=train,
         test=test,
+        validation=validation,
         num_classes=models.vocab_size,
         source=built.source,
         build=models.build,

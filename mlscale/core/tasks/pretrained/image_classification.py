@@ -6,10 +6,10 @@ import functools
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 from torch.utils.data import Subset
 
+from mlscale.core.data.holdout import HELD_OUT_FRACTION, SplitKeys, assign_splits
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.labeled.files import find_split_directories
 from mlscale.core.data.labeled.images import HUB_OFFLINE_HINT, ImageSplit, open_image_splits
@@ -17,10 +17,9 @@ from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import check_disjoint
 from mlscale.core.data.saved_datasets import is_dataset_dict
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import make_rng
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.pretrained.base import (
-    HELD_OUT_FRACTION,
+    SPLIT_BY_CONTENT,
     PretrainedTask,
     check_test_classes,
     describe_data,
@@ -66,8 +65,9 @@ def build_image_classification_task(
     Raises:
         UserError: The images are unavailable, or there are fewer than two classes.
     """
-    train_split, test_split = open_image_splits(data, options.label_column)
+    train_split, test_split, validation_split = open_image_splits(data, options.label_column)
     if options.test_data is not None:
+        validation_split = None  # `--test-data` may name it
         test_split = _open_test_data(data, options.test_data, options.label_column)
     splits = [train_split] if test_split is None else [train_split, test_split]
     classes = list(dict.fromkeys(name for split in splits for name in split.classes))
@@ -78,23 +78,42 @@ def build_image_classification_task(
     class_ids = model.set_classes(classes)
     processor = model.load_image_processor()
     train: Any = ProcessedImages(train_split, processor, class_ids)
+    labels = [label for split in splits for label in split.labels]
     if test_split is None:
-        order = make_rng(0, "held-out images").permutation(len(train))
-        num_test = max(1, int(HELD_OUT_FRACTION * len(train)))
-        test: Any = Subset(train, np.sort(order[:num_test]).tolist())
-        train = Subset(train, np.sort(order[num_test:]).tolist())
+        positions, image_classes = train_split.list_split_keys()
+        assignment = assign_splits(positions, test=HELD_OUT_FRACTION, classes=image_classes)
+        if "test" not in assignment.splits:
+            raise UserError(f"all images of {data} are copies of one image")
+        notes += assignment.notes
+        test: Any = Subset(train, assignment.select(range(len(train)), "test"))
+        train = Subset(train, assignment.select(range(len(train)), "train"))
+        contents = (
+            f"{label}\t{position!r}" for label, position in zip(labels, positions, strict=True)
+        )
+        source = describe_data(data, contents, "the class of each image, and a hash of its file")
+        list_split_keys: Any = functools.partial(
+            SplitKeys,
+            assignment.select(positions, "train"),
+            assignment.select(image_classes or (), "train"),
+        )
     else:
         test = ProcessedImages(test_split, processor, class_ids)
-    definition = Task(model=functools.partial(model.build, objective), train=train, test=test)
-    labels = (label for split in splits for label in split.labels)
+        source = describe_data(data, labels, "the class of each image; no pixels")
+        list_split_keys = train_split.list_split_keys
+    validation = None
+    if validation_split is not None and class_ids.keys() >= set(validation_split.labels):
+        validation = ProcessedImages(validation_split, processor, class_ids)
+    definition = Task(functools.partial(model.build, objective), train, test, validation=validation)
     note = f"{len(train):,} training and {len(test):,} test images with {len(classes):,} classes"
-    source = describe_data(data, labels, "the class of each image; no pixels")
-    return PretrainedTask(definition, processor, source, [*notes, note])
+    selection = SPLIT_BY_CONTENT if test_split is None else "default"
+    return PretrainedTask(
+        definition, processor, source, [*notes, note], selection, list_split_keys=list_split_keys
+    )
 
 
 def _open_test_data(data: str, test_data: str, label_column: str | None) -> ImageSplit:
     """Return the images of `--test-data`: its held-out split, or all if it has no splits."""
-    images, held_out = open_image_splits(test_data, label_column)
+    images, held_out, _ = open_image_splits(test_data, label_column)
     path = Path(test_data)
     if test_data.startswith(HUB_PREFIX):
         has_splits = parse_dataset_spec(test_data).split is None

@@ -13,11 +13,13 @@ import numpy as np
 import torch
 
 from mlscale.core.data.corpus.config import TextReadOptions
+from mlscale.core.data.corpus.formats import detect_file_format
 from mlscale.core.data.corpus.read import open_corpus
+from mlscale.core.data.holdout import HELD_OUT_FRACTION
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import check_disjoint
-from mlscale.core.data.source import describe_usage
+from mlscale.core.data.source import describe_usage, hash_arrays
 from mlscale.core.data.splits import DatasetFiles
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import (
@@ -31,7 +33,8 @@ from mlscale.core.resources.size_checks import check_sizes, override
 from mlscale.core.seeding import make_rng
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
-from mlscale.core.tasks.pretrained.base import HELD_OUT_FRACTION, PretrainedTask, describe_data
+from mlscale.core.tasks.pretrained.base import SPLIT_BY_CONTENT, PretrainedTask, describe_data
+from mlscale.core.tasks.pretrained.documents import MAX_HELD_OUT_SEQUENCES, split_documents
 from mlscale.core.tasks.pretrained.tokens import tokenize_corpus
 from mlscale.core.tasks.validation import NUM_FORWARD_EXAMPLES
 
@@ -45,7 +48,6 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.options import TaskOptions
     from mlscale.core.tasks.pretrained.models import PretrainedModel
 
-MAX_HELD_OUT_SEQUENCES = 5_000
 MASKED_FRACTION = 0.15
 """Source: Devlin et al. 2018 (arXiv 1810.04805), section 3.1, also for the two fractions below."""
 MASK_TOKEN_FRACTION = 0.8
@@ -124,7 +126,7 @@ def build_language_modeling_task(
     options: TaskOptions,
     max_train_samples: int | None,
 ) -> PretrainedTask:
-    """Tokenize the corpus, and hold out its end unless there is separate test data.
+    """Tokenize the corpus, and hold out a part of it unless there is separate test data.
 
     With `max_train_samples`, only the beginning of the corpus is read.
 
@@ -153,17 +155,31 @@ def build_language_modeling_task(
         if max_train_samples is None
         else stride * math.ceil(max_train_samples / (1 - fraction))
     )
-    train_P, digest, notes = read(corpus, max_tokens=max_tokens)
-    _check_length(train_P, data, stride, min_sequences=1 if test_corpus else 2)
+    selection = "default"
     if test_corpus:
+        train_P, digest, notes = read(corpus, max_tokens=max_tokens)
+        _check_length(train_P, data, stride, min_sequences=1)
         test_P, test_digest, test_notes = read(test_corpus, max_tokens=None)
         test_name = options.test_data or f"the held-out split of {data}"
         _check_length(test_P, test_name, stride, min_sequences=1)
         digest = digest + test_digest
         notes = notes + test_notes
-    else:
+    elif _is_one_text_file(corpus):
+        train_P, digest, notes = read(corpus, max_tokens=max_tokens)
+        _check_length(train_P, data, stride, min_sequences=2)
         split = stride * _count_training_sequences(len(train_P) // stride)
         train_P, test_P = train_P[:split], train_P[split:]
+        if max_train_samples:
+            selection = f"the text after {max_train_samples} training sequences"
+    else:
+        train_P, test_P, notes = split_documents(
+            corpus, tokenizer=tokenizer, end_id=end_id, max_tokens=max_tokens, stride=stride
+        )
+        _check_split_lengths(train_P, test_P, data, stride)
+        digest = hash_arrays([train_P]) + hash_arrays([test_P])
+        selection = SPLIT_BY_CONTENT
+        if max_train_samples:
+            selection += f", among the documents of {max_train_samples} training sequences"
 
     train_P = train_P if max_train_samples is None else train_P[: max_train_samples * stride]
     train: Any = pack(train_P)
@@ -182,12 +198,24 @@ def build_language_modeling_task(
         files, corpus.describe_usage()["columns"], {"train": len(train), "test": len(test)}
     )
     source = describe_data(data, [digest], "the token IDs of the text", usage)
-    selection = (
-        f"the text after {max_train_samples} training sequences"
-        if max_train_samples and fraction
-        else "default"
-    )
     return PretrainedTask(definition, tokenizer, source, notes, selection, seq_len, train_P)
+
+
+def _is_one_text_file(corpus: Corpus) -> bool:
+    if corpus.hub or len(corpus.paths) != 1:
+        return False
+    return detect_file_format(corpus.paths[0], corpus.rules.errors).kind == "text"
+
+
+def _check_split_lengths(
+    train_P: NDArray[np.int32], test_P: NDArray[np.int32], name: str, stride: int
+) -> None:
+    if min(len(train_P), len(test_P)) < stride:
+        raise UserError(
+            f"{name} is too short: its documents give {len(train_P):,} training and "
+            f"{len(test_P):,} test tokens, but each split needs at least {stride:,}",
+            "use more text, lower --seq-len, or pass --test-data",
+        )
 
 
 def _count_training_sequences(num_sequences: int) -> int:

@@ -117,6 +117,7 @@ def load_pretrained_task(
         source=built.source,
         processor=built.processor,
         test_selection=built.test_selection,
+        list_split_keys=built.list_split_keys,
         derived=compute_perplexity if objective == "causal-lm" else task.derived,
         notes=(*notes, *task.notes),
     )

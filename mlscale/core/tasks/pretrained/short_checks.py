@@ -38,10 +38,12 @@ def prepare_on_short_examples(
         max_train_samples=max_train_samples,
         seed=seed,
     )
-    splits: Any = task.train, task.test
-    train, test = (replace(split, collate=collate) for split in splits)
+    splits: Any = task.train, task.test, task.validation
+    train, test, validation = (split and replace(split, collate=collate) for split in splits)
     num_outputs = built.max_length * task.num_classes or task.outputs_per_example
-    return replace(task, train=train, test=test, outputs_per_example=num_outputs)
+    return replace(
+        task, train=train, test=test, validation=validation, outputs_per_example=num_outputs
+    )
 
 
 def _collate_short(

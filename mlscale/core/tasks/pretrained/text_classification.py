@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.data.labeled.base import MULTILABEL_SEPARATOR, split_examples
+from mlscale.core.data.holdout import HELD_OUT_FRACTION
+from mlscale.core.data.labeled.base import (
+    MULTILABEL_SEPARATOR,
+    get_given_splits,
+    list_text_keys,
+    note_leakage,
+    split_examples,
+)
 from mlscale.core.data.labeled.columns import ColumnSelection, get_text_columns
 from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
@@ -18,7 +25,12 @@ from mlscale.core.data.resolve import add_test_files
 from mlscale.core.data.source import describe_usage
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.definition import Task
-from mlscale.core.tasks.pretrained.base import PretrainedTask, check_test_classes, describe_data
+from mlscale.core.tasks.pretrained.base import (
+    SPLIT_BY_CONTENT,
+    PretrainedTask,
+    check_test_classes,
+    describe_data,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -104,6 +116,8 @@ def build_text_classification_task(
             "for token classification, use --task FILE.py:FUNCTION",
         )
     train, test, notes = _choose_splits(dataset, data, options.test_data, columns)
+    notes += note_leakage(train, test)
+    validation = _get_validation(dataset, train, test)
 
     if dataset.kind != "number":
         alternative = ""
@@ -123,6 +137,7 @@ def build_text_classification_task(
         model=functools.partial(model.build, objective),
         train=train,
         test=test,
+        validation=validation or None,
         collate=TextCollator(tokenizer, seq_len, dataset.kind, class_ids, model.config.num_labels),
     )
     targets = "numeric labels" if dataset.kind == "number" else f"{len(class_ids):,} classes"
@@ -142,7 +157,29 @@ def build_text_classification_task(
     usage = describe_usage(dataset.files, dataset.columns, counts)
     source = describe_data(data, lines, dataset.source.hashed, usage)
     source = replace(source, version=dataset.source.version, license=dataset.source.license)
-    return PretrainedTask(definition, tokenizer, source, notes)
+    is_automatic = len(train) < len(dataset.source_splits["train"])
+    return PretrainedTask(
+        definition,
+        tokenizer,
+        source,
+        notes,
+        SPLIT_BY_CONTENT if is_automatic else "default",
+        list_split_keys=functools.partial(list_text_keys, train, dataset.kind),
+    )
+
+
+def _get_validation(
+    dataset: LabeledDataset, train: Sequence[Example], test: Sequence[Example]
+) -> list[Example]:
+    """Return the dataset's validation examples with known labels, unless they are the test set."""
+    examples = dataset.source_splits.get("dev", ())
+    if list(examples) == list(test):
+        return []
+    known = set(_list_labels(dataset, train))
+    is_number = dataset.kind == "number"
+    return [
+        item for item in examples if is_number or known.issuperset(_list_labels(dataset, [item]))
+    ]
 
 
 def _has_integer_targets(dataset: LabeledDataset) -> bool:
@@ -165,7 +202,7 @@ def _choose_splits(
 ) -> tuple[Sequence[Example], Sequence[Example], list[str]]:
     """Return the training examples, the test examples and the reader's notes."""
     splits = dataset.source_splits
-    notes = [*dataset.notes]
+    notes = [*dataset.reader_notes]
     if test_data is not None:
         kind = next(name for name, kind in TASK_TYPES_BY_OPTION.items() if kind == dataset.kind)
         columns = replace(columns, preferred=get_text_columns(dataset.columns))
@@ -175,10 +212,14 @@ def _choose_splits(
             dataset.files, Path(data), test_dataset.files, Path(test_data), notes
         )
         return splits["train"], test_dataset.source_splits["train"], notes
-    if test := splits.get("test") or splits.get("dev"):
-        return splits["train"], test, notes
-    train, test, _ = split_examples(splits["train"], has_test=True)
-    return train, test, notes
+    examples, _, test = get_given_splits(splits)
+    if test:
+        return examples, test, notes
+    assignment = split_examples(examples, dataset.kind, test=HELD_OUT_FRACTION)
+    if "test" not in assignment.splits:
+        raise UserError(f"all examples of {data} have the same text", "check --text-column")
+    train = assignment.select(examples, "train")
+    return train, assignment.select(examples, "test"), notes + assignment.notes
 
 
 def _count_truncated(examples: Sequence[Example], tokenizer: Any, seq_len: int) -> int:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 MIN_CACHED_BYTES = 250_000
-CACHE_FORMAT_VERSION = "4"
+CACHE_FORMAT_VERSION = "5"
 """Increment this when the same data and tokenizer yield different tokens or labels."""
 
 

@@ -62,7 +62,7 @@ def _iter_segments(corpus: Corpus, end_id: int | None) -> Iterator[tuple[str, in
     """Yield the texts to tokenize, each with the token that must end it, if any."""
     if end_id is None:
         yield from (
-            (text, None) for text in _split_into_segments(corpus.iter_blocks(lambda *_: None))
+            (text, None) for text in split_into_segments(corpus.iter_blocks(lambda *_: None))
         )
         return
     for is_record, group in itertools.groupby(corpus.iter_texts(), operator.itemgetter(1)):
@@ -70,10 +70,10 @@ def _iter_segments(corpus: Corpus, end_id: int | None) -> Iterator[tuple[str, in
         if is_record:
             yield from ((text, end_id) for text in texts)
         else:
-            yield from ((text, None) for text in _split_into_segments(texts))
+            yield from ((text, None) for text in split_into_segments(texts))
 
 
-def _split_into_segments(blocks: Iterable[str]) -> Iterator[str]:
+def split_into_segments(blocks: Iterable[str]) -> Iterator[str]:
     """Regroup text into segments of whole lines that do not depend on the reader's block size."""
     lines: list[str] = []
     size = 0
@@ -89,22 +89,31 @@ def _split_into_segments(blocks: Iterable[str]) -> Iterator[str]:
         yield "".join(lines)
 
 
-def _encode(
-    segments: Iterator[tuple[str, int | None]], tokenizer: Any, max_tokens: int | None
-) -> list[NDArray[np.int32]]:
-    chunks: list[NDArray[np.int32]] = []
+def iter_token_ids(
+    segments: Iterator[tuple[str, int | None]], tokenizer: Any
+) -> Iterator[NDArray[np.int32]]:
+    """Yield the token IDs of each text, followed by its end token if it has one."""
     num_tokens = 0
-    while max_tokens is None or num_tokens < max_tokens:
-        batch = list(itertools.islice(segments, SEGMENTS_PER_CALL))
-        if not batch:
-            break
+    while batch := list(itertools.islice(segments, SEGMENTS_PER_CALL)):
+        if num_tokens:
+            get_active_reporter().progress(num_tokens, None, "tokens of the text are encoded")
         texts, end_ids = map(list, zip(*batch, strict=True))
         encoded = tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"]
         for token_ids, end_id in zip(encoded, end_ids, strict=True):
             if end_id is not None and token_ids[-1:] != [end_id]:
                 token_ids.append(end_id)
-        chunks.append(np.fromiter(itertools.chain(*encoded), np.int32))
-        num_tokens += len(chunks[-1])
-        if len(chunks) > 1:
-            get_active_reporter().progress(num_tokens, None, "tokens of the text are encoded")
+            num_tokens += len(token_ids)
+            yield np.array(token_ids, np.int32)
+
+
+def _encode(
+    segments: Iterator[tuple[str, int | None]], tokenizer: Any, max_tokens: int | None
+) -> list[NDArray[np.int32]]:
+    chunks = []
+    num_tokens = 0
+    for tokens_P in iter_token_ids(segments, tokenizer):
+        chunks.append(tokens_P)
+        num_tokens += len(tokens_P)
+        if max_tokens is not None and num_tokens >= max_tokens:
+            break
     return chunks

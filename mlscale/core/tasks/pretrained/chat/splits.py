@@ -7,6 +7,7 @@ Shape letters: T sequence length.
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -15,7 +16,12 @@ import numpy as np
 
 from mlscale.core.data.conversation_files import load_records
 from mlscale.core.data.conversations import Completion, remove_nulls
-from mlscale.core.data.labeled.base import Example, split_examples
+from mlscale.core.data.holdout import (
+    HELD_OUT_FRACTION,
+    assign_splits,
+    choose_prompt_positions,
+    compute_position,
+)
 from mlscale.core.data.resolve import add_test_files
 from mlscale.core.data.source import describe_usage, hash_arrays
 from mlscale.core.errors import UserError
@@ -53,6 +59,7 @@ class ChatSettings(NamedTuple):
     max_train_samples: int | None
     seed: int
     selection: ColumnSelection | None = None
+    reads_validation: bool = False
 
 
 def unpack_example(stored_T: NDArray[np.int32]) -> NDArray[np.int32]:
@@ -65,7 +72,7 @@ def unpack_example(stored_T: NDArray[np.int32]) -> NDArray[np.int32]:
 def tokenize_splits(
     settings: ChatSettings, tokenizer: Any
 ) -> tuple[list[NDArray[np.int32]], dict[str, Any]]:
-    """Return the training and then the test examples, and a JSON description of them.
+    """Return the training, test and validation examples in this order, and a JSON description of them.
 
     Raises:
         UserError: A record is malformed, or a split has no example with a target.
@@ -77,6 +84,9 @@ def tokenize_splits(
         "training", train_records, settings.max_train_samples, dataset.is_columnar
     )
     test = encoder.encode("test", test_records, None, is_test_columnar)
+    validation = []
+    if _has_validation(dataset, settings, test_records):
+        validation = encoder.encode("validation", dataset.records["dev"], None, dataset.is_columnar)
     counts = encoder.counts
     seq_len = settings.seq_len
     targets = "all tokens" if settings.train_on_all else "the completions"
@@ -95,8 +105,9 @@ def tokenize_splits(
         "skipped": dataset.num_skipped + counts["skipped"],
         "truncated": counts["truncated"],
     }
-    return [*train, *test], {
-        "lengths": [list(map(len, split)) for split in (train, test)],
+    return [*train, *test, *validation], {
+        "lengths": [list(map(len, split)) for split in (train, test, validation)],
+        "is_automatic": len(train_records) < len(dataset.records["train"]),
         "digests": encoder.digests,
         "usage": describe_usage(dataset.files, dataset.columns, examples),
         "notes": notes,
@@ -175,7 +186,9 @@ def _choose_splits(dataset: RecordDataset, settings: ChatSettings) -> tuple[Reco
         held_out = load_records(settings.test_data, settings.selection, held_out=True)
         tested = held_out.records["train"]
         # `--data train.jsonl` brings along test.jsonl, which `--test-data` may name as well.
-        notes = [_describe_unused(split) for split in own_splits if records[split] != tested]
+        others = [split for split in own_splits if records[split] != tested]
+        is_validated = _has_validation(dataset, settings, tested)
+        notes = [_describe_unused(split) for split in others if split != "dev" or not is_validated]
         dataset.notes = add_test_files(
             files,
             Path(settings.data),
@@ -183,22 +196,46 @@ def _choose_splits(dataset: RecordDataset, settings: ChatSettings) -> tuple[Reco
             Path(settings.test_data),
             [*dataset.notes, *notes, *held_out.notes],
         )
-        if len(notes) == len(own_splits):  # otherwise, these rows have been counted
+        if others == own_splits:  # otherwise, these rows have been counted
             dataset.num_skipped += held_out.num_skipped
         return records["train"], tested, held_out.is_columnar
     if own_splits:
         test_split, *unused_splits = own_splits
+        if _has_validation(dataset, settings, records[test_split]):
+            unused_splits = []
         for split in unused_splits:
             dataset.notes.append(_describe_unused(split))
             files.unused += files.shards.pop(split, [])
         return records["train"], records[test_split], dataset.is_columnar
-    # Equal records stay in one split.
-    keys = [Example(repr(record), str(index)) for index, record in enumerate(records["train"])]
-    train, test, _ = split_examples(keys, has_test=True)
-    train_records, test_records = (
-        [records["train"][int(key.label)] for key in split] for split in (train, test)
+    examples = records["train"]
+    positions = choose_prompt_positions(
+        [compute_position(_format_key(record, is_whole=False)) for record in examples],
+        [compute_position(_format_key(record, is_whole=True)) for record in examples],
     )
-    return train_records, test_records, dataset.is_columnar
+    assignment = assign_splits(positions, test=HELD_OUT_FRACTION)
+    dataset.notes += assignment.notes
+    train, test = (assignment.select(examples, split) for split in ("train", "test"))
+    return train, test, dataset.is_columnar
+
+
+def _has_validation(dataset: RecordDataset, settings: ChatSettings, test: Records) -> bool:
+    """Return whether the dataset's validation split is needed, and is not the test set."""
+    return settings.reads_validation and dataset.records.get("dev", test) != test
+
+
+def _format_key(record: Completion | Conversation, *, is_whole: bool) -> str:
+    """Return the text of a record, or only the part that the model is given."""
+    if isinstance(record, Completion):
+        return f"{record.prompt} {record.completion}" if is_whole else record.prompt
+    contents = [
+        message.get("content") or message.get("tool_calls")
+        for message in remove_nulls(record).messages
+        if is_whole or message["role"] != "assistant"
+    ]
+    return " ".join(
+        content if isinstance(content, str) else json.dumps(content, sort_keys=True, default=str)
+        for content in contents
+    )
 
 
 def _describe_unused(split: SplitName) -> str:

@@ -6,6 +6,7 @@ Shape letters: B batch size; T sequence length; P tokens of a split.
 from __future__ import annotations
 
 import functools
+import itertools
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,12 +16,14 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset
 
 from mlscale.core.data.conversation_files import list_record_files
+from mlscale.core.data.holdout import SplitKeys, choose_prompt_positions, compute_position
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
-from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data
+from mlscale.core.tasks.options import needs_validation
+from mlscale.core.tasks.pretrained.base import SPLIT_BY_CONTENT, PretrainedTask, describe_data
 from mlscale.core.tasks.pretrained.chat.splits import ChatSettings, tokenize_splits, unpack_example
 from mlscale.core.tasks.pretrained.chat.template_files import replace_chat_template
 from mlscale.core.tasks.pretrained.token_cache import find_cache_file, load_tokens
@@ -53,6 +56,15 @@ class ChatExamples(Dataset[Any]):
     def __getitem__(self, index: int) -> NDArray[np.int32]:
         """Return the input IDs and labels (2, T)."""
         return unpack_example(self._stored_P[self._offsets[index] : self._offsets[index + 1]])
+
+    def list_split_keys(self) -> SplitKeys:
+        """Return each example's position for an automatic split, from its untrained tokens."""
+        examples = [self._stored_P[start:end] for start, end in itertools.pairwise(self._offsets)]
+        positions = choose_prompt_positions(
+            [compute_position(stored_T[stored_T < 0].tobytes()) for stored_T in examples],
+            [compute_position(stored_T.tobytes()) for stored_T in examples],
+        )
+        return SplitKeys(positions)
 
 
 def pad_examples(examples: list[NDArray[np.int32]], pad_id: int) -> dict[str, Tensor]:
@@ -97,13 +109,14 @@ def build_chat_task(
         max_train_samples=max_train_samples,
         seed=seed if max_train_samples else 0,
         selection=selection,
+        reads_validation=needs_validation(options),
     )
     stored_P, summary = load_tokens(
         _find_chat_cache_file(settings, tokenizer),
         functools.partial(tokenize_splits, settings, tokenizer),
     )
     return_freed_memory()  # the parsed records
-    train_lengths, test_lengths = summary["lengths"]
+    train_lengths, test_lengths, validation_lengths = summary["lengths"]
     notes = [*template_notes, *summary["notes"]]
     if options.chat_template is not None and summary["has_completions"]:
         notes.append(
@@ -117,10 +130,13 @@ def build_chat_task(
         notes.append(f"the chat template's date is {settings.today} (--template-date)")
     elif options.template_date:
         notes.append("--template-date has no effect: the chat template does not read the date")
+    train = ChatExamples(stored_P, train_lengths)
+    validation_P = stored_P[sum(train_lengths) + sum(test_lengths) :]
     definition = Task(
         model=functools.partial(model.build, objective),
-        train=ChatExamples(stored_P, train_lengths),
+        train=train,
         test=ChatExamples(stored_P[sum(train_lengths) :], test_lengths),
+        validation=ChatExamples(validation_P, validation_lengths) if validation_lengths else None,
         collate=functools.partial(pad_examples, pad_id=tokenizer.pad_token_id or 0),
     )
     hashed = "the token IDs and labels of the examples"
@@ -130,6 +146,8 @@ def build_chat_task(
         tokenizer,
         source,
         notes,
+        test_selection=SPLIT_BY_CONTENT if summary["is_automatic"] else "default",
+        list_split_keys=train.list_split_keys,
         max_length=max(train_lengths),
         train_tokens_P=stored_P[: sum(train_lengths)],
     )
