@@ -82,7 +82,9 @@ def compare_methods(
     fixed_rows = [row for row in rows if row["method"].startswith(FIXED_BATCH_NAME_PREFIX)]
     findings: dict[str, str] = {}
     if fixed_rows:
-        baseline = min(fixed_rows, key=lambda row: row["validation_loss"]["mean"])
+        baseline = min(
+            fixed_rows, key=lambda row: (-len(row["seeds"]), row["validation_loss"]["mean"])
+        )
         _add_baseline_comparison(rows, baseline, config.loss_margin)
         for row in rows:
             if row not in fixed_rows:

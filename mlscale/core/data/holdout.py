@@ -154,14 +154,13 @@ class _Units:
         if self._totals[split] >= min_size:
             return
         nearest_first = sorted(self.sizes, reverse=split != "test")
-        for may_lose_class in (False, True):
-            for position in nearest_first:
-                if self._totals[split] >= min_size:
-                    return
-                donor = self.splits[position]
-                can_spare = self._totals[donor] - self.sizes[position] >= min_size
-                if donor != split and can_spare and (may_lose_class or not self._is_last(position)):
-                    self.move(position, split)
+        for position in nearest_first:
+            if self._totals[split] >= min_size:
+                return
+            donor = self.splits[position]
+            can_spare = self._totals[donor] - self.sizes[position] >= min_size
+            if donor != split and can_spare and not self._is_last(position):
+                self.move(position, split)
 
     def _is_last(self, position: float) -> bool:
         """Return whether a unit has the only training examples of a class."""

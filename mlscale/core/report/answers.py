@@ -7,7 +7,7 @@ final period, so that a caller can append a caveat before `join_sentences`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import format_truncated_list
@@ -40,6 +40,7 @@ class Difference:
         ci95: Its 95% confidence interval, if there is one.
         num_seeds: The number of paired seeds, or None if the interval is not over seeds.
         fails_other_test: Whether another test rules out significance, whatever the interval.
+        is_biased: Whether diverged seeds rule out a conclusion.
     """
 
     name: str
@@ -47,17 +48,24 @@ class Difference:
     ci95: Sequence[float] | None
     num_seeds: int | None = None
     fails_other_test: bool = False
+    is_biased: bool = False
 
     @classmethod
     def from_summary(cls, name: str, summary: Mapping[str, Any]) -> Difference:
         """Convert a stored `MeanDifference`."""
-        return cls(name, summary["mean"], summary["ci95"], len(summary["values"]))
+        return cls(
+            name,
+            summary["mean"],
+            summary["ci95"],
+            len(summary["values"]),
+            is_biased=summary.get("is_biased", False),
+        )
 
     def negate(self) -> Difference:
         """Return the opposite difference, e.g. to turn a stored loss reduction into a change."""
         mean = None if self.mean is None else -self.mean
         ci95 = (-self.ci95[1], -self.ci95[0]) if self.ci95 and None not in self.ci95 else None
-        return Difference(self.name, mean, ci95, self.num_seeds, self.fails_other_test)
+        return replace(self, mean=mean, ci95=ci95)
 
     @property
     def sign(self) -> int | None:
@@ -167,7 +175,7 @@ def describe_differences(
     Returns:
         "" if there are no differences.
     """
-    finite = [item for item in differences if item.mean is not None]
+    finite = [item for item in differences if item.mean is not None and not item.is_biased]
     clauses = [
         f"{verb} for {_describe_tested(group, show, unit)}"
         for sign, verb in VERBS_BY_SIGN.items()
@@ -176,6 +184,8 @@ def describe_differences(
     if untested := [item for item in finite if item.sign is None]:
         reason = _describe_missing_interval(item.num_seeds for item in untested)
         clauses.append(f"{_describe_untested(untested, show, unit)} ({reason})")
+    if names := [item.name for item in differences if item.is_biased]:
+        clauses.append(f"is inconclusive for {format_names(names)}")
     if names := [item.name for item in differences if item.mean is None]:
         clauses.append(f"has no finite difference for {format_names(names)}")
     if not clauses:

@@ -6,8 +6,9 @@
   `intervals.mean_interval`).
 - Callers exclude diverged seeds and report them. A censored seed counts at its budget.
 - "Better" and "worse" need an interval that excludes zero (`get_interval_sign`). An interval that
-includes zero
-  is not evidence of equality: "no worse" needs a margin (`assess_noninferiority`).
+  includes zero is not evidence of equality: "no worse" needs a margin (`assess_noninferiority`).
+- If more seeds of one method diverged, its survivors can only show that it is worse
+  (`withhold_biased_interval`).
 
 Return values are plain data for the tables of a result.
 """
@@ -15,7 +16,7 @@ Return values are plain data for the tables of a result.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict, TypeVar, cast
 
 import numpy as np
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
 INTERVAL_METHOD = "95% t-interval over seeds; differences are paired by seed"
+BIASED_DIFFERENCE = "inconclusive, because more seeds of one side diverged"
 
 
 class Verdict(StrEnum):
@@ -36,6 +38,7 @@ class Verdict(StrEnum):
     WORSE = "worse"
     NOT_SIGNIFICANT = "not significant"
     TOO_FEW_SEEDS = "too few seeds"
+    BIASED = "inconclusive"
 
 
 VERDICT_BY_SIGN = {
@@ -56,9 +59,16 @@ class SeedSummary(TypedDict):
 
 
 class MeanDifference(SeedSummary):
-    """Per-seed differences between two methods, over the seeds that they have in common."""
+    """Per-seed differences between two methods, over the seeds that they have in common.
+
+    `is_biased` is present if `withhold_biased_interval` has removed the interval.
+    """
 
     seeds: list[int]
+    is_biased: NotRequired[bool]
+
+
+DifferenceT = TypeVar("DifferenceT", bound="Mapping[str, Any] | None")
 
 
 class MeanCurve(TypedDict):
@@ -122,6 +132,34 @@ def compute_paired_difference(
     values = [float(first[seed] - second[seed]) for seed in seeds]
     ci95 = mean_interval(values, scale=max(abs(first[seed]) for seed in seeds))
     return {"seeds": seeds, "values": values, "mean": float(np.mean(values)), "ci95": ci95}
+
+
+def withhold_biased_interval(
+    difference: DifferenceT, excess_diverged: int, *, higher_is_better: bool = True
+) -> DifferenceT:
+    """Remove the interval of a difference, unless it favors the method that diverged less often.
+
+    The surviving seeds are a method's best, so they cannot show that it is better or equal.
+
+    Args:
+        difference: The first method's metric minus the second's.
+        excess_diverged: The first method's number of diverged seeds minus the second's.
+        higher_is_better: The direction of the metric.
+    """
+    if difference is None or not excess_diverged:
+        return difference
+    sign_if_stable_wins = -1 if (excess_diverged > 0) == higher_is_better else 1
+    if get_interval_sign(difference["ci95"]) == sign_if_stable_wins:
+        return difference
+    return cast("DifferenceT", {**difference, "ci95": None, "is_biased": True})
+
+
+def get_verdict(difference: Mapping[str, Any] | None, *, higher_is_better: bool = True) -> Verdict:
+    """Return the verdict on the first method of a `MeanDifference`."""
+    if difference is not None and difference.get("is_biased"):
+        return Verdict.BIASED
+    sign = get_interval_sign(difference["ci95"] if difference else None)
+    return VERDICT_BY_SIGN[sign if sign is None or higher_is_better else -sign]
 
 
 def compute_combined_interval(

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, Protocol, TypedD
 from mlscale.core.engine.jobs import Job, JobFinished, Record
 from mlscale.core.runs.results import Metric
 from mlscale.core.statistics.comparison import (
-    VERDICT_BY_SIGN,
     MeanDifference,
     SeedSummary,
     compute_paired_difference,
-    get_interval_sign,
+    get_verdict,
     index_by_seed,
+    withhold_biased_interval,
 )
 from mlscale.core.sweeps.grid import GridProgress, JobGrid, has_outcome_record, run_grid
 from mlscale.core.sweeps.models import SweepModels
@@ -214,23 +214,25 @@ def compare_paired(
     """Compare a candidate with a baseline on their common seeds, using a paired t-interval.
 
     The difference is positive if the candidate is better: it is candidate minus baseline if
-    `higher_is_better`, and baseline minus candidate otherwise.
+    `higher_is_better`, and baseline minus candidate otherwise. Both were given the same seeds, so
+    the one with fewer values has lost more of them; see `withhold_biased_interval`.
     """
     first, second = (candidate, baseline) if higher_is_better else (baseline, candidate)
     paired = compute_paired_difference(index_by_seed(*first), index_by_seed(*second))
-    return PairedComparison(
-        paired, VERDICT_BY_SIGN[get_interval_sign(paired["ci95"] if paired else None)]
-    )
+    paired = withhold_biased_interval(paired, len(baseline.seeds) - len(candidate.seeds))
+    return PairedComparison(paired, get_verdict(paired))
 
 
 def compute_row_difference(
     row: Mapping[str, Any], reference: Mapping[str, Any], metric: str
 ) -> MeanDifference | None:
-    """Return `row` minus `reference`, paired by seed, for result rows with `seeds` and `metric`."""
-    return compute_paired_difference(
+    """Return `row` minus `reference`, paired by seed, for a metric where lower is better."""
+    difference = compute_paired_difference(
         index_by_seed(row["seeds"], row[metric]),
         index_by_seed(reference["seeds"], reference[metric]),
     )
+    excess_diverged = len(reference["seeds"]) - len(row["seeds"])
+    return withhold_biased_interval(difference, excess_diverged, higher_is_better=False)
 
 
 def make_metric(summary: SeedSummary, unit: str) -> Metric:

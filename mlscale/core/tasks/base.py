@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from mlscale.core.data.holdout import SplitKeys
 from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import pause_file_tracking
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.data.holdout import SplitKeys
     from mlscale.core.tasks.pretrained.causal_loss import ChunkedLoss
 
     Augment = Callable[[Tensor, torch.Generator], Tensor]

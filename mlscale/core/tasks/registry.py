@@ -136,7 +136,7 @@ def _load_task(config: TaskOptions, *, lazy: bool) -> TrainingTask:
         return _load_examples(config, config.max_train_samples, lazy=lazy)
     from mlscale.core.tasks.validation_split import hold_out_validation
 
-    # `--max-train-samples` counts the examples that remain. `--model` tokenizes only those it needs.
+    # `--max-train-samples` counts the examples that remain. `--model` reads only what it needs.
     max_loaded = None
     if config.model is not None and config.max_train_samples is not None:
         max_loaded = math.ceil(LOADED_EXAMPLES_FACTOR * config.max_train_samples)

@@ -11,12 +11,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from mlscale.core.data.holdout import HELD_OUT_FRACTION, assign_splits
 from mlscale.core.errors import DivergenceError, UserError
 from mlscale.core.inputs import track_digest
 from mlscale.core.seeding import make_rng
-from mlscale.core.tasks.base import sample_subset_indices
+from mlscale.core.tasks.base import IndexedDataset, sample_subset_indices
 from mlscale.core.tasks.custom import hash_examples
 from mlscale.core.tasks.datasets import CollatedDataset
 from mlscale.core.tasks.image_examples import NormalizedImages
@@ -24,9 +25,7 @@ from mlscale.core.tasks.image_examples import NormalizedImages
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from numpy.typing import NDArray
-
-    from mlscale.core.tasks.base import IndexedDataset, TrainingTask
+    from mlscale.core.tasks.base import TrainingTask
 
 BLOCK_SIZE = round(1 / HELD_OUT_FRACTION)
 MIN_VALIDATION_CAP = 500
@@ -69,7 +68,7 @@ def hold_out_validation(
         is_held_out_N, notes = _mark_held_out(task)
         if not is_held_out_N.any():
             raise UserError(
-                f"{task.name} has too few distinct training examples to hold out validation data",
+                f"{task.name} has too few training examples to hold out validation data",
                 "add examples, or provide a validation split",
             )
         validation = _select(train, np.flatnonzero(is_held_out_N))
@@ -100,7 +99,8 @@ def _mark_held_out(task: TrainingTask) -> tuple[NDArray[np.bool_], list[str]]:
         positions = [keys.positions[index] for index in indices]
         classes = keys.classes and [keys.classes[index] for index in indices]
         splits, notes = assign_splits(positions, validation=HELD_OUT_FRACTION, classes=classes)
-        return np.array(splits) == "dev", notes
+        if "dev" in splits:
+            return np.array(splits) == "dev", notes
     # Other inputs may be random or slow to read. One example of every ten suits sorted and growing
     # datasets, and its random offset avoids any period in the order of the classes.
     size = len(train)

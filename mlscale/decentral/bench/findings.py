@@ -15,9 +15,11 @@ from mlscale.core.report.numbers import (
     format_significant,
 )
 from mlscale.core.statistics.comparison import (
-    VERDICT_BY_SIGN,
+    BIASED_DIFFERENCE,
     MeanDifference,
+    Verdict,
     get_interval_sign,
+    get_verdict,
 )
 from mlscale.decentral.bench.config import ADA_GRAPH_NAME, BASELINE_ALGORITHM
 from mlscale.decentral.bench.quality import choose_ranking_metric
@@ -35,7 +37,7 @@ from mlscale.decentral.rows import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from mlscale.decentral.bench.quality import QualityMetric
 
@@ -110,12 +112,6 @@ def _format_correlation(row: CorrelationRow) -> str:
     return f"rank correlation {format_mean_with_ci(row)} over {row['graphs']} graphs, {seeds}"
 
 
-def _get_improvement_sign(difference: Mapping[str, Any], quality: QualityMetric) -> int | None:
-    """Return 1 if a difference is significantly better, -1 if worse, 0, or None without a CI."""
-    sign = get_interval_sign(difference["ci95"])
-    return sign if sign is None or quality.is_accuracy else -sign
-
-
 def _describe_degree_effect(
     group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None, quality: QualityMetric
 ) -> str:
@@ -182,16 +178,17 @@ def _describe_baseline_differences(
     if not compared:
         return ""
     parts = []
-    for sign, heading in (
-        (-1, "Worse than all-reduce"),
-        (1, "Better than all-reduce"),
-        (0, "No significant difference from all-reduce"),
-        (None, "Compared with all-reduce (too few seeds for a CI)"),
+    for verdict, heading in (
+        (Verdict.WORSE, "Worse than all-reduce"),
+        (Verdict.BETTER, "Better than all-reduce"),
+        (Verdict.NOT_SIGNIFICANT, "No significant difference from all-reduce"),
+        (Verdict.TOO_FEW_SEEDS, "Compared with all-reduce (too few seeds for a CI)"),
+        (Verdict.BIASED, f"Compared with all-reduce ({BIASED_DIFFERENCE})"),
     ):
         entries = [
             f"{label} {quality.format_difference(difference)}"
             for label, difference in compared
-            if _get_improvement_sign(difference, quality) == sign
+            if get_verdict(difference, higher_is_better=quality.is_accuracy) == verdict
         ]
         if entries:
             parts.append(f"{heading}: {'; '.join(entries)}.")
@@ -230,7 +227,7 @@ def _describe_ada(
             parts.append(
                 f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
                 f"{nearest_ratio:.2f} times as much): "
-                f"{VERDICT_BY_SIGN[_get_improvement_sign(gap, quality)]}, "
+                f"{get_verdict(gap, higher_is_better=quality.is_accuracy)}, "
                 f"{quality.format_difference(gap)}."
             )
     return " ".join(parts)

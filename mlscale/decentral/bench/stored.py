@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.errors import UserError
+from mlscale.core.runs.migration.documents import fill_selection_losses
 from mlscale.core.runs.stored import read_run
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.decentral.algorithms.names import uses_graph
@@ -108,7 +109,7 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
         settings["lr"] = lr  # the task's optimizer replaced the default
     if stored.study == BENCH_STUDY:
         bench = from_dict(BenchConfig, settings, where=where)
-        training_runs = collect_reported_runs(records, bench)
+        training_runs = collect_reported_runs(fill_selection_losses(records), bench)
         return LoadedRun(
             path, _get_compared_options(bench) | rules, training_runs, bench.drawn(bench.epochs)
         )

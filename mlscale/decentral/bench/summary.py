@@ -16,6 +16,7 @@ from mlscale.core.statistics.comparison import (
     summarize_correlations,
     summarize_seed_curves,
     summarize_seeds,
+    withhold_biased_interval,
 )
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.quality import TEST_LOSS, choose_quality_metric
@@ -86,7 +87,11 @@ def compute_quality_difference(
     first_by_seed, second_by_seed = (
         index_by_seed(row["seeds"], row[quality.key]) for row in (first, second)
     )
-    return compute_paired_difference(first_by_seed, second_by_seed)
+    return withhold_biased_interval(
+        compute_paired_difference(first_by_seed, second_by_seed),
+        len(first["diverged"]) - len(second["diverged"]),
+        higher_is_better=quality.is_accuracy,
+    )
 
 
 def group_comparable_rows(

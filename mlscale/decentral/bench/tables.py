@@ -139,14 +139,14 @@ def build_target_table(rows: Sequence[TargetRow]) -> SortableTable:
 
 
 def build_tuning_table(rows: Sequence[TuningRow]) -> SortableTable:
-    """Build the table of every method's test loss at every learning rate."""
+    """Build the table of every method's validation loss at every learning rate."""
     return build_table(
-        "Final test loss on the seeds that select the learning rates. No other table uses them.",
+        "Final validation loss on the seeds that select the learning rates.",
         rows,
         [
             *ROW_ID_FIELDS,
             LEARNING_RATE_FIELD,
-            (QUALITY_COLUMNS["test_loss"][0], "test_loss"),
+            (Column("validation loss", "magnitude", 4), "validation_loss"),
             (Column("diverged", "number", 0), lambda row: len(row["diverged"])),
             (Column("selected", "yes_no"), "is_selected"),
         ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.report.numbers import format_compact, format_magnitude, format_mean_with_ci
@@ -33,7 +34,10 @@ def build_target_rows(
     A mean is given only if every seed reaches the target, since the others would bias it.
     """
     groups: dict[tuple[str, int], dict[BenchCell, list[TrainingRun]]] = {}
+    diverged: defaultdict[BenchCell, list[int]] = defaultdict(list)
     for training in sorted(training_runs, key=lambda training: training.seed):
+        if training.outcome == "diverged":
+            diverged[training.cell].append(training.seed)
         if training.outcome == "trained" and _list_losses(training, "step"):
             cells = groups.setdefault((training.cell.variant, training.cell.n), {})
             cells.setdefault(training.cell, []).append(training)
@@ -43,7 +47,9 @@ def build_target_rows(
         if target is None:
             curves = (_list_losses(item, "step") for runs in cells.values() for item in runs)
             target = max(min(loss for _, loss in curve) for curve in curves)
-        group_rows = [_build_row(cell, runs, target) for cell, runs in cells.items()]
+        group_rows = [
+            _build_row(cell, runs, diverged[cell], target) for cell, runs in cells.items()
+        ]
         baseline = next((row for row in group_rows if row["algorithm"] == BASELINE_ALGORITHM), None)
         for row in group_rows:
             if baseline is not None and row is not baseline:
@@ -60,19 +66,21 @@ def _list_losses(training: TrainingRun, cost: str) -> list[tuple[float, float]]:
     return [(value, loss) for value, loss in losses if loss is not None and math.isfinite(loss)]
 
 
-def _build_row(cell: BenchCell, runs: Sequence[TrainingRun], target: float) -> TargetRow:
+def _build_row(
+    cell: BenchCell, runs: Sequence[TrainingRun], diverged: Sequence[int], target: float
+) -> TargetRow:
     steps = [find_cost_to_loss(_list_losses(item, "step"), target) for item in runs]
     sent = [find_cost_to_loss(_list_losses(item, "sent_bytes"), target) for item in runs]
     row = {
         **cell._asdict(),
         "label": cell.label,
         "target_loss": target,
-        "seeds": [training.seed for training in runs],
+        "seeds": sorted([*(training.seed for training in runs), *diverged]),
         "num_reached": sum(value is not None for value in steps),
         "num_ending_above": sum(_list_losses(item, "step")[-1][1] > target for item in runs),
         "is_reached_at_once": all(_list_losses(item, "step")[0][1] <= target for item in runs),
-        "steps": _summarize_costs(steps),
-        "bytes": _summarize_costs(sent),
+        "steps": None if diverged else _summarize_costs(steps),
+        "bytes": None if diverged else _summarize_costs(sent),
         "steps_ratio": None,
         "bytes_ratio": None,
     }

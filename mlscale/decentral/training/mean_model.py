@@ -19,6 +19,7 @@ from mlscale.core.runs.checkpoints import CHECKPOINT_TENSORS_FILE
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.core.tasks.loader import BatchLoader, BatchRequest
+from mlscale.core.tasks.validation_split import get_validation_loss, make_validation_task
 from mlscale.core.training.modes import BATCH_NORM_TYPES, TrainingModes
 from mlscale.core.training.precision import autocast
 from mlscale.decentral.exchange.flat import FlatModel, ParameterLayout, upcast_half
@@ -249,14 +250,26 @@ class MeanModel:
         for name, buffer in others.items():
             set_buffer(model, name, buffer)
 
-    def evaluate(
-        self, *, is_final: bool, task: TrainingTask | None = None
+    def evaluate(self, epoch: int, *, is_final: bool) -> Generator[None, None, dict[str, float]]:
+        """Return the test metrics after a zero-based epoch, and a sweep's final validation loss.
+
+        This yields after each batch. See `iter_evaluation`.
+        """
+        config = self._setup.config
+        task = self._setup.task
+        metrics = yield from self._evaluate(task, is_final=is_final)
+        if config.holds_out_validation and epoch + 1 == config.epochs:
+            validation = yield from self._evaluate(make_validation_task(task), is_final=False)
+            metrics["validation_loss"] = get_validation_loss(validation)
+        return metrics
+
+    def _evaluate(
+        self, task: TrainingTask, *, is_final: bool
     ) -> Generator[None, None, dict[str, float]]:
-        """Return the test metrics of the run's task or of another. See `iter_evaluation`."""
         config = self._setup.config
         with seed_model_rngs(derive_seed(config.seed, "evaluation"), self._device):
             (metrics,) = yield from iter_evaluation(
-                task or self._setup.task,
+                task,
                 [self.model.eval()],
                 self._device,
                 dtype=config.dtype,

@@ -14,7 +14,6 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.tasks.adapter_notes import report_saved_adapter
 from mlscale.core.tasks.saving import serialize_model
-from mlscale.core.tasks.validation_split import get_validation_loss, make_validation_task
 from mlscale.decentral.algorithms.compatibility import NUM_RANDOM_ROUNDS_CHECKED
 from mlscale.decentral.training.checkpoints import ReplicaCheckpoints
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
@@ -87,13 +86,7 @@ class EpochEvaluator:
             DivergenceError: Its outputs are not finite after the last epoch.
         """
         yield from self.mean_model.recompute_statistics()
-        metrics = yield from self.mean_model.evaluate(is_final=self.is_final(epoch))
-        task = self._setup.task
-        if self._setup.config.holds_out_validation and epoch + 1 == self._setup.config.epochs:
-            scores = yield from self.mean_model.evaluate(
-                is_final=False, task=make_validation_task(task)
-            )
-            metrics["validation_loss"] = get_validation_loss(scores)
+        metrics = yield from self.mean_model.evaluate(epoch, is_final=self.is_final(epoch))
         self._has_model = True
         return_freed_memory()
         return metrics

@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
     from mlscale.interlock.config import BenchConfig
+    from mlscale.interlock.training.learner import StageTrainer
     from mlscale.interlock.training.setup import PipelineSetup
 
 WORKER_ENTRY_POINT = "mlscale.interlock.bench.run:train_job"
@@ -161,10 +162,6 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
             load_eval_weights(pipeline, body, learner.get_eval_weights())
         return build_network().model
 
-    def compute_validation_loss() -> Generator[None, None, float]:
-        validation = pipeline._replace(task=make_validation_task(pipeline.task))
-        return get_validation_loss((yield from evaluate_stages(validation, learners)))
-
     torch.manual_seed(derive_seed(config.seed, "stages"))
     pending_steps = _list_evaluation_steps(pipeline, payload["evaluations_per_epoch"])
     pending_steps = pending_steps[len(finished) :]
@@ -181,7 +178,7 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
                 if event.reports is not None:
                     record |= {"epoch": event.epoch + 1} | summarize_activations(event.reports)
                 if event.num_steps == pipeline.num_steps:
-                    record["validation_loss"] = yield from compute_validation_loss()
+                    record["validation_loss"] = yield from _validate(pipeline, learners)
                     record["outcome"] = "complete"
                     if payload["model_dir"]:
                         files = serialize_model(pipeline.task, assemble_model())
@@ -190,6 +187,14 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
             yield Progress({"epochs": epochs})
     except DivergenceError as error:
         yield {**job_fields, "outcome": "diverged", "why": error.message}
+
+
+def _validate(
+    pipeline: PipelineSetup, learners: Sequence[StageTrainer]
+) -> Generator[None, None, float]:
+    """Return the loss on the validation set, yielding after each batch."""
+    validation = pipeline._replace(task=make_validation_task(pipeline.task))
+    return get_validation_loss((yield from evaluate_stages(validation, learners)))
 
 
 def _list_evaluation_steps(pipeline: PipelineSetup, evaluations_per_epoch: int) -> list[int]:

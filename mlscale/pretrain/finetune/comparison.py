@@ -25,8 +25,9 @@ from mlscale.core.statistics.comparison import (
     SeedSummary,
     compute_combined_interval,
     summarize_seeds,
+    withhold_biased_interval,
 )
-from mlscale.pretrain.finetune.job import BAG_OF_WORDS_BASELINE, PRETRAINED_MODEL
+from mlscale.pretrain.finetune.job import BAG_OF_WORDS_BASELINE
 from mlscale.pretrain.finetune.predictions import unpack
 from mlscale.pretrain.finetune.scores import POOLED_METRICS, compute_primary_metric, count_outcomes
 
@@ -54,6 +55,7 @@ class ScoreDifference(SeedSummary):
     """A score difference, with the permutation test p-value if predictions were stored."""
 
     p_texts: NotRequired[float]
+    is_biased: NotRequired[bool]
 
 
 class PairedDifference(ScoreDifference):
@@ -77,6 +79,11 @@ class TaskScores:
         self._task = task
         self._names = names
         self._scores: dict[tuple[object, ...], ScoresBySeed] = {}
+        self._seeds = {
+            record["seed"]
+            for record in records
+            if "outcome" in record and record.get("model") != BAG_OF_WORDS_BASELINE
+        }
         for record in records:
             if record.get("outcome") != "trained":
                 continue
@@ -104,9 +111,7 @@ class TaskScores:
         if not bag_of_words:
             return {}
         # The bag-of-words baseline is fitted once and paired with every encoder and seed.
-        return dict.fromkeys(
-            self.get_scores(names, PRETRAINED_MODEL), next(iter(bag_of_words.values()))
-        )
+        return dict.fromkeys(self._seeds, next(iter(bag_of_words.values())))
 
     def compute_difference(
         self, pairs: Sequence[tuple[ScoresBySeed, ScoresBySeed]]
@@ -120,6 +125,14 @@ class TaskScores:
             `p_texts`, the permutation test p-value. If a record lacks predictions, `p_texts` is
             omitted and the interval covers seeds only. None if there is no common seed.
         """
+        excess_diverged = sum(
+            len(second) - len(first) for first, second in pairs if first and second
+        )
+        return withhold_biased_interval(self._compare_common_seeds(pairs), excess_diverged)
+
+    def _compare_common_seeds(
+        self, pairs: Sequence[tuple[ScoresBySeed, ScoresBySeed]]
+    ) -> PairedDifference | None:
         matched = [(first, second) for first, second in pairs if first.keys() & second.keys()]
         if not matched:
             return None

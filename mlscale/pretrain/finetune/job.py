@@ -135,8 +135,8 @@ def load_configured_task(
         task = stratify_dataset(task)
     if not task.dev or not task.test:
         raise UserError(
-            f"{task.source.origin} has too few distinct texts for training, validation and test "
-            "splits",
+            f"{task.source.origin} has too few distinct texts per label for training, "
+            "validation and test splits",
             "add examples; copies of a text always share a split",
         )
     if task.kind != "number" and len(task.labels) < 2:

@@ -11,6 +11,7 @@ import numpy as np
 
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.results import Result
+from mlscale.core.statistics.comparison import BIASED_DIFFERENCE
 from mlscale.core.sweeps.outcomes import group_by_outcome
 from mlscale.core.sweeps.seed_sweep import make_metric
 from mlscale.pretrain.finetune.comparison import ScoreDifference, TaskScores
@@ -236,6 +237,8 @@ def describe_baseline_comparison(differences: Sequence[BaselineComparisonRow]) -
             "this task cannot discriminate between pretraining methods: the pretrained model "
             f"does not significantly beat {' and '.join(unbeaten)}"
         )
+    if any(row.get("is_biased") for row in differences):
+        return f"the comparison with the baselines is {BIASED_DIFFERENCE}"
     if any(row["ci95"] is None for row in differences):
         return "too few seeds to determine whether the pretrained model beats its baselines"
     return (

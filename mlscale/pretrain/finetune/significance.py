@@ -16,8 +16,11 @@ SIGNIFICANCE_LEVEL = 0.05
 def get_significant_sign(difference: ScoreDifference) -> int | None:
     """Return 1 or -1 if a difference is significantly positive or negative, otherwise 0.
 
-    Returns None for a single seed, unless the permutation test already rules out significance.
+    Returns None for a single seed, unless the permutation test already rules out significance,
+    and if diverged seeds bias the difference.
     """
+    if difference.get("is_biased"):
+        return None
     return (
         0
         if difference.get("p_texts", 0) > SIGNIFICANCE_LEVEL

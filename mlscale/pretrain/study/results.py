@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.results import Metric, Result
+from mlscale.core.statistics.comparison import BIASED_DIFFERENCE
 from mlscale.core.sweeps.seed_sweep import make_metric
 from mlscale.pretrain.finetune.comparison import TaskScores
 from mlscale.pretrain.finetune.final_records import collect_final_records
@@ -199,9 +200,11 @@ def _describe_effects(
         names = [
             f"{name} ({effect['mean']:+.3f})"
             for name, effect in effects.items()
-            if effect and get_significant_sign(effect) == sign
+            if effect and not effect.get("is_biased") and get_significant_sign(effect) == sign
         ]
         parts += [f"{description}: {', '.join(names)}"] if names else []
+    if names := [name for name, effect in effects.items() if effect and effect.get("is_biased")]:
+        parts.append(f"{BIASED_DIFFERENCE}: {', '.join(names)}")
     parts = parts or ["nothing to compare with none"]
     if excluded:
         parts.append(f"excludes {', '.join(excluded)} (not significantly above the baselines)")

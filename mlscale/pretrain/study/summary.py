@@ -11,6 +11,7 @@ from mlscale.core.statistics.comparison import (
     compute_paired_difference,
     index_by_seed,
     summarize_seeds,
+    withhold_biased_interval,
 )
 from mlscale.core.sweeps.outcomes import group_by_outcome
 from mlscale.core.sweeps.seed_sweep import compute_row_difference
@@ -70,8 +71,14 @@ def build_task_rows(
                     "random-start": random.summarize(score),
                     "bag-of-words": bag,
                     "above": {
-                        RANDOM_INIT_BASELINE: compute_paired_difference(scores, random_scores),
-                        BAG_OF_WORDS_BASELINE: compute_paired_difference(scores, bag_scores),
+                        RANDOM_INIT_BASELINE: withhold_biased_interval(
+                            compute_paired_difference(scores, random_scores),
+                            len(pretrained.diverged) - len(random.diverged),
+                        ),
+                        BAG_OF_WORDS_BASELINE: withhold_biased_interval(
+                            compute_paired_difference(scores, bag_scores),
+                            len(pretrained.diverged) + len(pretraining.diverged),
+                        ),
                     },
                     "to_none": None
                     if cell.boundary == "none"

@@ -13,6 +13,7 @@ from mlscale.core.statistics.comparison import (
     spearman_correlation,
     summarize_correlations,
     summarize_seeds,
+    withhold_biased_interval,
 )
 from mlscale.core.sweeps.seed_sweep import compute_row_difference
 from mlscale.quant.recipe.conditions import RECIPE_FACTORS, RecipeCondition, parse_condition
@@ -112,7 +113,9 @@ def _average_paired_differences(
     summary = summarize_seeds(
         [float(np.mean([values[seed] for values in per_pair])) for seed in seeds]
     )
-    return None if summary is None else {"seeds": seeds, **summary}
+    difference: MeanDifference | None = None if summary is None else {"seeds": seeds, **summary}
+    excess_diverged = sum(len(reference["seeds"]) - len(row["seeds"]) for row, reference in pairs)
+    return withhold_biased_interval(difference, excess_diverged, higher_is_better=False)
 
 
 def _average_paired_ratios(
@@ -130,7 +133,7 @@ def _average_paired_ratios(
         return None
     ci95 = difference["ci95"]
     return {
-        "seeds": difference["seeds"],
+        **difference,
         "values": [math.exp(value) for value in difference["values"]],
         "mean": math.exp(difference["mean"]),
         "ci95": None if ci95 is None else (math.exp(ci95[0]), math.exp(ci95[1])),

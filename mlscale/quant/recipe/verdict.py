@@ -8,14 +8,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.numbers import format_count, format_fixed, format_mean_with_ci
-from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.statistics.comparison import BIASED_DIFFERENCE, get_interval_sign
 from mlscale.quant.recipe.conditions import FACTOR_NAMES, format_factor_level
 from mlscale.quant.recipe.quantities import METRIC_SPECS, OUTLIER_METRICS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.statistics.comparison import SeedSummary
+    from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
     from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
 
 DEGRADATION_THRESHOLD = 0.01
@@ -92,6 +92,12 @@ def _is_below_threshold(change: SeedSummary | None) -> bool:
     return bool(change and change["ci95"] and change["ci95"][1] < DEGRADATION_THRESHOLD)
 
 
+def _describe_direction(effect: MeanDifference, ci95: Sequence[float] | None) -> str:
+    return (
+        BIASED_DIFFERENCE if effect.get("is_biased") else DIRECTION_BY_SIGN[get_interval_sign(ci95)]
+    )
+
+
 def _describe_effect(row: EffectRow) -> str:
     """Describe how one factor level changes the validation loss and the KL divergences."""
     parts = []
@@ -99,7 +105,7 @@ def _describe_effect(row: EffectRow) -> str:
         metric = f"{scheme}_kl"
         effect = row[metric]
         if effect is not None:
-            direction = DIRECTION_BY_SIGN[get_interval_sign(effect["ci95"])]
+            direction = _describe_direction(effect, effect["ci95"])
             parts.append(f"{name} {direction}, {format_estimate(effect, metric)}")
     if not parts:
         return ""
@@ -125,7 +131,7 @@ def _describe_outlier_effects(effect_rows: Sequence[EffectRow]) -> str:
     for row in effect_rows:
         if (ratio := row.get("max_abs_ratio")) is not None:
             ci95 = ratio["ci95"] and [bound - 1 for bound in ratio["ci95"]]
-            direction = DIRECTION_BY_SIGN[get_interval_sign(ci95)]
+            direction = _describe_direction(ratio, ci95)
             parts.append(f"{_format_comparison(row)}: {direction}, {format_mean_with_ci(ratio)}")
     return f"Ratio of the largest activations for {'; '.join(parts)}." if parts else ""
 

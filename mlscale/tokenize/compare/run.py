@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.runs.results import Metric, Result
+from mlscale.tokenize.compare.held_out import read_split_corpus
 from mlscale.tokenize.compare.report import write_report
 from mlscale.tokenize.compare.results import TokenizerPairEvaluator, summarize_findings
 from mlscale.tokenize.compare.segmentations import build_segmentation_tables
@@ -15,10 +16,9 @@ from mlscale.tokenize.evaluation.boundaries import WORD_COUNT_FIELDS
 from mlscale.tokenize.evaluation.caveats import describe_caveats
 from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
 from mlscale.tokenize.evaluation.run import load_tokenizers
-from mlscale.tokenize.evaluation.token_counts import TextCounts
 from mlscale.tokenize.gold.registry import load_gold_sets
 from mlscale.tokenize.train.run import warn_about_wordpiece_limit
-from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
+from mlscale.tokenize.train.words import select_alphabet
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,14 +50,12 @@ def run(config: CompareConfig, run: Run) -> Result:
     check_bootstrap_memory(
         config, [(len(gold.words), 2 * len(WORD_COUNT_FIELDS)) for gold in golds]
     )
-    text = TextCounts()
-    corpus, words = count_corpus_words(config, run, on_block=text.add)
+    corpus, words, training_source, text, text_source = read_split_corpus(config, run)
     warn_about_wordpiece_limit(config.models, words, run)
-    text.reread = lambda: corpus.iter_blocks(run.reporter.progress)
-    source = corpus.source().to_json()
+    source = text_source.to_json()
 
     # Train and evaluate each model at each size, with and without word-boundary markers.
-    pairs = TokenizerPairTrainer(config, run, source).train_pairs(
+    pairs = TokenizerPairTrainer(config, run, training_source.to_json()).train_pairs(
         words, select_alphabet(config, run, words)
     )
     evaluator = TokenizerPairEvaluator(text, golds, config, run, source["sha256"])
@@ -92,7 +90,7 @@ def run(config: CompareConfig, run: Run) -> Result:
             **build_segmentation_tables([*displayed, *flota], words, config.words),
         },
     )
-    for note in describe_caveats([*displayed, *flota], result.tables["tokenizers"], corpus, text):
+    for note in describe_caveats(others, result.tables["tokenizers"], corpus, text):
         run.note(note)
     write_report(run, result, displayed)
     return result

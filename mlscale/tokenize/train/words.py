@@ -27,7 +27,7 @@ from mlscale.tokenize.train.string_counts import StringCounts, map_in_threads
 from mlscale.tokenize.train.word_splitting import count_words
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Iterable, Sequence
 
     from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.runs.run import Run
@@ -253,12 +253,11 @@ def compute_character_coverage(words: WordCounts, coverage: float) -> CharacterC
 def count_corpus_words(
     config: VocabularyConfig,
     run: Run,
-    on_block: Callable[[str], None] | None = None,
     *,
     special_tokens: Sequence[str] = (),
     counts_segments: bool = False,
 ) -> tuple[Corpus, WordCounts]:
-    """Open a corpus and count its words; `on_block` also receives every block of text.
+    """Open a corpus and count its words.
 
     See `WordCounts` for the keyword arguments.
 
@@ -272,7 +271,6 @@ def count_corpus_words(
         ", ".join(corpus.names),
         config,
         run,
-        on_block,
         special_tokens=special_tokens,
         counts_segments=counts_segments,
     )
@@ -283,7 +281,6 @@ def count_block_words(
     name: str,
     config: VocabularyConfig,
     run: Run,
-    on_block: Callable[[str], None] | None = None,
     *,
     special_tokens: Sequence[str] = (),
     counts_segments: bool = False,
@@ -296,16 +293,14 @@ def count_block_words(
         counts_segments=counts_segments,
     )
 
-    def count_block(block: str) -> tuple[str, WordCounts]:
+    def count_block(block: str) -> WordCounts:
         counts = make_counts()
         counts.add(block)
-        return block, counts
+        return counts
 
     words = make_counts()
-    for block, counts in map_in_threads(count_block, blocks):
+    for counts in map_in_threads(count_block, blocks):
         words.merge(counts)
-        if on_block is not None:
-            on_block(block)
     if not words.num_chunks():
         raise UserError(
             f"corpus {name} contains no words"

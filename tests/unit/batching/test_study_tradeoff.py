@@ -21,7 +21,14 @@ from mlscale.core.statistics.comparison import summarize_values
 
 def make_row(name, steps, losses):
     seeds, summary = list(range(len(losses))), summarize_values(losses)
-    return {"method": name, "lr": 0.1, "steps": steps, "seeds": seeds, "test_loss": summary}
+    return {
+        "method": name,
+        "lr": 0.1,
+        "steps": steps,
+        "seeds": seeds,
+        "test_loss": summary,
+        "validation_loss": summary,
+    }
 
 
 ROWS = [
@@ -43,8 +50,8 @@ def test_nearest_fixed_size_is_chosen_by_ratio_of_steps():
 @pytest.mark.parametrize(
     ("margin", "method", "phrase"),
     [
-        (0.005, "fixed 16", "lowest mean test loss"),
-        (0.02, "steady", "40% of the steps. The 95% CI rules out"),
+        (0.005, "fixed 16", "lowest validation loss"),
+        (0.02, "steady", "40% of the steps. The 95% CI of the test loss rules out"),
         (0.05, "noisy", "does not rule out"),
     ],
 )
@@ -58,7 +65,7 @@ def test_recommendation_has_fewest_steps_within_margin_among_stable_methods(marg
 def test_recommended_command_repeats_first_seed_of_study(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(study, "make_job_engine", lambda *_, **__: InlineEngine())
-    settings = {"task": "digits", "epochs": 1, "max_train_samples": 320, "seeds": 1, "seed": 3}
+    settings = {"task": "digits", "epochs": 1, "seeds": 1, "seed": 3}
     config = StudyConfig(
         **settings,
         fixed_batch_sizes=(16,),
@@ -71,6 +78,10 @@ def test_recommended_command_repeats_first_seed_of_study(tmp_path, monkeypatch, 
     result = run.finish(study.run(config, run))
     choice = result["tables"]["recommendation"]
     assert choice["method"] == "simigrad"
+    file = tmp_path / "my study" / "recommended.json"
+    recommended = json.loads(file.read_text())
+    assert not recommended["holds_out_validation"]  # a single run trains on every example
+    file.write_text(json.dumps(recommended | {"holds_out_validation": True}))
     assert run_command([*shlex.split(choice["command"])[1:], "--json"]) == 0
     loss = json.loads(capsys.readouterr().out)["metrics"]["test_loss"]["value"]
     assert loss == pytest.approx(result["metrics"]["simigrad/test_loss"]["value"], rel=1e-6)

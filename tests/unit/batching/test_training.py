@@ -100,7 +100,9 @@ def test_compare_methods_excludes_learning_rates_with_diverged_seeds() -> None:
         for seed, loss in enumerate(losses):
             job = {"method": "seesaw", "lr": lr, "seed": seed}
             run.log({**job, "step": 8, "steps": 1, "batch": 8, "test_loss": loss, "accuracy": 0.5})
-            run.log({**job, "outcome": "complete", "seconds": 1.0, **rounds})
+            run.log(
+                {**job, "outcome": "complete", "seconds": 1.0, "validation_loss": loss, **rounds}
+            )
     (row,) = compare_methods(config, run, TaskMetrics(), status="complete").tables["methods"]
     assert (row["lr"], row["test_loss"]["mean"]) == (0.1, pytest.approx(2.1))
 

@@ -21,6 +21,7 @@ def make_records(strategy: str, lr: float, accuracies: tuple[float, ...]) -> lis
             "seed": seed,
             "epoch": 1,
             "test_loss": 1 - accuracy,
+            "validation_loss": 1 - accuracy,
             "accuracy": accuracy,
             "outcome": "complete",
         }

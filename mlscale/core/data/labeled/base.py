@@ -27,6 +27,7 @@ TaskType = Literal["classes", "number", "tags", "labels"]
 VALIDATION_FRACTION, TEST_FRACTION = 0.1, 0.2
 """Fractions of examples (or example groups) held out if the source defines no splits."""
 MIN_EXAMPLES = 3
+MAX_TOY_TEXTS = 5
 DEFAULT_PRIMARY_METRICS: dict[TaskType, str] = {
     "classes": "macro_f1",
     "number": "spearman",
@@ -161,10 +162,10 @@ def make_labeled_dataset(
     split_notes: list[str] = []
     if not dev:
         examples = train
-        if len(examples) + len(test) < MIN_EXAMPLES:
-            raise UserError(f"{origin} has too few examples to split: {len(examples) + len(test)}")
+        if not test and len(examples) < MIN_EXAMPLES:
+            raise UserError(f"{origin} has too few examples to split: {len(examples)}")
         if is_fixed:
-            assignment = _shuffle_into_splits(examples)
+            assignment = _shuffle_into_splits(examples, TEST_FRACTION, VALIDATION_FRACTION)
         else:
             assignment = split_examples(
                 examples, kind, test=0 if test else TEST_FRACTION, validation=VALIDATION_FRACTION
@@ -225,9 +226,16 @@ def get_given_splits(
 def split_examples(
     examples: Sequence[Example], kind: TaskType, *, test: float, validation: float = 0.0
 ) -> SplitAssignment:
-    """Split labeled texts by their contents. See `assign_splits`."""
+    """Split labeled texts by their contents. See `assign_splits`.
+
+    Copies are separated only in a toy dataset, whose few texts cannot fill the splits.
+    """
     positions, classes = list_text_keys(examples, kind)
-    return assign_splits(positions, test=test, validation=validation, classes=classes)
+    assignment = assign_splits(positions, test=test, validation=validation, classes=classes)
+    has_empty_split = len(set(assignment.splits)) < 1 + bool(test) + bool(validation)
+    if has_empty_split and len(set(positions)) <= MAX_TOY_TEXTS < len(examples):
+        return _shuffle_into_splits(examples, test, validation)
+    return assignment
 
 
 def list_text_keys(examples: Sequence[Example], kind: TaskType) -> SplitKeys:
@@ -255,12 +263,14 @@ def _list_positions(examples: Sequence[Example]) -> list[float]:
     ]
 
 
-def _shuffle_into_splits(examples: Sequence[Example]) -> SplitAssignment:
-    """Split a built-in task's texts or groups in exact proportions."""
+def _shuffle_into_splits(
+    examples: Sequence[Example], test: float, validation: float
+) -> SplitAssignment:
+    """Split the units of `get_split_keys` in exact proportions."""
     keys = get_split_keys(examples)
     names = sorted(set(keys))
-    num_test = round(TEST_FRACTION * len(names))
-    num_held_out = num_test + round(VALIDATION_FRACTION * len(names))
+    num_test = round(test * len(names))
+    num_held_out = num_test + round(validation * len(names))
     splits: dict[str, SplitName] = {}
     for rank, index in enumerate(make_rng(0, "parts").permutation(len(names))):
         held_out: SplitName = "test" if rank < num_test else "dev"

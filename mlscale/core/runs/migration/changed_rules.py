@@ -81,8 +81,8 @@ class ChangedRule:
         confirmed_by: Lets a run resume if the rule made no difference to it. "data" means that the
             digest of its examples would differ, and a function tests its `TrainingTask`. With
             None, no run to which the rule applies can resume.
-        changes_test_set: Whether the run was evaluated on other examples than today's. It is then
-            no baseline for a new run. `applies` must need only the config.
+        changes_test_set: Whether the run was evaluated or tuned on other examples than today's. It
+            is then no baseline for a new run. `applies` must need only the config.
     """
 
     name: str
@@ -217,6 +217,41 @@ CHANGED_RULES = (
         version=2,
         studies=FINETUNING_STUDIES,
         applies=lambda run: run.manifest.has_untracked_work,
+    ),
+    ChangedRule(
+        name="automatic split",
+        change="each example is held out by the hash of its own input",
+        version=2,
+        studies=TASK_STUDIES,
+        applies=lambda run: run.has_model and not run.config.get("test_data"),
+        confirmed_by="data",
+    ),
+    ChangedRule(
+        name="fine-tuning splits",
+        change=(
+            "each example is held out by the hash of its own text, and a lone validation split is "
+            "the test set"
+        ),
+        version=2,
+        studies=FINETUNING_STUDIES,
+        applies=lambda _: True,
+        confirmed_by="data",
+    ),
+    ChangedRule(
+        name="learning rate selection",
+        change="a sweep holds out validation examples, and chooses on them and not on the test set",
+        version=2,
+        studies=("batch.study", "interlock.bench", "decentral.bench"),
+        applies=lambda _: True,
+        changes_test_set=True,
+    ),
+    ChangedRule(
+        name="evaluation text",
+        change="a part of the corpus is held out, and the tokenizers are measured on it",
+        version=2,
+        studies=("tokenize.compare",),
+        applies=lambda _: True,
+        confirmed_by="data",
     ),
     ChangedRule(
         name="word splitting",

@@ -14,7 +14,7 @@ from mlscale.core.runs.migration.versions import read_version
 from mlscale.core.runs.schema_ids import FORMAT_VERSION, RESULT_SCHEMA_ID
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
     from pathlib import Path
 
 
@@ -84,6 +84,11 @@ def _add_interval_method(document: dict[str, Any]) -> dict[str, Any]:
         if isinstance(document.get(key), dict) and "interval_method" not in document[key]:
             document = document | {key: document[key] | {"interval_method": "percentile"}}
     return document
+
+
+def fill_selection_losses(records: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Give the records of a sweep without validation data the loss that chose its rates."""
+    return [{"validation_loss": record.get("test_loss"), **record} for record in records]
 
 
 def _rename_repeated_settings(study: str, document: dict[str, Any]) -> dict[str, Any]:

@@ -83,7 +83,10 @@ def build_image_classification_task(
         positions, image_classes = train_split.list_split_keys()
         assignment = assign_splits(positions, test=HELD_OUT_FRACTION, classes=image_classes)
         if "test" not in assignment.splits:
-            raise UserError(f"all images of {data} are copies of one image")
+            raise UserError(
+                f"{data} has too few distinct images per class to hold out a test set",
+                "add images, or pass --test-data",
+            )
         notes += assignment.notes
         test: Any = Subset(train, assignment.select(range(len(train)), "test"))
         train = Subset(train, assignment.select(range(len(train)), "train"))

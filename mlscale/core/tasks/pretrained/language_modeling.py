@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import math
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -145,41 +145,18 @@ def build_language_modeling_task(
         PackedSequences, seq_len=seq_len, prefix=prefix, suffix=suffix if is_masked else []
     )
     stride = pack(np.empty(0, np.int32)).num_text_tokens
-    end_id = None if is_masked else tokenizer.eos_token_id
-    read = functools.partial(tokenize_corpus, tokenizer=tokenizer, end_id=end_id)
     corpus, test_corpus = _open_corpora(data, options, is_causal=not is_masked)
-
-    fraction = 0.0 if test_corpus else HELD_OUT_FRACTION
-    max_tokens = (
-        None
-        if max_train_samples is None
-        else stride * math.ceil(max_train_samples / (1 - fraction))
+    reader = _TokenReader(
+        data, tokenizer, None if is_masked else tokenizer.eos_token_id, stride, max_train_samples
     )
-    selection = "default"
     if test_corpus:
-        train_P, digest, notes = read(corpus, max_tokens=max_tokens)
-        _check_length(train_P, data, stride, min_sequences=1)
-        test_P, test_digest, test_notes = read(test_corpus, max_tokens=None)
         test_name = options.test_data or f"the held-out split of {data}"
-        _check_length(test_P, test_name, stride, min_sequences=1)
-        digest = digest + test_digest
-        notes = notes + test_notes
+        tokens = reader.read_given_splits(corpus, test_corpus, test_name)
     elif _is_one_text_file(corpus):
-        train_P, digest, notes = read(corpus, max_tokens=max_tokens)
-        _check_length(train_P, data, stride, min_sequences=2)
-        split = stride * _count_training_sequences(len(train_P) // stride)
-        train_P, test_P = train_P[:split], train_P[split:]
-        if max_train_samples:
-            selection = f"the text after {max_train_samples} training sequences"
+        tokens = reader.hold_out_end(corpus)
     else:
-        train_P, test_P, notes = split_documents(
-            corpus, tokenizer=tokenizer, end_id=end_id, max_tokens=max_tokens, stride=stride
-        )
-        _check_split_lengths(train_P, test_P, data, stride)
-        digest = hash_arrays([train_P]) + hash_arrays([test_P])
-        selection = SPLIT_BY_CONTENT
-        if max_train_samples:
-            selection += f", among the documents of {max_train_samples} training sequences"
+        tokens = reader.hold_out_documents(corpus)
+    train_P, test_P, digest, notes, selection = tokens
 
     train_P = train_P if max_train_samples is None else train_P[: max_train_samples * stride]
     train: Any = pack(train_P)
@@ -201,21 +178,76 @@ def build_language_modeling_task(
     return PretrainedTask(definition, tokenizer, source, notes, selection, seq_len, train_P)
 
 
+class _CorpusTokens(NamedTuple):
+    train_P: NDArray[np.int32]
+    test_P: NDArray[np.int32]
+    digest: str
+    notes: list[str]
+    test_selection: str = "default"
+
+
+class _TokenReader(NamedTuple):
+    """Tokenizes the training and test text. `stride` is the number of its tokens per sequence."""
+
+    data: str
+    tokenizer: Any
+    end_id: int | None
+    stride: int
+    max_train_samples: int | None
+
+    def read_given_splits(self, corpus: Corpus, test: Corpus, test_name: str) -> _CorpusTokens:
+        train_P, digest, notes = self._read(corpus, self._count_needed_tokens(0))
+        _check_length(train_P, self.data, self.stride, min_sequences=1)
+        test_P, test_digest, test_notes = self._read(test, None)
+        _check_length(test_P, test_name, self.stride, min_sequences=1)
+        return _CorpusTokens(train_P, test_P, digest + test_digest, notes + test_notes)
+
+    def hold_out_end(self, corpus: Corpus) -> _CorpusTokens:
+        tokens_P, digest, notes = self._read(corpus, self._count_needed_tokens(HELD_OUT_FRACTION))
+        _check_length(tokens_P, self.data, self.stride, min_sequences=2)
+        split = self.stride * _count_training_sequences(len(tokens_P) // self.stride)
+        selection = "default"
+        if self.max_train_samples:
+            selection = f"the text after {self.max_train_samples} training sequences"
+        return _CorpusTokens(tokens_P[:split], tokens_P[split:], digest, notes, selection)
+
+    def hold_out_documents(self, corpus: Corpus) -> _CorpusTokens:
+        train_P, test_P, notes = split_documents(
+            corpus,
+            tokenizer=self.tokenizer,
+            end_id=self.end_id,
+            max_tokens=self._count_needed_tokens(HELD_OUT_FRACTION),
+            stride=self.stride,
+        )
+        if min(len(train_P), len(test_P)) < self.stride:
+            raise UserError(
+                f"{self.data} is too short: its documents give {len(train_P):,} training and "
+                f"{len(test_P):,} test tokens, but each split needs at least {self.stride:,}",
+                "use more text, or lower --seq-len",
+            )
+        selection = SPLIT_BY_CONTENT
+        if self.max_train_samples:
+            selection += f", among the documents of {self.max_train_samples} training sequences"
+        digest = hash_arrays([train_P]) + hash_arrays([test_P])
+        return _CorpusTokens(train_P, test_P, digest, notes, selection)
+
+    def _count_needed_tokens(self, held_out_fraction: float) -> int | None:
+        if self.max_train_samples is None:
+            return None
+        return self.stride * math.ceil(self.max_train_samples / (1 - held_out_fraction))
+
+    def _read(
+        self, corpus: Corpus, max_tokens: int | None
+    ) -> tuple[NDArray[np.int32], str, list[str]]:
+        return tokenize_corpus(
+            corpus, tokenizer=self.tokenizer, end_id=self.end_id, max_tokens=max_tokens
+        )
+
+
 def _is_one_text_file(corpus: Corpus) -> bool:
     if corpus.hub or len(corpus.paths) != 1:
         return False
     return detect_file_format(corpus.paths[0], corpus.rules.errors).kind == "text"
-
-
-def _check_split_lengths(
-    train_P: NDArray[np.int32], test_P: NDArray[np.int32], name: str, stride: int
-) -> None:
-    if min(len(train_P), len(test_P)) < stride:
-        raise UserError(
-            f"{name} is too short: its documents give {len(train_P):,} training and "
-            f"{len(test_P):,} test tokens, but each split needs at least {stride:,}",
-            "use more text, lower --seq-len, or pass --test-data",
-        )
 
 
 def _count_training_sequences(num_sequences: int) -> int:

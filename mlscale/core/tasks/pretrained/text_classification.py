@@ -217,7 +217,10 @@ def _choose_splits(
         return examples, test, notes
     assignment = split_examples(examples, dataset.kind, test=HELD_OUT_FRACTION)
     if "test" not in assignment.splits:
-        raise UserError(f"all examples of {data} have the same text", "check --text-column")
+        raise UserError(
+            f"{data} has too few distinct texts per label to hold out a test set",
+            "add examples, or pass --test-data; if the labels are answers, pass --objective causal-lm",
+        )
     train = assignment.select(examples, "train")
     return train, assignment.select(examples, "test"), notes + assignment.notes
 

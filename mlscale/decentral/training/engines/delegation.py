@@ -76,7 +76,7 @@ class MeanModelDelegate:
             read_epoch_states(self._checkpoint_root, ranks, epoch)
         )
         yield from self._mean_model.recompute_statistics()
-        metrics = yield from self._mean_model.evaluate(is_final=request["is_final"])
+        metrics = yield from self._mean_model.evaluate(epoch, is_final=request["is_final"])
         models = self._setup.task.causal_models
         notes = list(models.notes) if models else []
         files = self._export(notes) if epoch + 1 == self._setup.config.epochs else []

@@ -14,13 +14,14 @@ import numpy as np
 from mlscale.core.runs.results import Result
 from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
+    compute_paired_difference,
+    index_by_seed,
     summarize_seed_curves,
     summarize_values,
+    withhold_biased_interval,
 )
 from mlscale.core.sweeps.seed_sweep import (
     SeedSweep,
-    SeedValues,
-    compare_paired,
     get_seeds,
     make_metric,
 )
@@ -172,8 +173,12 @@ def _compute_differences(rows: Sequence[AgentMetricsRow]) -> list[AgentDifferenc
     """Compute first minus second for each metric and pair of agents, paired by seed."""
     differences: list[AgentDifferenceRow] = []
     for (first, second), name in itertools.product(itertools.combinations(rows, 2), METRIC_UNITS):
-        paired, _ = compare_paired(
-            SeedValues(first["seeds"], first[name]), SeedValues(second["seeds"], second[name])
+        paired = withhold_biased_interval(
+            compute_paired_difference(
+                *(index_by_seed(row["seeds"], row[name]) for row in (first, second))
+            ),
+            len(second["seeds"]) - len(first["seeds"]),
+            higher_is_better=name != "first_success_step",
         )
         if paired is None:
             continue

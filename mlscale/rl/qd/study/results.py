@@ -186,7 +186,9 @@ def _build_row(batch_size: int, runs: RecordsBySeed, baseline_runs: RecordsBySee
         "absolute_difference": absolute_ci,
         "verdict": EquivalenceVerdict.BASELINE
         if runs is baseline_runs
-        else assess_equivalence(relative_ci, absolute_ci),
+        else assess_equivalence(
+            relative_ci if len(runs) >= len(baseline_runs) else None, absolute_ci
+        ),
         "seconds": float(np.median([record["seconds"] for record in final_records])),
     }
 

@@ -66,7 +66,7 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
         if (runs := sweep.group_by_seed(run.records, is_job_complete, num_envs=num_envs))
     ]
     if rows:
-        best = max(rows, key=lambda row: row["exploring"]["mean"])
+        best = max(rows, key=lambda row: (len(row["seeds"]), row["exploring"]["mean"]))
         for row in rows:
             if row is best:
                 row["against_best"] = None

@@ -35,6 +35,8 @@ def test_changed_rules_have_unique_names_and_known_studies():
         ("batch.train", {"task": "imagenet", "imagenet_version": 2}, None, None),
         ("batch.train", {"task": "imagenet", "schema": "mlscale.config/2"}, None, None),
         ("batch.train", {"task": "digits"}, None, None),
+        ("batch.study", {"task": "digits"}, None, "learning rate selection"),
+        ("batch.study", {"task": "digits", "schema": "mlscale.config/2"}, None, None),
         ("atari.eval", {"agent": "ppo.zip"}, {"score": 1}, "Stable-Baselines3 actions"),
         ("atari.eval", {"agent": "ppo.zip"}, {"score": 1, "fire": False}, None),
         ("atari.eval", {"agent": "random"}, {"score": 1}, None),
@@ -68,7 +70,7 @@ def test_check_task_rejects_only_a_model_that_a_rule_changes(config, towers, row
         return SimpleNamespace(causal_models=models)
 
     write_run(tmp_path, {"model": "base", **config})
-    rules = EarlierRules("decentral.bench", tmp_path)
+    rules = EarlierRules("batch.probe", tmp_path)
     rules.check_task(make_task([], [], has_adapter=False))
     with pytest.raises(UserError, match=rule) as caught:
         rules.check_task(make_task(towers, rows, has_adapter=True))

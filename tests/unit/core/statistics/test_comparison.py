@@ -177,4 +177,4 @@ def test_spearman_is_none_with_nan() -> None:
 
 
 def test_verdict_values_are_the_displayed_words() -> None:
-    assert list(Verdict) == ["better", "worse", "not significant", "too few seeds"]
+    assert list(Verdict) == ["better", "worse", "not significant", "too few seeds", "inconclusive"]

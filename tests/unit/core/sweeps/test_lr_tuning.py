@@ -34,9 +34,9 @@ def run_fake_sweep(run, num_tuning_seeds, *, diverged=(), max_jobs=100):
                 raise KeyboardInterrupt
             started.append(job.key)
             loss = LOSSES[job.payload["method"]][job.payload["lr"]]
-            run.log({**job.payload, "test_loss": 10 - loss})  # an early loss, which must not count
-            run.log({**job.payload, "test_loss": loss})
-            run.log({**job.payload, "outcome": "diverged" if job.key in diverged else "complete"})
+            run.log({**job.payload, "test_loss": 10 - loss})  # which must not count
+            outcome = "diverged" if job.key in diverged else "complete"
+            run.log({**job.payload, "outcome": outcome, "validation_loss": loss})
         return GridOutcome([], len(grid.jobs), "jobs")
 
     grid = sweep.make_grid("unused", sweep.make_jobs(dict))

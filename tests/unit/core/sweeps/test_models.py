@@ -30,7 +30,7 @@ def train(payload, finished):
     if payload["model_dir"]:
         weights = f"{payload['method']}{payload['seed']}".encode()
         yield JobFiles({"model/weights": weights}, payload["model_dir"])
-    yield {**names, "test_loss": loss, "outcome": "complete"}
+    yield {**names, "validation_loss": loss, "outcome": "complete"}
 
 
 class InterruptedEngine(InlineEngine):

@@ -136,7 +136,7 @@ def test_run_sweep_rejects_record_without_axis_field() -> None:
 def test_select_best_lr_prefers_more_completed_seeds_then_lower_loss() -> None:
     losses = {0.4: [1.0], 0.2: [2.1, 2.3], 0.1: [2.0, 2.2], 0.05: [2.2, 2.0]}
     rows = [
-        {"lr": lr, "seeds": list(range(len(values))), "test_loss": summarize_values(values)}
+        {"lr": lr, "seeds": list(range(len(values))), "validation_loss": summarize_values(values)}
         for lr, values in losses.items()
     ]
     assert select_best_lr(rows)["lr"] == 0.1
@@ -151,7 +151,7 @@ def test_compare_paired_matches_scipy_paired_t_test(effect: float, higher_is_bet
     candidate = baseline + effect + rng.normal(size=6)
     paired, verdict = compare_paired(
         make_seed_values(dict(enumerate(candidate)) | {9: 1e3}),  # seed 9 has no partner
-        make_seed_values(dict(enumerate(baseline))),
+        make_seed_values(dict(enumerate(baseline)) | {8: 0.0}),
         higher_is_better=higher_is_better,
     )
     sign = 1 if higher_is_better else -1
@@ -164,7 +164,10 @@ def test_compare_paired_matches_scipy_paired_t_test(effect: float, higher_is_bet
 def test_compare_paired_has_no_verdict_without_two_common_seeds() -> None:
     baseline = make_seed_values({0: 1.0, 1: 2.0})
     assert compare_paired(make_seed_values({2: 1.0}), baseline) == (None, Verdict.TOO_FEW_SEEDS)
-    assert compare_paired(make_seed_values({1: 9.0}), baseline).verdict == Verdict.TOO_FEW_SEEDS
+    assert (
+        compare_paired(make_seed_values({1: 9.0, 2: 1.0}), baseline).verdict
+        == Verdict.TOO_FEW_SEEDS
+    )
 
 
 def test_make_metric_matches_scipy_t_interval() -> None:

@@ -92,7 +92,7 @@ def test_rates_are_selected_on_tuning_seeds_and_prefer_stability():
     losses |= {(first, 0.4): 0.1, (second, 0.4): None, (0, 0.1): 0.5, (0, 0.2): 9}
     records = [
         {"algorithm": "atc", "graph": "ring", "n": 4, "seed": seed, "grid_lr": lr, "epoch": 1}
-        | {"test_loss": loss, "outcome": "trained" if loss else "diverged"}
+        | {"test_loss": loss, "validation_loss": loss, "outcome": "trained" if loss else "diverged"}
         for (seed, lr), loss in losses.items()
     ]
     assert select_lrs(records, config) == {RING: 0.2}

@@ -16,8 +16,10 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import list_checkpoint_steps
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.run import Run
+from mlscale.core.runs.stored import read_run
 from mlscale.core.tasks.evaluation import evaluate
 from mlscale.core.tasks.registry import load_task
+from mlscale.core.tasks.validation_split import make_validation_task
 from mlscale.decentral.bench import run as bench
 from mlscale.decentral.bench import stored as report
 from mlscale.decentral.bench.config import BenchConfig, ReportConfig, make_tiny_bench_config
@@ -92,11 +94,11 @@ def test_training_length_equalizes_examples_across_world_sizes() -> None:
         compute_training_length(config, load_task(config), 8),
         compute_training_length(config, load_task(config), 64),
     )
-    # With 1,442 examples and batch size 16, 8 replicas take 11 steps and 64 replicas take one.
-    assert (few.steps_per_epoch, many.steps_per_epoch) == (11, 1)
-    assert (few.epochs, many.epochs) == (20, 28)
-    assert abs(few.examples - 20 * 1442) <= 8 * 16 * 11 / 2
-    assert abs(many.examples - 20 * 1442) <= 64 * 16 / 2
+    # With 1,298 examples and batch size 16, 8 replicas take 10 steps and 64 replicas take one.
+    assert (few.steps_per_epoch, many.steps_per_epoch) == (10, 1)
+    assert (few.epochs, many.epochs) == (20, 25)
+    assert abs(few.examples - 20 * 1298) <= 8 * 16 * 10 / 2
+    assert abs(many.examples - 20 * 1298) <= 64 * 16 / 2
 
 
 def test_bench_skips_incompatible_topologies_with_note() -> None:
@@ -294,8 +296,10 @@ def test_bench_compares_regression_by_test_loss_and_saves_best_models(
     task = load_task(config)
     model = task.make_model(0).eval()
     model.load_state_dict(load_file(weights))
-    assert evaluate(task, [model])[0]["test_loss"] == pytest.approx(
-        min(ring["test_loss"]["values"])
+    records = read_run(weights.parents[2]).read_records()
+    losses = [r["validation_loss"] for r in records if r["graph"] and "validation_loss" in r]
+    assert evaluate(make_validation_task(task), [model])[0]["test_loss"] == pytest.approx(
+        min(losses)
     )
 
 

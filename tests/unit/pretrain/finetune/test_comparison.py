@@ -26,7 +26,11 @@ def make_labeled_task(
 ) -> LabeledDataset:
     examples = [Example(str(index), label) for index, label in enumerate(labels)]
     return make_labeled_dataset(
-        "x", {"train": examples, "dev": examples}, origin="x", kind=kind, primary_metric=metric
+        "x",
+        {"train": examples, "dev": examples, "test": examples},
+        origin="x",
+        kind=kind,
+        primary_metric=metric,
     )
 
 

@@ -43,7 +43,7 @@ def make_examples(kind: str) -> list[Example]:
 
 
 def make_synthetic_task(kind: str) -> LabeledDataset:
-    parts: Any = {"train": make_examples(kind), "dev": make_examples(kind)}
+    parts: Any = dict.fromkeys(("train", "dev", "test"), make_examples(kind))
     return make_labeled_dataset("made up", parts, origin="here", kind=kind)  # type: ignore[arg-type]
 
 

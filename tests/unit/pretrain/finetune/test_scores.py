@@ -17,11 +17,13 @@ def make_labeled_task(
     labels: list[str], texts: list[str] | None = None, **options: str
 ) -> LabeledDataset:
     examples = [Example(*fields) for fields in zip(texts or labels, labels, strict=True)]
-    return make_labeled_dataset("x", {"train": examples, "dev": examples}, origin="x", **options)  # type: ignore[arg-type]
+    return make_labeled_dataset(
+        "x", {"train": examples, "dev": examples, "test": examples}, origin="x", **options
+    )  # type: ignore[arg-type]
 
 
 def make_split_task(kind: TaskType, train: list[str], dev: list[str]) -> LabeledDataset:
-    splits = {"train": train, "dev": dev}
+    splits = {"train": train, "dev": dev, "test": dev}
     examples = {name: [Example(label, label) for label in splits[name]] for name in splits}
     return make_labeled_dataset("x", examples, origin="x", kind=kind)  # type: ignore[arg-type]
 
@@ -175,7 +177,7 @@ def test_bag_of_words_predicts_every_task_type() -> None:
         Example("c d", "same", "c d"),
         Example("c d", "other", "a b"),
     ]
-    both = make_labeled_dataset("x", {"train": pairs, "dev": pairs}, origin="x")
+    both = make_labeled_dataset("x", {"train": pairs, "dev": pairs, "test": pairs}, origin="x")
     assert predict(both, pairs, pairs) == both.targets(pairs)
     multilabel = make_labeled_task(
         ["fun\nlong", "sad\nlong"] * 5, ["a fine film", "a dull film"] * 5, kind="labels"

@@ -59,7 +59,7 @@ def test_unstratified_split_suggests_stratify_only_if_it_is_automatic(tmp_path: 
     config = write_task(tmp_path / "train.csv", CLASS_SIZES)
     assert "use --stratify" in load_configured_task(config).notes[-1]
     write_task(tmp_path / "dev.csv", {"a": 2, "b": 2})
-    assert "evaluated on the validation split" in " ".join(load_configured_task(config).notes)
+    assert "its validation split is the test set" in " ".join(load_configured_task(config).notes)
     write_task(tmp_path / "test.csv", {"a": 2, "b": 2})
     notes = " ".join(load_configured_task(config).notes)
     assert "no test examples of 5 classes" in notes
@@ -79,12 +79,13 @@ def test_stratify_applies_to_validation_split_of_given_train_file_and_to_sample(
     assert "Matthews correlations are undefined" in " ".join(task.notes)
 
 
-def test_stratify_rescues_a_training_split_with_one_class(tmp_path: Path) -> None:
+def test_automatic_split_moves_the_only_example_of_a_class_to_training(tmp_path: Path) -> None:
     config = write_task(tmp_path / "x.csv", {"a": 40})
     text = load_held_out_text(config)
     Path(config.task).write_text(Path(config.task).read_text().replace(f"{text},a", f"{text},b"))
-    with pytest.raises(UserError, match="all training examples have the label 'a'"):
-        load_configured_task(config)
+    task = load_configured_task(config)
+    assert task.labels == ("a", "b")
+    assert "moved 1 example to the training split" in " ".join(task.notes)
     assert load_configured_task(dataclasses.replace(config, stratify=True)).labels == ("a", "b")
 
 

@@ -144,6 +144,8 @@ def test_conll_split_keeps_documents_together(tmp_path: Path) -> None:
     write_files(tmp_path, {"all.txt": "\n".join(documents)})
     task = load_labeled_dataset(str(tmp_path / "all.txt"))
     groups = [{ex.group for ex in split} for split in (task.train, task.dev, task.test)]
-    assert [len(split_groups) for split_groups in groups] == [7, 1, 2]
+    assert [len(split_groups) for split_groups in groups] == [5, 1, 4]
     assert len(set.union(*groups)) == 10
-    assert task.notes == ("3 of 6 held-out examples also occur in the training split",)  # "the end"
+    assert task.notes == (
+        "5 of 10 held-out examples also occur in the training split",
+    )  # "the end"

@@ -86,7 +86,7 @@ def test_glue_loads_from_original_tsv_files(tmp_path: Path) -> None:
     task = load_labeled_dataset("cola", cola)
     assert task.primary_metric == "matthews"
     assert task.train[0] == Example('He said "no.', "1")
-    assert (len(task.dev), task.test) == (1, ())
+    assert list(task.test) == list(task.source_splits["dev"])
     head = "Quality\t#1 ID\t#2 ID\t#1 String\t#2 String\n"
     write_files(
         tmp_path,
@@ -187,7 +187,7 @@ def test_hub_task_treats_label_minus_one_as_class_unless_all_labels_are_minus_on
     monkeypatch.setattr(hub, "load_hub_split", lambda *given: splits)
     task = load_labeled_dataset("hf:some/set")
     assert task.labels == ("-1", "0", "1")
-    assert task.test == ()
+    assert list(task.test) == list(task.source_splits["dev"])
 
 
 def test_movies_task_loads_from_nested_archive(tmp_path: Path) -> None:
@@ -252,28 +252,27 @@ def test_brown_tasks_load_genres_names_and_pos_tags(tmp_path: Path) -> None:
 
 def test_data_split_keeps_duplicate_texts_together() -> None:
     texts = [Example(str(n % 50), "xy"[n % 2], str(n % 25)) for n in range(200)]
-    parts = [
-        {(example.text, example.pair) for example in part}
-        for part in split_examples(texts, has_test=False)
-    ]
-    assert [len(unique) for unique in parts] == [35, 5, 10]
+    task = make_labeled_dataset("x", {"train": texts}, origin="x")
+    parts = [{(ex.text, ex.pair) for ex in part} for part in (task.train, task.dev, task.test)]
+    assert all(parts)
+    assert sum(map(len, parts)) == 50
     assert len(set.union(*parts)) == 50
     assert make_labeled_dataset("x", {"train": texts}, origin="x").notes == ()
 
 
 def test_data_split_reports_leakage_with_too_few_distinct_texts() -> None:
     one_group = [Example(str(n), "xy"[n % 2], group="one") for n in range(10)]
-    assert [len(part) for part in split_examples(one_group, has_test=False)] == [7, 1, 2]
+    assert len(set(split_examples(one_group, "classes", test=0.2, validation=0.1).splits)) == 3
     two_texts = [Example("xy"[n % 2], "xy"[n % 2]) for n in range(10)]
     task = make_labeled_dataset("x", {"train": two_texts}, origin="x")
     assert task.notes == ("3 of 3 held-out examples also occur in the training split",)
 
 
 def test_data_split_preserves_existing_test_split() -> None:
-    texts = [Example(str(number), "x") for number in range(100)]
-    train, dev, test = split_examples(texts, has_test=True)
-    assert (len(train), len(dev), len(test)) == (90, 10, 0)
-    assert sorted((*train, *dev), key=texts.index) == texts
+    texts = [Example(str(number), "xy"[number % 2]) for number in range(110)]
+    task = make_labeled_dataset("x", {"train": texts[:100], "test": texts[100:]}, origin="x")
+    assert 4 <= len(task.dev) <= 16
+    assert [*sorted((*task.train, *task.dev), key=texts.index), *task.test] == texts
 
 
 @pytest.mark.parametrize(

@@ -134,7 +134,13 @@ def test_condition_means_exclude_diverged_and_unfinished_runs() -> None:
     records += [*make_records(B, 1, w8a8_kl=7.0), *make_records(C, 0)[:2]]
     a, b, c = build_condition_rows(records, GRID)
     assert (b["seeds"], b["diverged"], b["why"], c["unfinished"]) == ([1], [0], ["x"], [0])
-    assert b["difference"]["w8a8_kl"] == {"seeds": [1], "values": [4.0], "mean": 4.0, "ci95": None}
+    assert b["difference"]["w8a8_kl"] == {
+        "seeds": [1],
+        "values": [4.0],
+        "mean": 4.0,
+        "ci95": None,
+        "is_biased": True,
+    }
     assert c["w8a8_kl"] is None
     assert c["difference"]["w8a8_kl"] is None
     findings = summarize_findings([a, b, c], compute_factor_effects([a, b, c]), [])
