@@ -50,7 +50,8 @@ FIGURE_HEIGHT_IN = 3.1
 FIGURE_MARGIN_IN = 0.8
 ROW_HEIGHT_IN = 0.3
 CORPUS_TABLE_CAPTION = (
-    "Metrics of the held-out text with and without whitespace tokens. Relative length is compared with the "
+    "Metrics of the held-out text with and without whitespace tokens. "
+    "Relative length is compared with the "
     "same model with markers, or with the first row for other tokenizers."
 )
 

@@ -72,7 +72,7 @@ def unpack_example(stored_T: NDArray[np.int32]) -> NDArray[np.int32]:
 def tokenize_splits(
     settings: ChatSettings, tokenizer: Any
 ) -> tuple[list[NDArray[np.int32]], dict[str, Any]]:
-    """Return the training, test and validation examples in this order, and a JSON description of them.
+    """Return the training, test and then the validation examples, and a JSON description.
 
     Raises:
         UserError: A record is malformed, or a split has no example with a target.
