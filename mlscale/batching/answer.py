@@ -136,7 +136,7 @@ def _describe_steps(
         return ""
     methods = "methods" if is_complete else "stable methods"
     text = (
-        f"Of the {methods} within {100 * choice['margin']:g}% of the lowest mean loss, "
+        f"Of the {methods} within {100 * choice['margin']:g}% of the lowest validation loss, "
         f"{choice['method']} takes the fewest steps ({rows[choice['method']]['steps']:,.0f})"
     )
     if choice["method"] != choice["best"] and choice["noninferiority"] != "non-inferior":

@@ -238,7 +238,7 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
     loss_margin: float = opt(
         0.02,
         help=(
-            "Largest acceptable relative increase in test loss, for the recommendation and the "
+            "Largest acceptable relative increase in loss, for the recommendation and the "
             "target loss."
         ),
         ge=0,

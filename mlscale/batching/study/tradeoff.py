@@ -96,13 +96,13 @@ def describe_recommendation(choice: Recommendation | None) -> str:
     margin = f"{100 * choice['margin']:g}%"
     if choice["method"] == choice["best"]:
         return (
-            f"{method}. It has the lowest mean loss, and no method with fewer steps is "
+            f"{method}. It has the lowest validation loss, and no method with fewer steps is "
             f"within {margin} of it (--loss-margin)."
         )
     is_confirmed = choice["noninferiority"] == "non-inferior"
     evidence = "rules out" if is_confirmed else "does not rule out"
     return (
-        f"{method}. Its mean loss is within {margin} of the best ({choice['best']}), with "
+        f"{method}. Its validation loss is within {margin} of the best ({choice['best']}), with "
         f"{choice['steps_ratio']:.0%} of the steps. The 95% CI of the test loss {evidence} a "
         "larger increase."
     )

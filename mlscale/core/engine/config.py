@@ -57,5 +57,5 @@ class SweepSettings(JobSettings):
     save_models: SaveModels = opt(
         "best",
         help="Final models to save in models/: that of each method's training run with the lowest "
-        "test loss, all, or none.",
+        "validation loss, all, or none.",
     )
