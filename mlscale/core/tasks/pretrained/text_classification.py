@@ -219,7 +219,7 @@ def _choose_splits(
     if "test" not in assignment.splits:
         raise UserError(
             f"{data} has too few distinct texts per label to hold out a test set",
-            "add examples, or pass --test-data; if the labels are answers, pass --objective causal-lm",
+            "add examples, or pass --test-data; for answers, pass --objective causal-lm",
         )
     train = assignment.select(examples, "train")
     return train, assignment.select(examples, "test"), notes + assignment.notes

@@ -152,6 +152,8 @@ def test_long_file_and_its_copy_hold_out_their_end(tmp_path, monkeypatch):
 
 def test_growth_moves_no_training_document_into_a_test_set_of_limited_size(tmp_path, monkeypatch):
     monkeypatch.setattr(documents, "MAX_HELD_OUT_SEQUENCES", 5)
-    before, after = (split_records([(n, "") for n in range(1, end)], tmp_path) for end in (200, 400))
+    before, after = (
+        split_records([(n, "") for n in range(1, end)], tmp_path) for end in (200, 400)
+    )
     assert len(before["test"]) == len(after["test"]) == 5
     assert before["train"] <= after["train"]

@@ -35,7 +35,10 @@ def flipped_validation():
 """
 SWEEPS = {
     "batch.study": ("methods", {"controllers": ["doubling"], "fixed_batch_sizes": [16]}),
-    "interlock.bench": ("strategies", {"strategies": ["end-to-end"], "stages": 2, "batch_size": 16}),
+    "interlock.bench": (
+        "strategies",
+        {"strategies": ["end-to-end"], "stages": 2, "batch_size": 16},
+    ),
     "decentral.bench": ("cells", {"graphs": ["ring"], "n": [2], "batch_size": 8, "report": False}),
 }
 
