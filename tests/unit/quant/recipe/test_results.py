@@ -146,7 +146,7 @@ def test_condition_means_exclude_diverged_and_unfinished_runs() -> None:
     findings = summarize_findings([a, b, c], compute_factor_effects([a, b, c]), [])
     assert "decay 0.1, no clipping, dropout 0, bfloat16 in 1 of 2 seeds" in findings["diverged"]
     assert (
-        "W8A8 too few seeds for a confidence interval, 4,000.000 (no"
+        "W8A8 inconclusive, because more seeds of one side diverged, 4,000.000 (no"
         in findings["gradient clipping"]
     )
 
