@@ -14,7 +14,7 @@ the step count has grown by 10%. The learning rate is tuned for each batch size 
 on a grid of factors of two that extends until both neighbors of the best rate are worse.
 
 Errors are predicted divided by measured steps, as geometric means over seeds. The relative error
-first divides both by their values at batch size 64. The forecast of 0.4.0 used the ratio of means.
+first divides both by their values at batch size 64.
 
 Decision rule, fixed before the first run: `batch probe` may forecast a range of batch sizes only
 if the error is within a factor of two throughout that range, in all four cases. If only the
@@ -174,11 +174,9 @@ def measure_case(name: str, workload: Workload, config: ProbeConfig) -> None:
     results = run_probes(config)
     target = statistics.fmean(result.metrics["test_loss"].value for result in results)
     print(f"\n{name}, {config.schedule}: lr {config.lr:g}, target loss {target:.4f}")
-    for label, key in (("median", "median_noise_scale"), ("ratio-of-means", "noise_scale")):
-        values = [result.metrics[key].value for result in results]
-        print(f"{label} noise scale by seed: {[value and round(value) for value in values]}")
+    medians = [result.metrics["median_noise_scale"].value for result in results]
+    print(f"median noise scale by seed: {[value and round(value) for value in medians]}")
     by_segment = [[row["noise_scale"] for row in result.tables["noise"]] for result in results]
-    pooled = [[result.metrics["noise_scale"].value] for result in results]
 
     lr = workload.config.lr / 2
     lrs, steps = {}, {}
@@ -189,24 +187,19 @@ def measure_case(name: str, workload: Workload, config: ProbeConfig) -> None:
 
     print(
         "| task | schedule | batch size | lr | steps by seed | measured | predicted | error "
-        "| relative error | error of 0.4.0 |\n" + "| --- " * 10 + "|"
+        "| relative error |\n" + "| --- " * 9 + "|"
     )
     base_error = workload.probe_steps / statistics.geometric_mean(steps[PROBE_BATCH_SIZE])
     for batch in BATCH_SIZES:
         measured = statistics.geometric_mean(steps[batch])
-        predicted, predicted_before = (
-            workload.probe_steps
-            * statistics.geometric_mean(
-                predict_step_ratio(PROBE_BATCH_SIZE, batch, scales) for scales in scales_by_seed
-            )
-            for scales_by_seed in (by_segment, pooled)
+        predicted = workload.probe_steps * statistics.geometric_mean(
+            predict_step_ratio(PROBE_BATCH_SIZE, batch, scales) for scales in by_segment
         )
         error = predicted / measured
         print(
             f"| {name} | {config.schedule} | {batch} | {lrs[batch]:g} | {steps[batch]} "
             f"| {measured:.0f} | {predicted:.0f} | {error:.2f} "
-            f"| {error / base_error if base_error else math.nan:.2f} "
-            f"| {predicted_before / measured:.2f} |",
+            f"| {error / base_error if base_error else math.nan:.2f} |",
             flush=True,
         )
 

@@ -72,8 +72,8 @@ def answer_probe(document: Document) -> str:
 
 def _describe_forecast(rows: Sequence[BatchSizeForecastRow]) -> str:
     current, larger = rows[:2]
-    steps = format_fixed(larger["steps"] / current["steps"])
-    samples = format_fixed(larger["samples"] / current["samples"])
+    steps = format_fixed(larger["step_ratio"])
+    samples = format_fixed(larger["sample_ratio"])
     return (
         f"With tuned learning rates, batch size {larger['batch_size']:,} is predicted to need "
         f"{steps} times the steps and {samples} times the samples of batch size "

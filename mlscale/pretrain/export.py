@@ -204,7 +204,7 @@ def write_tokenizer(
         trained_spaces = tokenizer.facts["spaces"]
         kept_spaces = "prime" if trained_spaces == "removed" else trained_spaces
         spaces = "removed" if stream == "removed" else kept_spaces
-        metadata = tokenizer.facts | {"spaces": spaces, "lossless": False}
+        metadata = tokenizer.facts | {"spaces": spaces, "lossless": None}
         files[METADATA_FILE] = to_json(metadata) + "\n"
     for name, content in files.items():
         (directory / name).write_text(content, encoding="utf-8", newline="\n")

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from mlscale.tokenize.compare.results import MarkerFindingRow
     from mlscale.tokenize.evaluation.results import TokenizerRow
 
+ROUND_TRIP_LABELS = {True: "lossless", False: "lossy", None: "not measured"}
+
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the corpus size and each trained vocabulary."""
@@ -41,7 +43,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
         (
             row["name"],
             f"{row['vocabulary_size']:,}",
-            "lossless" if row["lossless"] else "lossy",
+            ROUND_TRIP_LABELS[row["lossless"]],
             f"{row['training_s']:.1f} s"
             if row["trained_as"] == row["name"]
             else f"shared with {row['trained_as']}",
@@ -51,6 +53,9 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     ]
     titles = ("tokenizer", "vocab size", "round trip", "training", "sha256")
     yield named_table(titles, cells, text_columns=("round trip", "sha256"))
+    for lost in dict.fromkeys(row["lost"] for row in rows if row["lost"]):
+        names = ", ".join(row["name"] for row in rows if row["lost"] == lost)
+        yield f"lost by {names}: {escape_control_chars(lost)}"
 
 
 def summarize_encode(document: Document) -> Iterator[SummaryBlock]:

@@ -170,7 +170,7 @@ def test_walk_study_names_no_winner_by_its_mean():
 
 
 def test_batch_probe_prefers_branches_to_the_forecast():
-    forecast = make_rows("batch_size steps samples", (8, 100, 800), (16, 75, 1200))
+    forecast = make_rows("batch_size step_ratio sample_ratio", (8, 1, 1), (16, 0.75, 1.5))
     text = answer("batch.probe", {"median_noise_scale": 8}, forecast=forecast, branches=[])
     assert "16 is predicted to need 0.75 times the steps and 1.50 times the samples" in text
     branches = make_rows(

@@ -241,6 +241,8 @@ def test_runs_show_renders_stored_run(
     jsonschema.validate(shown, RESULT_SCHEMA)
     written = json.loads((stored / name / "result.json").read_bytes())
     assert written["schema"] == "mlscale.result/1"
+    if written["study"] == "batch.probe":  # The median replaces it.
+        written["metrics"].pop("noise_scale", None)
     assert get_values(shown["metrics"]).items() >= get_values(written["metrics"]).items()
 
 

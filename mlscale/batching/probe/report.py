@@ -36,10 +36,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
 
-NOISE_METRIC_LABELS = {
-    "median_noise_scale": "median noise scale",
-    "noise_scale": "noise scale, ratio of means",
-}
+NOISE_METRIC_LABELS = {"median_noise_scale": "median noise scale"}
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -142,31 +139,17 @@ def build_noise_table(rows: Sequence[NoiseScaleRow]) -> SortableTable:
 
 def build_forecast_table(rows: Sequence[BatchSizeForecastRow], batch: int) -> SortableTable:
     """Build the table of the steps and samples that batch sizes need, relative to `batch`."""
-    measured = next((row for row in rows if row["batch_size"] == batch), None)
     return SortableTable(
         caption=(
             "Steps and samples needed to reach the same loss, predicted from the noise scale (not "
-            f"measured). Percentages are relative to batch size {batch:,}. The counts apply only "
-            "if this run's learning rate is constant and tuned."
+            f"measured). Percentages are relative to batch size {batch:,}."
         ),
         columns=(
             _count_column("batch size"),
-            Column("predicted steps", "number", 0),
-            Column("predicted samples", "number", 0),
             Column("relative steps (%)", "percent", 0, short="predicted steps (%)"),
             Column("relative samples (%)", "percent", 0, short="predicted samples (%)"),
         ),
-        rows=tuple(
-            (
-                row["batch_size"],
-                row["steps"],
-                row["samples"],
-                row["steps"] / measured["steps"],
-                row["samples"] / measured["samples"],
-            )
-            for row in rows
-            if measured is not None
-        ),
+        rows=tuple((row["batch_size"], row["step_ratio"], row["sample_ratio"]) for row in rows),
     )
 
 

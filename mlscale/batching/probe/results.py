@@ -59,15 +59,11 @@ class NoiseScaleRow(NoiseScaleInterval):
 
 
 class BatchSizeForecastRow(TypedDict):
-    """Predicted steps and samples that a batch size needs to reach the probe's loss.
-
-    The ratios between rows are the forecast. The counts are scaled to this run's steps, so they
-    are too high unless its learning rate was tuned.
-    """
+    """Predicted steps and samples for the same loss, relative to the measured batch size."""
 
     batch_size: int
-    steps: float
-    samples: float
+    step_ratio: float
+    sample_ratio: float
 
 
 class BatchSizeBranchRow(TypedDict):
@@ -90,8 +86,7 @@ def build_probe_result(
     measured = [record for record in run.records if record.get("trace") is not None]
     noise = estimate_noise_by_segment(measured)
     median = compute_median_noise_scale(noise)
-    steps = sum("steps" in record for record in run.records)
-    rows = forecast_batch_sizes(config.batch_size, steps, [row["noise_scale"] for row in noise])
+    rows = forecast_batch_sizes(config.batch_size, [row["noise_scale"] for row in noise])
     branches = compare_branches(
         [record for record in run.records if "branch" in record], config.batch_size, metrics.custom
     )
@@ -99,7 +94,6 @@ def build_probe_result(
         study=run.study,
         metrics={
             "median_noise_scale": _make_noise_metric(median, len(measured)),
-            "noise_scale": _make_noise_metric(estimate_noise_scale(measured), len(measured)),
             **metrics.collect_final(run.records),
         },
         protocol={
@@ -108,16 +102,10 @@ def build_probe_result(
             "learning_rate": config.lr,
             "median_noise_scale": (
                 f"median of the noise scales of {len(noise)} equal segments of training; its "
-                "interval is the median of their bounds"
+                "interval is the median of their bounds. Each is the mean covariance trace divided "
+                "by the mean squared gradient norm, from raw gradients even with AdamW"
             ),
-            "noise_scale": (
-                "mean covariance trace divided by mean squared gradient norm over steps; "
-                "computed from raw gradients, even with AdamW"
-            ),
-            "forecast": (
-                "sum over the segments, scaled to this run's steps; unless this run's learning "
-                "rate is constant and tuned, only the ratios between batch sizes apply"
-            ),
+            "forecast": "sum over the segments, relative to the measured batch size",
             "confidence_interval": (
                 "95% Fieller interval over steps; for branches, a t-interval paired by data order"
             ),
@@ -211,17 +199,15 @@ def predict_step_ratio(batch: int, other_batch: int, scales: Sequence[float | No
     )
 
 
-def forecast_batch_sizes(
-    batch: int, steps: int, scales: Sequence[float | None]
-) -> list[BatchSizeForecastRow]:
-    """Predict the steps and samples of other batch sizes, unless noise dominates all segments."""
+def forecast_batch_sizes(batch: int, scales: Sequence[float | None]) -> list[BatchSizeForecastRow]:
+    """Predict the relative cost of larger batch sizes, unless noise dominates all segments."""
     if all(scale is None for scale in scales):
         return []
     rows: list[BatchSizeForecastRow] = []
     for factor in FORECAST_BATCH_FACTORS:
         size = batch * factor
-        needed = steps * predict_step_ratio(batch, size, scales)
-        rows.append({"batch_size": size, "steps": needed, "samples": needed * size})
+        ratio = predict_step_ratio(batch, size, scales)
+        rows.append({"batch_size": size, "step_ratio": ratio, "sample_ratio": ratio * factor})
     return rows
 
 

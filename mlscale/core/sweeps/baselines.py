@@ -8,6 +8,7 @@ Shape letters: N training targets; M test targets; K distinct bigrams; C classes
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -55,6 +56,22 @@ class TrivialBaseline:
         if self.accuracy is not None:
             metrics.append(f"accuracy {format_percent(self.accuracy)}")
         return f"{self.name}: {', '.join(metrics)}"
+
+    def is_beaten(self, test_loss: float, accuracy: float | None, num_examples: int) -> bool:
+        """Return whether a model is clearly better, in accuracy if both have one.
+
+        A gain in accuracy that the loss does not confirm must exceed two standard errors of the
+        `num_examples` test examples, because a model that guesses can be lucky.
+        """
+        has_lower_loss = self.test_loss is not None and (
+            self.test_loss - test_loss > MIN_RELATIVE_GAIN * abs(self.test_loss)
+        )
+        if self.accuracy is None or accuracy is None:
+            return has_lower_loss or self.test_loss is None
+        margin = MIN_RELATIVE_GAIN * (1 - self.accuracy)
+        if not has_lower_loss:
+            margin = max(margin, 2 * math.sqrt(self.accuracy * (1 - self.accuracy) / num_examples))
+        return accuracy - self.accuracy > margin
 
 
 def score_label_frequencies(labels_M: Labels) -> TrivialBaseline:

@@ -20,6 +20,7 @@ from mlscale.core.statistics.comparison import (
     summarize_seeds,
     summarize_values,
 )
+from mlscale.core.sweeps.baselines import TRAIN_LONGER_ADVICE
 from mlscale.core.sweeps.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
 from mlscale.core.sweeps.seed_sweep import (
     LearningRateRow,
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.results import RunStatus
     from mlscale.core.runs.run import Run
+    from mlscale.core.sweeps.baselines import TrivialBaseline
     from mlscale.core.sweeps.seed_sweep import RecordsBySeed
     from mlscale.interlock.bench.costs import StrategyCostRow
     from mlscale.interlock.config import BenchConfig
@@ -50,6 +52,8 @@ DEFAULT_TARGET_LOSS = (
     "each seed's final loss with local or end-to-end training, whichever is higher"
 )
 BASELINE_VERDICT = "reference"
+MIN_LOSS_CHANGE = 0.001
+"""Fraction by which training must move the test loss. Not every task has a trivial baseline."""
 ACCURACY_UNIT = "fraction of test targets"
 
 
@@ -106,6 +110,8 @@ def compare_strategies_with_1f1b(
     has_accuracy: bool = True,
     metric_names: Sequence[str] = (),
     loss_unit: str = "nats",
+    trivial: TrivialBaseline | None = None,
+    num_test_examples: int = 1,
 ) -> Result:
     """Compare the strategies over the completed training runs, and attach their measured costs.
 
@@ -117,6 +123,8 @@ def compare_strategies_with_1f1b(
         has_accuracy: Whether the task reports accuracy. Otherwise the test loss is compared.
         metric_names: Names of the task's custom metrics.
         loss_unit: The unit of the test loss.
+        trivial: The task's trivial baseline, which a model must beat to count as trained.
+        num_test_examples: The size of the test set.
     """
     sweep = make_sweep(config)
     rows: dict[str, StrategyRow] = {}
@@ -147,6 +155,7 @@ def compare_strategies_with_1f1b(
     if (baseline := rows.get(BASELINE_STRATEGY)) is not None:
         for row in rows.values():
             _add_baseline_comparison(row, baseline, margin)
+        untrained = _withhold_verdicts(rows, trivial, num_test_examples)
         findings = {
             name: _describe_strategy(row) for name, row in rows.items() if row is not baseline
         }
@@ -160,7 +169,11 @@ def compare_strategies_with_1f1b(
             for name in config.strategies
             if name not in rows
         ]
-        recommendation = recommend_strategy(assessments, margin, has_accuracy=has_accuracy)
+        recommendation = (
+            f"unknown: end-to-end training {untrained}; {TRAIN_LONGER_ADVICE}"
+            if untrained
+            else recommend_strategy(assessments, margin, has_accuracy=has_accuracy)
+        )
     difference = "accuracy difference" if has_accuracy else "relative test loss reduction"
     return Result(
         study=run.study,
@@ -184,7 +197,7 @@ def compare_strategies_with_1f1b(
             else config.target_loss,
             "accuracy_margin" if has_accuracy else "loss_margin": margin,
             "non-inferior": f"the interval of the {difference} from end-to-end training "
-            "lies above minus the margin, and both strategies completed every seed",
+            "lies above minus the margin, and both strategies learned and completed every seed",
         },
         tables={
             "strategies": list(rows.values()),
@@ -194,6 +207,32 @@ def compare_strategies_with_1f1b(
         },
         status=status,
     )
+
+
+def _withhold_verdicts(
+    rows: Mapping[str, StrategyRow], trivial: TrivialBaseline | None, num_examples: int
+) -> str:
+    """Call no untrained model non-inferior, and say how end-to-end training failed to learn.
+
+    Models that have learned nothing are equally good under any strategy.
+    """
+    reasons = {name: _explain_untrained(row, trivial, num_examples) for name, row in rows.items()}
+    for name, row in rows.items():
+        is_untrained = reasons[name] or reasons[BASELINE_STRATEGY]
+        if is_untrained and row["noninferiority"] == "non-inferior":
+            row["noninferiority"] = "inconclusive"
+    return reasons[BASELINE_STRATEGY]
+
+
+def _explain_untrained(row: StrategyRow, trivial: TrivialBaseline | None, num_examples: int) -> str:
+    """Say how a strategy has failed to learn, or return "" if it has learned."""
+    accuracy = row["accuracy"]["mean"] if "accuracy" in row else None
+    if trivial and not trivial.is_beaten(row["test_loss"]["mean"], accuracy, num_examples):
+        return f"is not clearly better than {trivial.name}"
+    curve = row["curve"]
+    if len(curve) > 1 and max(curve) - min(curve) <= MIN_LOSS_CHANGE * abs(curve[0]):
+        return "has not changed the test loss"
+    return ""
 
 
 def _build_row(

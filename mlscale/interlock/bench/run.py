@@ -110,6 +110,8 @@ def run(config: BenchConfig, run: Run) -> Result:
         has_accuracy=task.has_accuracy,
         metric_names=[name for name in task.metrics if name != "accuracy"],
         loss_unit=task.loss_unit,
+        trivial=baseline,
+        num_test_examples=len(task.test),
     )
     rows = {row["strategy"]: row for row in result.tables["strategies"]}
     result = compare_with_baseline(run, result, baseline, rows)

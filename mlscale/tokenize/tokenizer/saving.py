@@ -30,8 +30,12 @@ def serialize_tokenizer(
     vocabulary: Vocabulary,
     *,
     corpus: dict[str, Any] | None = None,
+    is_lossless: bool | None = None,
 ) -> dict[str, str]:
-    """Return the contents of a tokenizer directory's files, keyed by file name."""
+    """Return the contents of a tokenizer directory's files, keyed by file name.
+
+    `is_lossless` says whether it restored its training text, if that was measured.
+    """
     backend = build_backend(variant, vocabulary)
     settings: dict[str, Any] = {
         "tokenizer_class": "PreTrainedTokenizerFast",
@@ -62,7 +66,7 @@ def serialize_tokenizer(
                 "punctuation_is_word": True,
                 "vocabulary_size": len(vocabulary.pieces),
                 "vocabulary_sha256": vocabulary.sha256(),
-                "lossless": variant.is_lossless,
+                "lossless": is_lossless,
                 "corpus": to_file_keys(corpus or {}),
             }
         )

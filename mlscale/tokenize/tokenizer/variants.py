@@ -79,15 +79,6 @@ class TokenizerVariant:
             return ""
         return splitting.BYTE_LEVEL_SPACE if self.byte_level else WORD_START_MARKER
 
-    @property
-    def is_lossless(self) -> bool:
-        """Whether any text without unknown characters round-trips through encode and decode."""
-        # With markers, the text after a special token always starts with one space.
-        keeps_spaces = self.spaces in ("prime", "code") or (
-            self.marks_starts and not self.special_tokens
-        )
-        return self.normalize == "none" and keeps_spaces
-
     def with_spaces(self) -> TokenizerVariant:
         """Return the variant with the same vocabulary that keeps spaces, if there is one."""
         return replace(self, spaces="prime") if self.spaces == "removed" else self

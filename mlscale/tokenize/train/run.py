@@ -13,7 +13,12 @@ from mlscale.tokenize.tokenizer.saving import (
     is_saved_completely,
     serialize_tokenizer,
 )
-from mlscale.tokenize.tokenizer.variants import MAX_WORDPIECE_WORD_CHARS, TokenizerVariant
+from mlscale.tokenize.tokenizer.variants import (
+    MAX_WORDPIECE_WORD_CHARS,
+    TokenizerVariant,
+    build_backend,
+)
+from mlscale.tokenize.train.round_trip import RoundTripSample, describe_lost_text
 from mlscale.tokenize.train.training import plan_training_jobs, run_training_jobs
 from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
 
@@ -38,9 +43,11 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: A trainer failed, or the disk is full.
     """
     # The trainers need only the word counts of the corpus.
+    sample = RoundTripSample()
     corpus, words = count_corpus_words(
         config,
         run,
+        sample.add,
         special_tokens=config.special_tokens,
         counts_segments="code" in config.treatments,
     )
@@ -70,7 +77,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     # Save each vocabulary as soon as it is trained.
     alphabet = None if config.treatments == ("code",) else select_alphabet(config, run, words)
     for output in run_training_jobs(missing, words, config.vocab_size, alphabet, on_progress):
-        _save_vocabularies(output, directories, source, run)
+        _save_vocabularies(output, directories, source, sample, run)
         trained_as = get_variant_name(output.training.source)
         num_tokens = len(output.vocabularies[output.training.variants[-1]].pieces)
         if num_tokens < config.vocab_size:
@@ -168,11 +175,14 @@ def _save_vocabularies(
     output: VocabularyTrainingOutput,
     directories: Mapping[TokenizerVariant, str],
     source: dict[str, Any],
+    sample: RoundTripSample,
     run: Run,
 ) -> None:
     """Save the vocabularies of one training job and log a record for each."""
     for variant, vocabulary in output.vocabularies.items():
-        for file, content in serialize_tokenizer(variant, vocabulary, corpus=source).items():
+        lost = describe_lost_text(build_backend(variant, vocabulary), sample.passages)
+        files = serialize_tokenizer(variant, vocabulary, corpus=source, is_lossless=not lost)
+        for file, content in files.items():
             run.write(_get_relative_path(directories[variant], file), content)
         run.log(
             {
@@ -180,7 +190,8 @@ def _save_vocabularies(
                 "model": variant.model,
                 "spaces": variant.spaces,
                 "vocabulary_size": len(vocabulary.pieces),
-                "lossless": variant.is_lossless,
+                "lossless": not lost,
+                "lost": lost,
                 "sha256": vocabulary.sha256(),
                 "folder": directories[variant],
                 "training_s": round(output.elapsed_s, 3),

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from mlscale.batching.config import ProbeConfig
-from mlscale.batching.probe.report import build_forecast_table
 from mlscale.batching.probe.results import (
     build_probe_result,
     compute_median_noise_scale,
@@ -34,11 +33,12 @@ def test_probe_result_leads_with_a_noise_scale_that_the_first_steps_do_not_domin
     result = build_probe_result(config, run, "data", TaskMetrics())
     assert next(iter(result.metrics)) == "median_noise_scale"
     assert result.metrics["median_noise_scale"].value == pytest.approx(320)
-    assert result.metrics["noise_scale"].value == pytest.approx(320 * 80 / 20_078)
+    assert "noise_scale" not in result.metrics
     assert "320 samples" in result.tables["findings"]["noise"]
     assert "from 0.16 in segment 1 to 320" in result.tables["findings"]["trend"]
     # At twice the batch size, ten steps stay ten, and 70 shrink by (1 + 2.5) / (1 + 5).
-    assert result.tables["forecast"][1]["steps"] == pytest.approx(10 + 70 * 3.5 / 6, rel=1e-3)
+    step_ratio = result.tables["forecast"][1]["step_ratio"]
+    assert step_ratio == pytest.approx((10 + 70 * 3.5 / 6) / 80, rel=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -83,17 +83,8 @@ def test_probe_findings_keep_the_branches_if_noise_dominates():
         make_segments(None), [{"batch_size": 128, "verdict": "no degradation"}]
     )
     assert list(findings) == ["noise", "branches"]
-    assert forecast_batch_sizes(64, 100, [None]) == []
+    assert forecast_batch_sizes(64, [None]) == []
 
 
 def test_predict_step_ratio_saves_steps_only_in_noisy_segments():
     assert predict_step_ratio(64, 256, [0.0, None]) == (1 + 1 / 4) / 2
-
-
-def test_forecast_table_is_relative_to_the_measured_batch_size():
-    stored_by_0_4_0 = [
-        {"batch_size": 32, "steps": 150, "samples": 4800},
-        {"batch_size": 64, "steps": 100, "samples": 6400},
-    ]
-    rows = build_forecast_table(stored_by_0_4_0, 64).rows
-    assert [row[3:] for row in rows] == [(1.5, 0.75), (1, 1)]

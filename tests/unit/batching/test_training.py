@@ -68,9 +68,9 @@ def test_adaptive_batch_trainer_suggests_lower_lr_on_divergence() -> None:
 
 def test_forecast_batch_sizes_matches_closed_form() -> None:
     """100 steps of 64 at a noise scale of 64 imply minimums of 50 steps and 3,200 samples."""
-    rows = {row["batch_size"]: row for row in forecast_batch_sizes(64, 100, [64.0])}
-    assert rows[64] == {"batch_size": 64, "steps": 100, "samples": 6400}
-    assert rows[128] == {"batch_size": 128, "steps": 75, "samples": 9600}
+    rows = {row["batch_size"]: row for row in forecast_batch_sizes(64, [64.0])}
+    assert rows[64] == {"batch_size": 64, "step_ratio": 1, "sample_ratio": 1}
+    assert rows[128] == {"batch_size": 128, "step_ratio": 0.75, "sample_ratio": 1.5}
     assert list(rows) == [64, 128, 256, 512, 1024]
 
 

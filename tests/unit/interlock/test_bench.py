@@ -7,6 +7,7 @@ from stored_configs import resume_config
 from mlscale.core.errors import UserError
 from mlscale.core.report.summary import TextTable
 from mlscale.core.runs.run import Run
+from mlscale.core.sweeps.baselines import TrivialBaseline
 from mlscale.interlock.bench import run as bench
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
 from mlscale.interlock.config import BenchConfig
@@ -209,3 +210,35 @@ def test_bench_warns_about_trivial_baseline_and_edge_of_learning_rate_grid(monke
     # The losses are nearly equal, so rounding decides at which edge each strategy is.
     edge_notes = " ".join(note for note in run.notes if "--lrs" in note)
     assert (edge_notes.count("local"), edge_notes.count("end-to-end")) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("accuracy", "baseline_loss", "is_recommended"),
+    [(0.9, 0.05, False), (0.92, 0.05, False), (0.92, 0.3, True), (0.99, 0.001, True)],
+)
+def test_compare_strategies_recommends_only_if_the_models_have_learned(
+    accuracy: float, baseline_loss: float, is_recommended: bool
+) -> None:
+    """Two standard errors of the constant's accuracy on 100 examples are six points."""
+    config = BenchConfig(strategies=("local", "end-to-end"), epochs=1, lrs=(0.1,), seeds=3)
+    run = Run("interlock.bench", config)
+    for strategy, spread in zip(config.strategies, (0.001, 0), strict=True):
+        for record in make_records(strategy, 0.1, (accuracy - spread, accuracy, accuracy + spread)):
+            run.log(record)
+    trivial = TrivialBaseline("a constant", baseline_loss, 0.9)
+    tables = compare_strategies_with_1f1b(
+        config, run, [], status="complete", trivial=trivial, num_test_examples=100
+    ).tables
+    assert tables["answer"].startswith("yes" if is_recommended else "unknown")
+    assert (tables["strategies"][0]["noninferiority"] == "non-inferior") == is_recommended
+
+
+def test_compare_strategies_recommends_nothing_if_the_loss_has_not_moved() -> None:
+    config = BenchConfig(strategies=("local", "end-to-end"), epochs=2, lrs=(0.1,), seeds=3)
+    run = Run("interlock.bench", config)
+    for strategy in config.strategies:
+        for record in make_records(strategy, 0.1, (0.5,) * 3):
+            run.log({key: value for key, value in record.items() if key != "outcome"})
+            run.log(record | {"epoch": 2})
+    answer = compare_strategies_with_1f1b(config, run, [], status="complete").tables["answer"]
+    assert answer.startswith("unknown: end-to-end training has not changed the test loss")

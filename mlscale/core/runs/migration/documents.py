@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.migration.changed_rules import RULE_SETTINGS, EarlierRun, select_rules
 from mlscale.core.runs.migration.config_keys import rename_config
+from mlscale.core.runs.migration.misleading_values import correct_result
 from mlscale.core.runs.migration.result_fields import fill_result_fields
 from mlscale.core.runs.migration.result_keys import rename_result
 from mlscale.core.runs.migration.settings import fill_earlier_defaults
@@ -63,6 +64,7 @@ def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
     if version < FORMAT_VERSION:
         document = _rename_repeated_settings(study, rename_result(study, copy.deepcopy(document)))
         fill_result_fields(study, document)
+        document = correct_result(study, document)
         document |= {"schema": RESULT_SCHEMA_ID}
     if study in ("atari.score", "atari.compare", "atari.eval"):
         document = _add_interval_method(document)

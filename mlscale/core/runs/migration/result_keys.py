@@ -13,6 +13,7 @@ import re
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.runs.migration.misleading_values import correct_record
 from mlscale.core.runs.migration.tables import StudyTable, select_entries
 from mlscale.core.runs.migration.units import RENAMED_UNITS
 
@@ -261,7 +262,7 @@ def rename_result(study: str, document: Mapping[str, Any]) -> dict[str, Any]:
 
 def rename_record(study: str, record: Mapping[str, Any]) -> dict[str, Any]:
     """Return a record of `metrics.jsonl` with today's keys and values."""
-    return _rename(study, record, RENAMED_RECORD_KEYS, RENAMED_RECORD_VALUES)
+    return correct_record(study, _rename(study, record, RENAMED_RECORD_KEYS, RENAMED_RECORD_VALUES))
 
 
 def _rename(

@@ -294,12 +294,11 @@ def build_coverage_section(table: ProbeCoverageTable | None) -> list[Section]:
 def build_reproduction_section(run: Run, protocol: Mapping[str, Any]) -> Section:
     """Build the section with the command, calibration data and versions behind a result."""
     config = to_dict(run.config)
-    env = environment.describe_environment()
+    env = environment.describe_shared_environment()
     text = protocol.get("text")
     facts = {
         "command": env["command"],
-        "working directory": env["folder"],
-        "rerun from the working directory": _format_rerun_command(run, config),
+        "rerun from the same directory": _format_rerun_command(run, config),
         "checkpoint": str(config.get("ckpt", "")),
         "text": f"{text['name']}, sha256 {text['sha256']}" if text else "",
         "seed": str(config.get("seed", "")),
@@ -317,7 +316,7 @@ def _format_rerun_command(run: Run, config: Mapping[str, Any]) -> str:
     """Format a command that repeats the run from its stored config."""
     if run.path is None:
         return ""
-    arguments = ["mlscale", "quant", "probe", "--config", str(run.path / "config.json")]
+    arguments = ["mlscale", "quant", "probe", "--config", str(run.shared_path / "config.json")]
     # Options that execute code are not accepted from a stored config.
     if config.get("model_factory"):
         arguments += ["--model-factory", config["model_factory"]]

@@ -63,7 +63,7 @@ def test_saved_tokenizer_loads_in_transformers_with_same_ids(
         assert ids == expected
         assert reference.mask_token_id == SPECIAL_TOKENS.index("[MASK]")
         assert reference.pad_token == "[PAD]"
-        if variant.is_lossless:
+        if variant.spaces in ("prime", "code") or variant.marks_starts:
             assert reference.decode(ids) == LINE
             assert reference.decode([2, *ids, 3], skip_special_tokens=True) == LINE
 
