@@ -30,6 +30,7 @@ OUTPUTS_BY_STUDY = {
     "atari.score": _ATARI_TABLES,
     "atari.study": ("emulator.json",),
     "atari.train": ("emulator.json",),
+    "batch.probe": _SAVED_MODEL,
     "batch.study": ("models", "recommended.json"),
     "batch.train": _SAVED_MODEL,
     "decentral.bench": ("models",),
