@@ -29,7 +29,9 @@ MAX_BOOTSTRAP_DRAWS = 100_000_000
 """Limit on units sampled over all resamples; large sets get fewer, down to `MIN_RESAMPLES`."""
 BOOTSTRAP_DRAWS_PER_CHUNK = 500_000
 """Units sampled at a time, to fit in the CPU cache; it does not affect the result."""
-MIN_BOOTSTRAP_SAMPLE_SIZE = 30
+MIN_UNEXPANDED_UNITS = 200
+"""From this many units, expanding an interval would widen it by less than 1%."""
+MIN_BOOTSTRAP_SAMPLE_SIZE = 10
 """With fewer words, lines or texts, a note warns that percentile intervals are too narrow."""
 
 
@@ -87,9 +89,23 @@ def bootstrap_sums(
     return np.concatenate(sums).astype(np.float64)
 
 
-def percentile_interval(values_B: NDArray[np.float64]) -> tuple[float, float] | None:
-    """Return the 95% percentile interval of bootstrap values, or None if any is NaN."""
-    if np.isnan(values_B).any():
+def percentile_interval(
+    values_B: NDArray[np.float64], num_units: int
+) -> tuple[float, float] | None:
+    """Return the 95% interval of bootstrap values, or None if any is NaN or there is one unit.
+
+    The percentiles of a small sample are widened as a t-interval is, because resampling it
+    understates the variance and ignores that the variance is estimated.
+
+    Source: Hesterberg 2015, arXiv 1411.5279, the expanded percentile interval.
+    """
+    if num_units < 2 or np.isnan(values_B).any():
         return None
-    low, high = np.percentile(values_B, [2.5, 97.5])
+    tail = 0.025
+    if num_units < MIN_UNEXPANDED_UNITS:
+        from scipy import special
+
+        quantile = special.stdtrit(num_units - 1, tail) * np.sqrt(num_units / (num_units - 1))
+        tail = float(special.ndtr(quantile))
+    low, high = np.percentile(values_B, [100 * tail, 100 - 100 * tail])
     return float(low), float(high)

@@ -159,9 +159,11 @@ def compute_paired_differences(
     Both segment the same words, so this interval is narrower than the two individual ones suggest.
     """
     before, after = first.values(), second.values()
+    num_words = first.num_words()
     return {
         name: MetricDifference(
-            after[name] - before[name], percentile_interval(second_B[name] - first_B[name])
+            after[name] - before[name],
+            percentile_interval(second_B[name] - first_B[name], num_words[name]),
         )
         for name in before
     }

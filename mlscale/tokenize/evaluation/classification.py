@@ -161,12 +161,12 @@ def compare_classification_f1(
         {
             "macro_f1": {
                 "value": value,
-                "ci95": percentile_interval(value_B),
+                "ci95": percentile_interval(value_B, len(dataset.texts)),
                 "n": len(dataset.texts),
             },
             "to_first": {
                 "value": value - values[0],
-                "ci95": percentile_interval(value_B - resampled[0]),
+                "ci95": percentile_interval(value_B - resampled[0], len(dataset.texts)),
             },
         }
         for value, value_B in zip(values, resampled, strict=True)

@@ -127,9 +127,12 @@ def compute_language_costs(
         num_tokens=dict(zip(names, sums_1L[0].astype(int).tolist(), strict=True)),
         bytes_per_token=dict(zip(names, (num_bytes / sums_1L[0]).tolist(), strict=True)),
         parity=dict(zip(names, compute_parity(sums_1L)[0].tolist(), strict=True)),
-        parity_ci95=dict(zip(names, map(percentile_interval, parity_BL.T), strict=True)),
+        parity_ci95={
+            name: percentile_interval(parity_B, len(tokens_NL))
+            for name, parity_B in zip(names, parity_BL.T, strict=True)
+        },
         gini=float(compute_gini(sums_1L)[0]),
-        gini_ci95=percentile_interval(compute_gini(sums_BL)),
+        gini_ci95=percentile_interval(compute_gini(sums_BL), len(tokens_NL)),
     )
 
 

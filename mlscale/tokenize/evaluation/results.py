@@ -134,7 +134,11 @@ def add_boundary_metrics(
     for row, counts, rates_B in zip(rows, all_counts, resamples, strict=True):
         num_words = counts.num_words()
         row["golds"][gold.name] = {
-            name: {"value": value, "ci95": percentile_interval(rates_B[name]), "n": num_words[name]}
+            name: {
+                "value": value,
+                "ci95": percentile_interval(rates_B[name], num_words[name]),
+                "n": num_words[name],
+            }
             for name, value in counts.values().items()
         }
     others = zip(all_counts[1:], resamples[1:], strict=True)

@@ -30,12 +30,23 @@ def test_bootstrap_sums_are_determined_by_seed() -> None:
 
 
 def test_percentile_interval_covers_central_95_percent() -> None:
-    assert percentile_interval(np.arange(1001.0)) == pytest.approx((25, 975))
-    assert percentile_interval(np.array([1.0, np.nan])) is None
+    assert percentile_interval(np.arange(1001.0), 200) == pytest.approx((25, 975))
+    assert percentile_interval(np.array([1.0, np.nan]), 200) is None
+
+
+def test_percentile_interval_covers_the_mean_of_a_small_sample() -> None:
+    rng = np.random.default_rng(0)
+    num_covered = 0
+    for seed in range(1000):
+        counts_W1 = rng.binomial(100, 0.5, (10, 1))
+        means_B = bootstrap_sums(counts_W1, num_resamples=1000, seed=seed)[:, 0] / 10
+        low, high = percentile_interval(means_B, 10)
+        num_covered += low <= 50 <= high
+    assert 930 <= num_covered <= 970
 
 
 def test_warn_about_small_samples_names_only_small_samples() -> None:
     notes: list[str] = []
-    warn_about_small_samples([("words in tiny", 29), ("parallel lines", 30)], notes.append)
+    warn_about_small_samples([("words in tiny", 9), ("parallel lines", 10)], notes.append)
     (note,) = notes
     assert "words in tiny" in note

@@ -87,7 +87,7 @@ def test_bootstrap_interval_contains_value_and_narrows_with_more_words() -> None
     )
     narrow, wide = (
         {
-            name: percentile_interval(value_B)
+            name: percentile_interval(value_B, len(sample.counts_WK))
             for name, value_B in bootstrap_boundary_metrics([sample], num_resamples=500)[0].items()
         }
         for sample in (many, counts)
