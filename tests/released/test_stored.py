@@ -444,7 +444,13 @@ def test_stored_run_is_a_baseline_for_its_command_unless_its_test_set_has_change
     check = ["runs", "check", str(repeat(command)), "--baseline", command.out, "--json"]
     # Defaults have changed, so a gate may fail. Exit code 2 means that the runs are not comparable.
     has_changed = baseline.get("earlier_rules") or (commit, command.out) in OTHER_DATA
-    assert run_command(check) in ((2,) if has_changed else (0, 3))
+    rules = find_earlier_rules(baseline["study"], stored / command.out)
+    may_have_changed = any(rule.name not in AFFECTED_RUNS for rule in rules)
+    exit_code = run_command(check)
+    if has_changed:
+        assert exit_code == 2
+    else:
+        assert exit_code in ((0, 2, 3) if may_have_changed else (0, 3))
 
 
 @pytest.mark.parametrize("commit", ["6fd205aa"])

@@ -88,11 +88,14 @@ def is_test_set_unseen(config: TaskOptions, task: TrainingTask, directory: Path)
     source = read_run(directory)
     if source.config.get("continue_from"):  # its own source may have had any split
         return False
+    settings = to_dict(config)
     if config.model is None and not is_custom_task(config.task):
-        return True  # a built-in task has fixed splits
+        # A published dataset has fixed splits, but those of a directory of texts move as it grows.
+        is_fixed = settings["data_dir"] is None or not config.task.startswith("text-")
+        has_same_directory = source.config.get("data_dir") == settings["data_dir"]
+        return (is_fixed and has_same_directory) or _has_same_examples(source, task)
     if config.test_data is not None and not _may_contain(source.config["data"], config.test_data):
         return True
-    settings = to_dict(config)
     if config.model is not None and (
         any(source.config.get(name) != settings.get(name) for name in SPLIT_SETTINGS)
         or any(rule.changes_test_set for rule in find_earlier_rules(source.study, directory))

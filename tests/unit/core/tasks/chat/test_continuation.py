@@ -73,6 +73,19 @@ def test_continued_run_omits_test_scores_unless_the_test_data_is_new(study, load
     assert "test_loss" in train(study, "new", **more, test_data="new.jsonl").metrics
 
 
+def test_continued_run_omits_test_scores_if_its_text_directory_has_grown(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("texts").mkdir()
+    for name in "bcdefghijk":
+        Path("texts", f"{name}.txt").write_text(" ".join(f"{name}{k}" for k in range(300)))
+    options = {"task": "text-lstm", "data_dir": "texts", "max_train_samples": 8}
+    train("batch.train", "first", **options)
+    assert "test_loss" in train("batch.train", "same", continue_from="first", **options).metrics
+    Path("texts", "a.txt").write_text(" ".join(f"a{k}" for k in range(300)))
+    grown = train("batch.train", "grown", continue_from="first", **options)
+    assert not TEST_SCORES & grown.metrics.keys()
+
+
 def test_continue_from_rejects_another_model_command_or_its_own_directory(load):
     train("batch.train", "first", **CHATS)
     for study, out, options, message in (
