@@ -76,6 +76,7 @@ def migrate(study: str, **entries: Any) -> dict[str, Any]:
 def test_migrated_runs_contain_no_old_word_and_lose_no_entry(commit, monkeypatch):
     # Added fields could hide lost ones.
     monkeypatch.setattr("mlscale.core.runs.migration.documents.fill_result_fields", lambda *_: None)
+    monkeypatch.setattr("mlscale.core.runs.migration.documents._add_interval_method", dict)
     # Misleading values are removed on purpose, which test_misleading_values.py covers.
     for name in ("documents.correct_result", "result_keys.correct_record"):
         monkeypatch.setattr(f"mlscale.core.runs.migration.{name}", lambda _, stored: stored)
