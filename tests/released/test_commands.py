@@ -101,6 +101,8 @@ def test_result_is_comparable_with_released_result(name, result_of):
             continue
         config = fill_missing_defaults(command.config_type, released["config"])
         mismatches = find_mismatches(command.metrics, result, released | {"config": config})
+        if name == "encoded":  # The released text lacks the line breaks that are now encoded.
+            mismatches = [item for item in mismatches if not item.startswith("text:")]
         # A decoder without a tokenizer is evaluated on its own samples, not on random tokens.
         assert set(mismatches) <= {
             "data: 'sampled tokens' in the run, 'random tokens' in the baseline"
