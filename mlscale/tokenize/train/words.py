@@ -27,7 +27,7 @@ from mlscale.tokenize.train.string_counts import StringCounts, map_in_threads
 from mlscale.tokenize.train.word_splitting import count_words
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.runs.run import Run
@@ -253,11 +253,12 @@ def compute_character_coverage(words: WordCounts, coverage: float) -> CharacterC
 def count_corpus_words(
     config: VocabularyConfig,
     run: Run,
+    on_block: Callable[[str], None],
     *,
     special_tokens: Sequence[str] = (),
     counts_segments: bool = False,
 ) -> tuple[Corpus, WordCounts]:
-    """Open a corpus and count its words.
+    """Open a corpus and count its words, passing each block of its text to `on_block`.
 
     See `WordCounts` for the keyword arguments.
 
@@ -265,9 +266,14 @@ def count_corpus_words(
         UserError: The corpus is unreadable or contains no words to train on.
     """
     corpus = open_configured_corpus(config, run)
-    blocks = corpus.iter_blocks(run.reporter.progress)
+
+    def iter_blocks() -> Iterator[str]:
+        for block in corpus.iter_blocks(run.reporter.progress):
+            on_block(block)
+            yield block
+
     return corpus, count_block_words(
-        blocks,
+        iter_blocks(),
         ", ".join(corpus.names),
         config,
         run,
