@@ -165,7 +165,7 @@ def test_run_accounts_for_its_inputs_and_outputs(name, result_of, folder):
     """--overwrite finds every file of the run, and every path argument has a fingerprint."""
     policy, command = get_command(result_of(name)["study"]).policy, BY_OUT[name]
     files = [file for file in (folder / name).rglob("*") if file.is_file() or file.is_symlink()]
-    assert find_run_files(folder / name, policy) == sorted(files)
+    assert find_run_files(folder / name, policy) == set(files)
     if policy.recomputes or name == "atari-parallel-eval":  # it compares the weights' own hashes
         return
     words = command.arguments.split()

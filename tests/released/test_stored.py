@@ -250,7 +250,7 @@ def test_runs_show_renders_stored_run(
 def test_overwrite_finds_all_files_of_stored_run(name: str, stored: Path) -> None:
     path = stored / name
     files = [file for file in path.rglob("*") if file.is_file() or file.is_symlink()]
-    assert find_run_files(path, get_command(read_result(path)["study"]).policy) == sorted(files)
+    assert find_run_files(path, get_command(read_result(path)["study"]).policy) == set(files)
 
 
 @pytest.mark.parametrize(("commit", "name"), defer_repeated_runs(get_cases(FINISHED)))
