@@ -7,6 +7,7 @@ outputs are appended to a JSON Lines file, so that an interrupted comparison los
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import gc
 import hashlib
 import io
@@ -22,6 +23,8 @@ from comparison.tables import read_table
 
 HASHED_SUFFIXES = (".bin", ".npy", ".onnx", ".model", ".tiktoken")
 LOG_TAIL_CHARS = 600
+CASE_TIMEOUT_S = 900
+INTERRUPTED_EXIT_CODE = 130
 
 
 def main(group: str, cases_file: str, outputs_file: str) -> None:
@@ -54,10 +57,13 @@ def take_shortcuts() -> None:
     import shortcuts
     from inline_engine import run_in_process
 
+    from mlscale.core.distributed import local
     from mlscale.core.engine.local import LocalEngine
 
     shortcuts.set_figure_rendering(False)
     shortcuts.cache_command_setup()
+    # Ranks wait for each other, so they still need their own processes.
+    local.LocalEngine = type("RankEngine", (LocalEngine,), {"run": LocalEngine.run})
     LocalEngine.run = run_in_process
     os.fsync = lambda fd: None
 
@@ -101,11 +107,15 @@ def run_case(case: dict[str, Any]) -> dict[str, Any]:
             write_state_dict(case["state_dict"])
         earlier_files = list_files()
         torch.set_num_threads(1)  # An earlier command may have changed it.
+        faulthandler.dump_traceback_later(CASE_TIMEOUT_S, exit=True)
         with (
             contextlib.redirect_stdout(io.StringIO()) as stdout,
             contextlib.redirect_stderr(io.StringIO()) as stderr,
         ):
             exit_code = run_command([*arguments, "--json", "--quiet"])
+        faulthandler.cancel_dump_traceback_later()
+        if exit_code == INTERRUPTED_EXIT_CODE:  # The command caught the signal; cache nothing.
+            raise KeyboardInterrupt
         gc.freeze()  # Commands collect garbage, which would scan all imported modules each time.
         output = {"exit_code": exit_code, "log": stderr.getvalue()[-LOG_TAIL_CHARS:]}
         with contextlib.suppress(json.JSONDecodeError):
