@@ -70,8 +70,11 @@ def run_versions(
             for index, version in enumerate(versions)
             if cases[group]
         ]
-        for merged, job in jobs:
-            merged |= job.result()
+        try:
+            for merged, job in jobs:
+                merged |= job.result()
+        finally:
+            pool.shutdown(cancel_futures=True)  # Ctrl-C must not start the waiting groups.
     return outputs
 
 
