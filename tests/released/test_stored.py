@@ -506,6 +506,11 @@ def test_runs_check_compares_repeated_command_and_names_changed_columns(
 ) -> None:
     (command,) = (command for command in COMMANDS[commit] if command.out == "columns-documents")
     run(command._replace(out=str(tmp_path / "run")), stored)
-    check = ["runs", "check", str(tmp_path / "run"), "--baseline", command.out]
-    assert run_command([*check, "--only", "test_loss", "--tolerance", "50%"]) == 0
+    check = ["runs", "check", str(tmp_path / "run"), "--only", "test_loss", "--tolerance", "50%"]
+    assert run_command([*check, "--baseline", command.out]) == 2  # It had an automatic split.
+    assert "test set" in capsys.readouterr().err
+    baseline = json.loads((stored / command.out / "result.json").read_bytes())
+    baseline["test_set"] = read_result(tmp_path / "run")["test_set"]
+    (tmp_path / "baseline.json").write_text(json.dumps(baseline))
+    assert run_command([*check, "--baseline", str(tmp_path / "baseline.json")]) == 0
     assert "label, sentence, and the baseline read document, label" in capsys.readouterr().err

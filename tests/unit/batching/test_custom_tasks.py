@@ -273,6 +273,7 @@ def test_fit_batch_sizes_suits_the_dataset(settings: dict, expected: int | str) 
 def run_study(monkeypatch, loss, lrs=(0.05,)):
     torch.manual_seed(0)
     task = prepare_task(dataclasses.replace(custom_tasks.regression(), loss=loss), "regression")
+    task = dataclasses.replace(task, validation=task.test)
     monkeypatch.setattr(study_run, "make_job_engine", lambda *_, **__: InlineEngine())
     monkeypatch.setattr(study_run, "load_task", lambda _: task)
     monkeypatch.setattr(study_run, "prepare_task", lambda config, _: (config, task))
@@ -318,7 +319,7 @@ def test_commands_report_regression_without_accuracy(
             assert "mae" in text.lower()
             assert not any(word in text.lower() for word in ("accuracy", "acc.", "nats"))
         paths = list((tmp_path / command).glob(model_files))
-        assert len(paths) == (3 if command == "study" else 1)
+        assert len(paths) == (2 if command == "study" else 1)
         definition.model().load_state_dict(load_file(paths[0]))
 
 

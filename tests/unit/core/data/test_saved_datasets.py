@@ -74,7 +74,7 @@ def test_labeled_dataset_has_the_splits_and_class_names_of_a_saved_dataset(root:
             assert [example.text for example in split] == texts
             assert task.targets(split) == [0, 1] * (len(texts) // 2)
     assert load_labeled_dataset("sst2", root / "reviews").primary_metric == "accuracy"
-    assert len(load_labeled_dataset(str(root / "parent" / "single")).test) == 6
+    assert len(load_labeled_dataset(str(root / "parent" / "single")).test) == 8
     tagged = load_labeled_dataset(str(root / "ner"))
     assert (tagged.kind, tagged.labels) == ("tags", ("B-LOC", "O"))
     with pytest.raises(UserError, match="already tokenized"):

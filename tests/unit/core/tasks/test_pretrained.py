@@ -136,7 +136,7 @@ def test_text_classifier_is_saved_with_the_class_names_it_was_trained_on(load, m
     assert list(reloaded.config.id2label.values()) == classes
     has_good = (batch.inputs["input_ids"] == WORDS.index("good")).any(1).tolist()
     assert [classes[label].lower() == "pos" for label in batch.targets] == has_good
-    assert (len(task.train), len(task.test), task.has_output_loss) == (54, 6, True)
+    assert (len(task.train), len(task.test), task.has_output_loss) == (53, 7, True)
 
 
 def test_labeled_table_variants_splits_and_numeric_labels(load):

@@ -72,12 +72,10 @@ def test_records_end_with_the_end_token_and_splits_stay_apart(load):
 def test_inspect_shows_the_tokens_that_are_trained_on(load):
     result = mlscale.run("data.inspect", path="chats.jsonl", model="base", quiet=True)
     assert result.tables["examples"][0] == {
-        "1 context": "user a a </s> assistant",
-        "2 trained": "b b </s>",
+        "1 context": "user a </s> assistant",
+        "2 trained": "b </s>",
     }
-    # The only chat with 6 tokens is held out.
-    assert "user a </s> assistant b </s>" in " ".join(read_words(load(), "test"))
-    assert [result.protocol["tokens"][key] for key in ("min", "max")] == [7, 13]
+    assert [result.protocol["tokens"][key] for key in ("min", "max")] == [6, 13]
     assert result.protocol["examples"]["truncated"] == 0
 
 
@@ -89,7 +87,7 @@ def test_conversations_are_sampled_first_and_tokenized_once(load, tokenizer, mon
     monkeypatch.setattr("mlscale.core.tasks.pretrained.token_cache.MIN_CACHED_BYTES", 0)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     first, second = load(max_train_samples=5), load(max_train_samples=5)
-    assert sizes == [5, 4]
+    assert sizes == [5, len(first.test)]
     assert (first.notes, first.source) == (second.notes, second.source)
     words = read_words(first, "train")
     (file,) = tmp_path.glob("cache/mlscale/*.bin")
