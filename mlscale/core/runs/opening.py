@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import fill_missing_defaults, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
+from mlscale.core.runs.checkpoints import CHECKPOINT_STATE_FILE
 from mlscale.core.runs.files import (
     RunPolicy,
     contains_run,
@@ -108,7 +109,7 @@ def open_run(
         user_entries = list_user_entries(path) if owned else _list_entries(path)
         paths = [*sorted(owned), *_list_replaced_paths(run, path, policy, user_entries)]
         if replace is not None:
-            paths += _list_files_in_checkpoints(path)
+            paths += _list_files_in_checkpoints(path, owned)
         check_replaceable(paths, owned=owned, inputs=inputs, destination=destination or path)
 
         # A listed file may be missing because a kill has interrupted the exchange of `model/`.
@@ -201,13 +202,16 @@ def _list_replaced_paths(
     return sorted(paths)
 
 
-def _list_files_in_checkpoints(path: Path) -> list[Path]:
+def _list_files_in_checkpoints(path: Path, owned: set[Path]) -> list[Path]:
     """Return the files in a run's checkpoints. Any that remains would block a new checkpoint."""
-    files = (path / "checkpoints").glob("**/[0-9]*/*")
+    directories = set((path / "checkpoints").glob("**/[0-9]*"))
+    # A sweep may keep the checkpoints of its cells elsewhere.
+    directories.update(file.parent for file in owned if file.name == CHECKPOINT_STATE_FILE)
     return sorted(
         file
-        for file in files
-        if file.parent.name.isdigit() and file.is_file() and not file.match(".*.tmp")
+        for directory in directories
+        for file in directory.glob("*")
+        if directory.name.isdigit() and file.is_file() and not file.match(".*.tmp")
     )
 
 

@@ -6,7 +6,9 @@ whether the new run may report test scores.
 
 from __future__ import annotations
 
+import filecmp
 import re
+from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -110,8 +112,9 @@ def _may_contain(data: str | None, test_data: str) -> bool:
         return True
     if Path(test_data).exists():
         root = Path(data)
-        is_pattern_or_moved = not root.exists() and not data.startswith(HUB_PREFIX)
-        return is_pattern_or_moved or Path(test_data).resolve().is_relative_to(root.resolve())
+        if not root.exists():
+            return not data.startswith(HUB_PREFIX)  # a pattern, or data that has moved
+        return _share_a_file(root, Path(test_data))
     if Path(data).exists():
         return False
     trained, tested = (
@@ -121,6 +124,22 @@ def _may_contain(data: str | None, test_data: str) -> bool:
         set(re.findall(r"[A-Za-z_]\w*", spec.split or "train")) for spec in (trained, tested)
     )  # e.g. in "train[:90%]+validation"
     return trained.repository == tested.repository and not trained_splits.isdisjoint(tested_splits)
+
+
+def _share_a_file(first: Path, second: Path) -> bool:
+    """Return whether two files or directories have a file in common, or a copy of one."""
+    files_by_size = defaultdict(list)
+    for file in _list_files(first):
+        files_by_size[file.stat().st_size].append(file)
+    return any(
+        filecmp.cmp(file, other, shallow=False)
+        for file in _list_files(second)
+        for other in files_by_size[file.stat().st_size]
+    )
+
+
+def _list_files(path: Path) -> list[Path]:
+    return [path] if path.is_file() else [file for file in path.rglob("[!.]*") if file.is_file()]
 
 
 def _has_same_examples(source: StoredRun, task: TrainingTask) -> bool:

@@ -185,7 +185,7 @@ def write_parquet(target: Path, parts: Iterable[TokenCodes], metadata: dict[str,
         fields["word_ids"] = pa.large_list(pa.int32())
     schema = pa.schema(fields, metadata={"mlscale": to_json(metadata)})
     with (
-        replace_atomically(append_suffix(target, PARQUET_SUFFIX), per_process=False) as temporary,
+        replace_atomically(append_suffix(target, PARQUET_SUFFIX)) as temporary,
         pq.ParquetWriter(temporary, schema) as file,
     ):
         for part in parts:

@@ -51,8 +51,8 @@ def run(config: EvalConfig, run: Run) -> Result:
     tokenizers = load_tokenizers(config.tokenizers, run.note)
     tokenizers += make_flota_tokenizers(tokenizers, config.flota, run.note)
     parallel = read_parallel_text(config.parallel) if config.parallel else None
-    # The names may be meant for the corpus or another file, and "text" is a corpus's default.
-    is_optional = bool(config.corpus) or len(config.labeled) > 1 or config.text_column == "text"
+    # The names may be meant for the corpus or another file.
+    is_optional = bool(config.corpus) or len(config.labeled) > 1
     columns = ColumnSelection(
         config.text_column,
         label=config.label_column,
