@@ -238,7 +238,8 @@ def _continue_failed_overwrite(run: Run, path: Path, policy: RunPolicy | None) -
 
 def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:
     """Return the manifest to continue from, after checking the inputs of any reused work."""
-    if not has_reusable_state(path, policy):
+    # After --overwrite, a sweep's directories remain if they contain files of the user's.
+    if not contains_run(path) or not has_reusable_state(path, policy):
         return RunManifest()
     manifest = read_manifest(path) or RunManifest(has_untracked_work=True)
     if manifest.has_untracked_work:
