@@ -182,8 +182,9 @@ def test_score_rejects_output_directory_with_file_that_it_would_overwrite(
     (workdir / "s.csv").write_text(LONG_CSV)
     (workdir / "games.csv").write_text("mine")
     actual, hint = run_expecting_error(capsys, workdir, "score", "s.csv", "--out", ".")
-    assert actual.startswith(". is not a run directory")
+    assert "games.csv" in actual
     assert "--out" in str(hint)
+    assert (workdir / "games.csv").read_text() == "mine"
 
 
 # Valid input

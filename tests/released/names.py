@@ -7,7 +7,8 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-DOTTED = re.compile(r"\bmlscale(?:\.\w+)+(?![\w/])")  # Excludes schemas: mlscale.result/1.
+# Excludes schemas and hidden files: mlscale.result/1, .mlscale.lock.
+DOTTED = re.compile(r"(?<![.\w])mlscale(?:\.\w+)+(?![\w/])")
 IMPORTED = re.compile(r"\bfrom (mlscale[\w.]*) import (\w+(?:, \w+)*)")
 CLASS_TABLE = re.compile(
     r"^These classes are in `(mlscale[\w.]+)`.*\n\n((?:\|.*\n)+)", re.MULTILINE

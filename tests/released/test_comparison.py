@@ -18,7 +18,7 @@ from comparison.worker import describe_files
 from safetensors.numpy import save_file
 
 from mlscale.commands.registry import get_all_commands
-from mlscale.core.runs.migration.versions import RESULT_SCHEMA_ID
+from mlscale.core.runs.schema_ids import RESULT_SCHEMA_ID
 from mlscale.quant.loading.vision.catalog import read_catalog
 from mlscale.quant.loading.vision.generate import TIMM_FAMILIES
 

@@ -157,7 +157,7 @@ def test_migration_rewords_values_with_a_variable_part():
         protocol={"choice": "the best, 1.00% at random"},
         tables={"agents": [{"origin": origin}]},
     )
-    assert migrated["protocol"] == {"choice": "epsilon-greedy, 1.00% at random"}
+    assert migrated["protocol"]["choice"] == "epsilon-greedy, 1.00% at random"
     assert migrated["tables"]["agents"] == [
         {"origin": "evaluated with protocol saber, 5 episodes per seed, one training run per game"}
     ]

@@ -55,6 +55,7 @@ class RunDirectory:
         self.path = path
         self.inputs: InputRecorder | None = None
         self._policy = RunPolicy()
+        self._has_policy = False
         self._manifest = RunManifest()
         self._keeps_manifest = False
         self._is_new = False
@@ -62,14 +63,18 @@ class RunDirectory:
         self._has_artifacts = False
         self._state_times: dict[Path, int] = {}
 
-    def keep_manifest(self, policy: RunPolicy, stored: RunManifest) -> None:
-        """Maintain `run_manifest.json` from `open` on, starting from the stored content."""
-        self._policy = policy
+    def keep_manifest(self, policy: RunPolicy | None, stored: RunManifest) -> None:
+        """Maintain `run_manifest.json` from `open` on, starting from the stored content.
+
+        Without a policy, the run's state files and inputs are unknown, so only artifacts are added.
+        """
+        self._policy = policy or RunPolicy()
+        self._has_policy = policy is not None
         self._keeps_manifest = True
         self._manifest = dataclasses.replace(
             stored, launch_id=get_launch_id(), digests={}, state=None
         )
-        if not policy.recomputes:
+        if policy is not None and not policy.recomputes:
             self.inputs = InputRecorder(
                 self.path, stored.inputs, self._save_manifest, stored.user_entries, stored.decisions
             )
@@ -140,7 +145,7 @@ class RunDirectory:
         self._manifest = dataclasses.replace(
             self._manifest,
             outputs=tuple(sorted(to_names(self.path, artifacts))),
-            state=tuple(sorted(to_names(self.path, state))),
+            state=tuple(sorted(to_names(self.path, state))) if self._has_policy else None,
             digests=digests | compute_digests(self.path, unhashed),
         )
         self._save_manifest()
@@ -216,7 +221,10 @@ class RunDirectory:
 
     def _save_manifest(self) -> None:
         if self._keeps_manifest:
-            inputs = tuple(self.inputs.fingerprints.values()) if self.inputs else ()
-            decisions = dict(self.inputs.decisions) if self.inputs else {}
-            self._manifest = dataclasses.replace(self._manifest, inputs=inputs, decisions=decisions)
+            if self.inputs is not None:
+                self._manifest = dataclasses.replace(
+                    self._manifest,
+                    inputs=tuple(self.inputs.fingerprints.values()),
+                    decisions=dict(self.inputs.decisions),
+                )
             write_manifest(self.path, self._manifest)

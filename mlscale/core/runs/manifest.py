@@ -27,8 +27,8 @@ class RunManifest:
         digests: The hash of each artifact when the run ended. Empty while it may rewrite them.
         state: The other files that it had written when it ended. None while it is active, and if
             it was killed.
-        has_untracked_work: Whether the run began without a manifest, so that `inputs` may not
-            describe its earlier work.
+        has_untracked_work: Whether the run has worked without recording its inputs, so that
+            `inputs` may not describe that work.
         launch_id: The torchrun launch that last opened the run, if any.
         user_entries: Names of the files and directories that were there before the run.
         earlier_rules: Names of the changed rules that the run may have begun under.

@@ -75,8 +75,8 @@ def open_run(
         out: The run directory. Default: `runs/<study>/<UTC time>-<name>-s<seed>`.
         name: Label used in the default directory name.
         reporter: Receives progress updates and notes.
-        policy: The state that the study reuses. With a policy, the run keeps a manifest and is
-            reopened only if its inputs are unchanged.
+        policy: The state that the study reuses. With a policy, the run records its inputs and is
+            reopened only if they are unchanged.
         replace: Policy of the existing run at `out`. Pass it to overwrite that run.
         inputs: The files and directories that the command reads, which it must not replace.
         destination: The value of `--out`, if that is not the run directory.
@@ -122,7 +122,7 @@ def open_run(
             set_aside_run(path, owned.difference(path / name for name in outputs))
     try:
         outputs |= _continue_failed_overwrite(run, path, policy)
-        if policy is not None and run.directory is not None:
+        if run.directory is not None:
             names = tuple(sorted(outputs))
             manifest = _verify_manifest(run, path, policy)
             manifest = dataclasses.replace(manifest, outputs=names, user_entries=user_entries)
@@ -236,8 +236,11 @@ def _continue_failed_overwrite(run: Run, path: Path, policy: RunPolicy | None) -
     return artifacts
 
 
-def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:
+def _verify_manifest(run: Run, path: Path, policy: RunPolicy | None) -> RunManifest:
     """Return the manifest to continue from, after checking the inputs of any reused work."""
+    if policy is None:
+        stored = read_manifest(path) if contains_run(path) else None
+        return dataclasses.replace(stored or RunManifest(), has_untracked_work=True)
     # After --overwrite, a sweep's directories remain if they contain files of the user's.
     if not contains_run(path) or not has_reusable_state(path, policy):
         return RunManifest()

@@ -163,7 +163,10 @@ def to_json(value: Any, *, indent: int | None = 2, encoding: str = "utf-8") -> s
     return text
 
 
-_RUN_FILE_NAMES = r"(tensors\.safetensors|(state|config|result|run_manifest)\.json|metrics\.jsonl)"
+_RUN_FILE_NAMES = (
+    r"(tensors\.safetensors|(state|config|result|run_manifest)\.json|metrics\.jsonl"
+    r"|\.mlscale\.lock)"
+)
 # Also matches the temporary files that a killed process leaves behind.
 _RUN_FILE_PATTERN = re.compile(rf"{_RUN_FILE_NAMES}|\.{_RUN_FILE_NAMES}\.\d+\.tmp")
 

@@ -147,13 +147,14 @@ def test_stored_run_keeps_local_loss_weight_of_zero(tmp_path):
 
 def test_bench_job_evaluates_within_epochs_without_changing_training():
     def run_job(evaluations, finished=()):
-        settings = to_dict(make_config("classification", split_points=(1, 2)))
+        config = make_config("classification", split_points=(1, 2), holds_out_validation=True)
+        settings = to_dict(config)
         payload = {"name": "pairwise", "settings": settings, "split_points": [1, 2]}
         payload |= {"device": "cpu", "model_dir": None, "evaluations_per_epoch": evaluations}
         return [item for item in bench.train_job(payload, finished) if isinstance(item, dict)]
 
-    records = run_job(2)
-    assert [record["epoch"] for record in records] == pytest.approx([0.5, 1, 1.5, 2], abs=0.15)
+    records = run_job(2)  # An epoch has three steps.
+    assert [record["epoch"] for record in records] == pytest.approx([2 / 3, 1, 5 / 3, 2])
     assert records[1::2] == run_job(1)
     assert run_job(2, finished=records[:3]) == records[3:]
 

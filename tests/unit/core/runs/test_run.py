@@ -73,7 +73,8 @@ def test_open_run_writes_config_and_unfinished_result_first(tmp_path: Path) -> N
     config = Config(seed=3)
     run = open_run("t.study", config, out=tmp_path / "deep" / "run")
     assert run.path == tmp_path / "deep" / "run"
-    assert list_names(run.path) == [".mlscale.lock", "config.json", "metrics.jsonl", "result.json"]
+    names = [".mlscale.lock", "config.json", "metrics.jsonl", "result.json", "run_manifest.json"]
+    assert list_names(run.path) == names
     assert read_strict_json(run.path / "config.json") == {
         "schema": CONFIG_SCHEMA_ID,
         **to_dict(config),

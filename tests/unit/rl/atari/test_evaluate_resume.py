@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -31,7 +30,6 @@ def reopen_run(tmp_path: Path) -> Callable[..., Run]:
 
     def reopen(settings: EvalConfig, records: Sequence[Any]) -> Run:
         path = tmp_path / "run"
-        shutil.rmtree(path, ignore_errors=True)
         first = open_run("atari.eval", settings, out=path)
         first.finish(Result(study="atari.eval", status="interrupted"))
         lines = [r if isinstance(r, str) else json.dumps(r) for r in records]

@@ -98,7 +98,7 @@ def test_weights_only_report_contains_weight_sections(ckpt: Path, tmp_path: Path
         find_headings(text)
     )
     assert count_table_rows(text, "All 14 weight matrices") == 14
-    assert f"--config {tmp_path / 'run' / 'config.json'}" in re.sub("<.*?>", "", text)
+    assert f"--config {Path('RUN_DIR', 'config.json')}" in re.sub("<.*?>", "", text)
 
 
 def test_heatmap_over_row_limit_shows_darkest_rows(
