@@ -49,9 +49,9 @@ class DevicePhysics:
         return self._physics.read_sensors().to(self._device)
 
     @uncounted_transfers()
-    def step(self, targets_N12):
+    def step(self, targets_N12, on_substep=None):
         assert targets_N12.is_cuda
-        return self._physics.step(targets_N12.cpu()).to(self._device)
+        return self._physics.step(targets_N12.cpu(), on_substep).to(self._device)
 
 
 def install() -> None:

@@ -20,12 +20,14 @@ from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.rl.robots.robot import NUM_FEET
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
 
     from mlscale.rl.robots.robot import Floats, Robot
+
+    SubstepHook = Callable[[Tensor, Tensor], None]
 
 GRAVITY = 9.81
 CONTACT_FORCE_THRESHOLD_N = 1.0
@@ -63,8 +65,13 @@ class PhysicsBackend(Protocol):
 
     states: RobotStates
 
-    def step(self, targets_N12: Tensor) -> Tensor:
+    def step(self, targets_N12: Tensor, on_substep: SubstepHook | None = None) -> Tensor:
         """Advance one control step with the given joint position targets.
+
+        Args:
+            targets_N12: The joint position targets.
+            on_substep: Receives the joint positions before and after each physics step. This is
+                slower, and does not change the simulation.
 
         Returns:
             (N,) mask of robots whose simulation diverged and that must be reset.
@@ -127,10 +134,16 @@ class CpuPhysics:
         self._batch.reset(keyframe=robot.model.key("home").id)
         self.states = self._read_states(np.zeros(self._forces.shape, bool))
 
-    def step(self, targets_N12: Tensor) -> Tensor:
+    def step(self, targets_N12: Tensor, on_substep: SubstepHook | None = None) -> Tensor:
         """Advance one control step and return the (N,) mask of diverged robots."""
         self._targets[:] = targets_N12.numpy()
-        self._batch.step(nstep=self._robot.substeps)
+        if on_substep is None:
+            self._batch.step(nstep=self._robot.substeps)
+        else:
+            for _ in range(self._robot.substeps):
+                before_N12 = torch.tensor(self._qpos[:, 7:], dtype=torch.float32)
+                self._batch.step(nstep=1)
+                on_substep(before_N12, torch.tensor(self._qpos[:, 7:], dtype=torch.float32))
         self.states = self._read_states(self._forces > CONTACT_FORCE_THRESHOLD_N)
         before_N, self._num_warnings_N = self._num_warnings_N, self._count_divergence_warnings()
         return torch.from_numpy(self._num_warnings_N > before_N)

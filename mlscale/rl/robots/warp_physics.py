@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
 
+    from mlscale.rl.robots.physics import SubstepHook
     from mlscale.rl.robots.robot import Floats, Robot
 
 MAX_VELOCITY = 1e10
@@ -119,13 +120,18 @@ class WarpPhysics:
     def _ids(self, ids_K: NDArray[np.int64]) -> Tensor:
         return torch.from_numpy(np.asarray(ids_K, np.int64)).to(self._device)
 
-    def step(self, targets_N12: Tensor) -> Tensor:
+    def step(self, targets_N12: Tensor, on_substep: SubstepHook | None = None) -> Tensor:
         """Advance one control step and return the (N,) mask of diverged robots."""
         self._targets.copy_(targets_N12)
         with self._scope():
             if self._graph is None and self._can_capture():
                 self._graph = self._capture()
-            if self._graph is not None:
+            if on_substep is not None:
+                for _ in range(self._robot.substeps):
+                    before_N12 = self._qpos[:, 7:].clone()
+                    self._engine.step(self._model, self._data)
+                    on_substep(before_N12, self._qpos[:, 7:].clone())
+            elif self._graph is not None:
                 self._warp.capture_launch(self._graph)
             else:
                 self._take_substeps()

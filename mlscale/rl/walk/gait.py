@@ -11,6 +11,7 @@ from mlscale.rl.robots.robot import CONTROL_STEP_S, NUM_FEET
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
+    from torch import Tensor
 
     from mlscale.rl.robots.robot import Floats
     from mlscale.rl.walk.robot_batch import RobotBatch
@@ -36,18 +37,27 @@ class GaitMetrics(NamedTuple):
 
 
 class GaitRecorder:
-    """Accumulates gait statistics. Call `record_step` after each control step of the robots."""
+    """Accumulates gait statistics.
+
+    Call `record_step` after each control step, and use `record_substep` as `robots.on_substep`.
+    """
 
     def __init__(self, robots: RobotBatch) -> None:
         num = len(robots.commands_N3)
         self._robots = robots
         self._num_steps = 0
-        self._joints_N12 = robots.physics.states.joints_N12.clone()
         self._peak_N4 = np.full((num, NUM_FEET), -np.inf)
         self._has_landed_N4 = np.zeros((num, NUM_FEET), bool)
         self._peak_sum_N4, self._num_swings_N4 = np.zeros((2, num, NUM_FEET))
         self._slip_sum_N, self._num_contacts_N = np.zeros((2, num))
         self._height_sum_N, self._work_N, self._distance_N = np.zeros((3, num))
+
+    def record_substep(self, before_N12: Tensor, after_N12: Tensor) -> None:
+        """Add the work of one physics step. The torques change too quickly for a longer one."""
+        change_N12 = after_N12 - before_N12
+        timestep_s = CONTROL_STEP_S / self._robots.robot.substeps
+        torques_N12 = self._robots.compute_pd_torques(before_N12, change_N12 / timestep_s)
+        self._work_N += (torques_N12 * change_N12).abs().sum(dim=1).numpy()
 
     def record_step(self) -> None:
         """Add the control step that the robots have just taken."""
@@ -63,14 +73,6 @@ class GaitRecorder:
         self._num_contacts_N += contacts_N4.sum(axis=1)
         self._height_sum_N += robots.base_height_N.numpy()
         self._distance_N += CONTROL_STEP_S * robots.body_frame.velocity_N3[:, 0].numpy()
-
-        # Midpoint rule: the torque at the end of a step is much lower than its mean over the step.
-        change_N12 = states.joints_N12 - self._joints_N12
-        torques_N12 = robots.compute_pd_torques(
-            self._joints_N12 + change_N12 / 2, change_N12 / CONTROL_STEP_S
-        )
-        self._work_N += (torques_N12 * change_N12).abs().sum(dim=1).numpy()
-        self._joints_N12 = states.joints_N12.clone()
         self._num_steps += 1
 
     def _record_swings(self, heights_N4: Floats, contacts_N4: NDArray[np.bool_]) -> None:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.robots.observations import BodyFrameState
+    from mlscale.rl.robots.physics import SubstepHook
     from mlscale.rl.robots.robot import Floats, Robot
     from mlscale.rl.robots.terrain import Terrain
     from mlscale.rl.robots.terrain_model import GaitSensors
@@ -57,6 +58,7 @@ class RobotBatch:
         base_height_N: Current height of the base above the ground around it.
         fallen_N: Whether each robot has fallen or its simulation has diverged.
         diverged_N: Whether each robot's simulation has diverged.
+        on_substep: Passed to `PhysicsBackend.step`.
     """
 
     def __init__(
@@ -73,6 +75,7 @@ class RobotBatch:
         self.device = device
         self.layout = layout
         self.terrain = terrain
+        self.on_substep: SubstepHook | None = None
         simulated_robot = build_simulated_robot(robot, terrain.shape if terrain else None)
         self.physics = make_physics(simulated_robot, num_robots, device, threads)
         terms = layout.terms
@@ -125,7 +128,7 @@ class RobotBatch:
         if self._boxes is not None:
             base_N2 = self.physics.states.position_N3[:, :2]
             self.physics.set_mocap_positions(self._boxes.compute_positions(base_N2, self.feet_N42))
-        self.diverged_N = self.physics.step(self._targets())
+        self.diverged_N = self.physics.step(self._targets(), self.on_substep)
         if self._boxes is not None:
             self.feet_N42 = self.read_gait_sensors().foot_positions_N43[:, :, :2].clone()
         self.refresh()

@@ -114,13 +114,14 @@ def evaluate_tracking(
     for step, _ in enumerate(follow_commands(robots, policy, [command])):
         fell_N |= robots.fallen_N.numpy()
         if step == first_step - 1:
-            recorder = GaitRecorder(robots)
+            robots.on_substep = recorder.record_substep
         if step >= first_step:
             recorder.record_step()
             velocity_N2 = robots.body_frame.velocity_N3[:, :2]
             error_N = (robots.commands_N3[:, :2] - velocity_N2).square().sum(dim=1)
             speed_sum_N += velocity_N2[:, 0].double().numpy()
             tracking_N += compute_tracking_reward(error_N).double().numpy()
+    robots.on_substep = None
     num_steps = command.steps - first_step
     return TrackingStats(
         speed_N=np.where(fell_N, np.nan, speed_sum_N / num_steps),

@@ -26,6 +26,7 @@ def make_trot_actions(step):
 def test_gait_metrics_match_a_plain_mujoco_loop(robot):
     robots, model = RobotBatch(robot, 1, threads=1), robot.model
     recorder, data = GaitRecorder(robots), mujoco.MjData(model)
+    robots.on_substep = recorder.record_substep
     mujoco.mj_resetDataKeyframe(model, data, 0)
     feet = [model.geom(name).id for name in robot.feet]
     work, distance, base_heights, foot_heights, contacts, slips = 0.0, 0.0, [], [], [], []
@@ -35,8 +36,12 @@ def test_gait_metrics_match_a_plain_mujoco_loop(robot):
         data.ctrl[:] = robot.home_12 + 0.3 * make_trot_actions(step)[0].numpy()
         for _ in range(4):
             previous = data.geom_xpos[feet, :2].copy()
+            errors = data.ctrl - data.qpos[7:]
             mujoco.mj_step(model, data)
-            work += np.abs(data.actuator_force * data.qvel[6:]).sum() * 0.005
+            # The implicit integrator applies the damping at the new velocity.
+            torques = robot.stiffness_12 * errors - robot.damping_12 * data.qvel[6:]
+            torques = torques.clip(-robot.torque_12, robot.torque_12)
+            work += np.abs(torques * data.qvel[6:]).sum() * 0.005
             distance += data.xmat[1, ::3] @ data.qvel[:3] * 0.005
         base_heights.append(data.qpos[2])
         foot_heights.append(data.geom_xpos[feet, 2] - 0.022)
@@ -56,7 +61,7 @@ def test_gait_metrics_match_a_plain_mujoco_loop(robot):
     assert metrics.base_height == pytest.approx(np.mean(base_heights), abs=1e-4)
     assert metrics.foot_slip == pytest.approx(np.mean(slips), rel=0.05)
     assert metrics.cost_of_transport == pytest.approx(
-        work / (14.2 * 9.81 * abs(distance)), rel=0.15
+        work / (14.2 * 9.81 * abs(distance)), rel=0.01
     )
     assert recorder.compute_metrics(np.array([False])) is None
 

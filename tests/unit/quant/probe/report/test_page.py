@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -13,9 +14,6 @@ from mlscale.core.runs.opening import open_run
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.report import maps
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.renders_figures
 
