@@ -166,7 +166,9 @@ def _print_result(
     if sys.stdout.isatty() and sys.stderr.isatty():
         _print_next_commands(finished, finished.path, details=details)
     sys.stderr.write(f"run directory: {escape_control_chars(str(finished.path))}\n")
-    for name, label in VIEWABLE_ARTIFACTS.items():
+    main_files = finished.command.list_main_files(finished.document["config"])
+    labels = VIEWABLE_ARTIFACTS | {name: label for label, name in main_files.items()}
+    for name, label in labels.items():
         if (finished.path / name).exists():
             sys.stderr.write(f"{label}: {escape_control_chars(str(finished.path / name))}\n")
 

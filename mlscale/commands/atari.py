@@ -97,6 +97,20 @@ def _list_study_names(config: Mapping[str, Any]) -> dict[str, list[str]]:
     return {"game": [f"{game}/{agent}" for game in games for agent in config["agents"]]}
 
 
+def _list_game_names(config: Mapping[str, Any]) -> dict[str, list[str]]:
+    selection = "all" if config.get("games", "") in ("", "common") else config["games"]
+    return {"game": [game.rom_id for game in parse_games(selection)]}
+
+
+def _choose_eval_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {"protocol": "env"} if options.get("env") else {}
+
+
+def _list_paper_files(config: Mapping[str, Any]) -> dict[str, str]:
+    scale = {"hns": "hns", "saber": "saber"}.get(config["metric"], "hwrns")
+    return {"LaTeX table": "games.tex", "main figure": f"figures/aggregate_scores_{scale}.pdf"}
+
+
 _SCORE_FAMILIES = ("hns", "chns", "hwrns", "saber")
 _SCORES = (
     *(f"{family}_{name}" for family in _SCORE_FAMILIES for name in ("mean", "median", "iqm")),
@@ -120,15 +134,22 @@ _EMULATOR_CONDITIONS = read_conditions(
     "frame_skip",
     "stop_at_record",
 )
+_GAME_SCORES = ("score_{game}", "{agent}/score_{game}")
 EVAL_METRICS = MetricSet(
-    higher=_SCORES,
+    higher=(*_SCORES, "score_{game}"),
+    details=_GAME_SCORES,
+    placeholders=_list_game_names,
     lower=_OPTIMALITY_GAPS,
-    conditions=_SCORING_CONDITIONS | _EMULATOR_CONDITIONS,
+    conditions=_SCORING_CONDITIONS
+    | _EMULATOR_CONDITIONS
+    | read_conditions("protocol", "environments"),
     worst_values=at_least_zero("records_broken"),
     synonyms=_SYNONYMS,
 )
 SCORE_METRICS = MetricSet(
-    higher=(*_SCORES, *prefix_names("{agent}/", *_SCORES)),
+    higher=(*_SCORES, *prefix_names("{agent}/", *_SCORES), *_GAME_SCORES),
+    details=_GAME_SCORES,
+    placeholders=_list_game_names,
     lower=(*_OPTIMALITY_GAPS, *prefix_names("{agent}/", *_OPTIMALITY_GAPS)),
     conditions=_SCORING_CONDITIONS,
     worst_values=at_least_zero("records_broken", "{agent}/records_broken"),
@@ -196,7 +217,8 @@ ATARI_COMPARE_COMMAND = Command(
     config_type=CompareConfig,
     run="mlscale.rl.atari.compare:run_compare",
     summarize="mlscale.rl.atari.terminal:summarize_compare",
-    answer="mlscale.rl.atari.answer:answer_scores",
+    answer="mlscale.rl.atari.answer:answer_comparison",
+    list_main_files=_list_paper_files,
     metrics=SCORE_METRICS,
     label=lambda config: "-".join(config.agents),
     policy=ALWAYS_RECOMPUTE,
@@ -251,6 +273,7 @@ ATARI_EVAL_COMMAND = Command(
     suggest_next="mlscale.rl.atari.answer:suggest_comparison",
     metrics=EVAL_METRICS,
     presets=EVAL_PRESETS,
+    defaults=_choose_eval_defaults,
     label=lambda config: config.agent or config.ckpt[0].name,
     rewrite=_expand_eval_checkpoints,
 )

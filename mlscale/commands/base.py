@@ -59,6 +59,8 @@ class Command(Generic[ConfigT]):
         summarize_briefly: Like `summarize`, for a terminal without `--details`.
         suggest_next: Reference to a function `(document, run_path)` that returns the purpose and
             the arguments of a command to run next, or None. Only a terminal shows it.
+        list_main_files: Given a result's config, returns the files whose paths are printed with the
+            report's, by label.
         markdown: Like `summarize`, for the output of `--markdown`. Default: no such flag.
         metrics: The metrics that the command produces, if any. It then accepts `--require`.
         forwards_gates: Whether `rewrite` applies the gates of `--require` to a stored run.
@@ -90,6 +92,7 @@ class Command(Generic[ConfigT]):
     answer: str = ""
     summarize_briefly: str = ""
     suggest_next: str = ""
+    list_main_files: Callable[[Mapping[str, Any]], Mapping[str, str]] = lambda config: {}
     markdown: str = ""
     metrics: MetricSet | None = None
     forwards_gates: bool = False

@@ -31,6 +31,7 @@ class MetricSet:
         lower: Metrics for which lower is better.
         neither: Counts and diagnostics, which a baseline check skips by default.
         timings: Metrics that depend on the machine's speed, which it also skips by default.
+        details: Metrics that break another one down, which it compares only if they are named.
         counts: Metrics that count successes among `n` samples, and are compared as rates.
         worst_values: The worst possible value of each metric that has one, e.g. 0 for accuracy.
         over_seeds: Metrics whose `n` counts the completed seeds, out of the config's `seeds`.
@@ -45,6 +46,7 @@ class MetricSet:
     lower: tuple[str, ...] = ()
     neither: tuple[str, ...] = ()
     timings: tuple[str, ...] = ()
+    details: tuple[str, ...] = ()
     counts: tuple[str, ...] = ()
     worst_values: Mapping[str, float] = field(default_factory=dict)
     over_seeds: tuple[str, ...] = ()

@@ -143,16 +143,18 @@ def select_metrics(
         metric_set: The command's declaration.
         directions: The available metrics, from `resolve_directions`.
         selectors: Names or `*` patterns, each optionally followed by ":higher" or ":lower".
-            Without selectors, every metric with a direction is selected, except for timings.
+            Without selectors, every metric with a direction is selected, except for timings and
+            details.
 
     Raises:
         UserError: If a selector matches no metric, or none with a known direction, or if a task's
             own metric would be skipped because its direction is unknown.
     """
+    skipped = (*metric_set.timings, *metric_set.details)
     selected = {
         name: direction
         for name, direction in directions.items()
-        if not selectors and metric_set.find_pattern(name) not in metric_set.timings
+        if not selectors and metric_set.find_pattern(name) not in skipped
     }
     for selector in selectors:
         glob, given_direction = _parse_selector(selector)

@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.lazy import lazy_exports
 
-__all__ = ["FunctionAgent", "NetworkAgent", "acting_network"]
+__all__ = ["FunctionAgent", "NetworkAgent", "RecordAtariScores", "acting_network"]
 
 if TYPE_CHECKING:
     from mlscale.rl.atari.agents.function_agent import FunctionAgent
     from mlscale.rl.atari.agents.network_agent import NetworkAgent
     from mlscale.rl.atari.agents.number_format import acting_network
+    from mlscale.rl.atari.user_env.recorder import RecordAtariScores
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
@@ -29,5 +30,6 @@ else:
             "mlscale.rl.atari.agents.function_agent": ["FunctionAgent"],
             "mlscale.rl.atari.agents.network_agent": ["NetworkAgent"],
             "mlscale.rl.atari.agents.number_format": ["acting_network"],
+            "mlscale.rl.atari.user_env.recorder": ["RecordAtariScores"],
         },
     )

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.report.answers import join_sentences
+from mlscale.core.report.answers import format_estimate, join_sentences
 from mlscale.core.report.numbers import format_count, format_percent
 from mlscale.rl.atari.episode_notes import count_truncated_episodes
 from mlscale.rl.atari.metrics.scales import get_metric_scales
 from mlscale.rl.atari.report.labels import shorten_agent_labels
-from mlscale.rl.atari.terminal import summarize_eval, summarize_game_scores
+from mlscale.rl.atari.terminal import describe_environments, summarize_eval, summarize_game_scores
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from mlscale.core.report.summary import Document, SummaryBlock
     from mlscale.rl.atari.metrics.rows import AgentScoreRow
     from mlscale.rl.atari.metrics.scales import ScoreScale
+    from mlscale.rl.atari.metrics.verdict import Verdict
 
 MAX_BRIEF_GAMES = 12
 
@@ -34,6 +35,42 @@ def answer_scores(document: Document) -> str:
     is_single = len(agents) == 1
     text = _describe_agent(agents[0], scale) if is_single else _describe_agents(agents, scale)
     return join_sentences(text.removesuffix("."))
+
+
+def answer_comparison(document: Document) -> str:
+    """Say which agent is better, or that the data cannot tell."""
+    tables = document["tables"]
+    if "verdict" not in tables:
+        return answer_scores(document)
+    if tables["verdict"] is None:
+        return "The data cannot tell which agent is better, because no game has scores of all."
+    return join_sentences(*_describe_verdict(tables["verdict"], len(tables["agents"])))
+
+
+def _describe_verdict(verdict: Verdict, num_agents: int) -> tuple[str, str]:
+    leader, rival = verdict["leader"], verdict["rival"]
+    games = format_count(verdict["num_games"], "common game")
+    if not verdict["ci95"]:
+        ahead, behind = verdict["games_ahead"], verdict["games_behind"]
+        if behind > ahead:
+            leader, rival, ahead, behind = rival, leader, behind, ahead
+        lead = f"{leader} is ahead of {rival} in {ahead} of {games}, and behind in {behind}"
+        if num_agents > 2:
+            lead = f"Of the two leading agents, {lead}"
+        return lead, "With fewer than three seeds, the data cannot tell which agent is better"
+    estimate = format_estimate(verdict["probability"], verdict["ci95"], format_percent)
+    if verdict["ci95"][0] <= 0.5:
+        return (
+            f"The data cannot tell whether {leader} or {rival} is better",
+            f"The probability of improvement of {leader} is {estimate} over {games}",
+        )
+    evidence = f"with a probability of improvement of {estimate} over {games}"
+    if num_agents == 2:
+        return f"{leader} is better than {rival}, {evidence}", ""
+    return (
+        f"{leader} is better than the {num_agents - 1} other agents",
+        f"It leads the closest, {rival}, {evidence}",
+    )
 
 
 def _list_scored_games(agent: AgentScoreRow, scale: ScoreScale) -> list[str]:
@@ -112,3 +149,4 @@ def summarize_eval_briefly(document: Document) -> Iterator[SummaryBlock]:
     yield from summarize_game_scores({**agent, "games": games}, scale)
     yield f"{scale.title}: 0% is random play, and 100% is the {scale.full}"
     yield f"protocol: {document['protocol']['name']}"
+    yield from describe_environments(document["protocol"])

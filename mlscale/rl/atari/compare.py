@@ -15,6 +15,7 @@ from mlscale.rl.atari.agents.checkpoint_paths import is_policy_file
 from mlscale.rl.atari.agents.files import COMPARE_POLICIES_HINT
 from mlscale.rl.atari.agents.registry import find_builtin_agent, list_runnable_agents
 from mlscale.rl.atari.episode_notes import find_truncated_games
+from mlscale.rl.atari.games import parse_games
 from mlscale.rl.atari.metrics.scoring import AgentRuns, filter_games
 from mlscale.rl.atari.published import (
     PublishedAgent,
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
-    from mlscale.rl.atari.config import CompareConfig, ScoreConfig, ScoreFileOptions
+    from mlscale.rl.atari.config import CompareConfig, ScoreConfig
 
 
 def run_compare(config: CompareConfig, run: Run) -> Result:
@@ -59,7 +60,7 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
     return build_scoring_result(run, agents, config, reference, title=title)
 
 
-def load_agent_scores(name: str, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
+def load_agent_scores(name: str, run: Run, options: CompareConfig) -> list[AgentRuns]:
     """Load the scores of a published or bundled agent, an `atari eval` run, or score files.
 
     `LABEL=NAME` renames the agent. Notes on skipped rows and columns are added to `run`.
@@ -142,6 +143,7 @@ def load_evaluation_runs(path: Path) -> AgentRuns:
         frames_by_game=frames_by_game,
         origin=str(agent["origin"]),
         truncated_games=find_truncated_games(agent["games"]),
+        environment="; ".join(stored.result["protocol"].get("environments", ())),
     )
 
 
@@ -178,7 +180,7 @@ def run_score(config: ScoreConfig, run: Run) -> Result:
 def read_score_file_agents(
     file: Path,
     run: Run,
-    options: ScoreFileOptions,
+    options: ScoreConfig | CompareConfig,
     *,
     merge_as: str = "",
     training_seeds: Mapping[str, int] | None = None,
@@ -187,6 +189,8 @@ def read_score_file_agents(
     if is_policy_file(file):
         raise UserError(f"{file} is a policy, which has no scores yet", COMPARE_POLICIES_HINT)
     ignore_columns = [name.strip() for name in options.ignore_columns.split(",") if name.strip()]
+    games = () if options.games in ("", "common") else parse_games(options.games)
+    reference = resolve_reference_scores(options.records) if options.human_normalized else None
     table = read_scores(
         file,
         score_column=options.score_column,
@@ -197,6 +201,8 @@ def read_score_file_agents(
         last_episodes=options.last_episodes,
         merge_as=merge_as,
         training_seeds=training_seeds,
+        games=[game.rom_id for game in games],
+        normalized_by=reference,
     )
     for note in table.notes:
         run.note(note)

@@ -22,13 +22,15 @@ MetricChoice = Literal["hwr", "hns", "saber", "all"]
 SaberClipChoice = Literal["upper", "both"]
 RecordTieChoice = Literal["count", "strict"]
 IntervalChoice = Literal["t", "percentile"]
-CheckpointChoice = Literal["last", "best"]
+CheckpointChoice = Literal["last", "best", "all"]
 ProtocolName = Literal["saber", "machado", "nature", "atari100k", "v5"]
+EvalProtocolName = Literal["saber", "machado", "nature", "atari100k", "v5", "env"]
 
 DEFAULT_RECORD_LIST = "saber-2019"
 GAME_FILTER_HELP = (
     "Games to score: atari57, atari100k, atari5, comma-separated names, or common (games shared "
-    "by all agents). Default: all games with scores."
+    "by all agents). Default: all games with scores. A single game also names that of a log whose "
+    "path does not, and a list gives the column order of runs x games arrays."
 )
 RECORDS_HELP = "World record list: saber-2019, or a file with the columns game,record."
 AGENT_HELP = (
@@ -125,6 +127,9 @@ class ScoreFileOptions(ScoringOptions):
 
     score_column: str = opt(
         "", help="Column or TensorBoard tag with the raw scores. Default: inferred.", metavar="NAME"
+    )
+    human_normalized: bool = opt(
+        False, help="The scores in files are already human-normalized, with the human at 1."
     )
     ignore_columns: str = opt(
         "",
@@ -232,12 +237,24 @@ class EvalConfig(ScoringOptions):
 
     agent: str = opt(
         "",
-        help=f"{AGENT_HELP} A directory of such files is one agent.",
+        help=f"{AGENT_HELP} A directory of such files is one agent. With --env: FILE.py:NAME of a function "
+        "from an observation to an action, or of an object with state, or a Stable-Baselines3 zip.",
         metavar="NAME|FILE|CODE",
         section="Agent",
     )
+    env: str = opt(
+        "",
+        help=(
+            'Your function from a game\'s name, such as "Pong", to the wrapped environment in which '
+            "the agent acts. Default: mlscale's own preprocessing."
+        ),
+        metavar="FILE.py:FUNCTION",
+        section="Agent",
+    )
     select_checkpoint: CheckpointChoice = opt(
-        "last", help="Checkpoint of each training run in a directory of files.", section="Agent"
+        "last",
+        help="Checkpoint of each training run in a directory of files. all adds a learning curve.",
+        section="Agent",
     )
     ckpt: tuple[Path, ...] = opt(
         (),
@@ -259,7 +276,11 @@ class EvalConfig(ScoringOptions):
         ),
         section="Episodes",
     )
-    protocol: ProtocolName = opt("saber", help=PROTOCOL_HELP, section="Episodes")
+    protocol: EvalProtocolName = opt(
+        "saber",
+        help=f"{PROTOCOL_HELP} With --env, the default is env, which keeps its settings.",
+        section="Episodes",
+    )
     fire: bool | None = opt(None, help=FIRE_OPTION_HELP, section="Episodes")
     deterministic: bool = opt(False, help=DETERMINISTIC_HELP, flag=False)
     episodes: int = opt(
@@ -325,6 +346,23 @@ class EvalConfig(ScoringOptions):
         parse_observation(self.observation)
         if not self.agent and not self.ckpt:
             raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")
+        if self.protocol == "env" and not self.env:
+            raise UserError("--protocol env requires --env", "add --env FILE.py:make_env")
+        if self.env:
+            self._reject_preprocessing_options()
+
+    def _reject_preprocessing_options(self) -> None:
+        is_given = {
+            "--ckpt": bool(self.ckpt),
+            "--observation": bool(self.observation),
+            "--frame-skip": self.frame_skip is not None,
+            "--fire" if self.fire else "--no-fire": self.fire is not None,
+        }
+        if flag := next((flag for flag in is_given if is_given[flag]), None):
+            raise UserError(
+                f"{flag} does not apply with --env, whose wrappers do the preprocessing",
+                f"omit {flag}",
+            )
 
 
 def make_tiny_eval_config() -> EvalConfig:

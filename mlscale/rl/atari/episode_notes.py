@@ -20,6 +20,10 @@ TRUNCATION_NOTES = {
     "score cap": (
         "episodes were stopped by --stop-at-record in {games}; these scores are lower bounds"
     ),
+    "wrapper": "episodes were truncated by a wrapper of the environment in {games}",
+    "life lost": (
+        "a wrapper ended episodes at a lost life in {games}, so these are not scores of whole games"
+    ),
 }
 """Note by episode end reason. Every other episode ends at game over."""
 
@@ -61,7 +65,8 @@ def build_episode_notes(rows: Sequence[GameScoreRow]) -> Iterator[str]:
             if (count := row.get("ends", {}).get(end))
         ]
         if games:
-            yield note.format(games=format_name_list(games, max_length=80))
+            text = note.format(games=format_name_list(games, max_length=80))
+            yield WarningNote(text) if end == "life lost" else text
     for row in rows:
         # Skiing subtracts the elapsed time: 40 frames score -67, and its record is -3,272.
         record = row["record"]

@@ -85,6 +85,7 @@ def score_evaluation(
         origin=f"evaluated with protocol {protocol['name']}, {config.episodes} episodes per seed"
         + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
         truncated_games=frozenset(game for game in stats if count_truncated_episodes(stats[game])),
+        episode_stats={game: stats[game] | {"scores": scores[game]} for game in stats},
     )
     return build_scoring_result(
         run,
@@ -93,7 +94,6 @@ def score_evaluation(
         reference,
         title=f"{entry.name} (evaluation protocol: {protocol['name']})",
         protocol=protocol,
-        episode_stats={game: stats[game] | {"scores": scores[game]} for game in stats},
         baselines=score_published_baselines(list(complete), config, reference),
         status=status,
     )

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
     from mlscale.rl.atari.metrics.rows import (
         AgentScoreRow,
-        EpisodeStats,
         GameScoreRow,
     )
     from mlscale.rl.atari.records import ReferenceScores
@@ -54,7 +53,6 @@ def build_scoring_result(
     *,
     title: str,
     protocol: Mapping[str, Any] | None = None,
-    episode_stats: Mapping[str, EpisodeStats] | None = None,
     baselines: PublishedBaselines | None = None,
     status: RunStatus = "complete",
 ) -> Result:
@@ -67,7 +65,6 @@ def build_scoring_result(
         reference: Random, human and world record scores.
         title: Report title.
         protocol: Evaluation protocol, if the episodes were run by this command.
-        episode_stats: Episode statistics to add to each game's row, by ROM ID.
         baselines: Published agents to compare the single agent with in the report.
         status: "failed" if some jobs did not complete.
 
@@ -76,15 +73,22 @@ def build_scoring_result(
     """
     run.reporter.progress(0, None, "scoring")
     tables = score_agents(agents, config, reference)
-    for agent in tables["agents"]:
+    for agent, runs in zip(tables["agents"], agents, strict=True):
         for row in agent["games"]:
-            row |= (episode_stats or {}).get(row["game"], {})
+            row |= runs.episode_stats.get(row["game"], {})
+    protocol = dict(protocol or {})
+    if environments := [
+        f"{runs.agent}: {runs.environment}" if len(agents) > 1 else runs.environment
+        for runs in agents
+        if runs.environment
+    ]:
+        protocol["environments"] = environments
     for note in build_score_notes(tables, reference, config.interval_method):
         run.note(note)
     result = Result(
         study=run.study,
         metrics=collect_aggregate_metrics(tables),
-        protocol={**(protocol or {}), **describe_scoring_options(config, reference)},
+        protocol={**protocol, **describe_scoring_options(config, reference)},
         tables=tables,
         notes=tuple(
             f"{agent['agent']}: {caveat}"
@@ -130,7 +134,7 @@ def _note_normalized_input(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
             f"scores of {format_name_list([name for name, _ in suspects])} are far below a random "
             "policy's, "
             f"e.g. {row['name']} ({row['score']:.4g} vs. {row['random']:,.0f}); if they are "
-            "already normalized, pass raw scores instead"
+            "already normalized, pass raw scores, or add --human-normalized"
         )
 
 

@@ -31,6 +31,7 @@ from mlscale.rl.atari.report.tables import (
     build_games_table,
     build_improvement_table,
 )
+from mlscale.rl.atari.user_env.settings import CUSTOM_PROTOCOL
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -170,11 +171,18 @@ def _summarize_pairs(
         yield part
 
 
+def describe_environments(protocol: dict[str, Any]) -> Iterator[str]:
+    """Yield how each of the user's environments relates to the evaluation protocols."""
+    for description in protocol.get("environments", ()):
+        yield f"environment: {description}"
+
+
 def _summarize_protocol(
     protocol: dict[str, Any], agents: list[AgentScoreRow], scales: Sequence[ScoreScale]
 ) -> Iterator[SummaryBlock]:
     """Describe the evaluation protocol, the scoring options and the games that were scored."""
-    if "sticky_prob" in protocol:
+    yield from describe_environments(protocol)
+    if "sticky_prob" in protocol and protocol["name"] != CUSTOM_PROTOCOL:
         actions = "all 18 actions" if protocol["full_actions"] else "minimal action set"
         yield (f"protocol {protocol['name']}: sticky actions {protocol['sticky_prob']}, {actions}")
         limit = f"episode limit: {protocol['max_frames']:,} frames"

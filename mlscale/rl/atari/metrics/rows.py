@@ -21,7 +21,7 @@ class AggregateScoreRow(TypedDict):
 
 
 class EpisodeStats(TypedDict, total=False):
-    """Per-game statistics that only `atari eval` records.
+    """Per-game statistics that `atari eval` and `RecordAtariScores` record.
 
     Attributes:
         episodes: Number of episodes over all seeds.

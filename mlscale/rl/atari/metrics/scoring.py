@@ -9,6 +9,7 @@ The tables are plain data, so the terminal, the report and user scripts read the
   `thresholds`, for the selected `metric`. With "all", `more_profiles` holds the other metrics.
 - `improvement`: P(X > Y) for ordered agent pairs over their shared games. With many agents, only
   pairs with the first and best agents (`improvement_against`) are included.
+- `verdict`: with several agents, the leader and its closest rival. None without a shared game.
 - `learning_curves`: present if several training steps were scored. See `curves`.
 """
 
@@ -40,12 +41,14 @@ from mlscale.rl.atari.metrics.improvement import (
     select_comparison_pairs,
 )
 from mlscale.rl.atari.metrics.scales import SABER_SCALE, get_metric_scales
+from mlscale.rl.atari.metrics.verdict import compute_verdict
 
 if TYPE_CHECKING:
     from mlscale.rl.atari.config import ScoringOptions
     from mlscale.rl.atari.metrics.rows import (
         AgentScoreRow,
         AggregateScoreRow,
+        EpisodeStats,
         GameScoreRow,
     )
     from mlscale.rl.atari.metrics.scales import ScoreScale
@@ -92,6 +95,8 @@ class AgentRuns:
             holds a single step.
         frames_by_game: Training frames by ROM ID, if `frames` is their mean.
         truncated_games: ROM IDs of the games with an episode that ended before game over.
+        environment: How the user's environment relates to the protocols, if it was observed.
+        episode_stats: Statistics of the scored episodes by ROM ID, if they were recorded.
     """
 
     agent: str
@@ -102,6 +107,8 @@ class AgentRuns:
     curves: tuple[LearningCurve, ...] = ()
     frames_by_game: Mapping[str, int] = dataclasses.field(default_factory=dict)
     truncated_games: frozenset[str] = frozenset()
+    environment: str = ""
+    episode_stats: Mapping[str, EpisodeStats] = dataclasses.field(default_factory=dict)
 
 
 def filter_games(agents: Sequence[AgentRuns], games: str) -> list[AgentRuns]:
@@ -189,7 +196,7 @@ def score_agents(
 
 
 def collect_aggregate_metrics(tables: Mapping[str, Any]) -> dict[str, Metric]:
-    """Convert every aggregate to a `Metric`, keyed as `agent/aggregate` for several agents."""
+    """Convert every aggregate and game score to a `Metric`, as `agent/name` for several agents."""
     by_key: dict[str, Metric] = {}
     for agent in tables["agents"]:
         prefix = f"{agent['agent']}/" if len(tables["agents"]) > 1 else ""
@@ -203,6 +210,13 @@ def collect_aggregate_metrics(tables: Mapping[str, Any]) -> dict[str, Metric]:
                 unit=METRIC_UNITS[family],
                 n=len(games),
                 ci95=tuple(aggregate["ci95"]) if aggregate["ci95"] else None,
+            )
+        for row in agent["games"]:
+            by_key[f"{prefix}score_{row['game']}"] = Metric(
+                value=row["score"],
+                unit="points",
+                n=row["seeds"],
+                ci95=tuple(row["score_ci95"]) if row["score_ci95"] else None,
             )
     return by_key
 
@@ -330,7 +344,7 @@ def _build_improvement_tables(
     config: ScoringOptions,
     reference: ReferenceScores,
 ) -> dict[str, Any]:
-    """Compute the `improvement` table and, for many agents, `improvement_against`.
+    """Compute the `improvement` table, the `verdict` and, for many agents, `improvement_against`.
 
     HNS and HWRNS preserve the order of raw scores. SABER does not, because clipped runs tie.
     """
@@ -351,10 +365,13 @@ def _build_improvement_tables(
         num_resamples=config.resamples,
         seed=config.seed,
     )
-    if selection.against is None:
-        return {"improvement": rows}
-    against = [agents[k].agent for k in selection.against]
-    return {"improvement": rows, "improvement_against": against}
+    tables: dict[str, Any] = {"improvement": rows}
+    if selection.against is not None:
+        tables["improvement_against"] = [agents[k].agent for k in selection.against]
+    if len(agents) > 1:
+        by_name = {runs.agent: scores for runs, scores in zip(agents, comparable, strict=True)}
+        tables["verdict"] = compute_verdict(by_name, config)
+    return tables
 
 
 def _normalize_runs(

@@ -89,10 +89,10 @@ class EpisodeScore:
         frames: Emulator frames so far, including no-op starts.
     """
 
-    def __init__(self, game: str, protocol: EvalProtocol) -> None:
+    def __init__(self, game: str, protocol: EvalProtocol | None = None) -> None:
         self._modulus = SCORE_COUNTER_MODULUS.get(game)
         self._overflow_score = OVERFLOW_SYMBOL_SCORES.get(game)
-        self._stuck_frames = protocol.stuck_frames
+        self._stuck_frames = protocol.stuck_frames if protocol else None
         self.begin()
 
     def begin(self) -> None:

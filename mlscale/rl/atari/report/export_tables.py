@@ -84,8 +84,8 @@ def build_publication_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) 
         name = _TITLES[metric]
         return f"{agent['agent']} {name}" if len(agents) > 1 else name
 
-    # One row per game. Only an evaluation, which has one agent, records truncated episodes.
-    has_truncated = any(map(count_truncated_episodes, agents[0]["games"]))
+    # One row per game. Only a single agent leaves room for its truncated episodes.
+    has_truncated = len(agents) == 1 and any(map(count_truncated_episodes, agents[0]["games"]))
     records: dict[str, dict[str, Cell]] = {}
     for agent in agents:
         for row in agent["games"]:

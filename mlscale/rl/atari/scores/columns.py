@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import functools
 import itertools
+import re
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import is_missing
 from mlscale.core.errors import UserError
+from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.scores.cells import is_numeric_column
 from mlscale.rl.atari.scores.rllib import RLLIB_SCORE_COLUMNS, RLLIB_STEP_COLUMNS
@@ -94,6 +96,13 @@ def is_score_name(name: str) -> bool:
     return normalize_column_name(name) in map(
         normalize_column_name, COLUMN_NAMES_BY_ROLE["score"]
     ) or bool(words & SCORE_WORDS and not is_other)
+
+
+def is_running_mean(name: str) -> bool:
+    """Return whether a score is named like `mean 100 episode reward` of OpenAI Baselines."""
+    words = split_words(name)
+    has_window = bool(words & {"running", "moving"} or re.search(r"\d\d", name))
+    return has_window and bool(words & MEAN_WORDS) and not words & EVALUATION_WORDS
 
 
 def is_auxiliary_column(name: str) -> bool:
@@ -259,7 +268,9 @@ def _infer_score_column(table: InputTable, roles: dict[str, int]) -> int | None:
         return candidates[0]
     if normalized and not candidates and not agents:
         raise table.error(
-            f"column {normalized[0]!r} is already normalized", "pass raw scores instead"
+            f"column {normalized[0]!r} is already normalized",
+            "pass raw scores; for human-normalized ratios, pass --human-normalized --score-column "
+            f"{quote_argument(normalized[0])}",
         )
     are_metrics = all(
         split_words(numeric[index])

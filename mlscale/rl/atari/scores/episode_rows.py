@@ -26,6 +26,7 @@ from mlscale.rl.atari.scores.columns import (
     EVALUATION_KIND,
     TRAINING_KIND,
     get_score_kind,
+    is_running_mean,
     is_score_name,
 )
 from mlscale.rl.atari.scores.vocabulary import EVALUATION_WORDS, MEAN_WORDS, split_words
@@ -162,7 +163,8 @@ def _choose_window(layout: TableLayout, cells: CellParser) -> EpisodeWindow:
         "all episodes of a run are averaged, as in an evaluation; for a training log, pass "
         f"--last-episodes {TRAINING_WINDOW_EPISODES}"
     )
-    if trend := next(filter(None, map(_describe_trend, runs)), None):
+    trends = (describe_trend([entry.score for entry in run]) for run in runs)
+    if trend := next(filter(None, trends), None):
         note = WarningNote(f"{trend}, but {note}")
     return EpisodeWindow(0, note, is_training_log=False)
 
@@ -191,6 +193,8 @@ def _find_training_evidence(
     is_rollout = "rollout" in split_words(layout.score_name)  # evaluations have rollouts too
     if get_score_kind(layout.score_name) == TRAINING_KIND and not is_rollout:
         return f"its scores are {layout.score_name}"
+    if is_running_mean(layout.score_name):
+        return f"{layout.score_name} is a running mean"
     if name := _find_training_scores(table, layout, runs):
         return f"it has {name} next to {layout.score_name}"
     for index, name in enumerate(table.names):
@@ -265,13 +269,13 @@ def _is_summary_column(
     )
 
 
-def _describe_trend(run: Sequence[ScoreEntry]) -> str | None:
+def describe_trend(scores: Sequence[float]) -> str | None:
     """Describe a difference between a run's first and last quarter that chance does not explain."""
-    if len(run) < MIN_TREND_EPISODES:
+    if len(scores) < MIN_TREND_EPISODES:
         return None
-    size = len(run) // 4
-    first = [entry.score for entry in run[:size]]
-    last = [entry.score for entry in run[-size:]]
+    size = len(scores) // 4
+    first = scores[:size]
+    last = scores[-size:]
     standard_error = math.sqrt((variance(first) + variance(last)) / size)
     if abs(fmean(last) - fmean(first)) <= MIN_TREND_STANDARD_ERRORS * standard_error:
         return None

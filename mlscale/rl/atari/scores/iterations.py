@@ -49,9 +49,7 @@ def find_iteration_length(table: InputTable, tag: str, frames: int | None) -> It
         map(is_dopamine_tag, (tag, *table.names))
     )
     if frames is not None:
-        offset = int(is_dopamine or _has_iteration_zero(table))
-        note = f"iteration {1 - offset} is read as the first, which ends after {frames:,} frames"
-        return IterationLength(frames, offset, note)
+        return _get_given_length(frames, starts_at_zero=is_dopamine or _has_iteration_zero(table))
     if is_dopamine:
         note = (
             f"assuming Dopamine's default of {DOPAMINE_FRAMES_PER_ITERATION:,} frames per "
@@ -63,6 +61,23 @@ def find_iteration_length(table: InputTable, tag: str, frames: int | None) -> It
         "frames or a learning curve; pass --frames-per-iteration, or add a frames column"
     )
     return IterationLength(None, 0, note)
+
+
+def get_consecutive_step_length(frames: int | None, *, starts_at_zero: bool) -> IterationLength:
+    """Return the length of the steps 0, 1, 2, ..., from the user's frames per iteration, if any."""
+    if frames is not None:
+        return _get_given_length(frames, starts_at_zero=starts_at_zero)
+    note = (
+        "the steps are consecutive, so they count episodes or iterations, and the training frames "
+        "are unknown; for iterations, pass --frames-per-iteration"
+    )
+    return IterationLength(None, 0, note)
+
+
+def _get_given_length(frames: int, *, starts_at_zero: bool) -> IterationLength:
+    offset = int(starts_at_zero)
+    note = f"iteration {1 - offset} is read as the first, which ends after {frames:,} frames"
+    return IterationLength(frames, offset, note)
 
 
 def _has_iteration_zero(table: InputTable) -> bool:

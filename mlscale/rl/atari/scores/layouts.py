@@ -41,6 +41,7 @@ from mlscale.rl.atari.scores.columns import (
     find_conventional_score_name,
     find_numeric_columns,
     is_auxiliary_column,
+    is_running_mean,
     is_score_name,
 )
 from mlscale.rl.atari.scores.dreamer import DREAMER_COLUMNS, read_dreamer_layout
@@ -60,6 +61,11 @@ if TYPE_CHECKING:
 TABLE_LAYOUT_HINT = (
     "expected long format (agent,game,seed,score[,frames][,episode]) or wide format (a game "
     "column, then one column per agent)"
+)
+BASELINES_SCORE_COLUMN = "mean 100 episode reward"
+BASELINES_NOTE = (
+    f"{BASELINES_SCORE_COLUMN} is the game score only if the wrappers neither clip the rewards nor "
+    "end episodes at a lost life"
 )
 _RUN_COLUMN = re.compile(r"(?P<run>.+) - (?P<metric>.+)")
 _COUNT_COLUMN = re.compile(r"(n|num)(episodes|seeds)")
@@ -129,7 +135,7 @@ def _detect_long_or_wide_layout(
     available = ", ".join(filter(None, table.names[:10]))
     hint = f"{TABLE_LAYOUT_HINT}; or choose one of these with --score-column: {available}"
     if missing == "game":
-        hint = "add a game column, or put the game in the file name, e.g. dqn_pong.csv"
+        hint = "add a game column, put the game in the file name, or pass one game with --games"
     raise table.error(f"missing column {missing!r}", hint)
 
 
@@ -142,7 +148,15 @@ def _read_long_layout(
     table: InputTable, cells: CellParser, roles: dict[str, int], source: ScoreSource
 ) -> TableLayout:
     """Read a long-format table. Without a seed column, rows at one step are different seeds."""
+    score_name = table.names[roles["score"]]
+    counter = _find_episode_counter(table, roles) if is_running_mean(score_name) else None
+    if (
+        counter is not None
+    ):  # A running mean is scored by its last row, ordered by step if possible.
+        roles = {role: index for role, index in roles.items() if role != "episode"}
+        roles |= {} if _find_step_column(roles) else {"episode": counter}
     others = [name for index, name in enumerate(table.names) if index not in roles.values()]
+    others = [name for name in others if counter is None or name != table.names[counter]]
     others = [name for name in others if not _COUNT_COLUMN.fullmatch(normalize_column_name(name))]
     others = [name for name in others if name not in find_possible_seed_names(table.names)]
     table.reject_misspelled_columns(others, {"agent", "seed", "episode", "frames"} - roles.keys())
@@ -191,12 +205,26 @@ def _read_long_layout(
     return TableLayout(
         entries,
         long=used if by_column and (steps is None or steps[0] == "frames") else None,
-        unused=tuple(index for index in range(len(table.names)) if index not in used.values()),
+        unused=tuple(
+            index for index in range(len(table.names)) if index not in (*used.values(), counter)
+        ),
         has_seeds=seed_index is not None,
         has_episodes=episode_index is not None,
-        score_name=table.names[roles["score"]],
-        notes=tuple(describe_score_choice(table, table.names[roles["score"]])),
+        score_name=score_name,
+        notes=(
+            *describe_score_choice(table, score_name),
+            *([BASELINES_NOTE] if score_name == BASELINES_SCORE_COLUMN else []),
+        ),
     )
+
+
+def _find_episode_counter(table: InputTable, roles: dict[str, int]) -> int | None:
+    """Return the column that counts a training log's episodes, if there is one."""
+    index = roles.get("episode", table.find_columns({"count": ("episodes",)}).get("count"))
+    if index is None or "episode" in roles or _find_step_column(roles):
+        return index
+    counts = {str(cell) for _, (cell,) in table.rows([index])}
+    return index if len(counts) > 1 else None  # a constant is the size of each evaluation
 
 
 def _read_game_columns_layout(

@@ -34,7 +34,7 @@ from mlscale.rl.atari.scores.episode_windows import (
 )
 from mlscale.rl.atari.scores.events import read_tensorboard_events
 from mlscale.rl.atari.scores.frame_skip import infer_monitor_frame_skip
-from mlscale.rl.atari.scores.iterations import is_dopamine_tag
+from mlscale.rl.atari.scores.iterations import get_consecutive_step_length, is_dopamine_tag
 from mlscale.rl.atari.scores.rllib import RLLIB_SCORE_COLUMNS
 
 if TYPE_CHECKING:
@@ -52,7 +52,10 @@ CLEANRL_EVALUATION_NOTE = (
 MONITOR_SCORE_NAME = "training episodes"
 MAX_MONITOR_GAP_S = 600.0
 """A monitor that starts this long after another one has ended belongs to a different run."""
-GAME_IN_PATH_HINT = "put the game in the file or directory name, e.g. dqn_pong.csv or pong/PPO_1/"
+GAME_IN_PATH_HINT = (
+    "pass one game with --games, or put the game in the file or directory name, e.g. dqn_pong.csv "
+    "or pong/PPO_1/"
+)
 SEPARATE_RUNS_HINT = "give each training run its own directory"
 UNKNOWN_FRAME_SKIP_NOTE = (
     "the frame skip is not recorded, so training frames and the learning curve are omitted; pass "
@@ -77,7 +80,8 @@ NOTES_BY_LOGGED_METRIC = {
 }
 
 
-def _make_table(name: str, columns: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> InputTable:
+def make_table(name: str, columns: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> InputTable:
+    """Return a table of rows that are already in memory."""
     return InputTable(name=name, unit="entry", names=columns, _rows=lambda *_: enumerate(rows, 1))
 
 
@@ -100,7 +104,7 @@ def read_sb3_evaluations(path: Path) -> InputTable:
         raise UserError(
             f"{path} is not a Stable-Baselines3 evaluations file: {summarize_error(error)}"
         ) from None
-    return _make_table(str(path), ("timesteps", "eval/mean_reward"), rows)
+    return make_table(str(path), ("timesteps", "eval/mean_reward"), rows)
 
 
 def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -> InputTable:
@@ -128,7 +132,7 @@ def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -
             last_step = int(budget) if budget.isdecimal() else last_step
             points = [(last_step, score) for _, score in points]
             notes.append(CLEANRL_EVALUATION_NOTE)
-    return _make_table(name, (unit, tag), points)
+    return make_table(name, (unit, tag), points)
 
 
 def average_final_evaluation(
@@ -144,6 +148,37 @@ def average_final_evaluation(
         return totals
     notes.append(CLEANRL_EVALUATION_NOTE)
     return [total._replace(frames=UNKNOWN_FRAMES) for total in totals]
+
+
+def renumber_consecutive_steps(
+    layout: TableLayout, cells: CellParser, totals: list[MeanScoreAtStep]
+) -> list[MeanScoreAtStep]:
+    """Read steps such as 0, 1, 2 as iterations. They count episodes, since no game takes one step.
+
+    The frames are then unknown, unless `--frames-per-iteration` gives them.
+    """
+    frame_skips = {cells.frame_skip} if cells.frame_skip else set(cells.inferred_frame_skips)
+    is_converted = "--frame-skip" in cells.applicable_flags and len(frame_skips) == 1
+    if not is_converted or layout.score_name == MONITOR_SCORE_NAME:
+        return totals
+    (frame_skip,) = frame_skips
+    gaps = {
+        late.frames - early.frames
+        for early, late in itertools.pairwise(totals)
+        if early[:3] == late[:3]
+    }
+    if gaps != {frame_skip}:
+        return totals
+    cells.inferred_frame_skips.clear()
+    cells.applicable_flags.remove("--frame-skip")
+    cells.applicable_flags.add("--frames-per-iteration")
+    starts_at_zero = any(total.frames == 0 for total in totals)
+    length = get_consecutive_step_length(cells.frames_per_iteration, starts_at_zero=starts_at_zero)
+    cells.iteration_length = length
+    return [
+        total._replace(frames=(total.frames // frame_skip + length.offset) * (length.frames or 1))
+        for total in totals
+    ]
 
 
 def is_scalar_log(table: InputTable, roles: dict[str, int]) -> bool:

@@ -67,6 +67,7 @@ class ScoreSource:
         score_column: Column or tag to read instead of the inferred one, if any.
         outranked_column: Its conventional score column or tag, which another may have outranked.
         outranked_monitors: Its monitor files, if the evaluations in its log have outranked them.
+        given_game: The only game in `--games`, if nothing else names the game.
     """
 
     files: list[Path]
@@ -79,6 +80,7 @@ class ScoreSource:
     score_column: str = ""
     outranked_column: str = ""
     outranked_monitors: list[Path] = field(default_factory=list)
+    given_game: str | None = None
 
     @property
     def game(self) -> str | None:
@@ -93,8 +95,8 @@ class ScoreSource:
             None,
         )
         if _get_log_format(self.files[0]):
-            return self.env_id or saved or self.name.game
-        return self.name.game or saved
+            return self.env_id or saved or self.name.game or self.given_game
+        return self.name.game or saved or self.given_game
 
 
 def is_event_file(path: Path) -> bool:

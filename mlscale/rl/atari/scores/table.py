@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 from collections import Counter
@@ -14,8 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.tables import open_table
-from mlscale.core.data.text_files import TextFile, detect_text_file
 from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
@@ -29,27 +26,26 @@ from mlscale.rl.atari.scores.accumulate import (
 from mlscale.rl.atari.scores.agent_columns import find_statistic_names
 from mlscale.rl.atari.scores.agent_runs import build_agent_runs
 from mlscale.rl.atari.scores.cells import CellParser
-from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES, NoScoresError
+from mlscale.rl.atari.scores.columns import NoScoresError
 from mlscale.rl.atari.scores.episode_rows import drop_changing_columns, select_episodes
 from mlscale.rl.atari.scores.episode_windows import average_logged_episodes, is_episode_metric
 from mlscale.rl.atari.scores.frame_skip import describe_frame_skip
 from mlscale.rl.atari.scores.layouts import detect_table_layout
 from mlscale.rl.atari.scores.logs import (
     average_final_evaluation,
-    read_event_table,
-    read_sb3_evaluations,
+    renumber_consecutive_steps,
 )
-from mlscale.rl.atari.scores.markdown import has_markdown_table, read_markdown_table
 from mlscale.rl.atari.scores.merging import merge_evaluations, suggest_merging
 from mlscale.rl.atari.scores.names import ParsedRunPath, get_env_variant
-from mlscale.rl.atari.scores.nested_json import flatten_json_scores
+from mlscale.rl.atari.scores.normalized_input import restore_raw_scores
+from mlscale.rl.atari.scores.opening import open_source
 from mlscale.rl.atari.scores.pooling import ScoredRun, group_runs
 from mlscale.rl.atari.scores.precedence import find_common_scores, prefer_evaluations
+from mlscale.rl.atari.scores.recorded_games import find_recorded_files, read_recorded_agents
 from mlscale.rl.atari.scores.sb3_runs import drop_repeated_logs
 from mlscale.rl.atari.scores.seed_names import merge_seed_names, restore_agent_names
 from mlscale.rl.atari.scores.settings import classify_column, collect_setting_columns
 from mlscale.rl.atari.scores.sources import (
-    SB3_EVALUATIONS_FILE,
     find_score_sources,
     is_event_file,
     is_markdown_file,
@@ -61,11 +57,15 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.data.tables import InputTable
+    from mlscale.rl.atari.records import ReferenceScores
     from mlscale.rl.atari.scores.accumulate import ScoreAccumulator
     from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
     from mlscale.rl.atari.scores.settings import RunKey
     from mlscale.rl.atari.scores.sources import ScoreSource
 
+LOOKS_NORMALIZED_NOTE = (
+    "looks already normalized, but is read as raw scores; see --human-normalized"
+)
 MAX_DUPLICATE_CANDIDATES = 100_000
 """Possibly duplicated rows that are checked per pass over the table, to bound memory."""
 
@@ -96,6 +96,8 @@ def read_scores(
     last_episodes: int | None = None,
     merge_as: str = "",
     training_seeds: Mapping[str, int] | None = None,
+    games: Sequence[str] = (),
+    normalized_by: ReferenceScores | None = None,
 ) -> ScoreTable:
     """Read a score table or training log, or all of them in a directory tree.
 
@@ -109,12 +111,24 @@ def read_scores(
         last_episodes: Number of final episodes that score a run, or 0 for all. Default: inferred.
         merge_as: Name of the one agent that all `atari eval` runs belong to, if any.
         training_seeds: With `merge_as`, training seeds by the name or pattern of a run directory.
+        games: ROM IDs of the columns of score arrays. A single one is the game of unnamed logs.
+        normalized_by: The random and human scores, if the input is human-normalized.
 
     Raises:
         UserError: A file cannot be read, a row is malformed or duplicated, or runs of one agent
             and game differ in more than the seed.
     """
     notes: list[str] = []
+    if not score_column and not merge_as and find_recorded_files(path):
+        recorded = read_recorded_agents(path, last_episodes, ignore_columns, notes)
+        options = {
+            "--frame-skip": frame_skip,
+            "--frames-per-iteration": frames_per_iteration,
+            "--table": table_number,
+            "--human-normalized": normalized_by,
+        }
+        notes += _describe_ignored_flags(str(path), options, ())
+        return ScoreTable(str(path), tuple(recorded), tuple(dict.fromkeys(notes)))
     sources = prefer_evaluations(find_score_sources(path, score_column, notes), notes)
     if path.is_dir():
         sources = restore_agent_names(drop_repeated_logs(sources, path, score_column, notes), path)
@@ -127,11 +141,15 @@ def read_scores(
         frames_per_iteration=frames_per_iteration,
         table_number=table_number,
         last_episodes=last_episodes,
+        games=games,
     )
     name, runs, reader_notes = read(sources)
     if not score_column and (replacements := find_common_scores(runs, notes)):
         name, runs, reader_notes = read([replacements.get(s.files[0], s) for s in sources])
     notes += reader_notes
+    if normalized_by is not None:
+        notes = [note for note in notes if not note.endswith(LOOKS_NORMALIZED_NOTE)]
+        runs = restore_raw_scores(runs, normalized_by, notes)
     if merge_as:
         runs = merge_evaluations(runs, merge_as, training_seeds or {}, notes)
     notes += suggest_merging(runs)
@@ -150,6 +168,7 @@ def _read_sources(
     frames_per_iteration: int | None,
     table_number: int | None,
     last_episodes: int | None,
+    games: Sequence[str],
 ) -> tuple[str, list[ScoredRun], list[str]]:
     """Return the display name of `path`, the runs in its sources, and notes on them."""
     notes: list[str] = []
@@ -168,7 +187,7 @@ def _read_sources(
     for source in sources:
         column = source.score_column or score_column
         try:
-            with _open_source(source, column, table_number, notes, used) as tables:
+            with open_source(source, column, table_number, games, notes, used) as tables:
                 name = name if path.is_dir() else tables[0].name
                 if str(path) == "-":
                     source.name = ParsedRunPath(agent=name)
@@ -181,7 +200,7 @@ def _read_sources(
                     last_episodes=last_episodes,
                     tag=source.name.tag or "",
                 )
-                layout = detect_table_layout(tables, cells, source, column)
+                layout = _detect_layout(tables, cells, source, column, games)
                 source_runs, source_notes = _read_runs(source, layout, cells, ignore_columns)
         except NoScoresError as error:
             if not (is_event_file(source.files[0]) or is_markdown_file(source.files[0])):
@@ -195,11 +214,7 @@ def _read_sources(
     if not runs:
         raise unreadable[0] if unreadable else _make_empty_error(name, skipped)
     notes += [f"skipped {error.message}" for error in unreadable]
-    notes += [
-        f"{name}: {flag} is ignored, because it applies to none of the input"
-        for flag, value in options.items()
-        if value is not None and flag not in used
-    ]
+    notes += _describe_ignored_flags(name, options, used)
     for note, noted_files in files_by_note.items():
         files = format_truncated_list(noted_files, 1)
         if isinstance(note, WarningNote):
@@ -213,6 +228,36 @@ def _read_sources(
     return name, runs, notes
 
 
+def _describe_ignored_flags(
+    name: str, options: Mapping[str, object], used: Collection[str]
+) -> list[str]:
+    return [
+        f"{name}: {flag} is ignored, because it applies to none of the input"
+        for flag, value in options.items()
+        if value is not None and flag not in used
+    ]
+
+
+def _detect_layout(
+    tables: Sequence[InputTable],
+    cells: CellParser,
+    source: ScoreSource,
+    score_column: str,
+    games: Sequence[str],
+) -> TableLayout:
+    """Detect a layout, with the only game in `--games` if the table cannot be read without it."""
+    try:
+        layout = detect_table_layout(tables, cells, source, score_column)
+    except UserError:
+        if source.game or len(games) != 1 or is_markdown_file(source.files[0]):
+            raise
+        source.given_game = games[0]
+        layout = detect_table_layout(tables, cells, source, score_column)
+    if source.given_game:
+        layout.notes += (f"no game is named, so --games makes it {source.given_game}",)
+    return layout
+
+
 def _make_empty_error(name: str, skipped: Collection[str]) -> UserError:
     if skipped:
         return UserError(
@@ -220,40 +265,6 @@ def _make_empty_error(name: str, skipped: Collection[str]) -> UserError:
             f"found: {_format_first_names([*skipped])}",
         )
     return UserError(f"{name} contains no scores", "add rows with scores below the header")
-
-
-@contextlib.contextmanager
-def _open_source(
-    source: ScoreSource,
-    score_column: str,
-    table_number: int | None,
-    notes: list[str],
-    used_flags: set[str],
-) -> Iterator[list[InputTable]]:
-    def read_markdown(text: TextFile) -> InputTable | None:
-        table = read_markdown_table(text, table_number, is_game_known=source.game is not None)
-        used_flags.update(["--table"] if table else [])
-        return table
-
-    first = source.files[0]
-    if is_event_file(first):
-        yield [read_event_table(source, score_column, notes)]
-    elif first.name == SB3_EVALUATIONS_FILE:
-        yield [read_sb3_evaluations(first)]
-    elif is_markdown_file(first) and (table := read_markdown(detect_text_file(first))):
-        yield [table]
-    else:
-        known = (*KNOWN_COLUMN_NAMES, score_column) if score_column else KNOWN_COLUMN_NAMES
-        flatten = functools.partial(flatten_json_scores, str(first))
-        with contextlib.ExitStack() as stack:
-            tables = [
-                stack.enter_context(open_table(file, known=known, flatten=flatten))
-                for file in source.files
-            ]
-            text = tables[0].text  # e.g. Markdown on standard input
-            if text and tables[0].dialect and has_markdown_table(text):
-                tables[0] = read_markdown(text) or tables[0]
-            yield tables
 
 
 def _format_first_names(names: list[str]) -> str:
@@ -269,7 +280,7 @@ def _read_runs(
         agents, totals = accumulate_table_scores(table, layout, cells)
     except TooManySeedsOrStepsError as error:
         raise table.error(str(error), "check that the seed and step columns are correct") from None
-    notes = list(_get_reader_notes(layout, cells, agents))
+    notes: list[str] = []
     _reject_duplicate_rows(table, layout, totals, source)
     all_totals = list(totals.iter_means())  # sorted by code, so agents keep the order of the file
     statistics = find_statistic_names(agents)  # a table with one row per agent can have them too
@@ -284,6 +295,8 @@ def _read_runs(
         all_totals = average_logged_episodes(layout.score_name, cells, all_totals, notes)
     elif not layout.has_episodes and not is_event_file(source.files[0]):
         all_totals = average_final_evaluation(layout, cells, all_totals, notes)
+    all_totals = renumber_consecutive_steps(layout, cells, all_totals)
+    notes[:0] = _get_reader_notes(layout, cells, agents)
     env_ids = cells.get_env_ids()
     env_ids_by_run: dict[RunKey, set[str]] = {}
     if any(len(set(map(get_env_variant, names))) > 1 for names in env_ids.values()):
@@ -337,7 +350,7 @@ def _get_reader_notes(layout: TableLayout, cells: CellParser, agents: list[str])
     if cells.iteration_length:
         yield cells.iteration_length.note
     if NORMALIZED_SCORE_PATTERN.fullmatch(layout.score_name):
-        yield f"{layout.score_name} looks already normalized, but is read as raw scores"
+        yield f"{layout.score_name} {LOOKS_NORMALIZED_NOTE}"
     if unused := [name for index in layout.unused if (name := cells.table.names[index])]:
         yield f"columns not used: {', '.join(unused)}"
     if cells.num_missing:

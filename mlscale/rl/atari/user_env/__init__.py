@@ -1,0 +1,1 @@
+"""Measure true game scores below the wrappers of a user's own Gymnasium environment."""
