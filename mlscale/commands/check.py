@@ -263,6 +263,7 @@ def _compare(
             "choose one with --only METRIC:higher or --only METRIC:lower",
         )
     skipped = [name for name in names if name not in selected and name not in unchanged]
+    skipped = [name for name in skipped if metric_set.find_pattern(name) not in metric_set.details]
     if skipped and not config.only:
         run.note(f"not compared (no direction, timing, or no baseline): {', '.join(skipped)}")
     outcomes = []

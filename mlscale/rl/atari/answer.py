@@ -9,7 +9,12 @@ from mlscale.core.report.numbers import format_count, format_percent
 from mlscale.rl.atari.episode_notes import count_truncated_episodes
 from mlscale.rl.atari.metrics.scales import get_metric_scales
 from mlscale.rl.atari.report.labels import shorten_agent_labels
-from mlscale.rl.atari.terminal import describe_environments, summarize_eval, summarize_game_scores
+from mlscale.rl.atari.terminal import (
+    describe_environments,
+    summarize_checkpoints,
+    summarize_eval,
+    summarize_game_scores,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -138,6 +143,7 @@ def summarize_eval_briefly(document: Document) -> Iterator[SummaryBlock]:
     if len(agents) > 1 or other_scales:
         yield from summarize_eval(document)
         return
+    yield from summarize_checkpoints(document)
     agent: AgentScoreRow = agents[0]
     games = agent["games"]
     scored = [row for row in games if row[scale.name] is not None]

@@ -49,6 +49,7 @@ OBSERVATION_HELP = (
 DETERMINISTIC_HELP = "Use greedy actions for a Stable-Baselines3 or CleanRL policy."
 TRUST_OPTION_HELP = "Allow loading agent files that can execute arbitrary code."
 FIVE_MINUTES_FRAMES = 18_000
+DEFAULT_NUM_ENVS = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -237,16 +238,17 @@ class EvalConfig(ScoringOptions):
 
     agent: str = opt(
         "",
-        help=f"{AGENT_HELP} A directory of such files is one agent. With --env: FILE.py:NAME of a function "
-        "from an observation to an action, or of an object with state, or a Stable-Baselines3 zip.",
+        help=f"{AGENT_HELP} A directory of such files is one agent. With --env: FILE.py:NAME of a "
+        "function from an observation to an action, or of an object with state, or a "
+        "Stable-Baselines3 zip.",
         metavar="NAME|FILE|CODE",
         section="Agent",
     )
     env: str = opt(
         "",
         help=(
-            'Your function from a game\'s name, such as "Pong", to the wrapped environment in which '
-            "the agent acts. Default: mlscale's own preprocessing."
+            'Your function from a game\'s name, such as "Pong", to the wrapped environment in '
+            "which the agent acts. Default: mlscale's own preprocessing."
         ),
         metavar="FILE.py:FUNCTION",
         section="Agent",
@@ -317,7 +319,7 @@ class EvalConfig(ScoringOptions):
         section="Episodes",
     )
     num_envs: int = opt(
-        16,
+        DEFAULT_NUM_ENVS,
         help="Number of parallel environments per evaluation job.",
         ge=1,
         le=1024,

@@ -25,9 +25,10 @@ from mlscale.rl.atari.agents.checkpoint_directory import (
     is_checkpoint_directory,
     load_checkpoint_directory,
 )
-from mlscale.rl.atari.agents.files import SB3_SUFFIX, WEIGHTS_SUFFIXES
+from mlscale.rl.atari.agents.files import SB3_SUFFIX, WEIGHTS_SUFFIXES, find_file_format
 from mlscale.rl.atari.agents.registry import check_games_supported, choose_observation, find_agent
 from mlscale.rl.atari.compare import load_published_runs
+from mlscale.rl.atari.config import DEFAULT_NUM_ENVS
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.evaluated_weights import check_weights_unchanged, save_weights_metadata
 from mlscale.rl.atari.evaluation_progress import EvaluationProgress
@@ -37,6 +38,7 @@ from mlscale.rl.atari.metrics.published_baselines import score_published_baselin
 from mlscale.rl.atari.play.fire import resolve_fire_reset
 from mlscale.rl.atari.play.inline_emulator import supports_inline
 from mlscale.rl.atari.play.jobs import (
+    ENV_JOB_FUNCTION,
     EVAL_JOB_FUNCTION,
     THREADS_PER_WORKER,
     check_observation_unchanged,
@@ -81,12 +83,13 @@ def run(config: EvalConfig, run: Run) -> Result:
     """
     reference = resolve_reference_scores(config.records)
     is_directory = is_checkpoint_directory(config)
-    if is_published_agent(config.agent) and not config.ckpt and not is_directory:
+    if is_published_agent(config.agent) and not (config.ckpt or config.env or is_directory):
         return _score_published(config, run, reference)
 
     # Resolve the agent and its games. A resumed evaluation must use the same weights.
     with import_torch_in_parallel() if config.engine == "local" else contextlib.nullcontext():
-        entry = load_checkpoint_directory(config, run) if is_directory else _find_entry(config)
+        find = functools.partial(_find_entry, config)
+        entry = load_checkpoint_directory(config, run, find) if is_directory else find(config.agent)
     observation = choose_observation(entry, config.observation)
     recorded_observation = get_recorded_observation(run.records)
     if entry.observation:  # otherwise the workers check the agent instance's declaration
@@ -99,18 +102,20 @@ def run(config: EvalConfig, run: Run) -> Result:
     check_weights_unchanged(run, weights)
 
     # One job per game and seed
-    engine = _make_eval_engine(config, entry, is_inline=supports_inline(observation))
+    is_inline = bool(config.env) or supports_inline(observation)
+    engine = _make_eval_engine(config, entry, is_inline=is_inline)
     check_sizes(config, lambda sizes: estimate_records(sizes, len(games)))
     estimate = functools.partial(estimate_eval_job, observation=observation)
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(games))
     fire = resolve_fire_reset(config.fire, entry, games, run)
     grid = JobGrid(
-        work=EVAL_JOB_FUNCTION,
+        work=ENV_JOB_FUNCTION if config.env else EVAL_JOB_FUNCTION,
         jobs=make_eval_jobs(
             config,
             games,
             entry.checkpoints,
             policy_files=entry.policy_files,
+            checkpoint_series=entry.checkpoint_series,
             fire=fire,
             recorded_observation=recorded_observation,
             max_scores=resolve_max_scores(config, games, reference, run),
@@ -150,9 +155,13 @@ def run(config: EvalConfig, run: Run) -> Result:
     )
 
 
-def _find_entry(config: EvalConfig) -> AgentEntry:
+def _find_entry(config: EvalConfig, agent: str) -> AgentEntry:
+    if config.env:
+        from mlscale.rl.atari.user_env.evaluation import find_env_agent  # imports Gymnasium
+
+        return find_env_agent(config, agent)
     return find_agent(
-        config.agent,
+        agent,
         trust=config.trust,
         checkpoints=config.ckpt,
         deterministic=config.deterministic,
@@ -164,9 +173,14 @@ def _describe_protocol(
     config: EvalConfig, run: Run, entry: AgentEntry, *, fire: bool
 ) -> dict[str, Any]:
     """Return the conditions of the episodes, for the result's `protocol`."""
-    protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
-    if used_observation := get_recorded_observation(run.records):
-        protocol["observation"] = used_observation
+    if config.env:
+        from mlscale.rl.atari.user_env.evaluation import describe_env_protocol
+
+        protocol = describe_env_protocol(config, run)
+    else:
+        protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
+        if used_observation := get_recorded_observation(run.records):
+            protocol["observation"] = used_observation
     protocol |= {"stop_at_record": config.stop_at_record} if config.stop_at_record else {}
     protocol |= {"choice": entry.choice} if entry.choice else {}
     if entry.policy_files:
@@ -216,7 +230,7 @@ def _choose_games(config: EvalConfig, covered: Sequence[str] | None) -> list[str
 
 def _infer_games_from_filename(agent: str, run: Run) -> list[str]:
     """Return the game in a policy's file name, or all 57 games if there is none."""
-    if Path(agent).suffix in WEIGHTS_SUFFIXES:
+    if find_file_format(Path(agent)) in WEIGHTS_SUFFIXES:
         game_name = find_game_in_path(agent)
         if game_name is not None and is_benchmark_game(game_name):
             game = find_game(game_name)
@@ -226,7 +240,7 @@ def _infer_games_from_filename(agent: str, run: Run) -> list[str]:
 
 
 def _get_job_key(record: Mapping[str, Any]) -> str:
-    """Return the `game/seed` job key of an episode record.
+    """Return the job key of an episode record: `game/seed`, and `/step` on a learning curve.
 
     Raises:
         KeyError: The record is not a valid episode record.
@@ -238,7 +252,8 @@ def _get_job_key(record: Mapping[str, Any]) -> str:
         or record["episode"] < 0
     ):
         raise KeyError("episode")
-    return f"{record['game']}/{record['seed']}"
+    key = f"{record['game']}/{record['seed']}"
+    return f"{key}/{record['step']}" if "step" in record else key
 
 
 def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry, games: Sequence[str]) -> None:
@@ -260,14 +275,16 @@ def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry, games: Seq
 
 
 def _add_protocol_notes(config: EvalConfig, run: Run, num_finished: int) -> None:
-    protocol = EVAL_PROTOCOLS[config.protocol]
     if num_finished:
         episodes = format_count(num_finished, "episode that is", "episodes that are")
         run.note(f"skipping {episodes} already complete")
-    required = protocol.reported_episodes
+    if config.env and config.num_envs != DEFAULT_NUM_ENVS:
+        run.note("--num-envs is ignored with --env, whose episodes run in parallel with --workers")
+    protocol = EVAL_PROTOCOLS.get(config.protocol)
+    required = protocol.reported_episodes if protocol else None
     if required is not None and config.episodes * config.seeds < required:
         run.note(
-            f"episodes per game and seed: {config.episodes}; the {protocol.name} protocol "
+            f"episodes per game and seed: {config.episodes}; the {config.protocol} protocol "
             f"specifies {required} (--episodes {required})"
         )
     if config.max_frames is not None:

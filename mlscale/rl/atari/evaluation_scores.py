@@ -10,6 +10,11 @@ import numpy as np
 from mlscale.core.errors import UserError
 from mlscale.core.report.exports import ExportTable, to_csv
 from mlscale.core.runs.results import Result
+from mlscale.rl.atari.agents.suspect_scores import (
+    note_minimal_action_indices,
+    note_random_like_scores,
+)
+from mlscale.rl.atari.checkpoint_curves import build_checkpoint_curves
 from mlscale.rl.atari.episode_notes import count_truncated_episodes
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
 from mlscale.rl.atari.metrics.scoring import (
@@ -55,10 +60,14 @@ def score_evaluation(
         key: index_episodes(records, config) for key, records in grid.group_records(run).items()
     }
     complete: dict[str, list[list[Record]]] = {}
+    checkpoint_scores: dict[tuple[str, int, int | None], float] = {}
     for job in sorted(grid.jobs, key=lambda job: (job.payload["game"], job.payload["seed"])):
         if len(finished[job.key]) == config.episodes:
             episodes = [finished[job.key][number] for number in range(config.episodes)]
-            complete.setdefault(job.payload["game"], []).append(episodes)
+            key = job.payload["game"], job.payload["seed"], job.payload.get("step")
+            checkpoint_scores[key] = float(np.mean([record["score"] for record in episodes]))
+            if "step" not in job.payload:
+                complete.setdefault(job.payload["game"], []).append(episodes)
     if not complete:  # nothing to score
         protocol_info = protocol | describe_scoring_options(config, reference)
         return Result(study=run.study, protocol=protocol_info, status=status)
@@ -68,6 +77,13 @@ def score_evaluation(
         game: [float(np.mean([record["score"] for record in episodes])) for episodes in seeds]
         for game, seeds in complete.items()
     }
+    if entry.is_custom:
+        records = [record for seeds in complete.values() for seed in seeds for record in seed]
+        notes = list(note_minimal_action_indices(records))
+        if config.max_frames is None:  # a short episode has a low score anyway
+            notes += note_random_like_scores(scores, reference)
+        for note in notes:
+            run.note(note)
     run.write("scores.csv", _format_episodes_csv(entry.name, complete))
     frames = entry.get_train_frames(scores)
     if frames is None and scores.keys() == entry.stored_scores.keys():
@@ -85,6 +101,8 @@ def score_evaluation(
         origin=f"evaluated with protocol {protocol['name']}, {config.episodes} episodes per seed"
         + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
         truncated_games=frozenset(game for game in stats if count_truncated_episodes(stats[game])),
+        curves=build_checkpoint_curves(entry, checkpoint_scores),
+        curve_unit="steps",
         episode_stats={game: stats[game] | {"scores": scores[game]} for game in stats},
     )
     return build_scoring_result(

@@ -239,7 +239,7 @@ def _note_table_scope(tables: Mapping[str, Any]) -> Iterator[str]:
             "compared for up "
             f"to {MAX_AGENTS_FOR_ALL_PAIRS} agents"
         )
-    if "learning_curves" in tables:
+    if tables.get("learning_curves", {}).get("unit") == "frames":
         yield (
             "the input has several training steps: tables use each seed's last score; see the "
             "report or --json for learning curves"

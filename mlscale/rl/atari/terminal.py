@@ -16,6 +16,7 @@ from mlscale.core.report.summary import (
     to_plain_text,
 )
 from mlscale.rl.atari.episode_notes import count_truncated_episodes
+from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.report.figure_games import rank_games
 from mlscale.rl.atari.report.labels import (
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 
 SCORE_BAR_WIDTH = 12
 MAX_AGENT_COLUMNS = 5
+MAX_CHECKPOINT_ROWS = 30
 
 
 def summarize_games(document: Document) -> Iterator[SummaryBlock]:
@@ -119,7 +121,25 @@ def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
     """Summarize an evaluation's scores. Yields nothing if no game was completed."""
     if "agents" in document["tables"]:
+        yield from summarize_checkpoints(document)
         yield from summarize_score(document)
+
+
+def summarize_checkpoints(document: Document) -> Iterator[SummaryBlock]:
+    """Tabulate the learning curves of `--select-checkpoint all`, if they are short."""
+    curves = document["tables"].get("learning_curves", {}).get("games", ())
+    rows = [
+        (find_game(curve["game"]).display_name, f"{step:,}", f"{score:,.1f}")
+        for curve in curves
+        for step, score in zip(curve["frames"], curve["score"], strict=True)
+    ]
+    if len(rows) > MAX_CHECKPOINT_ROWS:
+        yield from ("see the report or --json for the learning curves", "")
+    elif rows:
+        table = plain_table("game", "checkpoint step", "score", right=("checkpoint step", "score"))
+        for row in rows:
+            table.add_row(*row)
+        yield from (table, "")
 
 
 def summarize_game_scores(agent: AgentScoreRow, scale: ScoreScale) -> Iterator[SummaryBlock]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.rl.atari.agents.base import ENV_HINT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -69,7 +70,7 @@ def infer_policy_actions(game: str, num_outputs: int) -> tuple[int, ...]:
     raise UserError(
         f"the policy has {num_outputs} actions, but {game} has {len(sets.minimal)} (or the full "
         "set of 18)",
-        "check that the policy was trained on this game",
+        f"check that the policy was trained on this game; {ENV_HINT}",
     )
 
 

@@ -18,6 +18,11 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
+ENV_HINT = (
+    "to run any policy in its own environment, pass --env FILE.py:make_env (see "
+    "docs/reference/atari_environments.md)"
+)
+
 
 class PolicyOutputError(WorkFailed):
     """A policy returned non-finite values or invalid actions, so it cannot be scored."""
@@ -134,6 +139,8 @@ class AgentEntry:
         stored_scores: Scores by game that `atari compare` uses without playing.
         prefers_cpu: Whether `--device auto` selects the CPU even if there is a GPU.
         policy_files: Policy file by game and training seed, for a directory of checkpoints.
+        checkpoint_series: The files of a learning curve by game, training seed and step.
+        is_custom: Whether the user wrote the factory or supplied the policy file.
     """
 
     name: str
@@ -155,6 +162,8 @@ class AgentEntry:
     stored_scores: Mapping[str, StoredScore] = field(default_factory=dict)
     prefers_cpu: bool = False
     policy_files: Mapping[str, Mapping[int, Path]] = field(default_factory=dict)
+    checkpoint_series: Mapping[str, Mapping[int, Mapping[int, Path]]] = field(default_factory=dict)
+    is_custom: bool = False
 
     def get_train_frames(self, games: Iterable[str]) -> int | None:
         """Return the training budget of the given games, or None if it is unknown or differs."""

@@ -15,18 +15,24 @@ from mlscale.rl.atari.agents.checkpoint_paths import (
     ONE_AGENT_HINT,
     check_one_agent,
     choose_checkpoints,
+    list_series,
     parse_checkpoint,
     read_sb3_metadata,
 )
-from mlscale.rl.atari.agents.files import AGENT_FILE_SUFFIXES, COMPARE_POLICIES_HINT, SB3_SUFFIX
-from mlscale.rl.atari.agents.registry import find_agent, is_run_or_checkpoint, list_runnable_agents
+from mlscale.rl.atari.agents.files import (
+    AGENT_FILE_SUFFIXES,
+    COMPARE_POLICIES_HINT,
+    SB3_SUFFIX,
+    find_file_format,
+)
+from mlscale.rl.atari.agents.registry import is_run_or_checkpoint, list_runnable_agents
 from mlscale.rl.atari.games import find_game, is_benchmark_game, parse_games
 from mlscale.rl.atari.published import is_published_agent
 from mlscale.rl.atari.scores.names import match_cleanrl_name
 from mlscale.rl.atari.scores.vocabulary import split_words
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from mlscale.core.runs.run import Run
     from mlscale.rl.atari.agents.base import Agent, AgentEntry, Task
@@ -55,8 +61,12 @@ def is_checkpoint_directory(config: EvalConfig) -> bool:
     return is_directory
 
 
-def load_checkpoint_directory(config: EvalConfig, run: Run) -> AgentEntry:
+def load_checkpoint_directory(
+    config: EvalConfig, run: Run, load_agent: Callable[[str], AgentEntry]
+) -> AgentEntry:
     """Choose and check a policy file for each game and training seed, and report the assignment.
+
+    `load_agent` loads one policy file.
 
     Raises:
         UserError: The files are not the runs of one agent, or one of them cannot be loaded.
@@ -72,6 +82,9 @@ def load_checkpoint_directory(config: EvalConfig, run: Run) -> AgentEntry:
     if config.seeds != 1:
         check_sizes(config, lambda sizes: [estimate_job_list(sizes.seeds * len(files))])
         files = {game: _repeat_only_run(root, paths, config.seeds) for game, paths in files.items()}
+    series: dict[str, dict[int, dict[int, Path]]] = {}
+    if config.select_checkpoint == "all":
+        series = {game: _list_curve_files(by_game[game], files[game], run) for game in files}
     assignment = [
         f"{find_game(game).display_name}, seed {seed}: {path.relative_to(root).as_posix()}"
         for game, paths in files.items()
@@ -79,14 +92,38 @@ def load_checkpoint_directory(config: EvalConfig, run: Run) -> AgentEntry:
     ]
     for line in assignment:
         run.note(line)
-    if num_unused := sum(map(len, by_game.values())) - len(checkpoints):
+    paths = [path for by_seed in files.values() for path in by_seed.values()]
+    for by_seed in series.values():
+        paths += [path for by_step in by_seed.values() for path in by_step.values()]
+    if num_unused := sum(map(len, by_game.values())) - len(set(paths)):
         unused = format_count(num_unused, "other checkpoint")
         run.note(f"skipped {unused} of the same training; {COMPARE_POLICIES_HINT}")
+    if series:
+        assignment += [path.relative_to(root).as_posix() for path in paths]
     # Training may have saved a later checkpoint since the evaluation began.
     track_digest(
         "the chosen checkpoints", hashlib.sha256("\n".join(assignment).encode()).hexdigest()
     )
-    return _make_entry(config, _choose_name(root, checkpoints), files)
+    return dataclasses.replace(
+        _load_files(list(dict.fromkeys(paths)), files, load_agent),
+        name=_choose_name(root, checkpoints),
+        description=f"from {config.agent}",
+        checkpoint_series=series,
+    )
+
+
+def _list_curve_files(
+    checkpoints: Sequence[Checkpoint], last_files: Mapping[int, Path], run: Run
+) -> dict[int, dict[int, Path]]:
+    """Return the checkpoints of one game by training seed and step."""
+    by_path = {checkpoint.path: checkpoint for checkpoint in checkpoints}
+    by_seed = {}
+    for seed, path in last_files.items():
+        series = list_series(by_path[path], checkpoints)
+        by_seed[seed] = {step: checkpoint.path for step, checkpoint in series.items()}
+        if by_path[path].step is None:
+            run.note(f"{path} gives the final score, but has no step for the learning curve")
+    return by_seed
 
 
 def _repeat_only_run(root: Path, paths: Mapping[int, Path], num_seeds: int) -> dict[int, Path]:
@@ -100,15 +137,26 @@ def _repeat_only_run(root: Path, paths: Mapping[int, Path], num_seeds: int) -> d
     return dict.fromkeys(range(first_seed, first_seed + num_seeds), path)
 
 
+def _list_policy_files(root: Path) -> list[Path]:
+    """List the files with a policy's suffix, or else those that `torch.save` wrote.
+
+    Next to the former, a file such as `training_args.bin` is no policy.
+    """
+    files = [
+        path
+        for path in sorted(root.rglob("*"))
+        if path.is_file() and not any(part.startswith(".") for part in path.relative_to(root).parts)
+    ]
+    named = [path for path in files if path.suffix in AGENT_FILE_SUFFIXES]
+    return named or [path for path in files if find_file_format(path) in AGENT_FILE_SUFFIXES]
+
+
 def _find_checkpoints(root: Path, games: str, run: Run) -> dict[str, list[Checkpoint]]:
     """Return the policy files below a directory by ROM ID, restricted to `--games`."""
     requested = [game.rom_id for game in parse_games(games)] if games else []
     by_game: dict[str, list[Checkpoint]] = {}
     skipped = []
-    for path in sorted(root.rglob("*")):
-        is_hidden = any(part.startswith(".") for part in path.relative_to(root).parts)
-        if path.suffix not in AGENT_FILE_SUFFIXES or is_hidden or not path.is_file():
-            continue
+    for path in _list_policy_files(root):
         is_other_archive = path.suffix == SB3_SUFFIX and read_sb3_metadata(path) is None
         is_other_state = split_words(path.stem) & _OTHER_FILE_WORDS and "actor" not in path.stem
         if is_other_archive or is_other_state:
@@ -145,38 +193,32 @@ def _choose_name(root: Path, checkpoints: Sequence[Checkpoint]) -> str:
     return "_".join(first.directory_words or first.file_words) or root.resolve().name
 
 
-def _make_entry(
-    config: EvalConfig, name: str, files: Mapping[str, Mapping[int, Path]]
+def _load_files(
+    paths: Sequence[Path],
+    files: Mapping[str, Mapping[int, Path]],
+    load_agent: Callable[[str], AgentEntry],
 ) -> AgentEntry:
     """Load every file once, so that a faulty one is reported before any episode is played."""
 
-    def load(path: Path) -> AgentEntry:
-        return find_agent(
-            str(path),
-            trust=config.trust,
-            deterministic=config.deterministic,
-            observation=config.observation,
-        )
-
     def make_first_agent(task: Task) -> Agent:
-        return load(next(iter(files[task.game].values()))).factory(task)
+        return load_agent(str(next(iter(files[task.game].values())))).factory(task)
 
-    first_path, *other_paths = (path for paths in files.values() for path in paths.values())
-    first = load(first_path)
+    first_path, *other_paths = paths
+    first = load_agent(str(first_path))
     choices = {first.choice}
     for path in other_paths:
-        entry = load(path)
-        choices.add(entry.choice)
+        entry = load_agent(str(path))
+        if any(path in by_seed.values() for by_seed in files.values()):
+            choices.add(entry.choice)
         if (entry.observation, entry.fire) != (first.observation, first.fire):
             raise UserError(
                 f"{first_path} and {path} differ in their format or observation", ONE_AGENT_HINT
             )
     return dataclasses.replace(
         first,
-        name=name,
         factory=make_first_agent,
         games=list(files),
-        description=f"from {config.agent}",
+        default_games=None,
         choice="; ".join(sorted(choices)),
         policy_files=files,
     )

@@ -19,8 +19,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.failed_downloads import reject_failed_download
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.agents.files import AGENT_FILE_SUFFIXES, SB3_SUFFIX
+from mlscale.rl.atari.agents.files import (
+    AGENT_FILE_SUFFIXES,
+    SB3_SUFFIX,
+    find_file_format,
+    get_policy_stem,
+)
 from mlscale.rl.atari.agents.sb3 import read_sb3_settings
 from mlscale.rl.atari.scores.names import (
     GENERIC_PATH_NAMES,
@@ -47,6 +53,7 @@ _CHECKPOINT_WORDS = GENERIC_PATH_NAMES | make_word_set(
     "best final last latest model models rl checkpoint checkpoints ckpt ckpts weights policy agent "
     "net network saved save saves offline"
 )
+_STARTING_POINT_WORDS = make_word_set("init initial pretrained untrained")
 _STEP_WORD = r"(?:time)?steps?|frames?|epochs?|episodes?|ep|iter(?:ation)?|updates?|ckpt|checkpoint"
 _NUMBER = r"(?<![\d.])(\d+(?:\.\d+)?)([km](?![a-z]))?"
 _STEP_PATTERNS = (
@@ -97,6 +104,7 @@ def read_sb3_metadata(path: Path) -> dict[str, Any] | None:
         UserError: The archive is corrupt, so that an older checkpoint would be taken for the last.
     """
     try:
+        reject_failed_download(path)
         with zipfile.ZipFile(path) as archive:
             if not {"data", "policy.pth"} <= set(archive.namelist()):
                 return None
@@ -107,7 +115,7 @@ def read_sb3_metadata(path: Path) -> dict[str, Any] | None:
 
 def is_policy_file(path: Path) -> bool:
     """Return whether a path is a saved policy, as opposed to a zip archive of score files."""
-    if path.suffix not in AGENT_FILE_SUFFIXES or not path.is_file():
+    if find_file_format(path) not in AGENT_FILE_SUFFIXES or not path.is_file():
         return False
     if path.suffix != SB3_SUFFIX:
         return True
@@ -116,7 +124,8 @@ def is_policy_file(path: Path) -> bool:
 
 def parse_checkpoint(path: Path, root: Path) -> Checkpoint:
     """Read the game, seed and training progress of a policy file below `root`."""
-    *directories, stem = path.relative_to(root).with_suffix("").parts
+    directories = list(path.relative_to(root).parent.parts)
+    stem = get_policy_stem(path)
     is_best = any("best" in split_words(part) for part in (*directories[-1:], stem))
     stem, step = _remove_step(stem, _STEP_PATTERNS)
     if directories and step is None:  # checkpoints/step_1000/model.pt
@@ -196,8 +205,7 @@ def choose_checkpoints(
     """
     by_run: dict[tuple[Any, ...], list[Checkpoint]] = {}
     for checkpoint in checkpoints:
-        key = checkpoint.seed, checkpoint.numbers, checkpoint.timestamps, checkpoint.directory_words
-        by_run.setdefault(key, []).append(checkpoint)
+        by_run.setdefault(_get_run_key(checkpoint), []).append(checkpoint)
     chosen = [_choose_from_run(run, choice) for run in by_run.values()]
     for first, second in itertools.combinations(chosen, 2):
         if key_name := find_settings_conflict(first.settings, second.settings, ()):
@@ -216,6 +224,29 @@ def choose_checkpoints(
                 checkpoint
             )
     return dict(sorted(by_seed.items()))
+
+
+def _get_run_key(checkpoint: Checkpoint) -> tuple[Any, ...]:
+    return checkpoint.seed, checkpoint.numbers, checkpoint.timestamps, checkpoint.directory_words
+
+
+def list_series(last: Checkpoint, checkpoints: Sequence[Checkpoint]) -> dict[int, Checkpoint]:
+    """Return the checkpoints of the run that ends with `last`, by step. Those without are omitted.
+
+    Raises:
+        UserError: Two of them have the same step, or the run has fewer than two steps.
+    """
+    run = [item for item in checkpoints if _get_run_key(item) == _get_run_key(last)]
+    by_step: dict[int, list[Checkpoint]] = {}
+    for checkpoint in run:
+        if checkpoint.step is not None:
+            by_step.setdefault(round(checkpoint.step), []).append(checkpoint)
+    if len(by_step) < 2:
+        raise UserError(
+            f"the run of {last.path} does not have checkpoints at two or more steps",
+            "put the step in their names, e.g. step1000, or use --select-checkpoint last",
+        )
+    return {step: _choose_from_run(by_step[step], "last") for step in sorted(by_step)}
 
 
 def _check_numbers_are_seeds(runs: Sequence[Checkpoint]) -> None:
@@ -240,13 +271,22 @@ def _choose_from_run(run: Sequence[Checkpoint], choice: CheckpointChoice) -> Che
             f"the run of {run[0].path} has no checkpoint with 'best' in its name",
             "use --select-checkpoint last",
         )
+    label = "best" if choice == "best" else "last"
     ranked = sorted(candidates or run, key=_rank_by_progress)
     if len(ranked) > 1 and _rank_by_progress(ranked[-1]) == _rank_by_progress(ranked[-2]):
         raise UserError(
-            f"{ranked[-2].path} and {ranked[-1].path} could both be the {choice} checkpoint",
+            f"{ranked[-2].path} and {ranked[-1].path} could both be the {label} checkpoint",
             "put a seed or a step in their names, e.g. seed1 or step1000, or move one elsewhere",
         )
-    return ranked[-1]
+    *others, winner = ranked
+    is_start = winner.step is None and split_words(winner.path.stem) & _STARTING_POINT_WORDS
+    if is_start and (stepped := [other for other in others if other.step is not None]):
+        raise UserError(
+            f"{winner.path} is named like a starting point, but has no step, so it or "
+            f"{stepped[-1].path} could be the {label} checkpoint",
+            "pass one of them as --agent, or put a step in its name, e.g. step0",
+        )
+    return winner
 
 
 def _is_agent_word(word: str) -> bool:
@@ -255,7 +295,7 @@ def _is_agent_word(word: str) -> bool:
 
 def _rank_by_progress(checkpoint: Checkpoint) -> tuple[float, bool, bool]:
     """Order checkpoints by step. At one step, a final model follows `rl_model_N_steps.zip`."""
-    stem = checkpoint.path.stem
+    stem = get_policy_stem(checkpoint.path)
     step = float("inf") if checkpoint.step is None else checkpoint.step
     return step, _remove_step(stem, _STEP_PATTERNS)[1] is None, "final" in split_words(stem)
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import zipfile
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.failed_downloads import reject_failed_download
-from mlscale.core.errors import UserError
+from mlscale.core.errors import CodeHint, UserError
 from mlscale.core.inputs import track_input
 from mlscale.core.user_code.protection import protect_user_files
-from mlscale.rl.atari.agents.base import AgentEntry
+from mlscale.rl.atari.agents.base import ENV_HINT, AgentEntry
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, SCREEN_SHAPE, resolve_observation
 
 if TYPE_CHECKING:
@@ -30,8 +32,8 @@ COMPARE_POLICIES_HINT = (
 )
 STATE_DICT_NOTE = (
     "reading the state dict as the Nature CNN (strides 4, 2, 1 and ReLU) on pixels divided by 255, "
-    "with {actions} actions; for another input scaling, write a custom agent, and add --fire if "
-    "training pressed FIRE"
+    "with {actions} actions; for another input scaling, use --env, and add --fire if training "
+    "pressed FIRE"
 )
 GRAYSCALE_NOTE = (
     "if training used Gymnasium's GrayscaleObservation wrapper (1.0 or later), whose gray levels "
@@ -41,12 +43,32 @@ UNWRAPPED_NOTE = (
     "the usual Atari wrappers give another observation, so FIRE is pressed for this agent only "
     "with --fire"
 )
+LEGACY_TORCH_MAGIC = b"\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19"
+"""The number that `torch.save` pickles first, if it does not write a zip archive."""
+
+
+def find_file_format(path: Path) -> str:
+    """Return a path's suffix, or ".pt" for a file of `torch.save` such as `model.pth.tar`."""
+    if path.suffix not in AGENT_FILE_SUFFIXES and path.is_file():
+        with contextlib.suppress(OSError, zipfile.BadZipFile), path.open("rb") as file:
+            if LEGACY_TORCH_MAGIC in file.read(32):
+                return STATE_DICT_SUFFIXES[0]
+            if any(name.endswith("/data.pkl") for name in zipfile.ZipFile(file).namelist()):
+                return STATE_DICT_SUFFIXES[0]
+    return path.suffix
+
+
+def get_policy_stem(path: Path) -> str:
+    """Return a file's name without its suffix, and without both of `model.pth.tar`."""
+    inner = path.with_suffix("")
+    is_double = path.suffix not in AGENT_FILE_SUFFIXES and inner.suffix in STATE_DICT_SUFFIXES
+    return inner.stem if is_double else path.stem
 
 
 def load_agent_file(
     path: Path, *, trust: bool, deterministic: bool, observation: str = ""
 ) -> AgentEntry:
-    """Load an agent from a file with one of the `AGENT_FILE_SUFFIXES`.
+    """Load an agent from a file whose format is one of the `AGENT_FILE_SUFFIXES`.
 
     Raises:
         UserError: The file is missing or unreadable, needs pickle and `trust` is false, or has an
@@ -58,13 +80,24 @@ def load_agent_file(
         )
     track_input(path)
     reject_failed_download(path)
-    if path.suffix == TORCH_EXPORT_SUFFIX:
-        return _make_exported_entry(path, observation, trust=trust)
+    try:
+        if path.suffix == TORCH_EXPORT_SUFFIX:
+            return _make_exported_entry(path, observation, trust=trust)
+        return _make_weights_entry(path, observation, trust=trust, deterministic=deterministic)
+    except UserError as error:
+        if not isinstance(error.hint, CodeHint) and "--env" not in (error.hint or ""):
+            error.hint = f"{error.hint}; {ENV_HINT}" if error.hint else ENV_HINT
+        raise
+
+
+def _make_weights_entry(
+    path: Path, observation: str, *, trust: bool, deterministic: bool
+) -> AgentEntry:
     suffix = _find_format(path)
     with protect_user_files():  # A trusted pickle imports the modules of its classes.
         policy = _read_policy(path, suffix, observation, trust=trust)
     notes = ["" if observation else _describe_inference(path, policy.observation)]
-    if suffix != path.suffix:
+    if suffix == CLEANRL_SUFFIX != path.suffix:
         notes.append(f"reading {path.name} as a CleanRL model, because of its parameter names")
     is_state_dict = suffix in STATE_DICT_SUFFIXES
     # The Atari wrappers of both libraries press FIRE and resize the frames. A policy from plain
@@ -78,7 +111,8 @@ def load_agent_file(
     if suffix != SB3_SUFFIX and policy.observation.kind == "grayscale" and not observation:
         notes.append(GRAYSCALE_NOTE)
     return AgentEntry(
-        name=path.stem,
+        name=get_policy_stem(path),
+        is_custom=True,
         factory=functools.partial(policy.make_agent, deterministic=deterministic),
         description=f"from {path.name}",
         uses_torch=True,
@@ -101,6 +135,7 @@ def _make_exported_entry(path: Path, observation: str, *, trust: bool) -> AgentE
     spec = resolve_observation(str(path), observation, shape) if shape else None
     return AgentEntry(
         name=path.stem,
+        is_custom=True,
         factory=functools.partial(load_exported_agent, path, observation=observation),
         description=f"from {path.name}",
         uses_torch=True,
@@ -113,9 +148,10 @@ def _find_format(path: Path) -> str:
     """Return the suffix of a file's format. `ppo_atari_lstm` leaves the file name to its users."""
     from mlscale.rl.atari.agents.cleanrl import has_cleanrl_only_network
 
-    if path.suffix in STATE_DICT_SUFFIXES and has_cleanrl_only_network(path):
+    suffix = find_file_format(path)
+    if suffix in STATE_DICT_SUFFIXES and has_cleanrl_only_network(path):
         return CLEANRL_SUFFIX
-    return path.suffix
+    return suffix
 
 
 def _read_policy(path: Path, suffix: str, observation: str, *, trust: bool) -> SavedPolicy:

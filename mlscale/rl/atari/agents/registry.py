@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.failed_downloads import reject_failed_download
 from mlscale.core.errors import (
     MlscaleError,
     UserError,
@@ -27,10 +28,11 @@ from mlscale.core.runs.checkpoints import list_checkpoint_steps
 from mlscale.core.runs.stored import read_run
 from mlscale.core.user_code.loading import import_user_module, load_user_module, locate_user_error
 from mlscale.core.user_code.trust import is_file_reference
-from mlscale.rl.atari.agents.base import Agent, AgentEntry, AgentFactory, Task
+from mlscale.rl.atari.agents.base import ENV_HINT, Agent, AgentEntry, AgentFactory, Task
 from mlscale.rl.atari.agents.files import (
     AGENT_FILE_SUFFIXES,
     WEIGHTS_SUFFIXES,
+    find_file_format,
     load_agent_file,
 )
 from mlscale.rl.atari.observations import resolve_observation
@@ -49,7 +51,7 @@ CHECKPOINTS_DIR = "checkpoints"
 POLICY_FUNCTION_HINT = (
     "for a function of one observation, import FunctionAgent from mlscale.rl.atari, define "
     '`def make_agent(task): return FunctionAgent(task, policy, observation="rgb")`, and pass '
-    "--agent FILE.py:make_agent"
+    "--agent FILE.py:make_agent; or keep its own environment with --env FILE.py:make_env"
 )
 
 
@@ -135,7 +137,7 @@ def find_agent(
     Raises:
         UserError: The agent is unknown or cannot be loaded.
     """
-    if deterministic and (checkpoints or Path(name).suffix not in WEIGHTS_SUFFIXES):
+    if deterministic and (checkpoints or find_file_format(Path(name)) not in WEIGHTS_SUFFIXES):
         raise UserError(
             "the deterministic option applies only to Stable-Baselines3 and CleanRL policies",
             "remove it from the config",
@@ -150,17 +152,19 @@ def find_agent(
             name, _import_guarded(name, functools.partial(_load_entry_point, point))
         )
     path = Path(name)
-    if path.suffix in AGENT_FILE_SUFFIXES:
+    if find_file_format(path) in AGENT_FILE_SUFFIXES:
         return load_agent_file(
             path, trust=trust, deterministic=deterministic, observation=observation
         )
     if is_run_or_checkpoint(path):
         return load_agent_from_runs([path])
+    if path.is_file():
+        reject_failed_download(path)
     if path.exists():
         raise UserError(
             f"unsupported agent file type: {path}",
             f"pass a file ending in {', '.join(AGENT_FILE_SUFFIXES)}, a training run directory, "
-            f"or module:factory; {POLICY_FUNCTION_HINT}",
+            f"or module:factory; {ENV_HINT}",
         )
     if ":" in name:
         return _to_agent_entry(
@@ -218,6 +222,7 @@ def _to_agent_entry(name: str, loaded: Any) -> AgentEntry:
         name=name,
         factory=functools.partial(_call_custom_factory, loaded),
         description="custom agent",
+        is_custom=True,
         uses_torch="torch" in sys.modules,
         observation=get_declared_observation(loaded),
     )

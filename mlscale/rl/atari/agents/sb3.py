@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.expansion import check_zip_expansion
 from mlscale.core.data.settings_files import parse_json
-from mlscale.core.errors import CodeHint, UserError, summarize_error
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.agents.network_agent import check_policy_outputs
 from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
@@ -35,25 +35,21 @@ ACTOR_FEATURES_EXTRACTOR = "pi_features_extractor"  # may differ from the critic
 ACTOR_MLP_LAYERS = ("mlp_extractor.policy_net.0", "mlp_extractor.shared_net.0")
 NATURE_CNN_CLASS_REPR = "<class 'stable_baselines3.common.torch_layers.NatureCNN'>"
 PIP_REQUIREMENT_BY_PACKAGE = {"stable_baselines3": "mlscale[sb3]", "sb3_contrib": "sb3-contrib"}
-NORMALIZED_AGENT_HINT = """save this as my_agent.py, and pass --agent my_agent:Agent
+NORMALIZED_AGENT_HINT = (
+    'return VecNormalize.load("vec_normalize.pkl", env) from a function make_env(game), and pass '
+    "--env FILE.py:make_env --trust"
+)
 
-import pickle
-from {package} import {name}
 
-class Agent:
-    observation = "{observation}"
+def _zero_schedule(progress: float) -> float:
+    return 0.0
 
-    def __init__(self, task):
-        self.model = {name}.load({path!r})
-        with open("vec_normalize.pkl", "rb") as file:  # from VecNormalize.save
-            self.normalize = pickle.load(file).normalize_obs
-        assert len(task.action_ids) == self.model.action_space.n, "use another --protocol"
 
-    def reset(self, num_envs):
-        pass
-
-    def act(self, observations):
-        return self.model.predict(self.normalize(observations), deterministic=True)[0]"""
+UNUSED_TRAINING_OBJECTS: dict[str, Any] = {
+    "learning_rate": 0.0,
+    **dict.fromkeys(("lr_schedule", "clip_range", "exploration_schedule"), _zero_schedule),
+}
+"""Placeholders for what inference does not need, and what may not unpickle across versions."""
 
 
 class Sb3AlgorithmSpec(NamedTuple):
@@ -118,13 +114,9 @@ def load_sb3_policy(path: Path, *, trust: bool, observation: str = "") -> SavedP
     _check_spaces(path, data)
     spec = resolve_observation(str(path), observation, _get_observation_shape(data))
     if _has_normalized_observations(data):
-        package = SB3_ALGORITHMS[name].package
-        hint = NORMALIZED_AGENT_HINT.format(
-            package=package, name=name, observation=spec, path=str(path)
-        )
         raise UserError(
             f"{path} was trained on observations from VecNormalize, whose statistics it lacks",
-            CodeHint(hint),
+            NORMALIZED_AGENT_HINT,
         )
     epsilon = float(data.get("exploration_rate") or 0.0)
     if _is_default_cnn_policy(name, data, weights):
@@ -196,7 +188,7 @@ def _infer_algorithm(path: Path, data: Mapping[str, Any]) -> str:
             return name
     raise UserError(
         f"{path} uses the unsupported policy module {module}",
-        f"supported algorithms: {', '.join(SB3_ALGORITHMS)}",
+        f"without --env FILE.py:make_env --trust, the supported algorithms are {', '.join(SB3_ALGORITHMS)}",
     )
 
 
@@ -300,13 +292,12 @@ def _load_with_library(
         ) from None
     from gymnasium.spaces import Box, Discrete
 
-    # Inference does not need these objects, which may fail to unpickle across versions.
+    # The spaces may fail to unpickle across versions.
     dtype = (data.get("observation_space") or {}).get("dtype", "uint8")
     replaced = {
         "observation_space": Box(0, 255, _get_observation_shape(data), dtype=dtype),
         "action_space": Discrete(_get_num_actions(data)),
-        "learning_rate": 0.0,
-        **dict.fromkeys(("lr_schedule", "clip_range", "exploration_schedule"), _zero_schedule),
+        **UNUSED_TRAINING_OBJECTS,
     }
     try:
         model = algorithm.load(
@@ -323,8 +314,3 @@ def _load_with_library(
     # The action distribution would otherwise reject NaN logits with a less specific error.
     policy.action_net.register_forward_hook(lambda _, __, logits: check_policy_outputs(logits))
     return lambda frames: policy.get_distribution(frames).distribution.logits
-
-
-def _zero_schedule(progress: float) -> float:
-    """Return 0, as a placeholder for training schedules that inference does not use."""
-    return 0.0

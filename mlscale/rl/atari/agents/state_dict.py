@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 NATURE_KERNEL_SIZES = ((8, 8), (4, 4), (3, 3))
-FACTORY_HINT = """complete this factory in my_agent.py, and pass --agent my_agent:make_agent
+FACTORY_HINT = """use --env FILE.py:make_env, or complete this factory in my_agent.py, and pass \
+--agent my_agent:make_agent
 
 import torch
 from mlscale.rl.atari import NetworkAgent, acting_network
@@ -62,6 +63,11 @@ def load_state_dict_policy(path: Path, *, trust: bool, observation: str = "") ->
                 "save model.state_dict() alone, or add --trust if you trust the file's source",
             ) from None
         raise UserError(f"cannot load {path}: {summarize_error(error)}") from None
+    if _has_tianshou_target(saved):
+        raise UserError(
+            f"{path} has a model_old network, as Tianshou saves it, and does not record whether "
+            "its pixel range is 0 to 255 or 0 to 1"
+        )
     try:
         tensors = _select_network(saved)
         if any("weight_hh" in name for name in tensors):
@@ -86,6 +92,13 @@ def load_state_dict_policy(path: Path, *, trust: bool, observation: str = "") ->
 
 def _split_words(name: str) -> set[str]:
     return {word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)}
+
+
+def _has_tianshou_target(saved: Any) -> bool:
+    return isinstance(saved, Mapping) and any(
+        "model_old" in str(key).split(".") or _has_tianshou_target(value)
+        for key, value in saved.items()
+    )
 
 
 def _select_network(saved: Any) -> dict[str, Tensor]:

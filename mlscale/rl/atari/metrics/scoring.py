@@ -40,6 +40,7 @@ from mlscale.rl.atari.metrics.improvement import (
     compute_improvement_probabilities,
     select_comparison_pairs,
 )
+from mlscale.rl.atari.metrics.rows import EpisodeStats
 from mlscale.rl.atari.metrics.scales import SABER_SCALE, get_metric_scales
 from mlscale.rl.atari.metrics.verdict import compute_verdict
 
@@ -48,7 +49,6 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.metrics.rows import (
         AgentScoreRow,
         AggregateScoreRow,
-        EpisodeStats,
         GameScoreRow,
     )
     from mlscale.rl.atari.metrics.scales import ScoreScale
@@ -95,6 +95,7 @@ class AgentRuns:
             holds a single step.
         frames_by_game: Training frames by ROM ID, if `frames` is their mean.
         truncated_games: ROM IDs of the games with an episode that ended before game over.
+        curve_unit: What the curves' `frames` count: "frames", or the "steps" of checkpoints.
         environment: How the user's environment relates to the protocols, if it was observed.
         episode_stats: Statistics of the scored episodes by ROM ID, if they were recorded.
     """
@@ -107,6 +108,7 @@ class AgentRuns:
     curves: tuple[LearningCurve, ...] = ()
     frames_by_game: Mapping[str, int] = dataclasses.field(default_factory=dict)
     truncated_games: frozenset[str] = frozenset()
+    curve_unit: str = "frames"
     environment: str = ""
     episode_stats: Mapping[str, EpisodeStats] = dataclasses.field(default_factory=dict)
 
@@ -191,7 +193,7 @@ def score_agents(
             method=config.interval_method,
             num_resamples=config.resamples,
             seed=config.seed,
-        )
+        ) | {"unit": agents[0].curve_unit}
     return tables
 
 

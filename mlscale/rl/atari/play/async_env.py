@@ -22,7 +22,7 @@ import itertools
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
@@ -94,12 +94,14 @@ class Episode:
         score: Undiscounted, unclipped return, corrected for score counter rollover.
         frames: Emulator frames, including no-op starts.
         end: Why the episode ended.
+        max_action: The highest action index that the agent chose.
     """
 
     episode: int
     score: int
     frames: int
     end: EpisodeEndReason
+    max_action: int = field(default=0, compare=False)
 
 
 class AsyncAtariEnv:
@@ -139,6 +141,7 @@ class AsyncAtariEnv:
         self._remaining: deque[EpisodeSeeds] = deque()
         self._completed: list[Episode] = []
         self._seeded_frames = 0
+        self._max_action = 0
         self.start: EpisodeSeeds | None = None
         self.playing = False
 
@@ -191,6 +194,7 @@ class AsyncAtariEnv:
         self._reset = None
         self.playing = True
         self._score.begin()
+        self._max_action = 0
         self._fire.begin(int(info["lives"][0]))
         return self._observation.arrange(stacks[0])
 
@@ -200,6 +204,7 @@ class AsyncAtariEnv:
 
     def send(self, action: int) -> None:
         """Start one agent step asynchronously. A queued FIRE action overrides `action`."""
+        self._max_action = max(self._max_action, action)
         self._action_1[0] = self._fire.override(action)
         self._env.send(self._action_1)
 
@@ -233,7 +238,13 @@ class AsyncAtariEnv:
         if self.start is None:
             raise RuntimeError("cannot finish an episode that was never started")
         self.playing = False
-        return Episode(episode=self.start.episode, score=self.score, frames=self.frames, end=end)
+        return Episode(
+            episode=self.start.episode,
+            score=self.score,
+            frames=self.frames,
+            end=end,
+            max_action=self._max_action,
+        )
 
 
 def make_emulator(

@@ -21,7 +21,8 @@ from mlscale.core.resources.allocations import Allocation
 from mlscale.core.seeding import derive_seed
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
-from mlscale.rl.atari.agents.network_agent import get_action_stats
+from mlscale.rl.atari.agents.function_agent import FunctionAgent
+from mlscale.rl.atari.agents.network_agent import NetworkAgent, get_action_stats
 from mlscale.rl.atari.agents.registry import choose_observation, find_agent, make_agent
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, ObservationSpec
 from mlscale.rl.atari.play.async_env import (
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.observations import ObservationSpec
 
 EVAL_JOB_FUNCTION = "mlscale.rl.atari.play.jobs:run_eval_job"
+ENV_JOB_FUNCTION = "mlscale.rl.atari.user_env.jobs:run_env_job"
 EMULATOR_BYTES = 500_000
 EPISODE_BYTES = 250
 """Memory for the record of one episode, at least."""
@@ -55,6 +57,7 @@ def make_eval_jobs(
     checkpoints: Mapping[str, Path] | None = None,
     *,
     policy_files: Mapping[str, Mapping[int, Path]] | None = None,
+    checkpoint_series: Mapping[str, Mapping[int, Mapping[int, Path]]] | None = None,
     fire: bool = False,
     recorded_observation: str = "",
     max_scores: Mapping[str, float] | None = None,
@@ -68,11 +71,13 @@ def make_eval_jobs(
             be saved before the job starts.
         policy_files: Policy file by game and training seed. These seeds replace the evaluation
             seeds, and each file plays the episodes of the seed `config.seed` plus its own.
+        checkpoint_series: Files by game, training seed and step. Each one that is not in
+            `policy_files` adds a job, which plays the same episodes.
         fire: Whether to press FIRE for the agent.
         recorded_observation: The observation of the episodes that are already recorded, if any.
         max_scores: The score at which an episode ends, by game.
     """
-    protocol = resolve_protocol(config, fire=fire)
+    protocol = None if config.protocol == "env" else resolve_protocol(config, fire=fire)
     seeds = range(config.seed, config.seed + config.seeds)
     agents = dict.fromkeys(itertools.product(games, seeds), config.agent)
     if policy_files:
@@ -82,7 +87,7 @@ def make_eval_jobs(
     checkpoints_by_game = {
         game: [str(path.resolve())] for game, path in (checkpoints or {}).items()
     }
-    return [
+    jobs = [
         Job(
             key=f"{game}/{seed}",
             payload={
@@ -97,11 +102,20 @@ def make_eval_jobs(
                 **({"seed_offset": config.seed} if policy_files else {}),
                 "episodes": config.episodes,
                 "num_envs": config.num_envs,
-                "protocol": dataclasses.asdict(protocol),
+                "protocol": dataclasses.asdict(protocol) if protocol else None,
+                **({"env": config.env, "max_frames": config.max_frames} if config.env else {}),
                 "max_score": (max_scores or {}).get(game),
             },
         )
         for (game, seed), agent in agents.items()
+    ]
+    if not checkpoint_series:
+        return jobs
+    return jobs + [
+        Job(f"{job.key}/{step}", {**job.payload, "agent": str(path), "step": step})
+        for job in jobs
+        for step, path in checkpoint_series[job.payload["game"]][job.payload["seed"]].items()
+        if str(path) != job.payload["agent"]
     ]
 
 
@@ -220,6 +234,11 @@ def run_eval_job(
     extra_fields: dict[str, Any] = {"fire": protocol.fire} if entry.choice else {}
     if observation != DEFAULT_OBSERVATION:
         extra_fields["observation"] = str(observation)
+    if "step" in payload:
+        extra_fields["step"] = payload["step"]
+    # Other agents translate their actions to the protocol's.
+    translates = isinstance(agents[0], FunctionAgent | NetworkAgent) or entry.choice
+    records_actions = entry.is_custom and protocol.full_actions and not translates
     events = play_episodes(
         game,
         protocol,
@@ -242,9 +261,7 @@ def run_eval_job(
             else:
                 for agent in agents:  # the first episode may end before the other group acts
                     extra_fields |= get_action_stats(agent)
-                yield {
-                    "game": game,
-                    "seed": payload["seed"],
-                    **dataclasses.asdict(event),
-                    **extra_fields,
-                }
+                episode = dataclasses.asdict(event)
+                if not records_actions:
+                    del episode["max_action"]
+                yield {"game": game, "seed": payload["seed"], **episode, **extra_fields}

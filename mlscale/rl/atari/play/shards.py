@@ -97,7 +97,13 @@ def plan_shards(jobs: Sequence[Job], num_workers: int, num_cores: int) -> list[t
     num_whole = len(jobs) - num_workers if num_workers > 1 else len(jobs)
     plan: list[tuple[str, dict[str, Any], Job]] = []
     for position, job in enumerate(jobs):
-        if position < num_whole or _get_num_envs(job.payload) < MAX_SHARDS_PER_JOB:
+        if position >= num_whole and "env" in job.payload:  # episodes of --env have no batch
+            count = min(num_workers, job.payload["episodes"])
+            plan += [
+                (f"{job.key}#{shard}", {"shard": shard, "num_shards": count}, job)
+                for shard in range(count)
+            ]
+        elif position < num_whole or _get_num_envs(job.payload) < MAX_SHARDS_PER_JOB:
             plan.append((job.key, {}, job))
         else:
             plan += [
@@ -120,5 +126,7 @@ def select_episodes(payload: Mapping[str, Any]) -> Sequence[int]:
     episodes = range(payload["episodes"])
     if "shard" not in payload:
         return episodes
+    if "num_shards" in payload:
+        return episodes[payload["shard"] :: payload["num_shards"]]
     length = get_chunk_length(len(episodes))
     return [index for index in episodes if index // length % MAX_SHARDS_PER_JOB == payload["shard"]]

@@ -41,6 +41,7 @@ def build_learning_curve_figures(
     """
     names = [agent["agent"] for agent in agents]
     legend_height = get_extra_legend_height(agents)
+    unit = curves.get("unit", "frames")
     blocks = []
 
     # One aggregate figure per normalization
@@ -50,14 +51,14 @@ def build_learning_curve_figures(
         svg = render_figure(
             run,
             f"learning_{name}",
-            partial(plot_aggregate_curves, rows=rows, names=names, scale=scale),
+            partial(plot_aggregate_curves, rows=rows, names=names, scale=scale, unit=unit),
             height_in=3.4 + legend_height,
         )
         caption = (
             f"Learning curves: interquartile mean (IQM) of {scale.title} over all runs and games. "
             f"100% is the {scale.full}.{_describe_bands(rows)} {INTERPOLATION_CAPTION}"
         )
-        blocks.append(FigureBlock(svg=svg, caption=caption, alt=f"IQM {scale.title} by frames"))
+        blocks.append(FigureBlock(svg=svg, caption=caption, alt=f"IQM {scale.title} by {unit}"))
 
     # One panel per game
     if rows := curves["games"]:
@@ -65,7 +66,7 @@ def build_learning_curve_figures(
         svg = render_figure(
             run,
             "learning_by_game",
-            lambda figure: plot_game_curves(figure, rows, names),
+            lambda figure: plot_game_curves(figure, rows, names, unit),
             height_in=PANEL_HEIGHT_IN * math.ceil(num_games / PANELS_PER_ROW) + 0.7 + legend_height,
         )
         caption = f"Per-game learning curves: mean raw score over seeds.{_describe_bands(rows)}"
@@ -80,20 +81,24 @@ def _describe_bands(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def plot_aggregate_curves(
-    figure: Figure, rows: Sequence[Mapping[str, Any]], names: Sequence[str], scale: ScoreScale
+    figure: Figure,
+    rows: Sequence[Mapping[str, Any]],
+    names: Sequence[str],
+    scale: ScoreScale,
+    unit: str = "frames",
 ) -> None:
     """Plot each agent's IQM over games against training frames."""
     axes = figure.add_subplot()
     handles = [_plot_curve(axes, row, row["iqm"], names, 1.8) for row in rows]
     axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 12)))
     axes.xaxis.set_major_formatter(lambda value, _: format_compact(value))
-    axes.set_xlabel("Training frames per game")
+    axes.set_xlabel(f"Training {unit} per game")
     axes.set_ylabel(f"IQM {scale.title}, % of the {scale.full}")
     add_legend(figure, handles)
 
 
 def plot_game_curves(
-    figure: Figure, rows: Sequence[Mapping[str, Any]], names: Sequence[str]
+    figure: Figure, rows: Sequence[Mapping[str, Any]], names: Sequence[str], unit: str = "frames"
 ) -> None:
     """Plot one learning curve panel per game, each with its own raw score axis."""
     games = {row["game"]: find_game(row["game"]).display_name for row in rows}
@@ -111,7 +116,7 @@ def plot_game_curves(
             axis.set_major_formatter(lambda value, _: format_compact(value))
     for axes in panels.flat[len(games) :]:
         axes.remove()
-    figure.supxlabel("Training frames", fontsize=9)
+    figure.supxlabel(f"Training {unit}", fontsize=9)
     add_legend(figure, [handles[name] for name in names if name in handles])
 
 

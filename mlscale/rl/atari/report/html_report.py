@@ -84,6 +84,8 @@ PROTOCOL_KEY_LABELS = {
     "noop_max": "maximum no-op starts",
     "reported_episodes": "episodes specified by the protocol",
     "fire": "automatic FIRE",
+    "env": "environment function",
+    "environments": "environment",
     "choice": "action selection",
     "described": "published protocol",
     "records": "world record list",

@@ -149,14 +149,8 @@ def _read_long_layout(
 ) -> TableLayout:
     """Read a long-format table. Without a seed column, rows at one step are different seeds."""
     score_name = table.names[roles["score"]]
-    counter = _find_episode_counter(table, roles) if is_running_mean(score_name) else None
-    if (
-        counter is not None
-    ):  # A running mean is scored by its last row, ordered by step if possible.
-        roles = {role: index for role, index in roles.items() if role != "episode"}
-        roles |= {} if _find_step_column(roles) else {"episode": counter}
+    roles = _assign_episode_counter(table, roles) if is_running_mean(score_name) else roles
     others = [name for index, name in enumerate(table.names) if index not in roles.values()]
-    others = [name for name in others if counter is None or name != table.names[counter]]
     others = [name for name in others if not _COUNT_COLUMN.fullmatch(normalize_column_name(name))]
     others = [name for name in others if name not in find_possible_seed_names(table.names)]
     table.reject_misspelled_columns(others, {"agent", "seed", "episode", "frames"} - roles.keys())
@@ -205,9 +199,7 @@ def _read_long_layout(
     return TableLayout(
         entries,
         long=used if by_column and (steps is None or steps[0] == "frames") else None,
-        unused=tuple(
-            index for index in range(len(table.names)) if index not in (*used.values(), counter)
-        ),
+        unused=tuple(index for index in range(len(table.names)) if index not in used.values()),
         has_seeds=seed_index is not None,
         has_episodes=episode_index is not None,
         score_name=score_name,
@@ -218,13 +210,16 @@ def _read_long_layout(
     )
 
 
-def _find_episode_counter(table: InputTable, roles: dict[str, int]) -> int | None:
-    """Return the column that counts a training log's episodes, if there is one."""
+def _assign_episode_counter(table: InputTable, roles: dict[str, int]) -> dict[str, int]:
+    """Return the roles of a log of running means, whose last row is the score.
+
+    Its column `episode` or `episodes` orders the rows only if there are no steps.
+    """
     index = roles.get("episode", table.find_columns({"count": ("episodes",)}).get("count"))
-    if index is None or "episode" in roles or _find_step_column(roles):
-        return index
-    counts = {str(cell) for _, (cell,) in table.rows([index])}
-    return index if len(counts) > 1 else None  # a constant is the size of each evaluation
+    if index is None:
+        return roles
+    others = {role: column for role, column in roles.items() if role != "episode"}
+    return others | {"episode count" if _find_step_column(roles) else "episode": index}
 
 
 def _read_game_columns_layout(

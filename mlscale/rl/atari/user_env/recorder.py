@@ -87,7 +87,7 @@ class RecordAtariScores(GameMeter, gym.utils.RecordConstructorArgs):
         self._has_warned = False
 
     def report(self, game: PlayedGame) -> None:
-        """Append a game to this environment's file, which is closed so that a kill loses nothing."""
+        """Append a game to this environment's file, and close it so that a kill loses nothing."""
         process = os.getpid()  # A forked copy must not write to its parent's file.
         if process not in self._files_by_process:
             name = f"{self._purpose}-{game.game}-{uuid.uuid4().hex[:12]}{RECORD_SUFFIX}"

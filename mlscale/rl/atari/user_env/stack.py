@@ -39,6 +39,7 @@ KNOWN_WRAPPERS = {
             *("DelayObservation", "NormalizeReward", "ArrayConversion", "AddRenderObservation"),
             *("AtariPreprocessing", "MaxAndSkipObservation", "StickyAction", "TimeLimit"),
             "ActionWrapper",
+            "Env",
         }
     ),
     "stable_baselines3": _DEEPMIND_WRAPPERS | {"Monitor"},
@@ -123,6 +124,11 @@ def _is_known(wrapper: object) -> bool:
     return True
 
 
+def list_unknown_wrappers(env: gym.Env[Any, Any]) -> list[str]:
+    """Return the class names of the wrappers that could change the protocol unnoticed."""
+    return [type(wrapper).__name__ for wrapper in list_wrappers(env) if not _is_known(wrapper)]
+
+
 def read_requested_settings(base: AtariEnv) -> RomSettings:
     """Return the settings that the emulator will have after its ROM is next loaded."""
     return RomSettings(
@@ -147,7 +153,7 @@ def read_settings(env: gym.Env[Any, Any], loaded: RomSettings) -> EnvSettings:
     """
     base = find_emulator(env)
     wrappers = list_wrappers(env)
-    unknown = [type(wrapper).__name__ for wrapper in wrappers if not _is_known(wrapper)]
+    unknown = list_unknown_wrappers(env)
     if loaded != read_requested_settings(base):
         unknown.append("a call of ale.setFloat or ale.setInt")
     settings = EnvSettings(
