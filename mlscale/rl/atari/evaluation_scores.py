@@ -79,10 +79,11 @@ def score_evaluation(
     }
     if entry.is_custom:
         records = [record for seeds in complete.values() for seed in seeds for record in seed]
-        notes = list(note_minimal_action_indices(records))
-        if config.max_frames is None:  # a short episode has a low score anyway
-            notes += note_random_like_scores(scores, reference)
-        for note in notes:
+        for note in note_minimal_action_indices(records):
+            run.note(note)
+        shortened = {r["game"] for r in records if config.max_frames and r["end"] == "frame cap"}
+        whole = {game: runs for game, runs in scores.items() if game not in shortened}
+        for note in note_random_like_scores(whole, reference):
             run.note(note)
     run.write("scores.csv", _format_episodes_csv(entry.name, complete))
     frames = entry.get_train_frames(scores)

@@ -188,7 +188,7 @@ def _infer_algorithm(path: Path, data: Mapping[str, Any]) -> str:
             return name
     raise UserError(
         f"{path} uses the unsupported policy module {module}",
-        f"without --env FILE.py:make_env --trust, the supported algorithms are {', '.join(SB3_ALGORITHMS)}",
+        f"pass --env FILE.py:make_env --trust, unless it is one of {', '.join(SB3_ALGORITHMS)}",
     )
 
 

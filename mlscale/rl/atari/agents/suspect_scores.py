@@ -49,7 +49,7 @@ def note_minimal_action_indices(records: Sequence[Record]) -> Iterator[str]:
             games.append(find_game(game).display_name)
     if games:
         yield (
-            f"the agent returned only indices of the minimal action set in {format_name_list(games)}"
-            ", but they mean other moves in this protocol's full action set; if they are the "
-            "actions of gym.make, use --protocol v5 or --env, or look them up in task.action_ids"
+            f"the agent returned only indices of the minimal action set in "
+            f"{format_name_list(games)}, but they mean other moves in this protocol's full action "
+            "set; if they are the actions of gym.make, use --protocol v5 or --env"
         )

@@ -12,6 +12,7 @@ outermost ones show what the agent was told, which explains a reset in the middl
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from typing import Any, Literal, SupportsFloat
 
 import gymnasium as gym
@@ -27,6 +28,8 @@ from mlscale.rl.atari.user_env.games import (
 )
 from mlscale.rl.atari.user_env.settings import EnvSettings
 
+MIN_USUAL_STEP_FRACTION = 0.9
+"""Below this, the frame skip is variable. A wrapper may add frames to press FIRE at a new life."""
 StepResult = tuple[Any, SupportsFloat, bool, bool, dict[str, Any]]
 
 
@@ -78,7 +81,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         self.running_game: RunningGame | None = None
         self.last_game: PlayedGame | None = None
         self._num_games = 0
-        self._step_lengths: set[int] = set()
+        self._step_lengths: Counter[int] = Counter()
         self._call: Literal["step", "reset"] | None = None
         self._has_continued = False
         self._base = base = stack.find_emulator(self.env)
@@ -118,7 +121,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             if result[2] or result[3]:
                 self._prepare_early_end(game, is_terminated=bool(result[2]))
             else:
-                self._step_lengths.add(game.score.frames - frames_before)
+                self._step_lengths[game.score.frames - frames_before] += 1
         return result
 
     def reset(
@@ -170,7 +173,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
 
     def _describe(self, game: RunningGame, end: str) -> PlayedGame:
         lengths = self._step_lengths
-        frame_skip = next(iter(lengths)) if len(lengths) == 1 else None
+        usual = (n for n in lengths if lengths[n] >= MIN_USUAL_STEP_FRACTION * lengths.total())
         return PlayedGame(
             episode=self._num_games,
             game=self._base._game,
@@ -178,7 +181,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             frames=game.score.frames,
             steps=game.steps,
             end=end if game.is_intact else STATE_CHANGED,
-            settings=dataclasses.replace(game.settings, frame_skip=frame_skip),
+            settings=dataclasses.replace(game.settings, frame_skip=next(usual, None)),
         )
 
     def _restart_game(self) -> None:
