@@ -6,11 +6,11 @@ import hashlib
 import json
 from pathlib import Path
 
+import atari_stacks as stacks
 import gymnasium as gym
 import numpy as np
 import pytest
-from support import atari_stacks as stacks
-from support.runner import run_python
+from runner import run_python
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari import RecordAtariScores
