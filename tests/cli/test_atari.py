@@ -382,3 +382,36 @@ def test_train_with_several_games_or_seeds_runs_study(command_line, expected, mo
     (invocation,) = invocations
     study, config = invocation.command.name, invocation.config
     assert (study, config.games, config.agents, config.seeds) == ("atari.study", *expected)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ([1, 2, 3, 4, 5], [6, 7, 8, 9, 10], "b is better than a, with a probability of"),
+        ([1, 3, 9], [2, 4, 5], "The data cannot tell whether b or a is better. "),
+        ([3], [2], "a is ahead of b in 2 of 2 common games, and behind in 0. "),
+    ],
+)
+def test_compare_starts_with_the_better_agent_on_common_games(run, first, second, expected):
+    Path("a.json").write_text(json.dumps({"pong": first, "boxing": first, "alien": [9e4]}))
+    Path("b.json").write_text(json.dumps({"pong": second, "boxing": second}))
+    assert run("compare", "a.json", "b.json", "--no-report")["answer"].startswith(expected)
+
+
+def test_compare_prints_the_paths_of_the_table_and_the_figure(capsys):
+    assert main.run_command(["atari", "compare", "rainbow", "muzero", "--games=pong"]) == 0
+    paths = re.findall(r"^(?:LaTeX table|main figure): (.+)$", capsys.readouterr().err, re.M)
+    assert [Path(path).suffix for path in paths if Path(path).is_file()] == [".tex", ".pdf"]
+
+
+def test_game_score_is_a_gate_but_a_baseline_check_needs_only(run):
+    Path("old.csv").write_text("game,score\npong,1\nboxing,10\n")
+    Path("new.csv").write_text("game,score\npong,0.99\nboxing,90\n")
+    run("score", "old.csv", "--no-report", "--out", "old", "--require", "score_pong>=1")
+    score = ["atari", "score", "new.csv", "--no-report", "--out", "new", "--require"]
+    assert main.run_command([*score, "score_pongg>=1"]) == 2
+    assert main.run_command([*score, "score_pong>=1"]) == 3
+    assert main.run_command([*score, "score_pong>=0"]) == 0
+    check = ["runs", "check", "new", "--baseline", "old", "--tolerance", "0"]
+    assert main.run_command(check) == 0
+    assert main.run_command([*check, "--only", "score_pong"]) == 3

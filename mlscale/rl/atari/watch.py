@@ -186,7 +186,7 @@ def _render_frames(
         if index % PROGRESS_INTERVAL_STEPS == 0:
             run.reporter.progress(frame.frames, protocol.max_frames, f"score {frame.score:,}")
         if frame.episode is not None:
-            run.log(dataclasses.asdict(frame.episode))
+            run.log(frame.episode.to_record())
             yield from itertools.repeat(image, round(caption.fps))
 
 

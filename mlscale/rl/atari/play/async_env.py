@@ -103,6 +103,10 @@ class Episode:
     end: EpisodeEndReason
     max_action: int = field(default=0, compare=False)
 
+    def to_record(self) -> dict[str, Any]:
+        """Return the fields that every run stores."""
+        return {name: getattr(self, name) for name in ("episode", "score", "frames", "end")}
+
 
 class AsyncAtariEnv:
     """A single emulator with asynchronous steps and resets, and the state of its episode.

@@ -261,7 +261,7 @@ def run_eval_job(
             else:
                 for agent in agents:  # the first episode may end before the other group acts
                     extra_fields |= get_action_stats(agent)
-                episode = dataclasses.asdict(event)
-                if not records_actions:
-                    del episode["max_action"]
+                episode = event.to_record()
+                if records_actions:
+                    episode["max_action"] = event.max_action
                 yield {"game": game, "seed": payload["seed"], **episode, **extra_fields}

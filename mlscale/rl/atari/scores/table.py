@@ -280,7 +280,7 @@ def _read_runs(
         agents, totals = accumulate_table_scores(table, layout, cells)
     except TooManySeedsOrStepsError as error:
         raise table.error(str(error), "check that the seed and step columns are correct") from None
-    notes: list[str] = []
+    notes = list(_get_reader_notes(layout, cells, agents))
     _reject_duplicate_rows(table, layout, totals, source)
     all_totals = list(totals.iter_means())  # sorted by code, so agents keep the order of the file
     statistics = find_statistic_names(agents)  # a table with one row per agent can have them too
@@ -296,7 +296,8 @@ def _read_runs(
     elif not layout.has_episodes and not is_event_file(source.files[0]):
         all_totals = average_final_evaluation(layout, cells, all_totals, notes)
     all_totals = renumber_consecutive_steps(layout, cells, all_totals)
-    notes[:0] = _get_reader_notes(layout, cells, agents)
+    notes += map(describe_frame_skip, sorted(cells.inferred_frame_skips))
+    notes += [cells.iteration_length.note] if cells.iteration_length else []
     env_ids = cells.get_env_ids()
     env_ids_by_run: dict[RunKey, set[str]] = {}
     if any(len(set(map(get_env_variant, names))) > 1 for names in env_ids.values()):
@@ -346,9 +347,6 @@ def _get_reader_notes(layout: TableLayout, cells: CellParser, agents: list[str])
     """Yield notes on skipped data and on agent names that differ only in case."""
     yield from cells.rollovers.get_notes()
     yield from layout.notes
-    yield from map(describe_frame_skip, sorted(cells.inferred_frame_skips))
-    if cells.iteration_length:
-        yield cells.iteration_length.note
     if NORMALIZED_SCORE_PATTERN.fullmatch(layout.score_name):
         yield f"{layout.score_name} {LOOKS_NORMALIZED_NOTE}"
     if unused := [name for index in layout.unused if (name := cells.table.names[index])]:

@@ -12,7 +12,6 @@ outermost ones show what the agent was told, which explains a reset in the middl
 from __future__ import annotations
 
 import dataclasses
-from collections import Counter
 from typing import Any, Literal, SupportsFloat
 
 import gymnasium as gym
@@ -81,7 +80,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         self.running_game: RunningGame | None = None
         self.last_game: PlayedGame | None = None
         self._num_games = 0
-        self._step_lengths: Counter[int] = Counter()
+        self._step_lengths: dict[int, int] = {}  # A Counter's increment is slower.
         self._call: Literal["step", "reset"] | None = None
         self._has_continued = False
         self._base = base = stack.find_emulator(self.env)
@@ -121,7 +120,8 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             if result[2] or result[3]:
                 self._prepare_early_end(game, is_terminated=bool(result[2]))
             else:
-                self._step_lengths[game.score.frames - frames_before] += 1
+                length = game.score.frames - frames_before
+                self._step_lengths[length] = self._step_lengths.get(length, 0) + 1
         return result
 
     def reset(
@@ -173,7 +173,8 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
 
     def _describe(self, game: RunningGame, end: str) -> PlayedGame:
         lengths = self._step_lengths
-        usual = (n for n in lengths if lengths[n] >= MIN_USUAL_STEP_FRACTION * lengths.total())
+        min_count = MIN_USUAL_STEP_FRACTION * sum(lengths.values())
+        usual = (length for length, count in lengths.items() if count >= min_count)
         return PlayedGame(
             episode=self._num_games,
             game=self._base._game,
@@ -218,7 +219,10 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             if self._call == "reset":  # A time limit may expire in the step of EpisodicLifeEnv.
                 game.early_end = ENDED_BY_WRAPPER
         _, reward, terminated, truncated, info = result
-        game.score.update(int(float(reward)), info["episode_frame_number"])
+        if reward:
+            game.score.update(int(float(reward)), info["episode_frame_number"])
+        else:  # This runs for every frame, so avoid the calls.
+            game.score.frames = info["episode_frame_number"]
         if info["lives"] != game.lives:
             game.has_lost_life = game.has_lost_life or info["lives"] < game.lives
             game.lives = info["lives"]

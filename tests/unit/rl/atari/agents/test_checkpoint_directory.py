@@ -165,3 +165,38 @@ def test_compare_suggests_evaluating_a_policy_file_first(name):
     with pytest.raises(UserError, match=name) as caught:
         run_compare(config, open_run("atari.compare", config, out=Path("out")))
     assert "atari eval --agent FILE" in caught.value.hint
+
+
+def test_choose_checkpoints_asks_if_a_starting_point_would_be_the_last():
+    with pytest.raises(UserError, match=r"model-initial\.pt"):
+        choose("pong/model-initial.pt pong/model-checkpoint-10000000.pt")
+    assert choose("pong/model-initial.pt") == {0: "pong/model-initial.pt"}
+    assert choose("pong/model.pt pong/model-checkpoint-1000.pt") == {0: "pong/model.pt"}
+
+
+def test_select_checkpoint_all_gives_each_checkpoints_own_score():
+    for step, action in ((100, 0), (200, 1), (300, 2)):
+        save_policy(f"logs/freeway_{step}_steps.pth.tar", action)
+    scores = [
+        run_eval(f"logs/freeway_{step}_steps.pth.tar", f"at{step}")[0]["games"][0]["score"]
+        for step in (100, 200, 300)
+    ]
+    config = EvalConfig(
+        agent="./logs", select_checkpoint="all", episodes=1, max_frames=600, report=False
+    )
+    result = evaluate.run(config, open_run("atari.eval", config, out=Path("all")))
+    (curve,) = result.tables["learning_curves"]["games"]
+    assert (curve["frames"], curve["score"]) == ([100, 200, 300], scores)
+    assert scores[1] > scores[2] == result.metrics["score_freeway"].value
+
+
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_tianshou_state_dict_is_recognized_by_content_and_points_to_env(is_legacy):
+    weights = {"model_old.net.0.weight": torch.zeros(1)}
+    torch.save(weights, "policy.dat", _use_new_zipfile_serialization=not is_legacy)
+    with pytest.raises(UserError, match="pixel range") as caught:
+        run_eval("policy.dat", "out")
+    assert "--env" in caught.value.hint
+    Path("page.dat").write_text("<html>")
+    with pytest.raises(UserError, match="web page"):
+        run_eval("page.dat", "out2")

@@ -258,12 +258,13 @@ def test_aggregate_metrics_are_prefixed_only_for_several_agents() -> None:
     assert one["chns_mean"] == Metric(0.75, "human-normalized, clipped to 0..1", 2, (0.75, 0.75))
     assert one["saber_mean"].unit == "record-normalized, clipped at 2"
     assert one["records_broken"] == Metric(0.0, "games", 1, (0.0, 0.0))
+    assert one["score_pong"] == Metric(5.0, "points", 3, None)
     two = collect_aggregate_metrics(
         compute_tables(make_runs("x", alien=[20]), make_runs("y", alien=[40]))
     )
     assert two["x/hwrns_mean"] == Metric(0.2, "record-normalized", 1, None)
     assert two["y/hwrns_mean"].value == 0.4
-    assert len(two) == 2 * len(one)
+    assert len(two) == 2 * (len(one) - 1)  # no score_pong
 
 
 def test_score_notes_cover_missing_records_seeds_and_caveats() -> None:
