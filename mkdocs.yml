@@ -91,6 +91,7 @@ nav:
           - Exported encoders: docs/reference/encoder_export.md
       - atari, rl:
           - Atari evaluation: docs/reference/atari.md
+          - Your own Atari environment: docs/reference/atari_environments.md
           - Score tables and logs: docs/reference/score_logs.md
           - DQN and exploration: docs/reference/rl.md
       - qd:

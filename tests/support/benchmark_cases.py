@@ -63,6 +63,9 @@ CASES = [
         "atari_exploration.py",
         ["| random 1 | # | 1.00 | # |", "| low_rank 4 | # | # |"],
     ),
+    Case(
+        "atari_own_env.py both", ["| AtariPreprocessing | ", "| mlscale, two workers | # | # | # |"]
+    ),
     Case("atari_table.py", ["| Pong | # | #", "| 1.5 | 1.5 |", "predicted from five games: #"]),
     Case(
         "batch_forecast.py",
