@@ -118,9 +118,9 @@ class UserEnv:
         def reset_with_seed(*, seed: int | None = None, options: Any = None) -> Any:
             return reset(seed=unused_seeds.pop() if unused_seeds else None, options=options)
 
-        vars(self.base)["reset"] = reset_with_seed
+        self.base.reset = reset_with_seed
         for wrapper in stack.list_wrappers(self.meter):
-            if "was_real_done" in vars(wrapper):  # EpisodicLifeEnv, if `make_env` has stepped it
+            if hasattr(wrapper, "was_real_done"):  # EpisodicLifeEnv, if `make_env` has stepped it
                 wrapper.was_real_done = True
         self.env.action_space.seed(seed)
         observation = self._reset(seed)
@@ -163,7 +163,7 @@ class UserEnv:
 
         self.set_sticky_actions(0.0)
         self.start(seed=0)
-        vars(self.base)["step"] = record_action
+        self.base.step = record_action
         repeats = []
         was_done = True
         for index in range(NUM_PROBE_STEPS):

@@ -88,7 +88,8 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         self._get_frame_number = base.ale.getEpisodeFrameNumber
         # Instance attributes also intercept a wrapper that calls `unwrapped.step`.
         self._base_step, self._base_reset = base.step, base.reset
-        vars(base).update(step=self._step_emulator, reset=self._reset_emulator)
+        base.step = self._step_emulator
+        base.reset = self._reset_emulator
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the hooks. A copy of an ALE environment is a new emulator without them."""
@@ -156,7 +157,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         is_life_lost = is_terminated and game.has_lost_life
         game.early_end = LIFE_LOST if is_life_lost else ENDED_BY_WRAPPER
         will_continue = (is_life_lost and self._has_continued) or any(
-            vars(wrapper).get("was_real_done") is False  # EpisodicLifeEnv
+            not getattr(wrapper, "was_real_done", True)  # EpisodicLifeEnv
             for wrapper in stack.list_wrappers(self.env)
         )
         if not will_continue:  # The process may end without another reset.

@@ -104,7 +104,7 @@ def list_wrappers(env: gym.Env[Any, Any]) -> list[Any]:
 def find_attribute(wrapper: object, attributes: dict[str, str]) -> str | None:
     """Return the attribute that a table lists for a wrapper's class, if the wrapper has it."""
     names = (attributes.get(cls.__name__) for cls in type(wrapper).__mro__)
-    return next((name for name in names if name in vars(wrapper)), None)
+    return next((name for name in names if name and hasattr(wrapper, name)), None)
 
 
 def _read_attribute(wrapper: object, attributes: dict[str, str], default: float) -> Any:
@@ -215,6 +215,6 @@ def _add_wrapper(
         changes["max_frames"] = min(limit, settings.max_frames or limit)
     if _has_class(wrapper, "FireResetEnv"):
         changes["fire"] = True
-    if vars(wrapper).get("terminal_on_life_loss") and not continues_games:
+    if getattr(wrapper, "terminal_on_life_loss", False) and not continues_games:
         changes["ends_at_life_loss"] = True
     return dataclasses.replace(settings, **changes)

@@ -258,7 +258,7 @@ def test_aggregate_metrics_are_prefixed_only_for_several_agents() -> None:
     assert one["chns_mean"] == Metric(0.75, "human-normalized, clipped to 0..1", 2, (0.75, 0.75))
     assert one["saber_mean"].unit == "record-normalized, clipped at 2"
     assert one["records_broken"] == Metric(0.0, "games", 1, (0.0, 0.0))
-    assert one["score_pong"] == Metric(5.0, "points", 3, None)
+    assert one["score_pong"] == Metric(5.0, "points", 3, (5.0, 5.0))
     two = collect_aggregate_metrics(
         compute_tables(make_runs("x", alien=[20]), make_runs("y", alien=[40]))
     )
