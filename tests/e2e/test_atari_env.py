@@ -215,3 +215,13 @@ def test_env_sb3_zip_scores_as_in_its_own_loop(evaluate, algorithm, policy, env)
         for episode in range(2)
     ]
     assert [score for score, _ in read_episodes("trusted")] == expected
+
+
+@nightly
+def test_env_adds_no_games_to_the_users_training_log(evaluate):
+    code = f"""{RAM_CODE}
+from mlscale.rl.atari import RecordAtariScores
+def make_other(game): return RecordAtariScores(make_env(game), "logs", purpose="training")
+"""
+    assert evaluate("--agent", "noop", code=code, env="make_other").returncode == 0
+    assert list(Path("logs").iterdir()) == []

@@ -27,6 +27,7 @@ from mlscale.rl.atari.published import (
 from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report.labels import format_name_list
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
+from mlscale.rl.atari.scores.recorded_games import find_recorded_files
 from mlscale.rl.atari.scores.sources import is_score_file
 from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.atari.stored_scores import load_stored_runs
@@ -82,7 +83,9 @@ def load_agent_scores(name: str, run: Run, options: CompareConfig) -> list[Agent
     if is_published_agent(name) and not (path / "result.json").exists():  # a run takes precedence
         return [load_published_runs(find_published_agent(name))]
     if path.is_dir():
-        if not (path / "result.json").exists() and any(map(is_score_file, path.rglob("*"))):
+        if not (path / "result.json").exists() and (
+            any(map(is_score_file, path.rglob("*"))) or find_recorded_files(path)
+        ):
             return read_score_file_agents(path, run, options)
         return [load_evaluation_runs(path)]
     if (entry := find_builtin_agent(name)) and entry.stored_scores:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 ENV_HINT = (
-    "to run any policy in its own environment, pass --env FILE.py:make_env (see "
+    "to run any policy in its own environment, use `atari eval --env FILE.py:make_env` (see "
     "docs/reference/atari_environments.md)"
 )
 

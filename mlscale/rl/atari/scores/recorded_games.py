@@ -80,7 +80,7 @@ def read_recorded_agents(
     """
     files = find_recorded_files(path)
     root = path if path.is_dir() else path.parent
-    others = sorted(set(filter(is_score_file, path.rglob("*"))) - set(files))
+    others = sorted(filter(is_score_file, path.rglob("*")))
     if others:
         notes.append(
             f"{format_truncated_list(others, 1)}: skipped, recorded games take precedence; pass "

@@ -37,6 +37,7 @@ from mlscale.rl.atari.scores.names import (
 from mlscale.rl.atari.scores.rllib import TUNE_STATE_FILE, is_rllib_trial, normalize_trial_name
 from mlscale.rl.atari.scores.saved_settings import SETTINGS_FILE, flatten_settings, read_settings
 from mlscale.rl.atari.scores.vocabulary import split_words
+from mlscale.rl.atari.user_env.games import RECORD_SUFFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -117,7 +118,7 @@ def is_score_file(path: Path) -> bool:
     )
     if SETTINGS_FILE.fullmatch(path.name) or path.name.startswith(("._", "~$")):
         return False
-    if TUNE_STATE_FILE.fullmatch(path.name):
+    if TUNE_STATE_FILE.fullmatch(path.name) or path.name.endswith(RECORD_SUFFIX):
         return False
     return (is_table or path.name == SB3_EVALUATIONS_FILE or is_event_file(path)) and path.is_file()
 

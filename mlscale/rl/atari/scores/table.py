@@ -119,13 +119,16 @@ def read_scores(
             and game differ in more than the seed.
     """
     notes: list[str] = []
-    if not score_column and not merge_as and find_recorded_files(path):
+    prefers_other_files = path.is_dir() and (score_column or merge_as)
+    if not prefers_other_files and find_recorded_files(path):
         recorded = read_recorded_agents(path, last_episodes, ignore_columns, notes)
         options = {
             "--frame-skip": frame_skip,
             "--frames-per-iteration": frames_per_iteration,
             "--table": table_number,
             "--human-normalized": normalized_by,
+            "--score-column": score_column or None,
+            "--merge-as": merge_as or None,
         }
         notes += _describe_ignored_flags(str(path), options, ())
         return ScoreTable(str(path), tuple(recorded), tuple(dict.fromkeys(notes)))

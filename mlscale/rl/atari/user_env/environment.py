@@ -14,6 +14,7 @@ from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.user_env import stack
 from mlscale.rl.atari.user_env.meter import GameMeter
+from mlscale.rl.atari.user_env.recorder import RecordAtariScores
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,6 +65,9 @@ class UserEnv:
             envs = _get_only_env_list(self.env)
             self.meter = envs[0] = GameMeter(envs[0])
         self.base = stack.find_emulator(self.meter)
+        for wrapper in stack.list_wrappers(self.meter):
+            if isinstance(wrapper, RecordAtariScores):  # Keep these games out of a training log.
+                wrapper.is_enabled = False
         if game is not None and self.base._game != game:
             raise UserError(
                 f"--env: {call} builds {self.base._game}, not {game}",

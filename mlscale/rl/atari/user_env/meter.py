@@ -125,13 +125,11 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
                 self._step_lengths[length] = self._step_lengths.get(length, 0) + 1
         return result
 
-    def reset(
-        self, *, seed: int | None = None, options: dict[str, Any] | None = None
-    ) -> tuple[Any, dict[str, Any]]:
+    def reset(self, **arguments: Any) -> tuple[Any, dict[str, Any]]:
         """Reset the wrapped environment, which may continue the game."""
         self._call = "reset"
         try:
-            result = self.env.reset(seed=seed, options=options)
+            result = self.env.reset(**arguments)
         finally:
             self._call = None
         if self.running_game is not None:

@@ -45,6 +45,9 @@ class RecordAtariScores(GameMeter, gym.utils.RecordConstructorArgs):
         purpose: "training" is scored by its last games and gives a learning curve. "evaluation" is
             scored by all its games.
 
+    Attributes:
+        is_enabled: Whether games are written. `atari eval --env` turns this off.
+
     Raises:
         UserError: `env` has no ALE environment inside, `purpose` is invalid, or `directory` cannot
             be created.
@@ -75,6 +78,7 @@ class RecordAtariScores(GameMeter, gym.utils.RecordConstructorArgs):
         with translate_write_errors(self._directory):
             self._directory.mkdir(parents=True, exist_ok=True)
         self._purpose = purpose
+        self.is_enabled = True
         gym.utils.RecordConstructorArgs.__init__(
             self, directory=str(self._directory), purpose=purpose
         )
@@ -88,6 +92,8 @@ class RecordAtariScores(GameMeter, gym.utils.RecordConstructorArgs):
 
     def report(self, game: PlayedGame) -> None:
         """Append a game to this environment's file, and close it so that a kill loses nothing."""
+        if not self.is_enabled:
+            return
         process = os.getpid()  # A forked copy must not write to its parent's file.
         if process not in self._files_by_process:
             name = f"{self._purpose}-{game.game}-{uuid.uuid4().hex[:12]}{RECORD_SUFFIX}"
