@@ -415,3 +415,8 @@ def test_game_score_is_a_gate_but_a_baseline_check_needs_only(run):
     check = ["runs", "check", "new", "--baseline", "old", "--tolerance", "0"]
     assert main.run_command(check) == 0
     assert main.run_command([*check, "--only", "score_pong"]) == 3
+
+
+def test_compare_names_the_runner_up_of_several_agents(run):
+    Path("all.csv").write_text("game,last,first,second\npong,1,3,2\n")
+    assert "first is ahead of second" in run("compare", "all.csv", "--no-report")["answer"]

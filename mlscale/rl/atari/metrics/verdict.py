@@ -69,7 +69,9 @@ def compute_verdict(
         by_agent.setdefault(row["x"], []).append(row)
     complete = [rows for rows in by_agent.values() if len(rows) == len(agents) - 1]
     leader_rows = max(complete, key=lambda rows: min(map(_get_probability, rows)))
-    closest = min(leader_rows, key=_rank_certainty)
+    closest = min(
+        leader_rows, key=lambda row: (*_rank_certainty(row), -ranks_A[names.index(row["y"])])
+    )
     margins_G = means_AG[names.index(closest["x"])] - means_AG[names.index(closest["y"])]
     return {
         "leader": closest["x"],

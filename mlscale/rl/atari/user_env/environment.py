@@ -168,7 +168,7 @@ class UserEnv:
         self.set_sticky_actions(0.0)
         self.start(seed=0)
         self.base.step = record_action
-        repeats = []
+        repeats: list[bool] = []
         was_done = True
         for index in range(NUM_PROBE_STEPS):
             count = len(received)

@@ -120,7 +120,8 @@ def _construct(agent_class: type, env: UserEnv) -> object:
 
 
 def _get_act_method(agent: object) -> Callable[[Any], Any]:
-    for method in (getattr(agent, "act", None), getattr(agent, "predict", None), agent):
+    candidates: list[object] = [getattr(agent, "act", None), getattr(agent, "predict", None), agent]
+    for method in candidates:
         if callable(method):
             return method
     raise UserError(
