@@ -43,7 +43,7 @@ UNWRAPPED_NOTE = (
     "the usual Atari wrappers give another observation, so FIRE is pressed for this agent only "
     "with --fire"
 )
-LEGACY_TORCH_MAGIC = b"\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19"
+TORCH_PICKLE_MAGIC = b"\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19"
 """The number that `torch.save` pickles first, if it does not write a zip archive."""
 
 
@@ -51,7 +51,7 @@ def find_file_format(path: Path) -> str:
     """Return a path's suffix, or ".pt" for a file of `torch.save` such as `model.pth.tar`."""
     if path.suffix not in AGENT_FILE_SUFFIXES and path.is_file():
         with contextlib.suppress(OSError, zipfile.BadZipFile), path.open("rb") as file:
-            if LEGACY_TORCH_MAGIC in file.read(32):
+            if TORCH_PICKLE_MAGIC in file.read(32):
                 return STATE_DICT_SUFFIXES[0]
             if any(name.endswith("/data.pkl") for name in zipfile.ZipFile(file).namelist()):
                 return STATE_DICT_SUFFIXES[0]

@@ -78,7 +78,7 @@ def find_emulator(env: Any, hint: str = SINGLE_ENV_HINT) -> AtariEnv:
         UserError: There is none, or a subclass has replaced its rewards.
     """
     base = env.unwrapped if isinstance(env, gym.Env) else env
-    if not issubclass(type(base), AtariEnv):
+    if not isinstance(base, AtariEnv):  # type: ignore[misc]  # ale-py is untyped
         raise UserError(
             f"expected a single Gymnasium environment with an ALE emulator, got "
             f"{type(base).__name__}",
