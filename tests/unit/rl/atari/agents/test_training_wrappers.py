@@ -6,7 +6,6 @@ import pytest
 
 import mlscale
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.files import load_agent_file
 from mlscale.rl.atari.observations import resolve_observation
 from mlscale.rl.atari.play.async_env import make_emulator
@@ -60,7 +59,7 @@ def test_frame_skip_sets_the_number_of_actions(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["A2C", "DQN"])
-def test_normalized_policy_is_rejected_with_an_agent_that_works(algorithm, tmp_path, monkeypatch):
+def test_normalized_policy_is_rejected_with_a_pointer_to_env(algorithm, tmp_path, monkeypatch):
     library = pytest.importorskip("stable_baselines3")
     from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
 
@@ -70,14 +69,7 @@ def test_normalized_policy_is_rejected_with_an_agent_that_works(algorithm, tmp_p
         settings = {"buffer_size": 20} if algorithm == "DQN" else {}
         model = getattr(library, algorithm)("MlpPolicy", env, seed=0, **settings).learn(10)
         model.save(name)
-    env.save("vec_normalize.pkl")
     load_agent_file(tmp_path / "rewards.zip", trust=True, deterministic=True)
     with pytest.raises(UserError, match="VecNormalize") as error:
         load_agent_file(tmp_path / "observations.zip", trust=True, deterministic=True)
-
-    module = {}
-    exec(error.value.hint.partition("\n")[2], module)
-    agent = module["Agent"](Task(game="breakout", action_ids=(0, 1, 3, 4)))
-    ram = np.random.default_rng(0).integers(256, size=(16, 128), dtype=np.uint8)
-    expected, _ = model.predict(env.normalize_obs(ram), deterministic=True)
-    np.testing.assert_array_equal(agent.act(ram), expected)
+    assert "--env" in error.value.hint
