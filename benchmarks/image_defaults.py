@@ -122,7 +122,6 @@ def measure_accuracy(model: Path, data: Path, lr: float, seed: int) -> float:
             judged=1,
             judged_every_epochs=3,
             out=Path(temporary, "run"),
-            report=False,
             quiet=True,
         )
     return result.metrics["accuracy"].value

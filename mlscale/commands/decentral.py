@@ -19,10 +19,12 @@ from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.user_code.trust import shorten_class_reference
 from mlscale.decentral.bench.config import BENCH_PRESETS, BenchConfig, ReportConfig
 from mlscale.decentral.graphs.config import GraphsConfig
+from mlscale.decentral.graphs.file_size import get_size_defaults
 from mlscale.decentral.plan.config import PlanConfig
 from mlscale.decentral.training.config import (
     TRAIN_PRESETS,
     TrainConfig,
+    get_bench_defaults,
     get_train_defaults,
     list_preloaded_modules,
 )
@@ -154,7 +156,7 @@ DECENTRAL_BENCH_COMMAND = Command(
     answer="mlscale.decentral.bench.answer:answer_bench",
     metrics=BENCH_METRICS,
     presets=BENCH_PRESETS,
-    defaults=get_train_defaults,
+    defaults=get_bench_defaults,
     label=lambda config: config.task_label,
     policy=RunPolicy(nested_runs=("unfinished/*",), nested_study="decentral.train"),
 )
@@ -178,6 +180,7 @@ DECENTRAL_GRAPHS_COMMAND = Command(
     run="mlscale.decentral.graphs.run:run",
     summarize="mlscale.decentral.terminal:summarize_graphs",
     answer="mlscale.decentral.graphs.answer:answer_graphs",
+    defaults=get_size_defaults,
     label=lambda config: "graphs",
     rewrite=_select_variant,
     creates_run_dir=False,
@@ -194,6 +197,7 @@ DECENTRAL_PLAN_COMMAND = Command(
     run="mlscale.decentral.plan.run:run",
     summarize="mlscale.decentral.terminal:summarize_plan",
     answer="mlscale.decentral.plan.answer:answer_plan",
+    defaults=get_size_defaults,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )

@@ -123,7 +123,7 @@ def explain_missing_rank(session: RankSession, error: MissingRankError) -> Mlsca
     """Publish that a rank is missing, and return the first failure that any rank has published."""
     world = session.world
     rank = error.rank
-    if rank is None and world.size == 2:
+    if rank is None and world.size == 2 and not session.device.startswith("cuda"):
         rank = 1 - world.rank
     message = error.message if rank is None else error.describe(session.describe_rank(rank))
     return session.report_failure(ReportedRankFailure(message, error.hint))

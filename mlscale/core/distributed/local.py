@@ -2,6 +2,9 @@
 
 The ranks rendezvous through a file. The parent process is not a rank: it evaluates and logs each
 epoch, and it reports the root cause when a rank fails.
+
+Over NCCL, a rank that waits for another does not raise an error. It blocks without heartbeats until
+torch's watchdog aborts it. Neither silence nor SIGABRT is then evidence against a rank.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from mlscale.core.distributed.network import use_loopback_interface
 from mlscale.core.distributed.store import POLL_INTERVAL_S, TimeoutStore
 from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded, Progress
 from mlscale.core.engine.local import LocalEngine
+from mlscale.core.engine.process import describe_exit
 from mlscale.core.errors import DivergenceError, MlscaleError, UserError, WorkFailed
 from mlscale.core.system.interrupts import defer_interrupts
 from mlscale.core.system.native_output import discard_native_stdout
@@ -44,6 +48,8 @@ HEARTBEAT_INTERVAL_S = 0.5
 STOP_REQUEST_FILE = "stop-requested"
 STOP_REQUEST_WAIT_S = 3.0
 """How long a rank that received SIGTERM waits to learn whether its parent received it too."""
+NCCL_MARKER_FILE = "uses-nccl"
+"""Exists once a rank has begun to join an NCCL process group with other ranks."""
 
 
 def launch_local_ranks(
@@ -186,10 +192,13 @@ def init_local_process_group(
             a rank that waits for a stalled peer can itself be reported as stalled.
     """
     margin_s = min(GROUP_TIMEOUT_MARGIN_S, timeout_s / 2) if time_out_early else 0.0
+    backend = get_backend(device)
+    if "nccl" in backend and payload["world_size"] > 1:
+        Path(payload["rendezvous"]).with_name(NCCL_MARKER_FILE).touch()
     use_loopback_interface()
     with discard_native_stdout():
         dist.init_process_group(
-            get_backend(device),
+            backend,
             init_method=f"file://{payload['rendezvous']}",
             rank=payload["rank"],
             world_size=payload["world_size"],
@@ -266,6 +275,14 @@ class EpochCollector(ABC):
     def build_error(self, event: JobFailed) -> MlscaleError:
         """Build the error that ends the run, with the failed rank's name and traceback."""
         cause = event.error
+        if self._may_have_waited_in_nccl(event):
+            symptom = "stopped responding" if event.has_timed_out else "was aborted"
+            return WorkFailed(
+                f"a process {symptom}; over NCCL, that also happens to processes that wait for "
+                "another, so the one at fault is unknown",
+                "see torch's messages, and set NCCL_DEBUG=INFO for more; if a step is slow, raise "
+                "timeout in a --config file",
+            )
         if not isinstance(cause, MissingRankError):
             message = f"{event.job.key}: {cause.message}"
         elif cause.rank is None:
@@ -281,6 +298,11 @@ class EpochCollector(ABC):
             error = WorkFailed(message, cause.hint)
         error.worker_traceback = event.traceback
         return error
+
+    def _may_have_waited_in_nccl(self, event: JobFailed) -> bool:
+        is_aborted = event.exit_reason == describe_exit(-signal.SIGABRT)
+        marker = self.logged_epochs.path.with_name(NCCL_MARKER_FILE)
+        return (is_aborted or event.has_timed_out) and marker.exists()
 
     def collect(self, events: Iterable[JobEvent]) -> None:
         """Process the ranks' events until all ranks have exited.

@@ -3,6 +3,9 @@
 A rank that times out stops, and its neighbors then miss it in turn. So each rank that stops writes
 a report to the process group's store. The rank without a report, or with the fewest exchanges
 started, is the one that all others were waiting for.
+
+A rank that waits in NCCL writes no report, because torch's watchdog aborts it instead of raising.
+With NCCL, a rank is therefore named only if all others have reported.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from mlscale.core.distributed.store import (
     POST_FAILURE_STORE_TIMEOUT_S,
     TimeoutStore,
 )
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import WorkFailed, summarize_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -48,6 +51,11 @@ _report_prefix: str | None = FAILURE_REPORT_KEY_PREFIX
 def is_transport_error(error: RuntimeError) -> bool:
     """Return whether an error comes from a failed exchange between ranks."""
     return TRANSPORT_ERROR_PATTERN.search(str(error)) is not None
+
+
+def uses_nccl() -> bool:
+    """Return whether the default process group has an NCCL backend."""
+    return dist.is_initialized() and "nccl" in dist.get_backend_config()
 
 
 class MissingRankError(WorkFailed):
@@ -158,9 +166,13 @@ class RankMonitor:
             error: The error that torch.distributed raised.
             peer: The other rank of a point-to-point operation, or None for a collective.
         """
-        missing = self._diagnose(error, peer)
+        is_nccl_error = "NCCL" in str(error)
+        # Any rank of an NCCL communicator can make it fail, including this one.
+        missing = self._diagnose(error, None if is_nccl_error else peer)
         if isinstance(missing, LateRankError):
             missing.hint = self.timeout_hint
+        elif is_nccl_error:
+            missing.hint = f"torch reported: {summarize_error(error)}"
         return missing
 
     def _diagnose(self, error: RuntimeError, peer: int | None) -> MissingRankError:
@@ -184,6 +196,8 @@ class RankMonitor:
             )
         except RuntimeError:  # the store is unreachable
             return LateRankError(peer) if is_late else LostRankError(peer)
+        if uses_nccl() and len(by_rank) < len(self._ranks) - 1:
+            return LateRankError(None)
         return LateRankError(_find_straggler(self._ranks, by_rank, peer))
 
     def _write_report(self, store: TimeoutStore, report: dict[str, int | None]) -> None:

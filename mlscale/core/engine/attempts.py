@@ -126,9 +126,9 @@ class JobAttempts:
         self.is_done = True
         self._chunks.clear()
         if self._attempt == 1:
-            return JobFailed(self.job, WorkFailed(f"the job's worker {reason}"))
+            return JobFailed(self.job, WorkFailed(f"the job's worker {reason}"), exit_reason=reason)
         message = f"the job's worker died {self._attempt} times; the last one {reason}"
-        return JobFailed(self.job, WorkFailed(message))
+        return JobFailed(self.job, WorkFailed(message), exit_reason=reason)
 
     def fail_on_timeout(self, limit_s: float) -> JobFailed:
         """Fail the job because its worker sent no heartbeat within `limit_s` seconds."""
@@ -139,6 +139,7 @@ class JobAttempts:
                 f"the job sent no heartbeat for {limit_s:g} s",
                 "the job is hung or a step is too slow; raise timeout in a --config file",
             ),
+            has_timed_out=True,
         )
 
 

@@ -139,11 +139,15 @@ class JobFailed:
         job: The failed job.
         error: The error to show to the user.
         traceback: Formatted traceback if the error or its cause was unexpected, otherwise empty.
+        exit_reason: How the worker died, if it did, e.g. "was killed by SIGKILL".
+        has_timed_out: Whether the worker sent no heartbeat in time.
     """
 
     job: Job
     error: MlscaleError
     traceback: str = ""
+    exit_reason: str = ""
+    has_timed_out: bool = False
 
 
 JobEvent = JobRecorded | JobProgressed | JobFilesReceived | JobFinished | WorkerLost | JobFailed

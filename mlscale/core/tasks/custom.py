@@ -5,6 +5,7 @@ Everything that can be checked on a few examples is checked here, before any wor
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,6 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.transformers_models import quiet_transformers_if_imported
 from mlscale.core.errors import UserError, format_truncated_list
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.seeding import seed_global_rngs
 from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
 from mlscale.core.tasks.batch import Batch, describe_shapes
@@ -53,6 +55,8 @@ DEFINITION_SEED = 0
 random split of the data is the same in every process and for every seed."""
 NUM_HASHED_VALUES = 16
 MAX_LISTED_MODULES = 3
+LIGHTNING_PACKAGES = ("lightning", "pytorch_lightning")
+LIGHTNING_HOOKS = ("training_step", "configure_optimizers")
 
 
 def load_custom_task(reference: str, *, max_train_samples: int | None, seed: int) -> TrainingTask:
@@ -91,6 +95,7 @@ def prepare_task(
     factory = ModelFactory(definition.model)
     with seed_global_rngs(DEFINITION_SEED), torch.enable_grad():
         model = factory()
+        lightning_note = _describe_lightning_hooks(model)
         train, test = (_wrap_dataset(definition, split, model) for split in ("train", "test"))
         with seed_global_rngs(DEFINITION_SEED):
             train, unused_train = remove_unused_columns(train, model)
@@ -103,11 +108,13 @@ def prepare_task(
             hashed="dataset sizes and the leading values of a few examples",
         )
         with quiet_transformers_if_imported():
-            with evaluation_mode([model]):
+            with evaluation_mode([model]), _add_to_hint(lightning_note):
                 task = _validate_on_examples(definition, model, train, test, factory, source)
             example = task.get_batch(spread_indices(len(train), NUM_FORWARD_EXAMPLES))
             notes = [*task.notes, *find_updated_buffers(task.objective, model, example)]
     notes += _describe_modes(model, factory)
+    if lightning_note:
+        notes.append(WarningNote(lightning_note))
     if unused := dict.fromkeys(unused_train + unused_test):
         notes.append(f"removed the columns that the model does not take: {', '.join(unused)}")
     if factory.has_half_weights:
@@ -129,6 +136,32 @@ def prepare_task(
             wrapped, input_format=subset.input_format, num_classes=subset.num_classes
         )
     return replace(task, train=subset, validation=validation, notes=tuple(notes))
+
+
+def _describe_lightning_hooks(model: nn.Module) -> str:
+    """Return a warning if the model is a `LightningModule` with training hooks, or else ""."""
+    classes = type(model).__mro__
+    if not any(cls.__name__ == "LightningModule" for cls in classes):
+        return ""
+    own_classes = [cls for cls in classes if cls.__module__.split(".")[0] not in LIGHTNING_PACKAGES]
+    hooks = [name for name in LIGHTNING_HOOKS if any(name in vars(cls) for cls in own_classes)]
+    if not hooks:
+        return ""
+    return (
+        f"a Task calls only the forward() of a LightningModule, not its {' or '.join(hooks)}; set "
+        "Task.loss and Task.optimizer, or keep Lightning's Trainer and pass it "
+        "mlscale.decentral.lightning.GossipStrategy"
+    )
+
+
+@contextlib.contextmanager
+def _add_to_hint(text: str) -> Iterator[None]:
+    try:
+        yield
+    except UserError as error:
+        if text:
+            error.hint = f"{error.hint}; {text}" if error.hint else text
+        raise
 
 
 def _describe_modes(model: nn.Module, factory: ModelFactory) -> Iterator[str]:

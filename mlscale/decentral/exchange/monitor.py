@@ -17,10 +17,8 @@ class SubgroupMonitor(RankMonitor):
     Ranks outside the subgroup, or blocked in one of FSDP's collectives, would write no report.
     """
 
-    def diagnose(self, error: RuntimeError, peer: int | None = None) -> MissingRankError:
+    def _diagnose(self, error: RuntimeError, peer: int | None) -> MissingRankError:
         """Return the error for a failed exchange with a global rank, or a failed collective."""
         if TIMEOUT_ERROR_PATTERN.search(str(error)) is None:
             return LostRankError(peer)
-        late = LateRankError(peer)
-        late.hint = self.timeout_hint
-        return late
+        return LateRankError(peer)

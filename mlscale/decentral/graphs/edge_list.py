@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -42,6 +43,10 @@ if TYPE_CHECKING:
 
 SELF_WEIGHT_TOLERANCE = 0.01
 """Allowed deviation of a row sum from 1 when the file lists rounded self-weights."""
+
+
+class InvalidWeightsError(UserError):
+    """The weights in a file are not mixing weights, e.g. because they are distances."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,13 +77,20 @@ def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default
 
     If the file has weights, each rank's self-weight is 1 minus their sum. Otherwise undirected
     graphs default to Metropolis weights, which preserve the mean, and directed graphs default to
-    uniform weights, which do not.
+    uniform weights, which do not. An explicit rule replaces weights that are not mixing weights.
 
     Raises:
         UserError: The file is unreadable or malformed, or the graph is not strongly connected.
     """
     track_input(path)
-    edges = parse_edges(_tokenize_file(path), num_ranks)
+    parsed = _tokenize_file(path)
+    try:
+        edges = parse_edges(parsed, num_ranks)
+    except InvalidWeightsError as error:
+        if weights == "default":
+            error.hint = f"{error.hint}; or replace all weights with --weights metropolis or uniform"
+            raise
+        edges = parse_edges(parsed, num_ranks, ignore_weights=True)
     name = f"file:{path}"
     has_weight = [edge.weight is not None for edge in edges]
     if any(has_weight):
@@ -98,8 +110,34 @@ def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default
             apply_metropolis_weights(links, name) if symmetric else apply_uniform_weights(links)
         )
     graph = PeriodicGraph(name, (mixing,))
-    check_connected(graph)
+    try:
+        check_connected(graph)
+    except UserError as error:
+        size = 1 + max((max(edge.first, edge.second) for edge in edges), default=num_ranks)
+        if size < num_ranks:
+            error.hint = f"the file has {size} ranks, but the world size is {num_ranks}"
+        raise
     return graph
+
+
+def read_num_ranks(path: Path) -> int | None:
+    """Return the number of ranks in a graph file, or None if no connected graph can have it.
+
+    A matrix has one rank per row, and the edge list "0 1", "1 2" has three. So does "1 2", "2 3",
+    for which `read_graph` then explains that ranks start at 0.
+
+    Raises:
+        UserError: The file is unreadable or malformed.
+    """
+    parsed = _tokenize_file(path)
+    num_lines = len(parsed.lines)
+    for num_ranks in (num_lines, num_lines - 1):  # without and with a line of labels
+        if _read_matrix(parsed, num_ranks) is not None:
+            return num_ranks
+    raw_edges = parsed.parse_raw_edges(sys.maxsize)
+    ranks = {rank for edge in raw_edges for rank in (edge.first, edge.second)}
+    size = max(ranks, default=0) + (0 in ranks)
+    return size if 1 < size <= 2 * num_lines else None
 
 
 def _tokenize_file(path: Path) -> TokenizedEdgeList:
@@ -109,8 +147,30 @@ def _tokenize_file(path: Path) -> TokenizedEdgeList:
         return read_edge_table(file) if is_edge_table(text) else tokenize_edge_list(text, name)
 
 
-def parse_adjacency_matrix(parsed: TokenizedEdgeList, num_ranks: int) -> list[RawEdge] | None:
+def _read_matrix(
+    parsed: TokenizedEdgeList, num_ranks: int
+) -> list[tuple[TokenizedLine, list[float]]] | None:
+    """Return each row of a matrix with its line, or None if the file is not a matrix."""
+    rows = None if parsed.columns else _extract_matrix_rows(parsed.lines, num_ranks)
+    if rows is None:
+        return None
+    values = [[_parse_matrix_cell(parsed, line, cell) for cell in cells] for line, cells in rows]
+    if num_ranks <= 3 and len(rows[0][0].cells) == num_ranks:  # unlabeled: may be an edge list
+        transposed = list(map(list, zip(*values, strict=True)))
+        is_binary = all(value in (0, 1) for row in values for value in row)
+        may_be_ranks = all(value % 1 == 0 for row in values for value in row[:2])
+        is_adjacency = num_ranks == 3 and values == transposed and is_binary
+        if may_be_ranks and not is_adjacency:
+            return None
+    return [(line, row) for (line, _), row in zip(rows, values, strict=True)]
+
+
+def parse_adjacency_matrix(
+    parsed: TokenizedEdgeList, num_ranks: int, *, ignore_weights: bool = False
+) -> list[RawEdge] | None:
     """Interpret a file as a weight or adjacency matrix, and return its edges and self-loops.
+
+    With `ignore_weights`, every nonzero entry counts as 1.
 
     Returns:
         None if the file is not a matrix.
@@ -118,19 +178,11 @@ def parse_adjacency_matrix(parsed: TokenizedEdgeList, num_ranks: int) -> list[Ra
     Raises:
         UserError: A cell is not a number, or a 0/1 matrix is asymmetric and therefore ambiguous.
     """
-    rows = None if parsed.columns else _extract_matrix_rows(parsed.lines, num_ranks)
+    rows = _read_matrix(parsed, num_ranks)
     if rows is None:
         return None
-    values = [[_parse_matrix_cell(parsed, line, cell) for cell in cells] for line, cells in rows]
-    transposed = list(map(list, zip(*values, strict=True)))
+    values = [[float(value != 0) for value in row] if ignore_weights else row for _, row in rows]
     is_weighted = any(value not in (0, 1) for row in values for value in row)
-    if (
-        num_ranks <= 3 and len(rows[0][0].cells) == num_ranks
-    ):  # unlabeled: could also be an edge list
-        may_be_ranks = all(value % 1 == 0 for row in values for value in row[:2])
-        is_adjacency = num_ranks == 3 and values == transposed and not is_weighted
-        if may_be_ranks and not is_adjacency:
-            return None
     raw_edges = []
     for receiver, (line, _) in enumerate(rows):
         for sender, value in enumerate(values[receiver]):
@@ -179,25 +231,28 @@ def _parse_matrix_cell(parsed: TokenizedEdgeList, line: TokenizedLine, cell: str
     return value
 
 
-def parse_edges(parsed: TokenizedEdgeList, num_ranks: int) -> list[Edge]:
+def parse_edges(
+    parsed: TokenizedEdgeList, num_ranks: int, *, ignore_weights: bool = False
+) -> list[Edge]:
     """Parse and validate the edges of an edge list or matrix, in file order.
 
     Args:
         parsed: One edge per line, or a matrix.
         num_ranks: The world size. Ranks are zero-based.
+        ignore_weights: Whether to return the edges without weights. A weight of 0 is no edge.
 
     Raises:
-        UserError: A line is malformed, a rank is out of range, an edge is duplicated, or a weight
-            is invalid, missing or inconsistent with a row sum of 1.
+        InvalidWeightsError: A weight is invalid, missing or inconsistent with a row sum of 1.
+        UserError: A line is malformed, a rank is out of range, or an edge is duplicated.
     """
-    raw_edges = parse_adjacency_matrix(parsed, num_ranks)
+    raw_edges = parse_adjacency_matrix(parsed, num_ranks, ignore_weights=ignore_weights)
     if raw_edges is None:
         raw_edges = parsed.parse_raw_edges(num_ranks)
     self_loops = [edge for edge in raw_edges if edge.first == edge.second]
     raw_edges = [edge for edge in raw_edges if edge.first != edge.second]
-    if _are_adjacency_flags(raw_edges, num_ranks):
+    if ignore_weights or _are_adjacency_flags(raw_edges, num_ranks):
         self_loops = []
-        raw_edges = [dataclasses.replace(edge, weight=None) for edge in raw_edges]
+        raw_edges = [dataclasses.replace(edge, weight=None) for edge in raw_edges if edge.weight != 0]
     _check_weights(raw_edges)
     if parsed.is_directed or _infer_directed(raw_edges, self_loops):
         raw_edges = _resolve_directions(raw_edges)
@@ -220,12 +275,12 @@ def _check_weights(raw_edges: Sequence[RawEdge]) -> None:
     for edge in raw_edges:
         if edge.weight is not None and not 0 < edge.weight < math.inf:
             problem = "negative" if edge.weight < 0 else "out of range"
-            raise UserError(
+            raise InvalidWeightsError(
                 f"{edge.where}: the weight {edge.weight:g} is {problem}",
                 "weights must be in (0, 1]; omit edges with weight 0",
             )
         if (edge.weight is None) != (raw_edges[0].weight is None):
-            raise UserError(
+            raise InvalidWeightsError(
                 f"{edge.where}: some edges have weights and others do not",
                 "give a weight for every edge or for none",
             )
@@ -317,7 +372,7 @@ def _validate_edges(raw_edges: Sequence[RawEdge], num_ranks: int) -> list[Edge]:
             line_of[receiver, sender] = raw_edge.line
             totals[receiver] += edge.weight or 0.0
             if totals[receiver] > 1 + STOCHASTIC_MATRIX_TOLERANCE:
-                raise UserError(
+                raise InvalidWeightsError(
                     f"{raw_edge.where}: the incoming weights of rank {receiver} sum to "
                     f"{totals[receiver]:.6g}, which exceeds 1",
                     "reduce the weights: a rank's self-weight is 1 minus their sum",
@@ -339,7 +394,7 @@ def _check_self_weights(
             loop.weight is not None
             and abs(totals[loop.first] + loop.weight - 1) > SELF_WEIGHT_TOLERANCE
         ):
-            raise UserError(
+            raise InvalidWeightsError(
                 f"{loop.where}: the weights of rank {loop.first}, including its self-weight, sum "
                 "to "
                 f"{totals[loop.first] + loop.weight:.6g} instead of 1",

@@ -16,6 +16,7 @@ from mlscale.decentral.exchange.costs import (
     estimate_gossip_s,
 )
 from mlscale.decentral.exchange.doubling import count_doubling_rounds, count_doubling_sends
+from mlscale.decentral.graphs.edge_list import InvalidWeightsError
 from mlscale.decentral.graphs.names import TOPOLOGY_FAMILIES, ParsedGraphName, parse_graph_name
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.plan.outer_sync import build_outer_sync_rows
@@ -116,7 +117,10 @@ def count_topology_sends(name: str, num_ranks: int, seed: int) -> SendCounts:
     """Count the model copies that each rank sends per round in a named topology."""
     if name == "complete":  # closed form: 1,000 ranks would need a million matrix entries
         return SendCounts(mean=num_ranks - 1, maximum=num_ranks - 1, busiest=num_ranks - 1)
-    return count_sends(make_graph(name, num_ranks, seed=seed))
+    try:
+        return count_sends(make_graph(name, num_ranks, seed=seed))
+    except InvalidWeightsError:  # traffic depends only on the edges
+        return count_sends(make_graph(name, num_ranks, weights="uniform"))
 
 
 def _get_window_size(name: str, num_ranks: int) -> int | None:

@@ -27,6 +27,7 @@ from mlscale.decentral.algorithms.names import (
 )
 from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS, SyncDtype, SyncOptions
 from mlscale.decentral.elastic.addresses import check_listen_address, parse_coordinator
+from mlscale.decentral.graphs.file_size import get_size_defaults, infer_world_size
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.options import (
     evaluated_replicas_option,
@@ -292,7 +293,7 @@ class TrainConfig(TrainingRecipe):
         8,
         help=(
             "Number of replicas: one per GPU, or CPU processes if there are too few GPUs. With "
-            "--elastic, the number at the start (default: 2)."
+            "--elastic, the number at the start (default: 2). A graph file sets the default."
         ),
         ge=1,
         detect=get_torchrun_world_size,
@@ -407,8 +408,17 @@ _get_task_defaults = make_task_defaults(FINETUNING_DEFAULTS)
 
 def get_train_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults that depend on the given options."""
-    elastic = {"gpus": DEFAULT_ELASTIC_REPLICAS} if options.get("elastic") else {}
-    return _get_task_defaults(options) | elastic | _find_explicit_options(options)
+    defaults = _get_task_defaults(options) | _find_explicit_options(options)
+    if options.get("elastic"):
+        defaults["gpus"] = DEFAULT_ELASTIC_REPLICAS
+    elif "gpus" not in options and (size := infer_world_size([options.get("graph")])):
+        defaults["gpus"] = size
+    return defaults
+
+
+def get_bench_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults of `decentral bench` that depend on the given options."""
+    return _get_task_defaults(options) | _find_explicit_options(options) | get_size_defaults(options)
 
 
 def _find_explicit_options(options: Mapping[str, Any]) -> dict[str, Any]:

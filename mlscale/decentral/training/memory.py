@@ -73,8 +73,9 @@ def make_replica_estimator(
         elif config.engine == "processes" and not config.elastic:
             replicas = in_workers(replicas, config.gpus, *REPLICA_SETTINGS)
         mean_bytes = footprint.count_model_bytes(config, 1)
-        if footprint.causal is not None:  # it uses a replica's frozen weights
+        if footprint.causal is not None and setup.task.shares_frozen_weights:
             mean_bytes, _ = footprint.causal.count_weight_bytes(config)
-        return [*replicas, Allocation("the mean model", mean_bytes)]
+        # The mean model shares the device of rank 0, also if the parent process holds it.
+        return [*replicas, Allocation("the mean model", mean_bytes, device=device)]
 
     return estimate
