@@ -16,6 +16,7 @@ __all__ = [
     "UserError",
     "WorkFailed",
     "__version__",
+    "load_model",
     "load_result",
     "run",
 ]
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from mlscale.core.errors import GateFailed, Interrupted, MlscaleError, UserError, WorkFailed
     from mlscale.core.runs.results import Metric, Result
     from mlscale.core.tasks.definition import Task
+    from mlscale.core.tasks.loading import load_model
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
@@ -39,5 +41,6 @@ else:
             ],
             "mlscale.core.runs.results": ["Metric", "Result"],
             "mlscale.core.tasks.definition": ["Task"],
+            "mlscale.core.tasks.loading": ["load_model"],
         },
     )

@@ -14,6 +14,7 @@ from mlscale.core.report.answers import (
     describe_differences,
     describe_exclusions,
     describe_means,
+    describe_references,
     describe_test_metrics,
     format_estimate,
     format_names,
@@ -40,13 +41,13 @@ if TYPE_CHECKING:
 def answer_train(document: Document) -> str:
     """Give the final test metrics, and the steps and batch size that they took."""
     values = get_metric_values(document)
-    text = f"The model has {describe_test_metrics(values)}"
+    text = f"The model has {describe_test_metrics(values, document['protocol'])}"
     if "mean_batch" in values:
         text += (
             f" after {format_count(values['steps'], 'optimizer step')}, with a mean batch size of "
             f"{format_headline(values['mean_batch'])}"
         )
-    return join_sentences(text)
+    return join_sentences(text, *describe_references(document))
 
 
 def answer_probe(document: Document) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.method_comparison import summarize_findings, summarize_tables
 from mlscale.core.report.summary import (
     Document,
@@ -25,7 +26,10 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     metrics = document["metrics"]
     time_labels = {key: "training time" for key in metrics if key.startswith("time_")}
     if metrics:
-        yield metrics_table(metrics, labels=TRAINING_METRIC_LABELS | time_labels)
+        accuracy = name_accuracy(TRAINING_METRIC_LABELS["accuracy"], document["protocol"])
+        yield metrics_table(
+            metrics, labels=TRAINING_METRIC_LABELS | time_labels | {"accuracy": accuracy}
+        )
 
 
 def summarize_probe(document: Document) -> Iterator[SummaryBlock]:

@@ -21,6 +21,7 @@ FINETUNING_DEFAULTS = {"optimizer": "adamw", "epochs": 3, "batch_size": 16}
 TRAIN_METRICS = MetricSet(
     higher=("accuracy",),
     lower=("test_loss",),
+    neither=("initial_test_loss",),
     task_metrics="{metric}",
     conditions=TASK_CONDITIONS,
     worst_values=at_least_zero("accuracy"),

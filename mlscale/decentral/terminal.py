@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.method_comparison import summarize_tables
 from mlscale.core.report.numbers import format_count, format_headline
 from mlscale.core.report.summary import (
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 TRAIN_METRIC_LABELS = {
+    "accuracy": "accuracy",
     "local_accuracy": "replica accuracy",
     "test_loss": "test loss",
     "local_test_loss": "replica test loss",
@@ -49,7 +51,8 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     protocol = document["protocol"]
     if not metrics:
         return
-    yield metrics_table(metrics, labels=TRAIN_METRIC_LABELS)
+    labels = {key: name_accuracy(label, protocol) for key, label in TRAIN_METRIC_LABELS.items()}
+    yield metrics_table(metrics, labels=labels)
     graphs = ", ".join(
         stage["graph"] + (f" from epoch {stage['epoch']}" if stage["epoch"] > 1 else "")
         for stage in protocol["graphs"]

@@ -9,6 +9,7 @@ from mlscale.core.report.answers import (
     describe_differences,
     describe_exclusions,
     describe_means,
+    describe_references,
     describe_test_metrics,
     format_names,
     format_points,
@@ -33,9 +34,10 @@ def answer_train(document: Document) -> str:
         return ""
     last = {name: value for name, value in epochs[-1].items() if value is not None}
     stages = format_count(len(document["protocol"]["layers_in_stages"]), "pipeline stage")
+    quality = describe_test_metrics(last, document["protocol"])
     return join_sentences(
-        f"The model has {describe_test_metrics(last)} after {format_count(last['epoch'], 'epoch')} "
-        f"on {stages}"
+        f"The model has {quality} after {format_count(last['epoch'], 'epoch')} on {stages}",
+        *describe_references(document),
     )
 
 

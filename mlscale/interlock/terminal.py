@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.method_comparison import summarize_findings, summarize_tables
 from mlscale.core.report.summary import (
     Document,
@@ -20,7 +21,8 @@ if TYPE_CHECKING:
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the final metrics and the stage partition of a training run."""
     if document["metrics"]:
-        yield metrics_table(document["metrics"], labels={"test_loss": "test loss"})
+        labels = {"accuracy": name_accuracy("accuracy", document["protocol"])}
+        yield metrics_table(document["metrics"], labels=labels)
     protocol = document["protocol"]
     layers = ", ".join(map(str, protocol["layers_in_stages"]))
     weight = protocol["local_loss_weight"]

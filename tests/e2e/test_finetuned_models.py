@@ -136,7 +136,7 @@ def test_adapter_merges_in_quant_and_trains_further(name, monkeypatch):
     task = load(lora_rank=2)
     with monkeypatch.context() as patch:  # 0.3.0 trained the text class, or else the towers too
         patch.setattr(causal_models, "list_towers", lambda model: [])
-        patch.setattr(causal_models, "_needs_whole_class", lambda checkpoint: False)
+        patch.setattr(causal_models, "needs_whole_class", lambda checkpoint: False)
         patch.setattr(
             causal_models, "plan_tokens", lambda *args, **_: plan_tokens(*args, may_add_rows=False)
         )

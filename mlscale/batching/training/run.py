@@ -19,6 +19,7 @@ from mlscale.core.resources.devices import describe_compute_setup, resolve_devic
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.tasks.fingerprint import report_task
+from mlscale.core.tasks.reference_scores import InitialLoss, add_reference_scores
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.training.loop import run_training_loop
@@ -47,12 +48,17 @@ def run(config: TrainConfig, run: Run) -> Result:
     controller = resolve_controller(config.controller_spec, count_training_samples(config, task))
     config = fit_batch_sizes(config, task, controller, run)
     with AdaptiveBatchTrainer(config, task, device, run.log, controller) as trainer:
+        initial_loss = InitialLoss(task, run)
+        if initial_loss.is_pending:  # the trainer has not loaded a checkpoint yet
+            trainer.on_progress = lambda: run.reporter.progress(0, trainer.last_step, "evaluating")
+            initial_loss.record(trainer.evaluate_initial_model())
         try:
             train_and_save(trainer, config, task, run)
         except WorkFailed as error:
             error.partial = build_train_result(config, run, trainer, task, "failed")
             raise
-    return build_train_result(config, run, trainer, task, "complete")
+    result = build_train_result(config, run, trainer, task, "complete")
+    return add_reference_scores(result, task, initial_loss)
 
 
 def prepare_task(config: RecipeT, run: Run) -> tuple[RecipeT, TrainingTask]:

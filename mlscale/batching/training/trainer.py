@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import random
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
@@ -186,15 +187,22 @@ class AdaptiveBatchTrainer:
         ):
             self._write(self._read_steps())
 
-    def evaluate_test_set(self) -> dict[str, float]:
+    def evaluate_test_set(self, task: TrainingTask | None = None) -> dict[str, float]:
         """Return the test metrics of the current model, which are NaN if it has diverged."""
-        batches = self._iter_test_metrics(self._task, is_final=False)
+        batches = self._iter_test_metrics(task or self._task, is_final=False)
         try:
             while True:
                 next(batches)
                 self._report_progress()
         except StopIteration as finished:
             return dict(finished.value)
+
+    def evaluate_initial_model(self) -> dict[str, float]:
+        """Return the test loss before the first step, without changing the course of training."""
+        rng_states = get_rng_states(self._device)
+        metrics = self.evaluate_test_set(replace(self._task, metrics={}))
+        set_rng_states(rng_states, self._device)
+        return metrics
 
     def iter_validation_loss(self) -> Generator[None, None, float]:
         """Yield after each batch of the validation set, and return the current model's loss.

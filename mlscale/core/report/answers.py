@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from mlscale.core.report.summary import Document
 
 
+NEXT_TOKEN_ACCURACY = "next-token accuracy"  # noqa: S105
 MAX_LISTED_NAMES = 4
 VERBS_BY_SIGN = {
     1: "is significantly higher",
@@ -225,12 +226,43 @@ def describe_exclusions(names: Iterable[str]) -> str:
     return f"; diverged or incomplete runs of {listed} are excluded" if listed else ""
 
 
-def describe_test_metrics(values: Mapping[str, float]) -> str:
+def name_accuracy(text: str, protocol: Mapping[str, Any]) -> str:
+    """Replace "accuracy" in a label with "next-token accuracy" if a run has measured that."""
+    if protocol.get("accuracy") != NEXT_TOKEN_ACCURACY:
+        return text
+    return text.replace("accuracy", NEXT_TOKEN_ACCURACY).replace("Accuracy", "Next-token accuracy")
+
+
+def describe_references(document: Document) -> list[str]:
+    """Return sentences that compare a trained model with the majority class and with its start."""
+    values = get_metric_values(document)
+    protocol = document["protocol"]
+    sentences = []
+    if not protocol.get("beats_majority_class", True):
+        majority = format_percent(protocol["majority_class_accuracy"])
+        sentences.append(
+            f"Its accuracy is not clearly above that of predicting the majority class ({majority})"
+        )
+    if "initial_test_loss" in values and "test_loss" in values:
+        before, after = values["initial_test_loss"], values["test_loss"]
+        start, end = format_magnitude(before, 4), format_magnitude(after, 4)
+        change = f" ({format_signed_percent((after - before) / before)})" if before > 0 else ""
+        verb = "lowered" if after < before else "raised"
+        sentences.append(
+            f"Training left the test loss at {end}"
+            if start == end
+            else f"Training {verb} the test loss from {start} to {end}{change}"
+        )
+    return sentences
+
+
+def describe_test_metrics(values: Mapping[str, float], protocol: Mapping[str, Any]) -> str:
     """Give a trained model's test accuracy and loss, e.g. "a test loss of 0.2500"."""
     parts = []
     # Next-token accuracy says little about a language model.
     if "accuracy" in values and not values.keys() & {"perplexity", "bits_per_byte"}:
-        parts.append(f"a test accuracy of {format_percent(values['accuracy'])}")
+        name = name_accuracy("test accuracy", protocol)
+        parts.append(f"a {name} of {format_percent(values['accuracy'])}")
     if "test_loss" in values:
         parts.append(f"a test loss of {format_magnitude(values['test_loss'], 4)}")
     if "perplexity" in values:

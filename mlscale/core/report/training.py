@@ -6,11 +6,12 @@ import shlex
 from typing import TYPE_CHECKING
 
 from mlscale.core.config import to_dict
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.blocks import CodeSnippet, KeyValueList, MetricCard, Section
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, choose_x_axis, extract_curves
 from mlscale.core.report.numbers import format_headline
-from mlscale.core.report.panels import format_metric_title
+from mlscale.core.report.panels import Panel, format_metric_title
 from mlscale.core.system.shell import format_shell_command
 from mlscale.core.user_code.trust import format_resume_command
 
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from mlscale.core.report.panels import Panel
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
 
@@ -52,6 +52,7 @@ def write_training_report(
     if run.path is None:
         return
     sections = []
+    panels = [Panel(name_accuracy(panel.title, result.protocol), panel.curves) for panel in panels]
     axis = choose_x_axis(run.records)
     if axis and (curves := extract_curves(run.records, axis, panels=panels)):
         figure = build_curves_block(run, curves, axis, panels=panels)
@@ -69,7 +70,7 @@ def write_training_report(
         sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     cards = tuple(
         MetricCard(
-            name=format_metric_title(name),
+            name=name_accuracy(format_metric_title(name), result.protocol),
             value=format_headline(metric.value),
             unit=metric.unit,
             lower_is_better=name in lower_is_better or metric.higher_is_better is False,

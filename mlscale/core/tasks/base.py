@@ -125,11 +125,13 @@ class TrainingTask:
         objective: Computes the loss.
         metrics: The user's test metrics: functions of outputs and targets, or stateful objects.
         optimizer: The user's optimizer factory. Callers should use `make_optimizer`.
-        lr: The learning rate that the user's optimizer factory sets.
+        lr: The default learning rate, if the user's optimizer or the kind of model determines it.
         layers: Maps a model to its sequential layers, for pipelines.
         head: Builds an auxiliary head from an example of a pipeline stage's output.
         processor: The tokenizer or image processor that is saved with a Transformers model.
         is_custom: Whether the datasets are the user's, which may use the global generators.
+        is_pretrained: Whether the model is known to start from a checkpoint.
+        preprocessing: The constants of a built-in task's preprocessing that depend on its data.
         has_slow_dataset: Whether loading a batch may take long enough to need worker processes.
         has_random_transforms: Whether a built-in dataset uses the global generators.
         outputs_per_example: Number of logits per example. Default: C per target.
@@ -162,6 +164,8 @@ class TrainingTask:
     head: Callable[[Tensor], nn.Module] | None = None
     processor: Any = None
     is_custom: bool = False
+    is_pretrained: bool = False
+    preprocessing: Mapping[str, Any] = field(default_factory=dict)
     has_slow_dataset: bool = False
     has_random_transforms: bool = False
     outputs_per_example: int | None = None

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.batch import Batch
     from mlscale.core.tasks.objective import LabelLayout
 
+NUM_INSPECTED_EXAMPLES = 4
 MAX_EXAMPLES = 50_000
 MAX_SLOW_EXAMPLES = 2_000
 """Maximum number of examples read from each split of a custom dataset or an image directory."""
@@ -62,6 +63,18 @@ def compute_trivial_baseline(task: TrainingTask) -> TrivialBaseline | None:
     if "accuracy" in task.metrics:  # the user's definition replaces the top-1 accuracy
         baseline = replace(baseline, accuracy=None)
     return None if baseline.test_loss is None and baseline.accuracy is None else baseline
+
+
+def predicts_next_token(task: TrainingTask) -> bool:
+    """Return whether a task is causal language modeling, judging a custom one by a test batch."""
+    if task.causal_models is not None:
+        return True
+    if (layout := task.objective.labels) is None:
+        return False
+    indices = np.arange(min(NUM_INSPECTED_EXAMPLES, len(task.test)))
+    batch = task.get_batch(indices, split="test")
+    bigrams_N2 = _get_bigrams(batch, layout) if isinstance(batch.targets, Tensor) else None
+    return bigrams_N2 is not None and len(bigrams_N2) > 0
 
 
 def _iter_batches(task: TrainingTask, split: Split) -> Iterator[Batch]:

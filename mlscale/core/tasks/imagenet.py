@@ -26,12 +26,12 @@ from mlscale.core.tasks.image_examples import NormalizedImages, PixelNormalizer
 from mlscale.core.tasks.image_models import make_resnet50
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
     from numpy.typing import NDArray
     from PIL import Image
-    from torch import Tensor
+    from torch import Tensor, nn
 
     from mlscale.core.data.hub_images import HubImages
     from mlscale.core.data.image_folder import ImageFolder
@@ -112,6 +112,12 @@ def _make_dataset(
     return NormalizedImages(
         LazyImageDataset(images, indices, size, transform), PixelNormalizer(*statistics)
     )
+
+
+def build_network(name: str, weights: Mapping[str, Tensor]) -> nn.Module:
+    """Build the untrained network. See `build_builtin_network`."""
+    (head,) = (tensor for tensor in weights.values() if tensor.ndim == 2)
+    return make_resnet50(len(head))
 
 
 def make_imagenet_task(

@@ -21,15 +21,34 @@ from mlscale.core.tasks.image_examples import (
     make_unit_range_normalizer,
 )
 from mlscale.core.tasks.image_models import make_cifar_resnet, make_cnn, make_mlp
+from mlscale.core.tasks.options import NUMERIC_TABLE_HINT
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
+
+    from torch import Tensor, nn
 
     from mlscale.core.data.images import ImageDataset
     from mlscale.core.tasks.base import Augment, Build
 
 CIFAR_CROP_PADDING = 4
 """Padding in pixels for the random crops of CIFAR-10 training images."""
+NETWORKS: dict[str, Build] = {
+    "digits": partial(make_mlp, 64, 64, 10),
+    "digits-cnn": partial(make_cnn, 1, 8, 10),
+    "digits-resnet8": partial(make_cifar_resnet, 1, 1, 10),
+    "fashion_mnist": partial(make_cnn, 1, 28, 10),
+    "fashion_mnist-mlp": partial(make_mlp, 28 * 28, 32, 10),
+    "fashion_mnist-resnet8": partial(make_cifar_resnet, 1, 1, 10),
+    "cifar10": partial(make_cifar_resnet, 3, 3, 10),
+    "cifar10-cnn": partial(make_cnn, 3, 32, 10),
+}
+
+
+def build_network(name: str, weights: Mapping[str, Tensor]) -> nn.Module:
+    """Build a task's untrained network. See `build_builtin_network`."""
+    return NETWORKS[name]()
 
 
 def make_digits_task(
@@ -43,13 +62,8 @@ def make_digits_task(
     if data_dir is not None:
         raise UserError(
             f"task {name!r} does not use --data-dir: its images are bundled with scikit-learn",
-            "remove --data-dir",
+            f"remove --data-dir; {NUMERIC_TABLE_HINT}",
         )
-    networks: dict[str, Build] = {
-        "digits": partial(make_mlp, 64, 64, 10),
-        "digits-cnn": partial(make_cnn, 1, 8, 10),
-        "digits-resnet8": partial(make_cifar_resnet, 1, 1, 10),
-    }
     loaded = load_digits()
     keep = sample_subset_indices(len(loaded.train), max_train_samples, seed)
     train = LabeledImages(loaded.train.pixels_NCHW[keep], loaded.train.labels_N[keep])
@@ -59,7 +73,7 @@ def make_digits_task(
         test=InMemoryImageDataset(loaded.test, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
         num_classes=len(loaded.classes),
         source=loaded.source,
-        build=networks[name],
+        build=NETWORKS[name],
         vmap_safe=name != "digits-resnet8",
     )
 
@@ -72,15 +86,9 @@ def make_fashion_mnist_task(
     Raises:
         UserError: The dataset is unavailable.
     """
-    networks: dict[str, Build] = {
-        "fashion_mnist": partial(make_cnn, 1, 28, 10),
-        "fashion_mnist-mlp": partial(make_mlp, 28 * 28, 32, 10),
-        "fashion_mnist-resnet8": partial(make_cifar_resnet, 1, 1, 10),
-    }
     return _make_image_task(
         name,
         load_fashion_mnist(data_dir),
-        networks[name],
         keep=(max_train_samples, seed),
         vmap_safe=name != "fashion_mnist-resnet8",
     )
@@ -97,14 +105,11 @@ def make_cifar10_task(
     Raises:
         UserError: The dataset is unavailable.
     """
-    small = name.endswith("cnn")
-    build: Build = partial(make_cnn, 3, 32, 10) if small else partial(make_cifar_resnet, 3, 3, 10)
     return _make_image_task(
         name,
         load_cifar10(data_dir),
-        build,
         keep=(max_train_samples, seed),
-        vmap_safe=small,
+        vmap_safe=name.endswith("cnn"),
         augment=RandomCropAndFlip(CIFAR_CROP_PADDING),
     )
 
@@ -112,7 +117,6 @@ def make_cifar10_task(
 def _make_image_task(
     name: str,
     loaded: ImageDataset,
-    build: Build,
     *,
     keep: tuple[int | None, int],
     vmap_safe: bool,
@@ -130,7 +134,8 @@ def _make_image_task(
         test=InMemoryImageDataset(loaded.test, scale),
         num_classes=len(loaded.classes),
         source=loaded.source,
-        build=build,
+        build=NETWORKS[name],
+        preprocessing={"pixel_mean": scale.shift_C.tolist(), "pixel_std": scale.scale_C.tolist()},
         vmap_safe=vmap_safe,
         augment=augment,
     )

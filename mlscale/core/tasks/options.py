@@ -33,6 +33,13 @@ LORA_LR_FACTOR = 4
 DEFAULT_TEMPLATE_DATE = "2025-01-01"
 DATA_SECTION = "Data"
 PRETRAINED_SECTION = "Transformers model"
+NUMERIC_TABLE_HINT = (
+    "for a table of numeric features, adapt examples/tasks/table.py and pass --task "
+    "table.py:make_task"
+)
+DATA_WITHOUT_MODEL_HINT = (
+    f"add --model for texts or images; {NUMERIC_TABLE_HINT}; built-in tasks use --data-dir"
+)
 PRETRAINED_FIELDS = (
     "revision",
     "subfolder",
@@ -183,7 +190,7 @@ class TaskOptions:
     )
     use_task_lr: bool = opt(
         False,
-        help="Whether the learning rate of Task.optimizer replaces the default learning rate.",
+        help="Whether Task.optimizer or the architecture of --model sets the learning rate.",
         flag=False,
     )
     task: str = task_option("digits")
@@ -215,7 +222,7 @@ class TaskOptions:
                 raise UserError(f"--task {PRETRAINED_TASK_NAME} requires --model and --data")
             for field in dataclasses.fields(TaskOptions):
                 if field.name in PRETRAINED_FIELDS and getattr(self, field.name) != field.default:
-                    hint = "built-in tasks use --data-dir" if field.name == "data" else None
+                    hint = DATA_WITHOUT_MODEL_HINT if field.name == "data" else None
                     raise UserError(f"{get_display_name(field)} requires --model", hint)
         elif is_custom_task(self.task):
             raise _make_conflict_error(self.task)
@@ -263,12 +270,13 @@ def make_task_defaults(
 
     def get_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
         task = options.get("task")
+        task_lr = {"use_task_lr": "lr" not in options and "lrs" not in options}
         if options.get("model") is not None:
             if task not in (None, PRETRAINED_TASK_NAME):
                 raise _make_conflict_error(str(task))
-            return {**_scale_lora_lr(finetune, options), "task": PRETRAINED_TASK_NAME}
+            return {**_scale_lora_lr(finetune, options), **task_lr, "task": PRETRAINED_TASK_NAME}
         if isinstance(task, str) and is_custom_task(task):
-            return {"use_task_lr": "lr" not in options and "lrs" not in options}
+            return task_lr
         return {}
 
     return get_defaults

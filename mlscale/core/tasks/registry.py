@@ -11,10 +11,18 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.inputs import track_digest
-from mlscale.core.tasks.options import TaskOptions, is_custom_task, needs_validation
+from mlscale.core.tasks.options import (
+    NUMERIC_TABLE_HINT,
+    TaskOptions,
+    is_custom_task,
+    needs_validation,
+)
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
+
+    from torch import Tensor, nn
 
     from mlscale.core.tasks.base import TrainingTask
 
@@ -102,15 +110,37 @@ def make_task(
     """
     if name not in TASKS:
         listing = f"tasks: {', '.join(TASKS)}, or FILE.py:FUNCTION"
+        if name.lower().endswith((".csv", ".tsv")):
+            listing = f"for a table of texts, use --model and --data; {NUMERIC_TABLE_HINT}"
         raise make_unknown_name_error("task", name, TASKS, listing=listing)
     if max_train_samples is not None and max_train_samples < 1:
         raise UserError(f"a task needs at least one training example, got {max_train_samples}")
     if data_dir is not None and not data_dir.is_dir():
-        raise UserError(f"{data_dir} is not a directory", "set --data-dir to an existing directory")
+        hint = f"set --data-dir to an existing directory; {NUMERIC_TABLE_HINT}"
+        raise UserError(f"{data_dir} is not a directory", hint)
     make = TASKS[name].load_factory()
     task = make(name, data_dir=data_dir, max_train_samples=max_train_samples, seed=seed)
     track_digest(f"the data of task {name}", task.source.sha256)
     return task
+
+
+def build_builtin_network(name: str, weights: Mapping[str, Tensor]) -> nn.Module:
+    """Build a registered task's untrained network, without reading its data.
+
+    Args:
+        name: A key of `TASKS`.
+        weights: A state dict of the network, which gives the number of classes or words.
+
+    Raises:
+        UserError: The task is unknown, or the weights are those of another network.
+    """
+    if name not in TASKS:
+        raise make_unknown_name_error("task", name, TASKS)
+    module = importlib.import_module(f"mlscale.core.tasks.{TASKS[name].module}")
+    try:
+        return cast("nn.Module", module.build_network(name, weights))
+    except (KeyError, ValueError):
+        raise UserError(f"the weights are not those of task {name}") from None
 
 
 def load_task(config: TaskOptions, *, lazy: bool = False) -> TrainingTask:
@@ -172,9 +202,9 @@ def _load_examples(
 
 
 def apply_task_lr(config: ConfigT, task: TrainingTask) -> ConfigT:
-    """Replace default learning rates with that of the task's optimizer, if it has one.
+    """Replace default learning rates with the task's, if it has one.
 
-    A grid of learning rates is rescaled so that its median is the optimizer's learning rate.
+    A grid of learning rates is rescaled so that its median is the task's learning rate.
     """
     if not config.use_task_lr or task.lr is None:
         return config

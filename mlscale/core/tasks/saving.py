@@ -47,7 +47,16 @@ def save_model(task: TrainingTask, model: nn.Module, run: Run) -> None:
                 _move_durably(file, run.path / name)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+    report_saved_model(run)
+
+
+def report_saved_model(run: Run) -> None:
+    """Show where the model is, and what other programs need in order to load an adapter."""
     report_saved_adapter(run)
+    if run.path is not None:
+        name = WEIGHTS_FILE if WEIGHTS_FILE in run.artifacts else PRETRAINED_DIR
+        # The path is not a note of the result, which may be shared.
+        run.reporter.note(f"saved the model, which mlscale.load_model reads: {run.path / name}")
 
 
 def _move_durably(file: Path, target: Path) -> None:

@@ -17,13 +17,12 @@ from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
 from mlscale.core.tasks.text_models import BYTE_VOCAB_SIZE, ByteGPT, ByteLSTM, WordLSTM
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from numpy.typing import NDArray
-    from torch import Tensor
+    from torch import Tensor, nn
 
     from mlscale.core.data.source import DataSource
-    from mlscale.core.tasks.base import Build
 
     Text = NDArray[np.integer[Any]]
     from pathlib import Path
@@ -103,6 +102,17 @@ def compute_bits_per_byte(mean_loss: float) -> dict[str, float]:
     return {"bits_per_byte": mean_loss / math.log(2)}
 
 
+def build_network(name: str, weights: Mapping[str, Tensor]) -> nn.Module:
+    """Build a task's untrained network. See `build_builtin_network`."""
+    return WordLSTM(len(weights["bias"])) if "-word-" in name else _build_byte_network(name)
+
+
+def _build_byte_network(name: str) -> nn.Module:
+    if name.endswith("deep"):
+        return ByteGPT(DEEP_GPT_SEQ_LEN, num_layers=8, width=16, num_heads=1)
+    return ByteLSTM() if name.endswith("lstm") else ByteGPT(BYTE_SEQ_LEN)
+
+
 def make_byte_lm_task(
     name: str, *, data_dir: Path | None, max_train_samples: int | None, seed: int
 ) -> TrainingTask:
@@ -115,8 +125,6 @@ def make_byte_lm_task(
     """
     load = load_wikitext2 if name.startswith("wikitext2") else load_text_dataset
     seq_len = DEEP_GPT_SEQ_LEN if name.endswith("deep") else BYTE_SEQ_LEN
-    sizes = {"num_layers": 8, "width": 16, "num_heads": 1} if name.endswith("deep") else {}
-    build: Build = ByteLSTM if name.endswith("lstm") else partial(ByteGPT, seq_len, **sizes)
     loaded = load(data_dir)
     train, test = (
         make_token_blocks(
@@ -136,7 +144,7 @@ def make_byte_lm_task(
         test=test,
         num_classes=BYTE_VOCAB_SIZE,
         source=loaded.source,
-        build=build,
+        build=partial(_build_byte_network, name),
         vmap_safe=False,  # vmap has no batching rule for LSTMs or fused attention.
         derived=compute_bits_per_byte,
     )

@@ -41,6 +41,9 @@ if TYPE_CHECKING:
 
     from mlscale.decentral.bench.quality import QualityMetric
 
+NO_DIFFERENCE = "equal on every seed"
+CONSTANT_DIFFERENCE = "the same difference on every seed"
+
 
 def build_findings(
     rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
@@ -112,6 +115,20 @@ def _format_correlation(row: CorrelationRow) -> str:
     return f"rank correlation {format_mean_with_ci(row)} over {row['graphs']} graphs, {seeds}"
 
 
+def _explain_missing_interval(rho: CorrelationRow, quantities: str) -> str:
+    if len(rho["seeds"]) > 1:
+        return f"Every seed gives the same correlation of {quantities}"
+    return f"Too few seeds to test whether {quantities} are correlated"
+
+
+def _get_outcome(difference: MeanDifference, quality: QualityMetric) -> str:
+    """Return the verdict on a difference. Several seeds have no interval only if they agree."""
+    verdict = get_verdict(difference, higher_is_better=quality.is_accuracy)
+    if verdict != Verdict.TOO_FEW_SEEDS or len(difference["values"]) < 2:
+        return verdict
+    return CONSTANT_DIFFERENCE if any(difference["values"]) else NO_DIFFERENCE
+
+
 def _describe_degree_effect(
     group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None, quality: QualityMetric
 ) -> str:
@@ -121,7 +138,7 @@ def _describe_degree_effect(
         1: f"A higher degree was associated with higher {quality.label}",
         -1: f"A higher degree was associated with lower {quality.label}",
         0: f"Degree and {quality.label} show no significant correlation",
-        None: f"Too few seeds to test whether degree and {quality.label} are correlated",
+        None: _explain_missing_interval(rho, f"degree and {quality.label}"),
     }
     sentence = f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: {_format_correlation(rho)}."
     ordered = sorted(
@@ -159,10 +176,7 @@ def _describe_dispersion_effect(
         1: f"More dispersion of tensor norms was associated with higher {quality.label}",
         -1: f"More dispersion of tensor norms was associated with lower {quality.label}",
         0: f"Dispersion of tensor norms and {quality.label} show no significant correlation",
-        None: (
-            f"Too few seeds to test whether dispersion of tensor norms and {quality.label} are "
-            "correlated"
-        ),
+        None: _explain_missing_interval(rho, f"dispersion of tensor norms and {quality.label}"),
     }
     return f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: Gini {_format_correlation(rho)}."
 
@@ -182,13 +196,17 @@ def _describe_baseline_differences(
         (Verdict.WORSE, "Worse than all-reduce"),
         (Verdict.BETTER, "Better than all-reduce"),
         (Verdict.NOT_SIGNIFICANT, "No significant difference from all-reduce"),
+        (NO_DIFFERENCE, "Equal to all-reduce on every seed"),
+        (CONSTANT_DIFFERENCE, f"Compared with all-reduce ({CONSTANT_DIFFERENCE})"),
         (Verdict.TOO_FEW_SEEDS, "Compared with all-reduce (too few seeds for a CI)"),
         (Verdict.BIASED, f"Compared with all-reduce ({BIASED_DIFFERENCE})"),
     ):
         entries = [
-            f"{label} {quality.format_difference(difference)}"
+            label
+            if verdict == NO_DIFFERENCE
+            else f"{label} {quality.format_difference(difference)}"
             for label, difference in compared
-            if get_verdict(difference, higher_is_better=quality.is_accuracy) == verdict
+            if _get_outcome(difference, quality) == verdict
         ]
         if entries:
             parts.append(f"{heading}: {'; '.join(entries)}.")
@@ -227,7 +245,7 @@ def _describe_ada(
             parts.append(
                 f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
                 f"{nearest_ratio:.2f} times as much): "
-                f"{get_verdict(gap, higher_is_better=quality.is_accuracy)}, "
+                f"{_get_outcome(gap, quality)}, "
                 f"{quality.format_difference(gap)}."
             )
     return " ".join(parts)

@@ -88,7 +88,9 @@ def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default
         edges = parse_edges(parsed, num_ranks)
     except InvalidWeightsError as error:
         if weights == "default":
-            error.hint = f"{error.hint}; or replace all weights with --weights metropolis or uniform"
+            error.hint = (
+                f"{error.hint}; or replace all weights with --weights metropolis or uniform"
+            )
             raise
         edges = parse_edges(parsed, num_ranks, ignore_weights=True)
     name = f"file:{path}"
@@ -252,7 +254,9 @@ def parse_edges(
     raw_edges = [edge for edge in raw_edges if edge.first != edge.second]
     if ignore_weights or _are_adjacency_flags(raw_edges, num_ranks):
         self_loops = []
-        raw_edges = [dataclasses.replace(edge, weight=None) for edge in raw_edges if edge.weight != 0]
+        raw_edges = [
+            dataclasses.replace(edge, weight=None) for edge in raw_edges if edge.weight != 0
+        ]
     _check_weights(raw_edges)
     if parsed.is_directed or _infer_directed(raw_edges, self_loops):
         raw_edges = _resolve_directions(raw_edges)

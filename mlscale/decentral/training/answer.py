@@ -5,8 +5,8 @@ from __future__ import annotations
 from statistics import mean
 from typing import TYPE_CHECKING
 
+from mlscale.core.report.answers import describe_references, join_sentences, name_accuracy
 from mlscale.core.report.numbers import format_count, format_magnitude, format_percent
-from mlscale.core.report.summary import to_plain_text
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.options import is_custom_task
@@ -25,12 +25,15 @@ def answer_train(document: Document) -> str:
     if not epochs:
         return ""
     last = epochs[-1]
+    protocol = document["protocol"]
     if "test_loss" not in last:
         quality = "no test score"
     elif last.get("accuracy") is None or "perplexity" in last:
         quality = f"a test loss of {format_magnitude(last['test_loss'], 4)}"
     else:
-        quality = f"a test accuracy of {format_percent(last['accuracy'])}"
+        quality = (
+            f"a {name_accuracy('test accuracy', protocol)} of {format_percent(last['accuracy'])}"
+        )
     is_elastic = "membership" in document["tables"]
     model = "The model"
     if last["replicas"] > 1 and not is_elastic:
@@ -39,10 +42,9 @@ def answer_train(document: Document) -> str:
     # Averaging can harm a model, and so can batch norm statistics from few examples.
     accuracy, own_accuracy = last.get("accuracy"), last.get("local_accuracy")
     if accuracy is not None and own_accuracy and own_accuracy - accuracy > NOTABLE_ACCURACY_GAP:
-        text += (
-            f", although the replicas themselves have an accuracy of {format_percent(own_accuracy)}"
-        )
-    return to_plain_text(f"{text}.{_describe_traffic(document)}")
+        name = name_accuracy("a test accuracy", protocol)
+        text += f", although the replicas themselves have {name} of {format_percent(own_accuracy)}"
+    return join_sentences(text, *describe_references(document), _describe_traffic(document))
 
 
 def suggest_baseline(document: Document, run_path: Path) -> tuple[str, list[str]]:
@@ -62,8 +64,8 @@ def _describe_traffic(document: Document) -> str:
     sent_bytes = mean(row["sent_bytes_per_step"] for row in tables["epochs"])
     if not sent_bytes:
         return ""
-    text = f" A replica sends {format_bytes(round(sent_bytes))} per step"
+    text = f"A replica sends {format_bytes(round(sent_bytes))} per step"
     reference_bytes = tables.get("all_reduce", {}).get("sent_bytes_per_step")
     if reference_bytes and document["protocol"]["algorithm"] != "allreduce":
         text += f", {format_magnitude(sent_bytes / reference_bytes, 2)} times as much as all-reduce"
-    return f"{text}."
+    return text

@@ -411,14 +411,16 @@ def get_train_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
     defaults = _get_task_defaults(options) | _find_explicit_options(options)
     if options.get("elastic"):
         defaults["gpus"] = DEFAULT_ELASTIC_REPLICAS
-    elif "gpus" not in options and (size := infer_world_size([options.get("graph")])):
+    if "gpus" not in options and (size := infer_world_size([options.get("graph")])):
         defaults["gpus"] = size
     return defaults
 
 
 def get_bench_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults of `decentral bench` that depend on the given options."""
-    return _get_task_defaults(options) | _find_explicit_options(options) | get_size_defaults(options)
+    return (
+        _get_task_defaults(options) | _find_explicit_options(options) | get_size_defaults(options)
+    )
 
 
 def _find_explicit_options(options: Mapping[str, Any]) -> dict[str, Any]:

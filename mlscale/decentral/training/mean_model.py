@@ -7,6 +7,7 @@ Shape letters: N replicas; P parameters; C parameters of a chunk.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
@@ -262,6 +263,10 @@ class MeanModel:
             validation = yield from self._evaluate(make_validation_task(task), is_final=False)
             metrics["validation_loss"] = get_validation_loss(validation)
         return metrics
+
+    def evaluate_initial_weights(self) -> Generator[None, None, dict[str, float]]:
+        """Return the test loss before the first `load`, yielding after each batch."""
+        return self._evaluate(replace(self._setup.task, metrics={}), is_final=False)
 
     def _evaluate(
         self, task: TrainingTask, *, is_final: bool

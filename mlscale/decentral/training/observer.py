@@ -5,15 +5,18 @@ Shape letters: N replicas; K parameter tensors.
 
 from __future__ import annotations
 
+import functools
 import time
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
 from mlscale.core.errors import WorkFailed
+from mlscale.core.report.answers import NEXT_TOKEN_ACCURACY
 from mlscale.core.resources.allocator import return_freed_memory
-from mlscale.core.tasks.adapter_notes import report_saved_adapter
-from mlscale.core.tasks.saving import serialize_model
+from mlscale.core.tasks.baselines import predicts_next_token
+from mlscale.core.tasks.reference_scores import InitialLoss
+from mlscale.core.tasks.saving import report_saved_model, serialize_model
 from mlscale.decentral.algorithms.compatibility import NUM_RANDOM_ROUNDS_CHECKED
 from mlscale.decentral.training.checkpoints import ReplicaCheckpoints
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
@@ -47,6 +50,8 @@ class EpochEvaluator:
         mean_model: The average of the replicas in the last logged epoch.
         rejects_any_divergence: Whether non-finite outputs also end the run before the last epoch.
         final_files: The files of the final model, if a replica has exported it.
+        initial_loss: The test loss of pretrained weights.
+        delegates_initial_loss: Whether the first replica's process is to measure it.
     """
 
     rejects_any_divergence = False
@@ -58,6 +63,19 @@ class EpochEvaluator:
         self.mean_model = MeanModel(setup, model, run.device)
         self._has_model = False
         self.final_files: dict[str, bytes] = {}
+        self.initial_loss = InitialLoss(setup.task, run)
+        self.delegates_initial_loss = False
+        return_freed_memory()
+
+    def measure_initial_loss(self, *, has_workers: bool) -> None:
+        """Evaluate pretrained weights, unless only worker processes have their frozen part."""
+        if not self.initial_loss.is_pending:
+            return
+        if has_workers and self._setup.task.shares_frozen_weights:
+            self.delegates_initial_loss = True
+            return
+        evaluation = self.mean_model.evaluate_initial_weights()
+        self.initial_loss.record(self.run_with_progress(-1, evaluation))
         return_freed_memory()
 
     def log_epoch(
@@ -196,7 +214,7 @@ class EpochEvaluator:
         """Write the final mean model to the run directory."""
         for name, content in self.serialize_final_model().items():
             self._run.write(name, content)
-        report_saved_adapter(self._run)
+        report_saved_model(self._run)
 
     def compute_tensor_metrics(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
         """Return per-tensor metrics for the epoch's record. The default is empty."""
@@ -224,6 +242,10 @@ class EpochEvaluator:
             }
             return means | self.compute_tensor_metrics(norms_NK)
 
+    @functools.cached_property
+    def _accuracy_name(self) -> str:
+        return NEXT_TOKEN_ACCURACY if predicts_next_token(self._setup.task) else "accuracy"
+
     def _show_progress(self, record: dict[str, Any]) -> None:
         key = self._setup.score_key
         mean = record.get(key)
@@ -231,7 +253,7 @@ class EpochEvaluator:
         if mean is None:
             score = "no test score"
         elif key == "accuracy":
-            score = f"accuracy {100 * mean:.1f}%"
+            score = f"{self._accuracy_name} {100 * mean:.1f}%"
             score += "" if local is None else f" (replicas {100 * local:.1f})"
         else:
             score = f"test loss {mean:.3g}" + ("" if local is None else f" (replicas {local:.3g})")

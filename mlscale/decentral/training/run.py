@@ -23,6 +23,7 @@ from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.fingerprint import report_task
+from mlscale.core.tasks.reference_scores import add_reference_scores
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.decentral.elastic.engine import ElasticEngine
 from mlscale.decentral.elastic.membership import import_torchft
@@ -92,6 +93,8 @@ def run(config: TrainConfig, run: Run) -> Result:
                 check_sizes(config, make_replica_estimator(setup, run.device))
                 observer = EpochEvaluator(setup, run, build_checked_model(setup, run.device))
                 report_task(run, setup.task)
+                has_workers = config.engine == "processes" and world is None and not config.elastic
+                observer.measure_initial_loss(has_workers=has_workers)
         for note in (
             *setup.warnings,
             InfoNote(setup.task.source.format_summary()),
@@ -117,6 +120,8 @@ def run(config: TrainConfig, run: Run) -> Result:
     if observer is not None and run.path is not None:
         observer.save_final_model()
     result = _add_all_reduce_traffic(build_result(setup, run, "complete"), config, observer)
+    if observer is not None:
+        result = add_reference_scores(result, setup.task, observer.initial_loss)
     return _add_membership(result, elastic)
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.tasks.evaluation import LossAccumulator, iter_evaluation, iter_test_batches
+from mlscale.core.tasks.reference_scores import starts_from_pretrained_weights
 from mlscale.core.training.precision import autocast
 from mlscale.interlock.runtime.inference import iter_forward_passes
 
@@ -26,6 +27,11 @@ def needs_whole_model(pipeline: PipelineSetup) -> bool:
     return bool(pipeline.task.metrics)
 
 
+def needs_initial_loss(pipeline: PipelineSetup, start_step: int) -> bool:
+    """Return whether the stages have pretrained weights, which they evaluate before training."""
+    return not start_step and starts_from_pretrained_weights(pipeline.task, pipeline.config)
+
+
 def evaluate_stages(
     pipeline: PipelineSetup, learners: Sequence[StageTrainer], transport: Transport | None = None
 ) -> Generator[None, None, dict[str, float]]:
@@ -42,6 +48,13 @@ def evaluate_stages(
     """
     if needs_whole_model(pipeline):
         return {}
+    return (yield from compute_pipeline_loss(pipeline, learners, transport))
+
+
+def compute_pipeline_loss(
+    pipeline: PipelineSetup, learners: Sequence[StageTrainer], transport: Transport | None = None
+) -> Generator[None, None, dict[str, float]]:
+    """Like `evaluate_stages`, but also for a task with metrics, which it omits."""
     task = pipeline.task
     stages = [learner.stage for learner in learners]
     last = stages[-1]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.tasks.evaluation import check_test_metrics
+from mlscale.core.tasks.reference_scores import InitialLoss
 from mlscale.interlock.runtime.activations import describe_activation_growth
 from mlscale.interlock.training.evaluation import evaluate_whole_model, needs_whole_model
 from mlscale.interlock.training.learner import load_eval_weights
@@ -31,6 +32,7 @@ class PipelineEvaluator:
     Attributes:
         checkpoints: The run's checkpoints.
         traces: The directory for the stages' timeline traces.
+        initial_loss: The test loss of pretrained weights.
     """
 
     def __init__(
@@ -42,6 +44,7 @@ class PipelineEvaluator:
         self.traces = traces
         self._device = run.device
         self._has_warned = False
+        self.initial_loss = InitialLoss(pipeline.task, run)
 
     @functools.cached_property
     def network(self) -> PartitionedNetwork:

@@ -26,9 +26,14 @@ from mlscale.core.distributed.tensor_specs import (
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import activate_device, set_torch_threads
+from mlscale.core.tasks.reference_scores import write_initial_loss
 from mlscale.interlock.config import TrainConfig
 from mlscale.interlock.training.checkpoints import StageCheckpoints
-from mlscale.interlock.training.evaluation import evaluate_stages
+from mlscale.interlock.training.evaluation import (
+    compute_pipeline_loss,
+    evaluate_stages,
+    needs_initial_loss,
+)
 from mlscale.interlock.training.learner import build_stage_trainer
 from mlscale.interlock.training.loop import make_stage_runner, train_steps
 from mlscale.interlock.training.setup import build_pipeline_setup
@@ -109,10 +114,12 @@ class StageCollector(EpochCollector):
 
     def show_progress(self, values: Mapping[str, Any]) -> None:
         """Update the progress display with the first stage's step."""
+        self._observer.initial_loss.read(self._observer.traces)
         self._observer.show_progress(values["step"], values.get("status", ""))
 
     def log_epoch(self, epoch: int, reports: Mapping[int, dict[str, Any]]) -> None:
         """Log an epoch."""
+        self._observer.initial_loss.read(self._observer.traces)
         self._observer.log_epoch(epoch, list(reports.values()))
 
 
@@ -150,6 +157,11 @@ def train_stage(payload: Mapping[str, Any], finished: Sequence[Record]) -> Itera
     runner = make_stage_runner(pipeline, learner)
     timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.timeout)
     logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
+    if needs_initial_loss(pipeline, start_step):
+        metrics = yield from compute_pipeline_loss(pipeline, [learner], runner.transport)
+        if metrics:
+            write_initial_loss(Path(payload["traces"]), metrics)
+        yield from runner.transport.drain()
     for event in train_steps(pipeline, [learner], runner, start_step, timer):
         yield Progress({"step": event.num_steps})
         if not event.should_save:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
@@ -28,6 +29,11 @@ TASK_LABELS = {
     "pass": "Backward pass (input gradient only)",
     "weights": "Backward pass (weight gradients)",
 }
+CARD_TITLES = {
+    "accuracy": "Accuracy",
+    "test_loss": "Test loss",
+    "initial_test_loss": "Initial test loss",
+}
 CURVE_PANELS = (
     Panel("Test accuracy", {"accuracy": "accuracy"}),
     Panel("Loss", {"loss": "train", "test_loss": "test"}),
@@ -48,13 +54,14 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
     if run.path is None:
         return
     sections = []
-    curves = extract_curves(run.records, "epoch", panels=CURVE_PANELS)
+    panels = [
+        Panel(name_accuracy(item.title, result.protocol), item.curves) for item in CURVE_PANELS
+    ]
+    curves = extract_curves(run.records, "epoch", panels=panels)
     curves.pop("activation_blowup", None)
     if curves:
         sections.append(
-            Section(
-                "Learning curves", (build_curves_block(run, curves, "epoch", panels=CURVE_PANELS),)
-            )
+            Section("Learning curves", (build_curves_block(run, curves, "epoch", panels=panels),))
         )
     stages = read_traces(traces)
     # GPipe and 1F1B record no traces, and on a GPU they would show only the kernel launches.
@@ -75,7 +82,7 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
     sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     cards = tuple(
         MetricCard(
-            name={"accuracy": "Accuracy", "test_loss": "Test loss"}.get(name, name),
+            name=name_accuracy(CARD_TITLES.get(name, name), result.protocol),
             value=format_headline(metric.value),
             unit=metric.unit,
             lower_is_better=name == "test_loss" or run.higher_is_better.get(name) is False,

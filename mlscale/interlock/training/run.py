@@ -28,6 +28,7 @@ from mlscale.core.system.interrupts import defer_interrupts
 from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.continuation import track_checkpoints
 from mlscale.core.tasks.fingerprint import report_task
+from mlscale.core.tasks.reference_scores import add_reference_scores
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.user_code.trust import format_resume_command
@@ -38,7 +39,11 @@ from mlscale.interlock.training.checkpoints import (
     find_resume_step,
 )
 from mlscale.interlock.training.devices import place_stages
-from mlscale.interlock.training.evaluation import evaluate_stages
+from mlscale.interlock.training.evaluation import (
+    compute_pipeline_loss,
+    evaluate_stages,
+    needs_initial_loss,
+)
 from mlscale.interlock.training.learner import build_stage_trainers, check_stages
 from mlscale.interlock.training.loop import SingleProcessRunner, train_steps
 from mlscale.interlock.training.memory import (
@@ -123,6 +128,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             save_model(pipeline.task, observer.network.model, run)
             checkpoints.remove_timed()
         result = build_result(pipeline, run, "complete")
+        result = add_reference_scores(result, pipeline.task, observer.initial_loss)
         write_report(run, result, observer.traces)
     return result
 
@@ -224,6 +230,9 @@ def train_in_single_process(
     runner = SingleProcessRunner(
         [learner.stage for learner in learners], pipeline.config.max_grad_norm
     )
+    if needs_initial_loss(pipeline, start_step):
+        observer.show_progress(0, "evaluating")
+        observer.initial_loss.record(exhaust(compute_pipeline_loss(pipeline, learners)))
     with defer_interrupts() as interrupts:
         every_s = pipeline.config.checkpoint_every_s
         timer = CheckpointTimer(every_s, should_stop=lambda: interrupts.pending)

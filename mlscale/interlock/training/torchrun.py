@@ -35,7 +35,12 @@ from mlscale.interlock.training.checkpoints import (
     describe_checkpoint,
     find_resume_step,
 )
-from mlscale.interlock.training.evaluation import evaluate_stages, needs_whole_model
+from mlscale.interlock.training.evaluation import (
+    compute_pipeline_loss,
+    evaluate_stages,
+    needs_initial_loss,
+    needs_whole_model,
+)
 from mlscale.interlock.training.learner import build_stage_trainer, get_checkpoint_weights
 from mlscale.interlock.training.loop import make_stage_runner, train_steps
 from mlscale.interlock.training.processes import name_stage
@@ -166,6 +171,10 @@ def train_torchrun_stage(
         check_ranks_have_same_tensors(learner.network_specs)
         runner = make_stage_runner(pipeline, learner)
         transport = runner.transport
+        if needs_initial_loss(pipeline, start_step):
+            observer.show_progress(0, "evaluating")
+            metrics = exhaust(compute_pipeline_loss(pipeline, [learner], transport))
+            observer.initial_loss.record(transport.all_gather(metrics)[-1])
         with checkpoint_on_interrupt(session, config.checkpoint_every_s) as timer:
             for event in train_steps(pipeline, [learner], runner, start_step, timer):
                 observer.show_progress(event.num_steps)

@@ -97,6 +97,9 @@ def keep_earlier_defaults(study: str, config: ConfigT, stored: Mapping[str, Any]
     """
     for key, value in _get_earlier_defaults(study).items():
         config = _keep_earlier_default(config, stored, key.split("."), value)
+    # Up to 0.5.0, the default learning rate of `--model` did not depend on its architecture.
+    if study in TASK_STUDIES and stored.get("model") and not stored.get("use_task_lr"):
+        config = dataclasses.replace(config, use_task_lr=False)
     return config
 
 

@@ -271,7 +271,7 @@ class CausalObjective(Objective):
         return (self.models.chunked_loss or compute_model_loss)(model, batch)
 
 
-def _needs_whole_class(checkpoint: PretrainedModel) -> bool:
+def needs_whole_class(checkpoint: PretrainedModel) -> bool:
     """Return whether a checkpoint's text class cannot stand in for the class with its towers."""
     class_names = checkpoint.class_names
     if class_names is None:
@@ -289,7 +289,7 @@ def prepare_causal_task(
     Raises:
         UserError: The checkpoint is unreadable, or does not support the options.
     """
-    if _needs_whole_class(checkpoint):
+    if needs_whole_class(checkpoint):
         checkpoint = replace(checkpoint, prefers_whole_class=True)
     models = CausalModels(checkpoint, options, built)
     definition = built.definition

@@ -15,7 +15,7 @@ from mlscale.core.data.model_names import HUB_PREFIX, parse_hub_model_id, qualif
 from mlscale.core.data.reader_flags import replace_flags, replace_flags_in_errors
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.options import TaskOptions
+from mlscale.core.tasks.options import NUMERIC_TABLE_HINT, TaskOptions
 from mlscale.core.tasks.pretrained.causal_models import prepare_causal_task
 from mlscale.core.tasks.pretrained.chat.task import build_chat_task
 from mlscale.core.tasks.pretrained.classifier_adapters import (
@@ -32,12 +32,15 @@ from mlscale.core.tasks.pretrained.short_checks import prepare_on_short_examples
 from mlscale.core.tasks.pretrained.text_classification import build_text_classification_task
 from mlscale.core.tasks.text import compute_perplexity
 from mlscale.core.training.activation_checkpointing import enable_activation_checkpointing
+from mlscale.core.training.modes import BATCH_NORM_TYPES
 
 if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.core.tasks.base import TrainingTask
 
+BATCH_NORM_LR = 1e-3
+"""The default learning rate of CNNs with batch norm, from `benchmarks/image_defaults.py`."""
 TASK_BUILDERS = {
     "causal-lm": build_language_modeling_task,
     "masked-lm": build_language_modeling_task,
@@ -50,6 +53,7 @@ READER_FLAG_REPLACEMENTS = {
     r"(?<=classes); override this with --kind": "",
     r"--kind( classes)?": "--objective text-classification",
     r"--task(?! FILE\.py)": "--data",
+    r"(?=choose one with --text-column)": f"{NUMERIC_TABLE_HINT}; for texts, ",
 }
 """The shared readers name the flags of `pretrain` and `tokenize`; these are their equivalents."""
 
@@ -105,6 +109,8 @@ def load_pretrained_task(
                 built, name, max_train_samples=max_train_samples, seed=seed
             )
             task = replace(task, notes=(*factory.notes, *task.notes))
+            if objective == "image-classification" and factory.trains_batch_norm:
+                task = _use_batch_norm_lr(task, options)
         if objective == "masked-lm":
             task = replace(task, export=PretrainedExport(model, objective))
         elif objective != "causal-lm" and model.has_adapter:
@@ -114,6 +120,7 @@ def load_pretrained_task(
     notes += [replace_flags(note, READER_FLAG_REPLACEMENTS) for note in built.notes]
     return replace(
         task,
+        is_pretrained=True,
         source=built.source,
         processor=built.processor,
         test_selection=built.test_selection,
@@ -121,6 +128,12 @@ def load_pretrained_task(
         derived=compute_perplexity if objective == "causal-lm" else task.derived,
         notes=(*notes, *task.notes),
     )
+
+
+def _use_batch_norm_lr(task: TrainingTask, options: TaskOptions) -> TrainingTask:
+    note = f"the default learning rate is {BATCH_NORM_LR:g}, because the model has batch norm"
+    notes = (*task.notes, note) if options.use_task_lr else task.notes
+    return replace(task, lr=BATCH_NORM_LR, notes=notes)
 
 
 @dataclass(eq=False)
@@ -131,6 +144,7 @@ class _ModelFactory:
     objective: str
     options: TaskOptions
     notes: tuple[str, ...] = ()
+    trains_batch_norm: bool = False
 
     def __call__(self) -> nn.Module:
         loaded = self.checkpoint.load_weights(self.objective, dtype=torch.float32)
@@ -139,9 +153,19 @@ class _ModelFactory:
         model: nn.Module = loaded.model
         if self.checkpoint.has_adapter:
             model = add_classifier_adapter(loaded, self.checkpoint, self.objective)
+        else:
+            self.trains_batch_norm = _is_mostly_batch_norm(model)
         if self.options.gradient_checkpointing:
             enable_activation_checkpointing(loaded.model, getattr(self.options, "device", "cpu"))
         return model
+
+
+def _is_mostly_batch_norm(model: nn.Module) -> bool:
+    """Return whether a model normalizes like a ResNet, unlike a ViT with a convolutional stem."""
+    num_batch_norms = sum(isinstance(module, BATCH_NORM_TYPES) for module in model.modules())
+    return num_batch_norms > sum(
+        isinstance(module, torch.nn.LayerNorm) for module in model.modules()
+    )
 
 
 def _resolve_data(flag: str, data: str) -> str:

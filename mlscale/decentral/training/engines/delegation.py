@@ -11,7 +11,9 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import MlscaleError
+from mlscale.core.resources.devices import activate_device
 from mlscale.core.system.files import write_atomic
+from mlscale.core.tasks.reference_scores import write_initial_loss
 from mlscale.core.tasks.saving import serialize_model
 from mlscale.decentral.training.mean_model import MeanModel, read_epoch_states
 
@@ -54,10 +56,17 @@ class MeanModelDelegate:
     ) -> None:
         self._setup = setup
         self._rank = rank
+        self._device = device
         self._directory = directory
         self._checkpoint_root = checkpoint_root
         self._last_request: dict[str, Any] | None = None
         self._mean_model = MeanModel(setup, setup.task.make_skeleton(setup.config.seed), device)
+
+    def evaluate_initial_weights(self) -> Generator[None]:
+        """Pass the test loss before training to the parent, yielding after each batch."""
+        activate_device(self._device)
+        metrics = yield from self._mean_model.evaluate_initial_weights()
+        write_initial_loss(self._directory, metrics)
 
     def poll(self) -> Generator[None, None, dict[str, Any] | None]:
         """Return the result of a new request to this replica, if any, yielding regularly.

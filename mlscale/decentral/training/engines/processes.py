@@ -101,6 +101,7 @@ def train_in_processes(
                 "config": to_dict(config),
                 "device": "cpu" if run.device == "cpu" else gpus[rank],
                 "loads_slowly": setup.load_s > SLOW_LOADING_FRACTION * config.timeout,
+                "measures_initial_loss": observer.delegates_initial_loss and rank == 0,
                 "resume_point": point._asdict(),
                 "parameters": observer.mean_model.parameter_specs,
                 "checkpoints": str(root.absolute()),
@@ -141,6 +142,7 @@ class ReplicaCollector(EpochCollector):
 
     def show_progress(self, values: Mapping[str, Any]) -> None:
         """Update the progress display with the current training step."""
+        self._observer.initial_loss.read(self._directory)
         epochs_done = values["step"] / self._setup.steps_per_epoch
         is_evaluating = self._requested and self._requested[0] == self.logged_epochs.count
         text = "evaluating" if is_evaluating else f"step {values['step']:,}"
@@ -247,6 +249,8 @@ def train_rank(
         delegate = MeanModelDelegate(
             setup, payload["rank"], device, logged_epochs.path.parent, root
         )
+        if payload["measures_initial_loss"]:
+            yield from delegate.evaluate_initial_weights()
     yield from wait_until_all_loaded(payload)
     loop = _start_replica(setup, payload)
     num_reported = logged_epochs.count

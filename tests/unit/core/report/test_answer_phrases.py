@@ -81,7 +81,7 @@ def test_describe_means_does_not_rank(means, expected):
     ],
 )
 def test_describe_test_metrics_suits_the_task(values, expected):
-    assert describe_test_metrics(values) == expected
+    assert describe_test_metrics(values, {}) == expected
 
 
 def test_join_sentences_escapes_control_characters():
