@@ -147,6 +147,7 @@ def print_table(rows: list[dict]) -> None:
 
 
 def main() -> None:
+    """Run the missing combinations, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     datasets = ["shapes", "digits", "fashion_mnist"]
     parser.add_argument("--models", nargs="+", default=MODELS)

@@ -14,6 +14,7 @@ import numpy as np
 from mlscale.core.errors import WorkFailed
 from mlscale.core.report.answers import NEXT_TOKEN_ACCURACY
 from mlscale.core.resources.allocator import return_freed_memory
+from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.baselines import predicts_next_token
 from mlscale.core.tasks.reference_scores import InitialLoss
 from mlscale.core.tasks.saving import report_saved_model, serialize_model
@@ -67,10 +68,12 @@ class EpochEvaluator:
         self.delegates_initial_loss = False
         return_freed_memory()
 
-    def measure_initial_loss(self, *, has_workers: bool) -> None:
+    def measure_initial_loss(self) -> None:
         """Evaluate pretrained weights, unless only worker processes have their frozen part."""
         if not self.initial_loss.is_pending:
             return
+        config = self._setup.config
+        has_workers = config.engine == "processes" and not (config.elastic or torchrun_world())
         if has_workers and self._setup.task.shares_frozen_weights:
             self.delegates_initial_loss = True
             return

@@ -93,8 +93,7 @@ def run(config: TrainConfig, run: Run) -> Result:
                 check_sizes(config, make_replica_estimator(setup, run.device))
                 observer = EpochEvaluator(setup, run, build_checked_model(setup, run.device))
                 report_task(run, setup.task)
-                has_workers = config.engine == "processes" and world is None and not config.elastic
-                observer.measure_initial_loss(has_workers=has_workers)
+                observer.measure_initial_loss()
         for note in (
             *setup.warnings,
             InfoNote(setup.task.source.format_summary()),
@@ -117,19 +116,24 @@ def run(config: TrainConfig, run: Run) -> Result:
             error.partial = _add_membership(build_result(setup, run, "failed"), elastic)
             raise
 
-    if observer is not None and run.path is not None:
+    return _add_membership(_finish(setup, run, observer), elastic)
+
+
+def _finish(setup: TrainingSetup, run: Run, observer: EpochEvaluator | None) -> Result:
+    """Save the mean model, and return the result. Only rank 0 has an observer."""
+    if observer is None:
+        return build_result(setup, run, "complete")
+    if run.path is not None:
         observer.save_final_model()
-    result = _add_all_reduce_traffic(build_result(setup, run, "complete"), config, observer)
-    if observer is not None:
-        result = add_reference_scores(result, setup.task, observer.initial_loss)
-    return _add_membership(result, elastic)
+    result = _add_all_reduce_traffic(build_result(setup, run, "complete"), setup.config, observer)
+    return add_reference_scores(result, setup.task, observer.initial_loss)
 
 
 def _add_all_reduce_traffic(
-    result: Result, config: TrainConfig, observer: EpochEvaluator | None
+    result: Result, config: TrainConfig, observer: EpochEvaluator
 ) -> Result:
     """Add the bytes that a replica would send per step in a ring all-reduce of the gradients."""
-    if observer is None or config.elastic:
+    if config.elastic:
         return result
     model_bytes = torch.float32.itemsize * observer.num_trained_values
     sent_bytes = count_all_reduce_bytes(model_bytes, config.gpus)

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from mlscale.core.engine.jobs import JobOutput, Record
+    from mlscale.interlock.runtime.transport import Transport
     from mlscale.interlock.training.devices import StagePlacement
     from mlscale.interlock.training.learner import StageTrainer
     from mlscale.interlock.training.observer import PipelineEvaluator
@@ -123,6 +124,15 @@ class StageCollector(EpochCollector):
         self._observer.log_epoch(epoch, list(reports.values()))
 
 
+def _measure_initial_loss(
+    pipeline: PipelineSetup, learner: StageTrainer, transport: Transport, directory: str
+) -> Iterator[None]:
+    """Evaluate the initial weights. The loss is in `directory` before any stage starts to train."""
+    if metrics := (yield from compute_pipeline_loss(pipeline, [learner], transport)):
+        write_initial_loss(Path(directory), metrics)
+    yield from transport.drain()
+
+
 def train_stage(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Train one pipeline stage in a worker process, yielding epoch reports and heartbeats.
 
@@ -158,10 +168,7 @@ def train_stage(payload: Mapping[str, Any], finished: Sequence[Record]) -> Itera
     timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.timeout)
     logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
     if needs_initial_loss(pipeline, start_step):
-        metrics = yield from compute_pipeline_loss(pipeline, [learner], runner.transport)
-        if metrics:
-            write_initial_loss(Path(payload["traces"]), metrics)
-        yield from runner.transport.drain()
+        yield from _measure_initial_loss(pipeline, learner, runner.transport, payload["traces"])
     for event in train_steps(pipeline, [learner], runner, start_step, timer):
         yield Progress({"step": event.num_steps})
         if not event.should_save:

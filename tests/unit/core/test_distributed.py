@@ -21,9 +21,11 @@ from mlscale.core.distributed import (
     join_world,
 )
 from mlscale.core.distributed import monitor as distributed
-from mlscale.core.distributed.local import EpochCounter
+from mlscale.core.distributed.local import EpochCollector, EpochCounter, init_local_process_group
 from mlscale.core.distributed.monitor import FAILURE_REPORT_KEY_PREFIX
-from mlscale.core.errors import UserError
+from mlscale.core.engine.attempts import create_job_attempts
+from mlscale.core.engine.jobs import Job
+from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.system.torchrun import TorchrunWorld
 
 if TYPE_CHECKING:
@@ -165,3 +167,41 @@ def test_get_backend_selects_nccl_for_cuda(monkeypatch: pytest.MonkeyPatch) -> N
         get_backend("cuda:1")
     monkeypatch.setattr("torch.distributed.is_nccl_available", lambda: True)
     assert get_backend("cuda:1") == "cpu:gloo,cuda:nccl"
+
+
+class SilentCollector(EpochCollector):
+    def show_progress(self, values) -> None:
+        pass
+
+    def log_epoch(self, epoch, reports) -> None:
+        pass
+
+
+@pytest.mark.parametrize("backend", ["gloo", "cpu:gloo,cuda:nccl"])
+@pytest.mark.parametrize("symptom", ["SIGABRT", "SIGKILL", "silence"])
+def test_collector_does_not_blame_a_rank_that_may_wait_in_nccl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, backend: str, symptom: str
+) -> None:
+    monkeypatch.setattr("mlscale.core.distributed.local.get_backend", lambda device: backend)
+    monkeypatch.setattr("mlscale.core.distributed.local.use_loopback_interface", lambda: None)
+    monkeypatch.setattr(dist, "init_process_group", lambda *args, **kwargs: None)
+    payload = {"rank": 1, "world_size": 3, "rendezvous": str(tmp_path / "rendezvous")}
+    init_local_process_group(payload, "cuda", 60)
+    (attempts,) = create_job_attempts([Job("rank 1", payload)], {}, 1)
+    attempts.start_attempt(())
+    if symptom == "silence":
+        event = attempts.fail_on_timeout(60)
+    else:
+        event = attempts.handle_worker_loss(f"was killed by {symptom}")
+    with pytest.raises(WorkFailed) as caught:
+        SilentCollector(tmp_path, 3, 0).collect([event])
+    assert ("rank 1" in caught.value.message) == (backend == "gloo" or symptom == "SIGKILL")
+
+
+def test_monitor_names_a_rank_over_nccl_only_if_all_others_have_reported(
+    store: dist.Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mlscale.core.distributed.monitor.uses_nccl", lambda: True)
+    assert diagnose_on_rank(3, RuntimeError("NCCL error: unhandled system error"), 1).rank is None
+    assert diagnose_on_rank(0, TIMEOUT_ERROR, 1).rank is None
+    assert diagnose_on_rank(1, TIMEOUT_ERROR, 2).rank == 2

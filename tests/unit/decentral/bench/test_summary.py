@@ -308,3 +308,11 @@ def test_metric_curves_omit_zero_consensus_distance() -> None:
     figure.draw_without_rendering()
     (line,) = figure.axes[0].lines
     assert all(map(math.isnan, line.get_ydata()))
+
+
+def test_bench_findings_do_not_blame_the_seeds_for_identical_results() -> None:
+    equal = {None: (0.5, 0.625, 0.75), "complete": (0.5, 0.625, 0.75)}
+    sentences = get_findings(equal | {"torus": (0.375, 0.5, 0.625), "ring": (0.25, 0.375, 0.5)})
+    assert sentences["all-reduce"].startswith("Equal to all-reduce on every seed: complete.")
+    assert "(the same difference on every seed): " in sentences["all-reduce"]
+    assert "too few" not in " ".join(sentences.values()).lower()

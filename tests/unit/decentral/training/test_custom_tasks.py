@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -15,9 +16,11 @@ from decentral_cases import (
     train,
     train_plain_loop,
 )
+from fake_gpus import mock_gpus
 from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocations import Capacity
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.runs.run import Run
 from mlscale.core.tasks.registry import load_task
@@ -151,3 +154,15 @@ def test_memory_estimate_counts_weights_gradients_and_state() -> None:
     estimate = make_replica_estimator(setup, "cpu", setup.task.make_model(0))
     needed = sum(item.num_copies * item.num_bytes for item in estimate(config))
     assert needed == (3 * (2 + 2 + 2) + 1) * 4_810 * 4
+
+
+def test_memory_estimate_puts_the_mean_model_on_the_gpu_of_rank_0(monkeypatch) -> None:
+    mock_gpus(monkeypatch, 3)
+    config = make_config("digits", engine="processes", optimizer="adam", max_train_samples=64)
+    setup = build_training_setup(config)
+    allocations = make_replica_estimator(setup, "cuda", setup.task.make_model(0))(config)
+    model_bytes = 4_810 * 4
+    gpu = SimpleNamespace(total_memory=int(4.5 * model_bytes))  # a replica takes four copies
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: gpu)
+    shortage = Capacity().find_shortage(allocations)
+    assert (shortage.unit, shortage.needed) == ("GPU memory", 5 * model_bytes)
