@@ -46,7 +46,14 @@ def find_model_call(model: nn.Module, inputs: Any, targets: Any, *, has_loss: bo
     Raises:
         UserError: Every call failed. The message describes the first failure.
     """
-    parameters = inspect.signature(model.forward).parameters
+    # Without a task type, PEFT's `forward` passes any arguments on, and names none.
+    inner: Any = model
+    if hasattr(inner, "peft_config") and hasattr(inner, "get_base_model"):
+        inner = inner.get_base_model()
+    parameters = {
+        *inspect.signature(model.forward).parameters,
+        *inspect.signature(inner.forward).parameters,
+    }
     accepted_key = next((key for key in LABEL_KEYS if key in parameters), None)
     label_keys: list[str | None] = [None]
     if accepted_key and targets is not None:

@@ -281,7 +281,7 @@ def test_bench_summary_fits_80_columns() -> None:
     # The torus sends 300 bytes, and all-reduce 200.
     (torus_line,) = [line for line in lines[6:] if line.startswith("torus ")]
     assert torus_line.split() == ["torus", "0.600", "150.000", "0.0003", "1.50"]
-    assert lines[13].startswith("Too few seeds to test whether degree")
+    assert lines[13].startswith("Every seed gives the same correlation of degree")
 
 
 def test_bench_summary_counts_diverged_and_unfinished_runs() -> None:

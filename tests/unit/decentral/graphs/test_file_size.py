@@ -42,7 +42,7 @@ def test_graphs_takes_the_size_from_the_file_and_replaces_invalid_weights(write,
         analyze()
     assert "--weights metropolis" in caught.value.hint
     assert analyze(weights="metropolis").tables["graphs"][0]["gap"] == pytest.approx(gap)
-    plan = mlscale.run("decentral.plan", graph="file:g.txt", params=1000, quiet=True)
+    plan = mlscale.run("decentral.plan", graph="file:g.txt", params="1M", quiet=True)
     assert {row["n"] for rows in plan.tables.values() for row in rows if "n" in row} == {size}
 
 
