@@ -57,6 +57,7 @@ nav:
           - Confidence intervals: docs/reference/statistics.md
       - Models and data:
           - Custom tasks: docs/reference/custom_tasks.md
+          - Trained models: docs/reference/trained_models.md
           - Fine-tuning language models: docs/reference/finetuning.md
           - Input data: docs/reference/data.md
       - Hardware:
