@@ -13,7 +13,7 @@ from runner import run_python
 
 import mlscale
 from mlscale.core.tasks.evaluation import evaluate
-from mlscale.core.tasks.pretrained.load import BATCH_NORM_LR
+from mlscale.core.tasks.pretrained.image_learning_rates import BATCH_NORM_LR, DINOV2_LR
 from mlscale.core.tasks.registry import load_task
 from mlscale.decentral.training.config import TrainConfig
 
@@ -130,6 +130,15 @@ def test_default_lr_of_a_resnet_is_higher_unless_a_stored_run_had_the_other():
     assert train("simulate", data="images", out="earlier").protocol["lr"] == 5e-5
 
 
+@pytest.mark.parametrize(("family", "lr"), [("Dinov2", DINOV2_LR), ("ViT", None)])
+def test_default_lr_of_dinov2_is_lower_than_that_of_a_vit(family, lr):
+    config = getattr(transformers, f"{family}Config")(
+        num_hidden_layers=1, patch_size=4, **VIT_SIZES
+    )
+    save_images_and_model(transformers.AutoModel.from_config(config))
+    assert load_task(TrainConfig(task="transformers", model="base", data="images")).lr == lr
+
+
 def test_load_model_loads_the_adapter_and_head_of_a_classifier():
     config = transformers.ViTConfig(num_hidden_layers=1, patch_size=4, **VIT_SIZES)
     save_images_and_model(transformers.ViTForImageClassification(config))
@@ -151,9 +160,8 @@ def test_load_model_fills_the_transformers_model_of_a_custom_task(wrap):
     result = train("batch", model=None, task="language_task.py:make_task", lr=0.01)
     assert "next-token accuracy" in result.answer
     task = load_task(TrainConfig(task="language_task.py:make_task"))
-    (initial,) = evaluate(task, [load_base()])
-    assert result.metrics["initial_test_loss"].value == pytest.approx(
-        initial["test_loss"], rel=1e-4
-    )
+    ids = (torch.arange(96).view(12, 8) % 7)[8:]
+    initial = load_base()(ids, labels=ids).loss.item()
+    assert result.metrics["initial_test_loss"].value == pytest.approx(initial, rel=1e-4)
     (final,) = evaluate(task, [mlscale.load_model("run", task.make_model(5))])
     assert result.metrics["test_loss"].value == pytest.approx(final["test_loss"], rel=1e-4)

@@ -115,21 +115,21 @@ class StageCollector(EpochCollector):
 
     def show_progress(self, values: Mapping[str, Any]) -> None:
         """Update the progress display with the first stage's step."""
-        self._observer.initial_loss.read(self._observer.traces)
+        self._observer.initial_loss.read(self.logged_epochs.path.parent)
         self._observer.show_progress(values["step"], values.get("status", ""))
 
     def log_epoch(self, epoch: int, reports: Mapping[int, dict[str, Any]]) -> None:
         """Log an epoch."""
-        self._observer.initial_loss.read(self._observer.traces)
+        self._observer.initial_loss.read(self.logged_epochs.path.parent)
         self._observer.log_epoch(epoch, list(reports.values()))
 
 
 def _measure_initial_loss(
-    pipeline: PipelineSetup, learner: StageTrainer, transport: Transport, directory: str
+    pipeline: PipelineSetup, learner: StageTrainer, transport: Transport, directory: Path
 ) -> Iterator[None]:
     """Evaluate the initial weights. The loss is in `directory` before any stage starts to train."""
     if metrics := (yield from compute_pipeline_loss(pipeline, [learner], transport)):
-        write_initial_loss(Path(directory), metrics)
+        write_initial_loss(directory, metrics)
     yield from transport.drain()
 
 
@@ -168,7 +168,9 @@ def train_stage(payload: Mapping[str, Any], finished: Sequence[Record]) -> Itera
     timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.timeout)
     logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
     if needs_initial_loss(pipeline, start_step):
-        yield from _measure_initial_loss(pipeline, learner, runner.transport, payload["traces"])
+        yield from _measure_initial_loss(
+            pipeline, learner, runner.transport, logged_epochs.path.parent
+        )
     for event in train_steps(pipeline, [learner], runner, start_step, timer):
         yield Progress({"step": event.num_steps})
         if not event.should_save:

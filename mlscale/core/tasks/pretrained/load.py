@@ -24,6 +24,7 @@ from mlscale.core.tasks.pretrained.classifier_adapters import (
 )
 from mlscale.core.tasks.pretrained.export import PretrainedExport
 from mlscale.core.tasks.pretrained.image_classification import build_image_classification_task
+from mlscale.core.tasks.pretrained.image_learning_rates import choose_image_lr
 from mlscale.core.tasks.pretrained.language_modeling import build_language_modeling_task
 from mlscale.core.tasks.pretrained.models import PretrainedModel, open_pretrained_model
 from mlscale.core.tasks.pretrained.objectives import choose_objective
@@ -32,15 +33,12 @@ from mlscale.core.tasks.pretrained.short_checks import prepare_on_short_examples
 from mlscale.core.tasks.pretrained.text_classification import build_text_classification_task
 from mlscale.core.tasks.text import compute_perplexity
 from mlscale.core.training.activation_checkpointing import enable_activation_checkpointing
-from mlscale.core.training.modes import BATCH_NORM_TYPES
 
 if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.core.tasks.base import TrainingTask
 
-BATCH_NORM_LR = 1e-3
-"""The default learning rate of CNNs with batch norm, from `benchmarks/image_defaults.py`."""
 TASK_BUILDERS = {
     "causal-lm": build_language_modeling_task,
     "masked-lm": build_language_modeling_task,
@@ -109,8 +107,8 @@ def load_pretrained_task(
                 built, name, max_train_samples=max_train_samples, seed=seed
             )
             task = replace(task, notes=(*factory.notes, *task.notes))
-            if objective == "image-classification" and factory.trains_batch_norm:
-                task = _use_batch_norm_lr(task, options)
+            if factory.default_lr is not None:
+                task = _set_default_lr(task, options, *factory.default_lr)
         if objective == "masked-lm":
             task = replace(task, export=PretrainedExport(model, objective))
         elif objective != "causal-lm" and model.has_adapter:
@@ -130,10 +128,9 @@ def load_pretrained_task(
     )
 
 
-def _use_batch_norm_lr(task: TrainingTask, options: TaskOptions) -> TrainingTask:
-    note = f"the default learning rate is {BATCH_NORM_LR:g}, because the model has batch norm"
-    notes = (*task.notes, note) if options.use_task_lr else task.notes
-    return replace(task, lr=BATCH_NORM_LR, notes=notes)
+def _set_default_lr(task: TrainingTask, options: TaskOptions, lr: float, kind: str) -> TrainingTask:
+    notes = [f"the default learning rate of {kind} is {lr:g}"] if options.use_task_lr else []
+    return replace(task, lr=lr, notes=(*task.notes, *notes))
 
 
 @dataclass(eq=False)
@@ -144,7 +141,7 @@ class _ModelFactory:
     objective: str
     options: TaskOptions
     notes: tuple[str, ...] = ()
-    trains_batch_norm: bool = False
+    default_lr: tuple[float, str] | None = None
 
     def __call__(self) -> nn.Module:
         loaded = self.checkpoint.load_weights(self.objective, dtype=torch.float32)
@@ -153,19 +150,11 @@ class _ModelFactory:
         model: nn.Module = loaded.model
         if self.checkpoint.has_adapter:
             model = add_classifier_adapter(loaded, self.checkpoint, self.objective)
-        else:
-            self.trains_batch_norm = _is_mostly_batch_norm(model)
+        elif self.objective == "image-classification":
+            self.default_lr = choose_image_lr(model)
         if self.options.gradient_checkpointing:
             enable_activation_checkpointing(loaded.model, getattr(self.options, "device", "cpu"))
         return model
-
-
-def _is_mostly_batch_norm(model: nn.Module) -> bool:
-    """Return whether a model normalizes like a ResNet, unlike a ViT with a convolutional stem."""
-    num_batch_norms = sum(isinstance(module, BATCH_NORM_TYPES) for module in model.modules())
-    return num_batch_norms > sum(
-        isinstance(module, torch.nn.LayerNorm) for module in model.modules()
-    )
 
 
 def _resolve_data(flag: str, data: str) -> str:
