@@ -22,8 +22,8 @@ CUSTOM = {"task": "tasks/mine.py:make_task"}
 each_command = pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.name)
 
 
-def get_lrs(config):
-    applied = apply_task_lr(config, SimpleNamespace(lr=0.003))
+def get_lrs(config, task_lr=0.003):
+    applied = apply_task_lr(config, SimpleNamespace(lr=task_lr))
     return getattr(applied, "lrs", None) or (applied.lr,)
 
 
@@ -40,7 +40,8 @@ def test_model_gets_fine_tuning_defaults_that_options_override(command):
     options = {"model": "owner/name", "data": "text.txt"}
     config = resolve_config(command, options)
     assert config.optimizer == "adamw"
-    assert max(get_lrs(config)) < 1e-3
+    assert max(get_lrs(config, task_lr=None)) < 1e-3
+    assert 0.003 in get_lrs(config)  # as for a model whose architecture needs another one
     assert "/" not in command.label(config)
     assert resolve_config(command, {**options, "optimizer": "sgd"}).optimizer == "sgd"
 

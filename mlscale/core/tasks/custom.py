@@ -150,7 +150,7 @@ def _describe_lightning_hooks(model: nn.Module) -> str:
     return (
         f"a Task calls only the forward() of a LightningModule, not its {' or '.join(hooks)}; set "
         "Task.loss and Task.optimizer, or keep Lightning's Trainer and pass it "
-        "mlscale.decentral.lightning.GossipStrategy"
+        "mlscale.decentral.integrations.lightning.GossipStrategy"
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -33,6 +34,7 @@ class FakeEvaluator:
 
     def __init__(self) -> None:
         self.epochs: list[tuple[int, list[int], list[float]]] = []
+        self.initial_loss = SimpleNamespace(read=lambda directory: None)
 
     def log_epoch(
         self,
