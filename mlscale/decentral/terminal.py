@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 TRAIN_METRIC_LABELS = {
-    "accuracy": "accuracy",
     "local_accuracy": "replica accuracy",
     "test_loss": "test loss",
     "local_test_loss": "replica test loss",
@@ -51,7 +50,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     protocol = document["protocol"]
     if not metrics:
         return
-    labels = {key: name_accuracy(label, protocol) for key, label in TRAIN_METRIC_LABELS.items()}
+    labels = TRAIN_METRIC_LABELS | {"accuracy": name_accuracy("accuracy", protocol)}
     yield metrics_table(metrics, labels=labels)
     graphs = ", ".join(
         stage["graph"] + (f" from epoch {stage['epoch']}" if stage["epoch"] > 1 else "")
