@@ -12,7 +12,7 @@ from torch import nn
 
 from mlscale.core.training.modes import BATCH_NORM_TYPES
 
-BATCH_NORM_LR = 1e-3
+BATCH_NORM_LR = 3e-3
 DINOV2_LR = 1e-5
 
 
