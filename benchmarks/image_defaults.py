@@ -13,7 +13,6 @@ import argparse
 import itertools
 import json
 import shutil
-import statistics
 import tempfile
 from collections import defaultdict
 from pathlib import Path
@@ -128,22 +127,16 @@ def measure_accuracy(model: Path, data: Path, lr: float, seed: int) -> float:
 
 
 def print_table(rows: list[dict]) -> None:
-    """Print the mean and the range of the accuracies in percent, and the number of seeds."""
+    """Print the accuracy of each seed in percent."""
     cells = defaultdict(lambda: defaultdict(list))
     for row in rows:
         cells[row["model"], row["dataset"]][row["lr"]].append(100 * row["accuracy"])
     lrs = sorted({row["lr"] for row in rows})
-    print(f"| Model | Dataset | Seeds | {' | '.join(f'{lr:g}' for lr in lrs)} |")
-    print(f"| --- | --- |{' ---: |' * (len(lrs) + 1)}")
+    print(f"| Model | Dataset | {' | '.join(f'{lr:g}' for lr in lrs)} |")
+    print(f"| --- | --- |{' ---: |' * len(lrs)}")
     for (model, dataset), by_lr in sorted(cells.items()):
-        texts = [
-            f"{statistics.mean(values):.0f} ({min(values):.0f} to {max(values):.0f})"
-            if (values := by_lr.get(lr))
-            else ""
-            for lr in lrs
-        ]
-        num_seeds = min(map(len, by_lr.values()))
-        print(f"| {model} | {dataset} | {num_seeds} | {' | '.join(texts)} |")
+        texts = [", ".join(f"{value:.0f}" for value in by_lr[lr]) for lr in lrs]
+        print(f"| {model} | {dataset} | {' | '.join(texts)} |")
 
 
 def main() -> None:

@@ -161,7 +161,7 @@ CASES = [
     Case("findings.py runs locomotion", ["8 environments train faster than 2 (log ratio): # ["]),
     Case("findings.py runs ada", ["Ada needs fewer bytes than torus (log ratio): # [#, #]"]),
     Case("word_boundaries.py runs", ["gain of pretraining: ", "gain of binary: "]),
-    Case("image_defaults.py", ["| tiny | shapes | 1 | ~ |"]),
+    Case("image_defaults.py", ["| tiny | shapes | # |"]),
     Case("imagenet.py loader", ["mlscale: ~", "Pillow: ~", "ratio: ~"]),
     Case("imagenet.py startup", ["rank 0, first step starts: # s", "rank 1, step 1 ends: # s"]),
     Case(
