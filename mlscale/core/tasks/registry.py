@@ -135,7 +135,7 @@ def build_builtin_network(name: str, weights: Mapping[str, Tensor]) -> nn.Module
         UserError: The task is unknown, or the weights are those of another network.
     """
     if name not in TASKS:
-        raise make_unknown_name_error("task", name, TASKS)
+        raise make_unknown_name_error("task", name, TASKS, listing=f"tasks: {', '.join(TASKS)}")
     module = importlib.import_module(f"mlscale.core.tasks.{TASKS[name].module}")
     try:
         return cast("nn.Module", module.build_network(name, weights))
