@@ -97,7 +97,8 @@ def test_quantize_and_diff_print_expected_summaries(capsys: Capture, work_dir: P
     assert lines[2] == "compared with float32 on 128 sampled tokens:"
     assert lines[3].startswith("  KL ")
     assert any(line.startswith("verified with load_quantized: same weights") for line in lines)
-    assert lines[-1] == "layer schemes meet the requirements for vLLM (vLLM was not run)"
+    assert lines[-2] == "layer schemes meet the requirements for vLLM (vLLM was not run)"
+    assert "Blackwell" in lines[-1]
     assert "WARNING" not in text
     assert (work_dir / "made" / "model" / "mlscale_quant.json").is_file()
     text = quant_stdout(capsys, "diff", "model.pt", "made", "--rows", "3")

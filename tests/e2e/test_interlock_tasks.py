@@ -1,6 +1,5 @@
 """`mlscale interlock train` on custom tasks, with one process per stage."""
 
-import json
 import signal
 
 import pytest
@@ -13,6 +12,7 @@ from safetensors.torch import load_file
 
 from mlscale.core.config import from_dict
 from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.stored import read_run
 from mlscale.interlock.config import TrainConfig
 
 pytestmark = pytest.mark.slow
@@ -32,7 +32,7 @@ def test_tied_gpt2_matches_plain_loop_and_loads_tied_or_untied(run_cli, tmp_path
         model = AutoModelForCausalLM.from_pretrained(tmp_path / out / "model")
         assert torch.equal(model.lm_head.weight, model.transformer.wte.weight) == (out == "tied")
         assert ("untied" in completed.stderr) == (out == "untied")
-    settings = json.loads((tmp_path / "tied" / "config.json").read_text())
+    settings = read_run(tmp_path / "tied").config
     expected = train_plain_loop(from_dict(TrainConfig, settings, where="config"))
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "tied" / "model")
     torch.testing.assert_close(model.state_dict(), expected.state_dict())

@@ -28,6 +28,13 @@ pytestmark = pytest.mark.renders_figures
 INTERVAL_PATTERN = re.compile(r"(?:\S+ \[)?([-+\d.e]+)%? (?:to )?([-+\d.e]+)%?\]?")
 TIMING_DEPENDENT_KEYS = {"/tables/verdict/fixed costs"}
 """`qd study` has this finding only if its measured times show a fixed cost."""
+CHANGED_TEST_DATA = {
+    "encoded": "text:",
+    "vocabularies-compared": "text:",
+    **dict.fromkeys(("bench", "batch-study", "interlock-bench"), "earlier rules:"),
+    **dict.fromkeys(("chat-tuned", "chat-4bit"), "test set:"),
+}
+"""Released runs that are no baselines under today's rules, with the start of the reason."""
 
 BY_OUT = {command.out: command for commands in COMMANDS.values() for command in commands}
 
@@ -101,8 +108,9 @@ def test_result_is_comparable_with_released_result(name, result_of):
             continue
         config = fill_missing_defaults(command.config_type, released["config"])
         mismatches = find_mismatches(command.metrics, result, released | {"config": config})
-        if name == "encoded":  # The released text lacks the line breaks that are now encoded.
-            mismatches = [item for item in mismatches if not item.startswith("text:")]
+        if reason := CHANGED_TEST_DATA.get(name):
+            assert any(item.startswith(reason) for item in mismatches), commit
+            mismatches = [item for item in mismatches if not item.startswith(reason)]
         # A decoder without a tokenizer is evaluated on its own samples, not on random tokens.
         assert set(mismatches) <= {
             "data: 'sampled tokens' in the run, 'random tokens' in the baseline"
@@ -112,10 +120,10 @@ def test_result_is_comparable_with_released_result(name, result_of):
 @each_command
 def test_migrated_result_has_todays_keys_and_units(name, result_of):
     result = result_of(name)
-    keys = {*iter_key_paths(result), *TIMING_DEPENDENT_KEYS}
+    keys = {*iter_key_paths(result), *TIMING_DEPENDENT_KEYS, "/earlier_rules"}
     for commit in COMMANDS:
         if released := read_released_results(commit).get(name):
-            assert not {*iter_key_paths(released)} - keys, commit
+            assert {*iter_key_paths(released)} - keys == set(), commit
             for metric_name, metric in released["metrics"].items():
                 assert metric["unit"] == result["metrics"][metric_name]["unit"], commit
 

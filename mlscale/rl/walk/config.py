@@ -308,6 +308,6 @@ class StudyConfig(SeededConfig):
         if uneven:
             divisible = self.batch_size - self.batch_size % uneven[0] or uneven[0]
             raise UserError(
-                f"--batch-size {self.batch_size} is not divisible by {uneven[0]} environments",
+                f"--batch-size {self.batch_size} is not divisible by --num-envs {uneven[0]}",
                 f"use e.g. --batch-size {divisible}",
             )

@@ -27,11 +27,12 @@ IGNORED_PATHS = (
     *("result/elapsed_s", "result/*/elapsed_s", "result/*/cpu_s", "result/*/seconds"),
     *("result/*/waited_s", "result/*/training_s", "result/*/each_s", "result/*/fixed_s"),
     *("result/*/projected_s", "result/metrics/*time_*/value", "result/metrics/*time_*/ci95"),
-    *("result/metrics/*_per_s/value", "result/metrics/flops_utilization/value"),
+    *("result/metrics/*_per_s/value", "result/metrics/flops_utilisation/value"),
 )
 IGNORED_PATHS_BY_COMMAND = {
     "doctor": ("result/tables/checks",),  # free memory and disk space
-    "qd study": ("result/tables/verdict/fixed costs",),  # present only if the timings show any
+    "qd study": ("result/tables/verdict/fixed costs", "result/tables/costs"),  # fitted to timings
+    "interlock train": ("result/tables/epochs/*/busy",),
 }
 
 

@@ -144,6 +144,7 @@ def test_training_matches_that_of_a_model_loaded_whole(settings, tmp_path, monke
 
 def test_adapter_training_resumes_exactly_without_storing_frozen_weights(tmp_path, monkeypatch):
     config = make_config(tmp_path, optimizer="adamw", checkpoint_every_s=1e-9, **LORA)
+    config = dataclasses.replace(config, batch_size=2)  # at least three steps with any split
     expected = train(config, tmp_path / "full")
     step = StageTrainer.step
 

@@ -96,7 +96,8 @@ def fill_selection_losses(records: Iterable[Mapping[str, Any]]) -> list[Mapping[
 def _rename_repeated_settings(study: str, document: dict[str, Any]) -> dict[str, Any]:
     """Rename the settings of other runs, which the commands that compare runs repeat."""
     if study == "decentral.report" and isinstance(document.get("protocol"), dict):
-        return document | {"protocol": rename_config("decentral.train", document["protocol"])}
+        shared = rename_config("decentral.train", document["protocol"])
+        return document | {"protocol": {k: v for k, v in shared.items() if k not in RULE_SETTINGS}}
     if study == "runs.compare" and (rows := document.get("tables", {}).get("runs")):
         runs = [row | {"settings": rename_config(row["study"], row["settings"])} for row in rows]
         return document | {"tables": document["tables"] | {"runs": runs}}

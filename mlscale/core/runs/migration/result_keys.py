@@ -169,7 +169,14 @@ RENAMED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
         "tables.contenders.nearest_fixed.verdict": _VERDICTS,
     },
     ("interlock.bench",): {"tables.strategies.verdict": _VERDICTS},
-    ("qd.run",): {"metrics.coverage.unit": {"share of cells": "fraction of cells"}},
+    ("qd.run",): {
+        "metrics.coverage.unit": {"share of cells": "fraction of cells"},
+        "metrics.*.unit": {
+            "minus the standard deviation of the joints": (
+                "negative standard deviation of the joint angles"
+            )
+        },
+    },
     ("rl.*",): {"protocol.density": _DENSITIES},
     ("walk.study",): {"tables.splits.verdict": _VERDICTS},
     ("walk.watch",): {"metrics.fell.unit": {"of 1": "fraction of robots"}},
@@ -254,10 +261,12 @@ RENAMED_RECORD_VALUES: StudyTable[Mapping[str, str]] = {
 def rename_result(study: str, document: Mapping[str, Any]) -> dict[str, Any]:
     """Return a result with today's keys, values and units. `config_keys` renames its config."""
     units = select_entries(RENAMED_UNITS, study)
-    renamed = _map_strings(dict(document), ["metrics", "*", "unit"], partial(_respell, units))
+    renamed = dict(document)
     for path, replacements in select_entries(REWORDED_RESULT_VALUES, study).items():
         renamed = _map_strings(renamed, path.split("."), partial(_reword, replacements))
-    return _rename(study, renamed, RENAMED_RESULT_KEYS, RENAMED_RESULT_VALUES)
+    # The unit of a single metric takes precedence over the study's table.
+    renamed = _rename(study, renamed, RENAMED_RESULT_KEYS, RENAMED_RESULT_VALUES)
+    return dict(_map_strings(renamed, ["metrics", "*", "unit"], partial(_respell, units)))
 
 
 def rename_record(study: str, record: Mapping[str, Any]) -> dict[str, Any]:

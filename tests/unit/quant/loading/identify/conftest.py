@@ -85,6 +85,9 @@ class MockHub:
         snapshot.mkdir(parents=True, exist_ok=True)
         (cached / "refs").mkdir(exist_ok=True)
         (cached / "refs" / "main").write_text(snapshot.name)
+        # The library also records which files a repository lacks.
+        (absent := cached / ".no_exist" / snapshot.name).mkdir(parents=True, exist_ok=True)
+        (absent / "generation_config.json").touch()
         for pattern in patterns:
             for path in remote.glob(pattern):
                 shutil.copy(path, snapshot)

@@ -150,10 +150,11 @@ def test_type_options(options, head, experts, label, make_config, tmp_path) -> N
         writer.add_nextn_predict_layers(1)
 
     (directory := tmp_path / "a/model").mkdir(parents=True)
-    (directory / "earlier-Q2_K.gguf").symlink_to("model.gguf")
+    (directory / "mine.gguf").symlink_to("model.gguf")
     template = {"type_name": "F32", "tensors": stored, "edit": edit}
     _, notes, _ = export(make_config(model, template, **options), tmp_path / "a")
-    assert {path.name for path in directory.iterdir()} == {"model.gguf", f"My-MoE-{label}.gguf"}
+    names = {path.name for path in directory.iterdir()}
+    assert names == {"mine.gguf", "model.gguf", f"My-MoE-{label}.gguf"}
     assert any(note.endswith("multi-token prediction): nextn.eh_proj") for note in notes)
     written = {item.name: item for item in gguf.GGUFReader(directory / "model.gguf").tensors}
     assert written["output.weight"].tensor_type.name == head

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -182,7 +183,9 @@ def test_all_parts_are_downloaded_from_the_hub(prefix: str, tmp_path, monkeypatc
         requests.append((repository, revision, allow_patterns))
         return tmp_path
 
+    listing = SimpleNamespace(siblings=[SimpleNamespace(rfilename=part) for part in parts])
     monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    monkeypatch.setattr("huggingface_hub.model_info", lambda *_, **__: listing)
     assert len(files.open_template(prefix + parts[1]).tensors) == 27
     assert requests == [("owner/name", "v1", parts)]
     with pytest.raises(UserError, match="owner/name@v1 has no file other"):
