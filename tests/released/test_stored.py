@@ -106,6 +106,7 @@ AFFECTED_RUNS = {
     "corpus reading": set(),
     "dtype of frozen weights": set(),
     "frozen towers": set(),
+    "loss of a PEFT model": set(),
     "token rows": set(),
 }
 """The interrupted runs to which a rule with `confirmed_by` makes a difference.

@@ -113,7 +113,9 @@ def _average_paired_differences(
     summary = summarize_seeds(
         [float(np.mean([values[seed] for values in per_pair])) for seed in seeds]
     )
-    difference: MeanDifference | None = None if summary is None else {"seeds": seeds, **summary}
+    if summary is None:
+        return None
+    difference: MeanDifference = {"seeds": seeds, **summary}
     excess_diverged = sum(len(reference["seeds"]) - len(row["seeds"]) for row, reference in pairs)
     return withhold_biased_interval(difference, excess_diverged, higher_is_better=False)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -111,6 +112,16 @@ def _has_towers(task: Any) -> bool:
     return models is not None and bool(models.towers or models.checkpoint.prefers_whole_class)
 
 
+def _has_adapter_without_task_type(task: Any) -> bool:
+    """Return whether a custom task's PEFT model has a `forward` that names no labels."""
+    if not task.is_custom or "peft" not in sys.modules:  # Loading a task builds its model once.
+        return False
+    import torch
+
+    with torch.random.fork_rng(devices=[]):
+        return type(task.build()) is sys.modules["peft"].PeftModel
+
+
 CHANGED_RULES = (
     ChangedRule(
         name="column detection",
@@ -197,6 +208,14 @@ CHANGED_RULES = (
         confirmed_by=lambda task: bool(
             task.causal_models and task.causal_models.tokens.trainable_ids
         ),
+    ),
+    ChangedRule(
+        name="loss of a PEFT model",
+        change="a PEFT model without a task type is trained on the loss that it computes itself",
+        version=2,
+        studies=TASK_STUDIES,
+        applies=lambda run: any(mark in str(run.config.get("task")) for mark in (":", ".py")),
+        confirmed_by=_has_adapter_without_task_type,
     ),
     ChangedRule(
         name="ImageNet crops",

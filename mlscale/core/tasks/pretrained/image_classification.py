@@ -103,7 +103,7 @@ def build_image_classification_task(
         test = ProcessedImages(test_split, processor, class_ids)
         source = describe_data(data, labels, "the class of each image; no pixels")
         list_split_keys = train_split.list_split_keys
-    validation = None
+    validation: Any = None
     if validation_split is not None and class_ids.keys() >= set(validation_split.labels):
         validation = ProcessedImages(validation_split, processor, class_ids)
     definition = Task(functools.partial(model.build, objective), train, test, validation=validation)

@@ -225,11 +225,12 @@ def _has_validation(dataset: RecordDataset, settings: ChatSettings, test: Record
 
 def _format_key(record: Completion | Conversation, *, is_whole: bool) -> str:
     """Return the text of a record, or only the part that the model is given."""
+    record = remove_nulls(record)
     if isinstance(record, Completion):
         return f"{record.prompt} {record.completion}" if is_whole else record.prompt
     contents = [
         message.get("content") or message.get("tool_calls")
-        for message in remove_nulls(record).messages
+        for message in record.messages
         if is_whole or message["role"] != "assistant"
     ]
     return " ".join(
