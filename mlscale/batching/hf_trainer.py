@@ -15,7 +15,7 @@ from __future__ import annotations
 import copy
 import json
 import math
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -47,6 +47,8 @@ from mlscale.batching.loss_terms import (
 from mlscale.batching.plan import BatchPlan, get_lr
 from mlscale.batching.validation import check_positive_int, parse_sample_count
 from mlscale.core.errors import UserError
+from mlscale.core.training.hf_trainer import check_plain_data_parallel, check_private_methods
+from mlscale.core.training.overrides import override_attribute
 from mlscale.core.training.sharding import find_sharding
 
 if TYPE_CHECKING:
@@ -136,7 +138,9 @@ class BatchingTrainer(Trainer):
         **kwargs: Any,
     ) -> None:
         check_positive_int("measure_every", measure_every)
-        _check_overridden_methods()
+        check_private_methods(
+            OVERRIDDEN_PRIVATE_METHODS, "BatchingTrainer", "use Batching in your own loop"
+        )
         super().__init__(*args, **kwargs)
         self._check_supported()
         self._make_plan = partial(
@@ -171,20 +175,7 @@ class BatchingTrainer(Trainer):
                 "gradient_accumulation_steps must be 1 because the controller sets the batch size",
                 "set the initial batch size with first_batch instead",
             )
-        parallelism = getattr(args, "parallelism_config", None)
-        for name, is_used in {
-            "DeepSpeed": self.is_deepspeed_enabled,
-            "FSDP": self.is_fsdp_enabled,
-            "DataParallel": args.n_gpu > 1,
-            "model parallelism": getattr(parallelism, "non_data_parallel_size", 1) > 1,
-        }.items():
-            if is_used:
-                raise UserError(
-                    f"BatchingTrainer does not support {name}",
-                    "use one device, or DistributedDataParallel with torchrun",
-                )
-        if any(word in args.optim for word in ("lomo", "layerwise")):
-            raise UserError("optimizers that step during the backward pass are not supported")
+        check_plain_data_parallel(self, "BatchingTrainer")
 
     def _inner_training_loop(self, batch_size: int | None = None, *args: Any, **kwargs: Any) -> Any:
         self._check_supported()
@@ -255,7 +246,7 @@ class BatchingTrainer(Trainer):
             args = copy.copy(self.args)
             args.gradient_accumulation_steps = start + len(batches)
             args.average_tokens_across_devices = False
-            self._batch_scope.enter_context(_override_attribute(self, "args", args))
+            self._batch_scope.enter_context(override_attribute(self, "args", args))
         return batches, None
 
     def training_step(self, model: nn.Module, *args: Any, **kwargs: Any) -> Tensor:
@@ -307,8 +298,8 @@ class BatchingTrainer(Trainer):
             backward(loss, **kwargs)
 
         with (
-            _override_attribute(self, "current_gradient_accumulation_steps", 1),
-            _override_attribute(self.accelerator, "backward", count_and_backward),
+            override_attribute(self, "current_gradient_accumulation_steps", 1),
+            override_attribute(self.accelerator, "backward", count_and_backward),
         ):
             # compute_loss pops the labels from its inputs
             loss = super().training_step(model, copy.copy(inputs), num_items)
@@ -425,27 +416,3 @@ class _StepCallback(TrainerCallback):
             is_due = interval and state.global_step // interval > previous // interval
             if strategy == "steps" and is_due and state.global_step >= delay:
                 setattr(control, name, True)
-
-
-@contextmanager
-def _override_attribute(obj: object, name: str, value: object) -> Iterator[None]:
-    """Temporarily set an instance attribute."""
-    attributes = vars(obj)
-    saved = {name: attributes[name]} if name in attributes else {}
-    attributes[name] = value
-    try:
-        yield
-    finally:
-        del attributes[name]
-        attributes.update(saved)
-
-
-def _check_overridden_methods() -> None:
-    """Raise `UserError` if `Trainer` lacks a private method, whose override would never run."""
-    for name in OVERRIDDEN_PRIVATE_METHODS:
-        if not hasattr(Trainer, name):
-            raise UserError(
-                f"BatchingTrainer does not support this version of Transformers, whose Trainer has "
-                f"no {name}",
-                "install the version in constraints.txt, or use Batching in your own loop",
-            )

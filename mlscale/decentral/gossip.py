@@ -52,6 +52,7 @@ from mlscale.decentral.user_loop.checks import (
     check_process_group,
     check_sync_options,
 )
+from mlscale.decentral.user_loop.ddp_guard import DdpGuard
 from mlscale.decentral.user_loop.gradient_trackers import GradientModificationTracker
 from mlscale.decentral.user_loop.join import UnevenInputsJoinable
 from mlscale.decentral.user_loop.state import build_state_dict, restore_state_dict
@@ -84,6 +85,10 @@ class Gossip(UnevenInputsJoinable):
 
     If FSDP2 (`fully_shard`) has sharded the model over a 1-D mesh, the ranks of that mesh form one
     replica, and each rank exchanges only its shards.
+
+    `DistributedDataParallel` (DDP) may wrap the model only over ranks outside the gossip group,
+    e.g. within a machine. Otherwise its forward pass raises `UserError`. For Transformers,
+    Lightning and Accelerate, which add DDP themselves, use `mlscale.decentral.integrations`.
 
     Args:
         model: The model on its device. All parameters must have the same floating-point dtype.
@@ -205,6 +210,7 @@ class Gossip(UnevenInputsJoinable):
             },
         )
         self._is_released = self._is_shadow = False
+        self._ddp_guard = DdpGuard(model, self._flat.parameters, gossip_group)
         self._register_hooks(num_ranks)
         _WRAPPED_MODULES.update(model.modules())
 
@@ -386,6 +392,7 @@ class Gossip(UnevenInputsJoinable):
             )
         for hook in self._hooks:
             hook.remove()
+        self._ddp_guard.release()
         self._is_released = True
         for module in self.model.modules():
             _WRAPPED_MODULES.discard(module)
@@ -408,6 +415,7 @@ class Gossip(UnevenInputsJoinable):
             )
         if self._stepper.algorithm is None:
             self._stepper.check_sharding_unchanged()
+        self._ddp_guard.check_replicated_modules()
         self._flat.check_unchanged()
         check_optimizer_covered(self.optimizer, self._flat.parameters)
 

@@ -164,12 +164,13 @@ def broadcast_model(
     if sharding is not None:
         unsharded = [(name, tensor) for name, tensor in others if not is_dtensor(tensor)]
         check_ranks_have_same_tensors(describe_tensors(unsharded), x_P.device, sharding.shard_group)
-        _broadcast((tensor for _, tensor in unsharded), sharding.shard_group)
+        broadcast_tensors((tensor for _, tensor in unsharded), sharding.shard_group)
     check_ranks_have_same_tensors(describe_tensors(others), x_P.device, group)
-    _broadcast((x_P, *(get_local(tensor) for _, tensor in others)), group)
+    broadcast_tensors((x_P, *(get_local(tensor) for _, tensor in others)), group)
 
 
-def _broadcast(tensors: Iterable[Tensor], group: dist.ProcessGroup | None) -> None:
+def broadcast_tensors(tensors: Iterable[Tensor], group: dist.ProcessGroup | None) -> None:
+    """Overwrite tensors with those of the first rank of the group."""
     source = 0 if group is None else dist.get_global_rank(group, 0)
     for tensor in tensors:
         if tensor.numel():  # send bytes, since backends support different dtypes

@@ -20,6 +20,11 @@ if TYPE_CHECKING:
 
 
 DATA_PARALLEL_WRAPPERS = ("DistributedDataParallel", "DataParallel")
+REMOVE_DDP_HINT = (
+    "train the model without that wrapper; if a framework added it, use add_gossip (Transformers), "
+    "GossipStrategy (Lightning) or GossipAccelerator (Accelerate) from "
+    "mlscale.decentral.integrations instead of Gossip"
+)
 
 
 def check_process_group() -> None:
@@ -40,9 +45,7 @@ def check_model_supported(model: nn.Module) -> None:
     """
     wrapper = type(model).__name__
     if wrapper in DATA_PARALLEL_WRAPPERS:
-        raise UserError(
-            f"Gossip replaces {wrapper} and cannot wrap it", "pass the unwrapped model to Gossip"
-        )
+        raise UserError(f"Gossip replaces {wrapper} and cannot wrap it", REMOVE_DDP_HINT)
     for name, parameter in model.named_parameters():
         if parameter.layout != torch.strided:
             raise UserError(

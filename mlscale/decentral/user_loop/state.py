@@ -45,7 +45,7 @@ def restore_state_dict(stepper: AlgorithmStepper, state: Mapping[str, Any]) -> N
     Raises:
         UserError: The state belongs to another algorithm, model or shard, or a step has begun.
     """
-    _check_same_settings(stepper, state)
+    check_same_settings(stepper, state)
     if stepper.is_in_step:
         raise UserError(
             "cannot load a state while a step is in progress (the forward pass has run)",
@@ -66,7 +66,8 @@ def restore_state_dict(stepper: AlgorithmStepper, state: Mapping[str, Any]) -> N
         algorithm.x.copy_(state["precise"])
 
 
-def _check_same_settings(stepper: AlgorithmStepper, state: Mapping[str, Any]) -> None:
+def check_same_settings(stepper: AlgorithmStepper, state: Mapping[str, Any]) -> None:
+    """Raise `UserError` if a state belongs to another algorithm, model or shard."""
     if state["algorithm"] != stepper.name:
         raise UserError(
             f"cannot load a state saved with algorithm {state['algorithm']} into a Gossip "

@@ -141,24 +141,38 @@ class AlgorithmStepper:
             max_grad_norm: Clipping threshold of the gradient.
             samples: The number of examples in the step.
         """
+        self.begin_step()
+        averages_gradients = self._algorithm_class.averages_gradients
+        if max_grad_norm is not None and not averages_gradients:
+            self.flat.clip_gradients(max_grad_norm)
+        self.transform_gradients()
+        if max_grad_norm is not None and averages_gradients:
+            self.flat.clip_gradients(max_grad_norm)
+        self.before_optimizer_step()
+        step()
+        self.after_optimizer_step(optimizer, samples)
+
+    def transform_gradients(self) -> None:
+        """Let the algorithm replace the gradients, e.g. with their mean."""
         algorithm = self.begin_step()
-        algorithm_class = self._algorithm_class
-        flat = self.flat
-        if max_grad_norm is not None and not algorithm_class.averages_gradients:
-            flat.clip_gradients(max_grad_norm)
-        if overrides_hook(algorithm_class, "transform_gradient"):
-            gradients = flat.gather_gradients()
+        if overrides_hook(self._algorithm_class, "transform_gradient"):
+            gradients = self.flat.gather_gradients()
             algorithm.transform_gradient(
-                gradients if algorithm.averages_gradients else gradients[: len(flat.x)]
+                gradients if algorithm.averages_gradients else gradients[: len(self.flat.x)]
             )
-            flat.scatter_gradients()
-        if max_grad_norm is not None and algorithm_class.averages_gradients:
-            flat.clip_gradients(max_grad_norm)
+            self.flat.scatter_gradients()
+
+    def before_optimizer_step(self) -> None:
+        """Let the algorithm change the parameters that the optimizer is about to update."""
+        algorithm = self.begin_step()
         if overrides_hook(type(algorithm), "before_step"):
             algorithm.before_step()
             self._master.sync_to_model()
-            flat.write_parameters()
-        step()
+            self.flat.write_parameters()
+
+    def after_optimizer_step(self, optimizer: torch.optim.Optimizer, samples: float = 1) -> None:
+        """Mix the updated parameters, and end the step."""
+        algorithm = self.begin_step()
         self._read_model()
         finish_step(algorithm, self._get_lr(optimizer))
         if self.rounds is not None:

@@ -1,0 +1,47 @@
+"""The options of `Gossip` that the integrations accept."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.decentral.algorithms.registry import find_algorithm
+from mlscale.decentral.gossip import Gossip
+from mlscale.decentral.user_loop.hints import show_hints
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+GOSSIP_OPTIONS = tuple(
+    name
+    for name, parameter in inspect.signature(Gossip).parameters.items()
+    if parameter.kind is parameter.KEYWORD_ONLY
+)
+UNSUPPORTED_OPTIONS = {
+    "round_seconds": "the framework's ranks log, evaluate and stop at the same step",
+    "group": "the framework gives every rank its own data, so all ranks must be averaged",
+}
+"""The reason for each option that needs a custom loop."""
+
+
+def split_options(keywords: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Split keyword arguments into the checked options of `Gossip` and the framework's own."""
+    options = {name: value for name, value in keywords.items() if name in GOSSIP_OPTIONS}
+    check_options(options)
+    return options, {name: value for name, value in keywords.items() if name not in options}
+
+
+@show_hints()
+def check_options(options: Mapping[str, Any]) -> None:
+    """Raise `UserError` for an unknown or unsupported option, or an unknown algorithm."""
+    for name, value in options.items():
+        if name not in GOSSIP_OPTIONS:
+            raise make_unknown_name_error("option", name, GOSSIP_OPTIONS)
+        if name in UNSUPPORTED_OPTIONS and value is not None:
+            raise UserError(
+                f"{name} is not supported inside a framework: {UNSUPPORTED_OPTIONS[name]}",
+                "use Gossip in a custom training loop",
+            )
+    if "algorithm" in options:
+        find_algorithm(options["algorithm"])

@@ -1,0 +1,230 @@
+"""Gossip in the Transformers `Trainer` and its subclasses.
+
+    trainer = SFTTrainer(...)
+    add_gossip(trainer, algorithm="diloco")
+    trainer.train()
+
+The `Trainer` is extended by subclassing, and callbacks run only after it has clipped the gradients.
+`add_gossip` therefore gives the trainer a subclass of its own class, whichever that is.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+from transformers import Trainer
+
+from mlscale.core.errors import UserError
+from mlscale.core.training.hf_trainer import check_plain_data_parallel, check_private_methods
+from mlscale.core.training.overrides import override_attribute
+from mlscale.core.trees import map_tensors
+from mlscale.decentral.integrations.options import check_options
+from mlscale.decentral.integrations.prepared import (
+    load_replica,
+    make_gossip_step,
+    make_replica,
+    save_replica,
+)
+from mlscale.decentral.user_loop.hints import show_hints
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from contextlib import AbstractContextManager
+
+    from mlscale.decentral.integrations.replica import Replica
+
+    _TrainerBase = Any
+else:
+    _TrainerBase = object
+
+TrainerT = TypeVar("TrainerT", bound=Trainer)
+
+OVERRIDDEN_PRIVATE_METHODS = (
+    "_prepare_for_training",
+    "_track_num_input_tokens",
+    "_maybe_log_save_evaluate",
+    "_save_checkpoint",
+    "_save_optimizer_and_scheduler",
+    "_finalize_training",
+)
+PREPARED_FLAG = "_is_accelerate_prepared"
+"""Accelerate does not wrap a model with this attribute in DDP."""
+
+
+@show_hints()
+def add_gossip(trainer: TrainerT, **options: Any) -> TrainerT:
+    """Make a `Trainer` train one replica per process with `Gossip`, instead of with DDP.
+
+    Evaluations and saved models use the mean of the replicas, which is also the trainer's model
+    after `train`. Checkpoints have an additional file for each replica. The logs gain `sent_bytes`,
+    and `consensus_distance` at evaluations.
+
+    Args:
+        trainer: A `Trainer`, or an instance of any subclass. It is modified in place.
+        **options: Keyword arguments of `Gossip`, except `group` and `round_seconds`.
+
+    Returns:
+        The same trainer.
+
+    Raises:
+        UserError: An option is invalid, or the trainer uses DeepSpeed, FSDP or model parallelism.
+
+    Example:
+        With `torchrun --nproc-per-node 2`, 4 steps are 2 rounds, and the final mean is a third:
+
+        >>> from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+        >>> from mlscale.decentral.integrations.transformers import add_gossip
+        >>> model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_embd=16, n_head=2))
+        >>> data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(100, (64, 4))]
+        >>> args = TrainingArguments("runs/trainer", max_steps=4, use_cpu=True)
+        >>> trainer = Trainer(model, args, train_dataset=data)
+        >>> trainer = add_gossip(trainer, algorithm="diloco", inner_steps=2)
+        >>> print("training"); output = trainer.train()
+        training...
+        >>> round(output.metrics["sent_bytes"] / (4 * model.num_parameters()))
+        3
+    """
+    if not isinstance(trainer, Trainer):
+        raise UserError(f"expected an instance of transformers.Trainer, got {trainer!r}")
+    check_options(options)
+    check_private_methods(OVERRIDDEN_PRIVATE_METHODS, "add_gossip", "use Gossip in your own loop")
+    check_plain_data_parallel(trainer, "add_gossip")
+    if not isinstance(trainer, _GossipTrainer):
+        cls = type(trainer)  # the name is kept, because model cards show it
+        trainer.__class__ = type(cls.__name__, (_GossipTrainer, cls), {})
+    vars(trainer)["_gossip_options"] = options
+    return trainer
+
+
+class _GossipTrainer(_TrainerBase):
+    """The overrides that precede the trainer's own class. Outside `train`, they have no effect."""
+
+    _gossip_options: dict[str, Any]
+    _replica: Replica | None = None
+    _num_unsummed_tokens = 0
+
+    def train(self, *args: Any, **kwargs: Any) -> Any:
+        with ExitStack() as self._gossip_scope:
+            return super().train(*args, **kwargs)
+
+    def _prepare_for_training(
+        self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: str | None
+    ) -> Any:
+        scope = self._gossip_scope
+        scope.close()  # auto_find_batch_size starts again within one call of train()
+        self.model_wrapped = self.model  # an earlier run may have wrapped it in DDP
+        # Evaluation mode applies mixed precision and torch.compile, and only omits DDP.
+        prepare_model = partial(self.accelerator.prepare_model, evaluation_mode=True)
+        with override_attribute(self.accelerator, "prepare_model", prepare_model):
+            prepared = super()._prepare_for_training(
+                max_steps, train_dataloader, resume_from_checkpoint
+            )
+        vars(self.model).pop(PREPARED_FLAG, None)  # a later trainer must still add DDP
+        replica = make_replica(self.accelerator, self.model, self.optimizer, self._gossip_options)
+        scope.callback(replica.release)
+        scope.enter_context(override_attribute(self, "_replica", replica))
+        step = make_gossip_step(self.optimizer, replica)
+        scope.enter_context(override_attribute(self.optimizer, "step", step))
+        self._num_unsummed_tokens = 0
+        if resume_from_checkpoint is not None:
+            load_replica(resume_from_checkpoint, replica, self._get_replica_objects())
+        return prepared
+
+    def _get_replica_objects(self) -> dict[str, Any]:
+        """Return the objects that differ between ranks. A scaler can delay one rank's schedule."""
+        return {
+            "optimizer": self.optimizer,
+            "scheduler": self.lr_scheduler,
+            "scaler": self.accelerator.scaler,
+        }
+
+    @contextmanager
+    def _use_local_counts(self) -> Iterator[None]:
+        """Keep token counts and per-step metrics, e.g. those of TRL's trainers, on this rank."""
+        if self._replica is None or self._replica.averages_gradients:
+            yield
+            return
+        with (
+            override_attribute(self.args, "average_tokens_across_devices", False),
+            override_attribute(self.accelerator, "gather_for_metrics", _gather_locally),
+        ):
+            yield
+
+    def _use_mean(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._replica is None else self._replica.use_mean()
+
+    def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
+        with self._use_local_counts():
+            return super().get_batch_samples(*args, **kwargs)
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        if self._replica is None:
+            return super().training_step(*args, **kwargs)
+        self._replica.begin_step()
+        with self._use_local_counts():
+            loss = super().training_step(*args, **kwargs)
+        if self.accelerator.sync_gradients:  # the Trainer clips next
+            self._replica.reduce_gradients()
+        return loss
+
+    def _track_num_input_tokens(self, *args: Any, **kwargs: Any) -> None:
+        num_seen = self.state.num_input_tokens_seen
+        with override_attribute(self.accelerator, "gather", _gather_locally):
+            super()._track_num_input_tokens(*args, **kwargs)
+        self._num_unsummed_tokens += self.state.num_input_tokens_seen - num_seen
+        self.state.num_input_tokens_seen = num_seen
+        if self._replica is None or self._replica.averages_gradients:
+            self._sum_input_tokens()
+
+    def _sum_input_tokens(self) -> None:
+        """Add the tokens that all ranks have seen since the last call to the trainer's state."""
+        if self.args.include_num_input_tokens_seen != "no":
+            count = torch.tensor(self._num_unsummed_tokens, device=self.args.device)
+            self.state.num_input_tokens_seen += int(self.accelerator.gather(count).sum())
+            self._num_unsummed_tokens = 0
+
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+        control = self.control
+        if control.should_log or control.should_evaluate or control.should_save:
+            self._sum_input_tokens()
+        super()._maybe_log_save_evaluate(*args, **kwargs)
+
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        if self._replica is not None:
+            logs.update(self._replica.get_metrics())
+        super().log(logs, *args, **kwargs)
+
+    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        with self._use_mean():
+            return super().evaluate(*args, **kwargs)
+
+    def predict(self, *args: Any, **kwargs: Any) -> Any:
+        with self._use_mean():
+            return super().predict(*args, **kwargs)
+
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        with self._use_mean():
+            super().save_model(*args, **kwargs)
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        with self._use_mean():
+            super()._save_checkpoint(*args, **kwargs)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        if self._replica is not None:
+            save_replica(output_dir, self._replica, self._get_replica_objects())
+        super()._save_optimizer_and_scheduler(output_dir)
+
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        self._sum_input_tokens()
+        if self._replica is not None:  # before the Trainer loads the best model
+            self._replica.end_training()
+        return super()._finalize_training(*args, **kwargs)
+
+
+def _gather_locally(values: Any, *_args: Any, **_kwargs: Any) -> Any:
+    """Return what gathering would return if this were the only rank."""
+    return map_tensors(torch.atleast_1d, values)
