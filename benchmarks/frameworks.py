@@ -1,6 +1,7 @@
 """Time to DDP's final test loss on a slow link: DDP, `add_gossip` and Accelerate's `LocalSGD`.
 
-Run: python benchmarks/frameworks.py tune DIR, then as root: python benchmarks/frameworks.py time DIR
+Run: python benchmarks/frameworks.py tune DIR
+Then, as root: python benchmarks/frameworks.py time DIR
 
 Two ranks fine-tune all weights of DistilGPT-2 on the Python documentation, with 128 tokens per rank
 and step, AdamW and a constant learning rate. mlscale uses DiLoCo with int8 updates. Its rounds have
@@ -12,9 +13,9 @@ DDP and `LocalSGD`, and vary the outer optimizer of mlscale. This phase has no b
 measures no time.
 
 time: each rank is a network namespace with a link of 500 Mbit/s, and the seeds are new. DDP runs
-first and sets the target. The others stop at the target, or after twice its steps. All are evaluated
-every 16 steps, and a method's time is that of its first evaluation at or below the target. The
-clock excludes start-up and evaluation. Bytes are the kernel's count for the link of rank 0.
+first and sets the target. The others stop at the target, or after twice its steps. All are
+evaluated every 16 steps, and a method's time is that of its first evaluation at or below the
+target. The clock excludes start-up and evaluation. Bytes are the kernel's count for rank 0's link.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from tiny_mode import IS_TINY, parse_arguments
 from mlscale.core.system.files import replace_atomically, write_atomic
 
 METHODS = ("ddp", "localsgd", "mlscale")
+MODEL = "distilbert/distilgpt2"
 TEXT_PACKAGE = "python3.11-doc"
 MAX_TEXT_CHARS = 3_000_000
 NUM_RANKS = 2
@@ -59,6 +61,14 @@ OTHER_OUTERS = (
 FIRST_TUNING_SEED = 100
 
 Records = list[dict[str, float]]
+
+
+def download_model() -> str:
+    """Return the model's local directory, because the ranks have no route to the Hub."""
+    from huggingface_hub import snapshot_download
+
+    patterns = ["config.json", "model.safetensors", "tokenizer*", "vocab.json", "merges.txt"]
+    return snapshot_download(MODEL, allow_patterns=patterns)
 
 
 def write_tokens(path: Path, model: str) -> None:
@@ -196,21 +206,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("phase", choices=("tune", "time"))
     parser.add_argument("directory", type=Path, nargs="?", default=Path("runs/frameworks"))
-    parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--steps", type=int, default=48, help="steps of DDP, in whole rounds")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--tuning-seeds", type=int, default=1)
-    args = parse_arguments(
-        parser, directory=make_scratch_dir, model=write_tiny_model, steps=4, seeds=1
-    )
+    args = parse_arguments(parser, directory=make_scratch_dir, steps=4, seeds=1)
     if args.steps % INNER_STEPS:
         parser.error(f"--steps must be a multiple of {INNER_STEPS}")
     args.directory.mkdir(parents=True, exist_ok=True)
-    if not Path(args.model).is_dir():  # the ranks have no route to the Hub
-        from huggingface_hub import snapshot_download
-
-        patterns = ["config.json", "model.safetensors", "tokenizer*", "vocab.json", "merges.txt"]
-        args.model = snapshot_download(args.model, allow_patterns=patterns)
+    args.model = write_tiny_model() if IS_TINY else download_model()
     if not (args.directory / "tokens.pt").is_file():
         write_tokens(args.directory / "tokens.pt", args.model)
 
