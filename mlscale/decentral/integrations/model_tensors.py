@@ -54,33 +54,41 @@ class MeanModel:
     one of several tensors that share a storage.
 
     Args:
-        model: The model of this replica.
-        parameters: Its trainable parameters. Frozen ones are equal on all ranks.
+        parameters: The trainable parameters. Frozen ones are equal on all ranks.
+        buffers: The floating-point buffers, in the same order on all ranks.
         mixer: Averages the tensors, and counts the bytes.
+        parameters_differ: If false, the parameters are copied without communication.
+        buffers_differ: The same for the buffers.
 
     Attributes:
         consensus_distance: (1/n) sum_i ||x_i - mean||^2 over the n replicas.
     """
 
     @torch.no_grad()
-    def __init__(self, model: nn.Module, parameters: Sequence[Tensor], mixer: ProcessMixer) -> None:
-        named_buffers = get_persistent_buffers(model).items()
-        buffers = {name: buffer for name, buffer in named_buffers if buffer.is_floating_point()}
-        device = parameters[0].device
-        with mixer.monitor.watch():
-            check_ranks_have_same_tensors(describe_tensors(buffers.items()), device, None)
-        self._tensors = [*parameters, *buffers.values()]
-        self._means = [
-            mixer.mean(tensor.clone(memory_format=torch.contiguous_format), in_place=True)
-            for tensor in self._tensors
-        ]
+    def __init__(
+        self,
+        parameters: Sequence[Tensor],
+        buffers: Sequence[Tensor],
+        mixer: ProcessMixer,
+        *,
+        parameters_differ: bool,
+        buffers_differ: bool,
+    ) -> None:
+        self._tensors = [*parameters, *buffers]
+        self._means = [item.clone(memory_format=torch.contiguous_format) for item in self._tensors]
         self._originals: list[Tensor] = []
-        squared = torch.zeros(1, dtype=torch.float64, device=device)
-        for param, mean in zip(parameters, self._means, strict=False):
-            squared += (upcast_half(param) - mean).square_().sum()
-        with mixer.monitor.watch():
-            dist.all_reduce(squared)
-        self.consensus_distance = float(squared) / dist.get_world_size()
+        self.consensus_distance = 0.0
+        if buffers_differ:
+            for mean in self._means[len(parameters) :]:
+                mixer.mean(mean, in_place=True)
+        if parameters_differ:
+            squared = torch.zeros(1, dtype=torch.float64, device=parameters[0].device)
+            for param, mean in zip(parameters, self._means, strict=False):
+                mixer.mean(mean, in_place=True)
+                squared += (upcast_half(param) - mean).square_().sum()
+            with mixer.monitor.watch():
+                dist.all_reduce(squared)
+            self.consensus_distance = float(squared) / dist.get_world_size()
 
     @property
     def is_swapped_in(self) -> bool:
@@ -99,3 +107,8 @@ class MeanModel:
         for tensor, original in zip(self._tensors, self._originals, strict=False):
             tensor.data = original
         self._originals = []
+
+    def copy_to_replica(self) -> None:
+        """If the mean is swapped in, overwrite the replica with its current values."""
+        for original, tensor in zip(self._originals, self._tensors, strict=False):
+            original.copy_(tensor.data)

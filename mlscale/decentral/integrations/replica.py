@@ -53,6 +53,9 @@ class Replica(Gossip):
         options: Keyword arguments of `Gossip`.
         has_scaler: Whether the framework scales the loss.
 
+    Attributes:
+        has_diverged: Whether the ranks' parameters or buffers may differ.
+
     Raises:
         UserError: The model, optimizer, precision or options are not supported.
     """
@@ -70,7 +73,7 @@ class Replica(Gossip):
         super().__init__(model, optimizer, **{**options, "broadcast": False})
         self.monitor.timeout_hint = RANK_TIMEOUT_HINT
         self._mean: MeanModel | None = None
-        self._has_diverged = not options.get("broadcast", True)
+        self.has_diverged = not options.get("broadcast", True)
         self._are_gradients_reduced = False
         # The mean of scaled gradients is the scaled mean, and all ranks see the same overflow.
         if (
@@ -104,13 +107,13 @@ class Replica(Gossip):
     @property
     def differs_from_mean(self) -> bool:
         """Whether the model may currently differ from the mean of the replicas."""
-        return self._has_diverged and not (self.averages_gradients or self.is_mean_swapped_in)
+        return self.has_diverged and not (self.averages_gradients or self.is_mean_swapped_in)
 
     @show_hints()
     @torch.no_grad()
     def begin_step(self) -> None:
         """Return to this rank's replica, and begin a step unless one is in progress."""
-        self.discard_mean()
+        self.swap_out_mean()
         self._are_gradients_reduced = False
         self._begin_step()
 
@@ -139,13 +142,20 @@ class Replica(Gossip):
         """Mix the parameters, and end the step."""
         self._stepper.after_optimizer_step(self.optimizer)
         self._are_gradients_reduced = False
-        self._has_diverged = True
+        self.has_diverged = True
 
     @show_hints()
     def swap_in_mean(self) -> None:
         """Make the model compute with the mean. The first call after a step is a collective."""
         if self._mean is None:
-            self._mean = MeanModel(self.model, self._flat.parameters, self._mixer)
+            buffers = get_persistent_buffers(self.model).values()
+            self._mean = MeanModel(
+                self._flat.parameters,
+                [buffer for buffer in buffers if buffer.is_floating_point()],
+                self._mixer,
+                parameters_differ=self.differs_from_mean,
+                buffers_differ=self.has_diverged,
+            )
         self._mean.swap_in()
 
     def swap_out_mean(self) -> None:
@@ -157,6 +167,11 @@ class Replica(Gossip):
         """Return to this rank's replica, and free the mean. All ranks must call this."""
         self.swap_out_mean()
         self._mean = None
+
+    def keep_loaded_weights(self) -> None:
+        """Pass weights that were loaded into the swapped-in mean on to this rank's replica."""
+        if self._mean is not None:
+            self._mean.copy_to_replica()
 
     @contextmanager
     def use_mean(self) -> Iterator[None]:
@@ -220,14 +235,14 @@ class Replica(Gossip):
             buffer.copy_(state["buffers"][name])
         super().load_state_dict(state["gossip"])
         self.traffic.sent_bytes = state["sent_bytes"]
-        self._has_diverged = True
+        self.has_diverged = True
 
     def restart(self) -> None:
         """Start the algorithm again from the model's current weights."""
         self.discard_mean()
         self._stepper.algorithm = None
         self._stepper.is_in_step = False
-        self._has_diverged = False
+        self.has_diverged = False
 
 
 def check_num_replicas(num_saved: int) -> None:

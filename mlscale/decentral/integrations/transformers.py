@@ -163,6 +163,7 @@ class _GossipTrainer(_TrainerBase):
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         if self._replica is None:
             return super().training_step(*args, **kwargs)
+        self._replica.discard_mean()
         self._replica.begin_step()
         with self._use_local_counts():
             loss = super().training_step(*args, **kwargs)
