@@ -95,6 +95,7 @@ def make_model(case: Case, outcome: Outcome) -> Any:
     config = GPT2Config(n_layer=1, bos_token_id=0, eos_token_id=0, **sizes, **dropouts)
     config.use_cache = False
     model = GPT2LMHeadModel(config)
+    model.loss_type = "ForCausalLM"  # the Trainer then counts the shifted labels
     model.transformer.h[0].mlp.act = nn.Sequential(nn.BatchNorm1d(LENGTH), nn.GELU())
     if case.recomputes:
         model.activation_checkpointing_enable()
