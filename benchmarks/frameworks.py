@@ -107,6 +107,7 @@ def run_ranks(settings: dict[str, Any], log_path: Path, *, in_namespaces: bool) 
                 "LOCAL_WORLD_SIZE": "1",
                 "OMP_NUM_THREADS": "1",
                 "HF_HUB_OFFLINE": "1",
+                "THP_MEM_ALLOC_ENABLE": "1",  # page faults otherwise take 30% of the CPU time
             }
             prefix = ["ip", "netns", "exec", f"mlsb{rank}"] if in_namespaces else []
             command = [*prefix, *worker, json.dumps(settings)]

@@ -299,7 +299,7 @@ def accelerate_saving(directory: Path) -> dict[str, Any]:
         "differences": [float((file[name] - mean).abs().max()) for file in files],
     }
     model.load_state_dict(teacher.state_dict())  # while the mean is swapped in
-    model(**make_eval_data()[0])
+    model(**next(iter(loader)))
     results["keeps_loaded_weights"] = torch.equal(model.lm_head.weight, teacher.lm_head.weight)
     train()
     results["spreads"] = [measure_spread(model)]

@@ -37,7 +37,8 @@ def check_options(options: Mapping[str, Any]) -> None:
     """Raise `UserError` for an unknown or unsupported option, or an unknown algorithm."""
     for name, value in options.items():
         if name not in GOSSIP_OPTIONS:
-            raise make_unknown_name_error("option", name, GOSSIP_OPTIONS)
+            listing = f"options: {', '.join(GOSSIP_OPTIONS)}"
+            raise make_unknown_name_error("option", name, GOSSIP_OPTIONS, listing=listing)
         if name in UNSUPPORTED_OPTIONS and value is not None:
             raise UserError(
                 f"{name} is not supported inside a framework: {UNSUPPORTED_OPTIONS[name]}",
