@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from mlscale.batching.ranks import GradientReducer
 from mlscale.core.errors import UserError
+from mlscale.core.training.ddp_wrappers import is_replicated, list_live_ddp_wrappers
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -36,8 +37,7 @@ def find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
     Raises:
         UserError: The model uses `replicate`, or its wrappers use different process groups.
     """
-    classes = {cls for module in model.modules() for cls in type(module).__mro__}
-    if any(cls.__module__ == "torch.distributed._composable.replicate" for cls in classes):
+    if any(map(is_replicated, model.modules())):
         raise UserError("replicate() is not supported", "use DistributedDataParallel")
     wrappers = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
     if len({id(ddp.process_group) for ddp in wrappers}) > 1:
@@ -61,12 +61,7 @@ def check_no_hidden_ddp_wrapper(params: Iterable[Tensor]) -> None:
     param_set = set(params)
 
     def is_wrapped() -> bool:
-        return any(
-            DistributedDataParallel in type(obj).__mro__
-            and "_modules" in vars(obj)
-            and not param_set.isdisjoint(obj.parameters())
-            for obj in gc.get_objects()
-        )
+        return any(not param_set.isdisjoint(ddp.parameters()) for ddp in list_live_ddp_wrappers())
 
     if is_wrapped():
         gc.collect()  # a discarded wrapper can be part of a reference cycle

@@ -114,7 +114,7 @@ def main() -> None:
         try:
             result = run_check(framework, int(num_ranks), check)
         except RuntimeError as error:
-            print(f"{check} failed: {error}", file=sys.stderr)
+            sys.stderr.write(f"{check} failed: {error}\n")
         else:
             Path(f"{check}.json").write_text(json.dumps(result))
 

@@ -191,6 +191,12 @@ def test_lightning_checkpoint_after_fit_is_tested_and_resumed(run_check):
         assert result["difference"] == 0
 
 
+@pytest.mark.nightly
+def test_lightning_gossips_after_learning_rate_finder(run_check):
+    for result in run_check("lightning", 2, "lightning_lr_finder"):
+        assert result == {"spread": 0, "is_trained": True}
+
+
 def test_decentral_imports_without_frameworks():
     blocked = "sys.modules.update(dict.fromkeys(['lightning', 'accelerate', 'transformers']))"
     code = f"import sys; {blocked}; from mlscale.decentral import *; print(Gossip.__name__)"
@@ -213,6 +219,5 @@ def test_trainer_with_int8_diloco_sends_fiftieth_of_ddp_bytes(tmp_path):
     assert [process.returncode for process in processes] == [0, 0], outputs
     for host in hosts:
         counts = json.loads((host.disk / "bytes.json").read_text())
-        print(host.name, counts)
         assert counts["ddp"] > 32 * 4 * counts["parameters"]
         assert 2 * counts["parameters"] < counts["diloco"] <= counts["ddp"] / 50

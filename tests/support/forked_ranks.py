@@ -34,7 +34,7 @@ def run_on_ranks(num_ranks: int, function: Callable[[], Any], *, is_killed: bool
         if is_killed or any(codes):
             raise RuntimeError(f"ranks exited with codes {codes}")
         paths = [directory / str(rank) for rank in range(num_ranks)]
-        return [pickle.loads(path.read_bytes()) for path in paths]  # noqa: S301
+        return [pickle.loads(path.read_bytes()) for path in paths]
 
 
 def _run_rank(rank: int, num_ranks: int, function: Callable[[], Any], directory: Path) -> None:

@@ -137,6 +137,12 @@ def trainer_misuse(directory: Path) -> dict[str, Any]:
         trainer = make_trainer(directory)
         setattr(trainer, flag, True)  # neither can be configured on the CPU
         results[name] = catch(lambda trainer=trainer: add_gossip(trainer))
+
+    class OwnLoop(type(make_trainer(directory))):
+        def train(self) -> None:
+            self.callback_handler.on_train_begin(self.args, self.state, self.control)
+
+    results["OwnLoop"] = catch(add_gossip(OwnLoop(trainer.model, trainer.args)).train)
     results["inner_step"] = catch(lambda: add_gossip(make_trainer(directory), inner_step=2))
     results["round_seconds"] = catch(lambda: add_gossip(make_trainer(directory), round_seconds=1))
     case = Case({"algorithm": "tracking"}, directory, precision="fp16")
@@ -232,7 +238,7 @@ def sft(directory: Path) -> dict[str, Any]:
         make_arguments(directory, SFTConfig, eval_strategy="steps", eval_steps=4),
         train_dataset=train,
         eval_dataset=test,
-        processing_class=PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="2"),  # noqa: S106
+        processing_class=PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="2"),
         peft_config=LoraConfig(r=2, task_type="CAUSAL_LM"),
     )
     return _train_subclass(trainer, trainer.evaluate)
@@ -315,6 +321,7 @@ def _make_regression(**attributes: Any) -> Any:
         def __init__(self) -> None:
             super().__init__()
             self.layer = nn.Linear(3, 1)
+            self.lr = 0.1
 
         def training_step(self, batch: torch.Tensor) -> torch.Tensor:
             return (self.layer(nn.functional.dropout(batch)) - 1).square().mean()
@@ -323,7 +330,7 @@ def _make_regression(**attributes: Any) -> Any:
             self.log("weight", self.layer.weight.sum(), sync_dist=True)
 
         def configure_optimizers(self) -> Any:
-            return torch.optim.Adam(self.parameters(), lr=0.1)
+            return torch.optim.Adam(self.parameters(), self.lr)
 
     torch.manual_seed(0)
     module = Regression()
@@ -387,3 +394,16 @@ def lightning_after_fit(directory: Path) -> dict[str, Any]:
         "weights": [weight, tested["weight"]],
         "difference": (resumed.layer.weight - expected.layer.weight).abs().max().item(),
     }
+
+
+def lightning_lr_finder(directory: Path) -> dict[str, Any]:
+    """The finder runs the training loop, and restores a checkpoint, before the real run."""
+    from lightning.pytorch.callbacks import LearningRateFinder
+
+    from mlscale.decentral.integrations.lightning import GossipStrategy
+
+    module = _make_regression()
+    initial = module.layer.weight.clone()
+    finder = LearningRateFinder(1e-3, 0.1, num_training_steps=15, early_stop_threshold=None)
+    _fit(module, GossipStrategy(**LOCAL), callbacks=finder, default_root_dir=directory)
+    return {"spread": measure_spread(module), "is_trained": not initial.equal(module.layer.weight)}

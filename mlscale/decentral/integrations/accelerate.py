@@ -115,7 +115,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     ) -> Any:
         """Prepare a model as `Accelerator` does, but without wrapping it in DDP."""
         is_trainable = any(param.requires_grad for param in model.parameters())
-        is_new = is_trainable and not evaluation_mode and model not in self._models
+        is_new = is_trainable and not evaluation_mode and not self._is_trained(model)
         if is_new and self._trained_model is not None:
             raise UserError(
                 "GossipAccelerator supports only one trainable model, because a replica is one "
@@ -145,6 +145,11 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             raise UserError("optimizers that step during the backward pass are not supported")
         self._build_replica()
         return self._trained_optimizer
+
+    def _is_trained(self, model: nn.Module) -> bool:
+        """Return whether a module is the trained model, a wrapper of it or a part of it."""
+        trained = self._trained_model
+        return trained is not None and set(model.parameters()) <= set(trained.parameters())
 
     def _build_replica(self) -> None:
         model, optimizer = self._trained_model, self._trained_optimizer
@@ -234,8 +239,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
 
     def get_state_dict(self, model: nn.Module, unwrap: bool = True) -> Any:
         """Return a model's state dict. For the trained model, it is that of the mean."""
-        trained = set() if self._replica is None else set(self._replica.model.parameters())
-        with nullcontext() if trained.isdisjoint(model.parameters()) else self._use_mean():
+        with self._use_mean() if self._is_trained(model) else nullcontext():
             return super().get_state_dict(model, unwrap)
 
     def _get_replica_objects(self) -> dict[str, Any]:

@@ -125,13 +125,18 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
             return
         _check_supported(trainer)
         super().setup(trainer)
+        self._build_replica()
+
+    @show_hints()
+    def _build_replica(self) -> None:
+        self._fit_scope.close()
         self._final_state = None
         has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         (optimizer,) = self.optimizers
         replica = Replica(self.model, optimizer, self._gossip_options, has_scaler=has_scaler)
         self._fit_scope.callback(replica.release)
         self._fit_scope.enter_context(override_attribute(self, "_replica", replica))
-        self._limit_signal_broadcasts(trainer.fit_loop.epoch_loop)
+        self._limit_signal_broadcasts(self._trainer.fit_loop.epoch_loop)
         if self._loaded_state is not None:
             replica.load_state_dict(self._loaded_state.pop("replica"))
 
@@ -152,6 +157,8 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
 
     def on_train_start(self) -> None:
         """Restore the random state, which Lightning's checkpoints lack."""
+        if self._replica is None:  # a learning rate finder has already run the loop in this fit()
+            self._build_replica()
         state, self._loaded_state = self._loaded_state, None
         if state is None:
             return

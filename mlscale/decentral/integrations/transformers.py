@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
-from transformers import Trainer
+from transformers import Trainer, TrainerCallback
 
 from mlscale.core.errors import UserError
 from mlscale.core.training.hf_trainer import check_plain_data_parallel, check_private_methods
@@ -107,8 +107,13 @@ class _GossipTrainer(_TrainerBase):
     _num_unsummed_tokens = 0
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
-        with ExitStack() as self._gossip_scope:
-            return super().train(*args, **kwargs)
+        check = _ReplicaCheck(self)
+        self.add_callback(check)
+        try:
+            with ExitStack() as self._gossip_scope:
+                return super().train(*args, **kwargs)
+        finally:
+            self.pop_callback(check)
 
     def _prepare_for_training(
         self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: str | None
@@ -224,6 +229,23 @@ class _GossipTrainer(_TrainerBase):
         if self._replica is not None:  # before the Trainer loads the best model
             self._replica.end_training()
         return super()._finalize_training(*args, **kwargs)
+
+
+class _ReplicaCheck(TrainerCallback):
+    """Rejects a subclass whose own loop bypasses the overrides, and would train with DDP."""
+
+    def __init__(self, trainer: _GossipTrainer) -> None:
+        self._trainer = trainer
+
+    @show_hints()
+    def on_train_begin(self, *_args: Any, **_kwargs: Any) -> None:
+        """Raise `UserError` if training begins without a replica."""
+        if self._trainer._replica is None:
+            raise UserError(
+                f"add_gossip does not support {type(self._trainer).__name__}, which replaces the "
+                "training loop of Trainer",
+                "use GossipAccelerator or Gossip in that loop",
+            )
 
 
 def _gather_locally(values: Any, *_args: Any, **_kwargs: Any) -> Any:

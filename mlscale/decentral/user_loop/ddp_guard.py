@@ -8,7 +8,7 @@ a warm-up with DDP is harmless.
 
 from __future__ import annotations
 
-import gc
+import functools
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from mlscale.core.errors import UserError
+from mlscale.core.training.ddp_wrappers import is_replicated, list_live_ddp_wrappers
 from mlscale.decentral.user_loop.checks import REMOVE_DDP_HINT
 from mlscale.decentral.user_loop.hints import show_hints
 
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from torch import Tensor, nn
-
-REPLICATE_MODULE = "torch.distributed._composable.replicate"
 
 _GUARDS: weakref.WeakSet[DdpGuard] = weakref.WeakSet()
 
@@ -47,15 +46,14 @@ class DdpGuard:
         self._parameters = set(parameters)
         self._peers = _get_ranks(group) - {dist.get_rank()}
         self._has_checked_modules = False
-        handle = register_module_module_registration_hook(_watch_wrapper)
-        self._remove_hook = weakref.finalize(self, handle.remove)
-        _GUARDS.add(self)
-        for obj in gc.get_objects() if self._peers else ():
-            _watch_wrapper(obj)
+        if self._peers:
+            _GUARDS.add(self)
+            _watch_new_wrappers()
+            for ddp in list_live_ddp_wrappers():
+                _watch_wrapper(ddp)
 
     def release(self) -> None:
         """Allow DDP again."""
-        self._remove_hook()
         _GUARDS.discard(self)
 
     def check_wrapper(self, ddp: DistributedDataParallel) -> None:
@@ -75,7 +73,7 @@ class DdpGuard:
         if self._has_checked_modules:
             return
         for module in self._model.modules():
-            if any(cls.__module__ == REPLICATE_MODULE for cls in type(module).__mro__):
+            if is_replicated(module):
                 from torch.distributed._composable.replicate import replicate
 
                 ddp = getattr(replicate.state(module), "_ddp", None)
@@ -88,13 +86,16 @@ def _get_ranks(group: Any) -> set[int]:
     return set(dist.get_process_group_ranks(group or dist.group.WORLD))
 
 
-def _watch_wrapper(obj: Any, *_: object) -> None:
-    # isinstance would read __class__, which runs code in the proxies among the live objects.
-    if DistributedDataParallel not in type(obj).__mro__:
-        return
-    hooks = vars(obj).get("_forward_pre_hooks")  # None if the constructor has failed
-    if hooks is not None and _check_forward not in hooks.values():
-        obj.register_forward_pre_hook(_check_forward)
+@functools.cache
+def _watch_new_wrappers() -> None:
+    """Watch for `self.module = ...` in DDP's constructor, for the rest of the process."""
+    register_module_module_registration_hook(_watch_wrapper)
+
+
+def _watch_wrapper(module: nn.Module, *_: object) -> None:
+    is_wrapper = isinstance(module, DistributedDataParallel)
+    if _GUARDS and is_wrapper and _check_forward not in module._forward_pre_hooks.values():
+        module.register_forward_pre_hook(_check_forward)
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]

@@ -1,0 +1,28 @@
+"""Finding `DistributedDataParallel` (DDP) around a module, which has no reference to it."""
+
+from __future__ import annotations
+
+import gc
+from typing import TYPE_CHECKING
+
+from torch.nn.parallel import DistributedDataParallel
+
+if TYPE_CHECKING:
+    from torch import nn
+
+
+def list_live_ddp_wrappers() -> list[DistributedDataParallel]:
+    """Return all DDP wrappers in this process, including discarded ones that are not yet freed."""
+    # isinstance would read __class__, which runs code in the proxies among the live objects.
+    return [
+        obj
+        for obj in gc.get_objects()
+        if DistributedDataParallel in type(obj).__mro__ and "_modules" in vars(obj)
+    ]
+
+
+def is_replicated(module: nn.Module) -> bool:
+    """Return whether `replicate()`, the composable form of DDP, was applied to a module."""
+    return any(
+        cls.__module__ == "torch.distributed._composable.replicate" for cls in type(module).__mro__
+    )
