@@ -7,10 +7,10 @@ Two ranks fine-tune all weights of DistilGPT-2 on the Python documentation, with
 and step, AdamW and a constant learning rate. mlscale uses DiLoCo with int8 updates. Its rounds have
 16 steps, as do those of `LocalSGD`. Finished runs are stored in DIR, and are not repeated.
 
-tune: each method gets five trials on the same seeds, scored by the validation loss after DDP's
-number of steps. The first three are the same learning rates. The other two refine the best rate of
-DDP and `LocalSGD`, and vary the outer optimizer of mlscale. This phase has no bandwidth limit, and
-measures no time.
+tune: each method gets four trials on the same seeds, scored by the validation loss after DDP's
+number of steps. The first three are the same learning rates. The fourth lies between the two best
+rates for DDP and `LocalSGD`, and has another outer optimizer for mlscale. This phase has no
+bandwidth limit, and its times are not used.
 
 time: each rank is a network namespace with a link of 500 Mbit/s, and the seeds are new. DDP runs
 first and sets the target. The others stop at the target, or after twice its steps. All are
@@ -52,12 +52,8 @@ NUM_HELD_OUT = 2 if IS_TINY else 32
 """Sequences in the validation split, and in the test split."""
 INNER_STEPS = 2 if IS_TINY else 16
 LRS = (1e-3,) if IS_TINY else (5e-5, 1e-4, 2e-4)
-LR_REFINEMENTS = () if IS_TINY else (0.7, 1.4)
-FIRST_OUTER = {"outer_lr": 0.8, "outer_momentum": 0.5}
-OTHER_OUTERS = (
-    {"outer_lr": 0.7, "outer_momentum": 0.9},  # the defaults
-    {"outer_lr": 1.0, "outer_momentum": 0.0},  # plain averaging
-)[: len(LR_REFINEMENTS)]
+MILD_OUTER = {"outer_lr": 0.8, "outer_momentum": 0.5}
+DEFAULT_OUTER = {"outer_lr": 0.7, "outer_momentum": 0.9}
 FIRST_TUNING_SEED = 100
 
 Records = list[dict[str, float]]
@@ -107,7 +103,9 @@ def run_ranks(settings: dict[str, Any], log_path: Path, *, in_namespaces: bool) 
                 "LOCAL_WORLD_SIZE": "1",
                 "OMP_NUM_THREADS": "1",
                 "HF_HUB_OFFLINE": "1",
-                "THP_MEM_ALLOC_ENABLE": "1",  # page faults otherwise take 30% of the CPU time
+                # Keep freed memory, as CUDA's allocator does. Page faults take 30% of a step.
+                "MALLOC_MMAP_MAX_": "0",
+                "MALLOC_TRIM_THRESHOLD_": str(2**40),
             }
             prefix = ["ip", "netns", "exec", f"mlsb{rank}"] if in_namespaces else []
             command = [*prefix, *worker, json.dumps(settings)]
@@ -154,12 +152,11 @@ def tune_method(args: argparse.Namespace, method: str) -> dict[str, float]:
     def score(trial: dict[str, float]) -> float:
         return statistics.mean(compute_losses(trial))
 
-    trials = [{"lr": lr} | (FIRST_OUTER if method == "mlscale" else {}) for lr in LRS]
-    lr = min(trials, key=score)["lr"]
-    if method == "mlscale":
-        trials += [{"lr": lr} | outer for outer in OTHER_OUTERS]
-    else:
-        trials += [{"lr": float(f"{lr * factor:.3g}")} for factor in LR_REFINEMENTS]
+    trials = [{"lr": lr} | (MILD_OUTER if method == "mlscale" else {}) for lr in LRS]
+    if len(trials) > 1:
+        first, second, *_ = (trial["lr"] for trial in sorted(trials, key=score))
+        between = float(f"{statistics.geometric_mean([first, second]):.2g}")
+        trials.append({"lr": first} | DEFAULT_OUTER if method == "mlscale" else {"lr": between})
     best = min(trials, key=score)
     for trial in trials:
         description = ", ".join(f"{name} {value:g}" for name, value in trial.items())
