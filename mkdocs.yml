@@ -35,6 +35,7 @@ nav:
       - Decentralized SGD: docs/guides/decentralized.md
       - Benchmark your own algorithm: docs/guides/custom_method.md
       - Train on two machines: docs/guides/two_machines.md
+      - Gossip in Trainer, Lightning and Accelerate: docs/guides/frameworks.md
       - Pipeline parallelism: docs/guides/pipeline.md
       - Use your model and data: docs/guides/custom_model.md
       - Choose a batch size: docs/guides/batch_size.md
@@ -78,6 +79,7 @@ nav:
           - Custom algorithms: docs/reference/custom_methods.md
           - ResNet-50 on ImageNet: docs/reference/imagenet.md
           - Slow links and unreliable machines: docs/reference/slow_links.md
+          - Framework integrations: docs/reference/frameworks.md
       - batch:
           - Adaptive batch sizes: docs/reference/batch.md
       - interlock:

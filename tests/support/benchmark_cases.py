@@ -120,6 +120,12 @@ CASES = [
         uses_namespaces=True,
     ),
     Case(
+        "frameworks.py time",
+        ["| 0 | ddp | yes | # | # | # | # |", "| 0 | localsgd |", "| 0 | mlscale |", "of 1 |"],
+        modules=["accelerate"],
+        uses_namespaces=True,
+    ),
+    Case(
         "decentral_slow_links.py --tables link,straggler",
         [
             "| times fewer bytes than plain DiLoCo | 3.",
