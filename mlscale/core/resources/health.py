@@ -56,6 +56,8 @@ OPTIONAL_EXTRAS = {
     "compressed": ("compressed_tensors", "loading quantized models in Transformers"),
     "lora": ("peft", "LoRA adapters: --lora-rank, mlscale quant"),
     "qlora": ("bitsandbytes", "4-bit frozen weights: --load-in-4bit"),
+    "accelerate": ("accelerate", "gossip in Accelerate and the Transformers Trainer"),
+    "lightning": ("lightning", "gossip in Lightning"),
     "elastic": ("torchft", "machines that leave and join: --elastic"),
     "onnx": ("onnx", "ONNX export of robot policies: mlscale walk export"),
     "sentencepiece": ("sentencepiece", "SentencePiece models"),
