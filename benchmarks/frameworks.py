@@ -7,10 +7,10 @@ Two ranks fine-tune all weights of DistilGPT-2 on the Python documentation, with
 and step, AdamW and a constant learning rate. mlscale uses DiLoCo with int8 updates. Its rounds have
 16 steps, as do those of `LocalSGD`. Finished runs are stored in DIR, and are not repeated.
 
-tune: each method gets four trials on the same seeds, scored by the validation loss after DDP's
-number of steps. The first three are the same learning rates. The fourth lies between the two best
-rates for DDP and `LocalSGD`, and has another outer optimizer for mlscale. This phase has no
-bandwidth limit, and its times are not used.
+tune: each method gets five trials on the same seeds, scored by the validation loss after DDP's
+number of steps. The first three are the same learning rates. The other two lie between the two best
+rates for DDP and `LocalSGD`, and vary the outer optimizer for mlscale. This phase has no bandwidth
+limit, and its times are not used.
 
 time: each rank is a network namespace with a link of 500 Mbit/s, and the seeds are new. DDP runs
 first and sets the target. The others stop at the target, or after twice its steps. All are
@@ -53,7 +53,10 @@ NUM_HELD_OUT = 2 if IS_TINY else 32
 INNER_STEPS = 2 if IS_TINY else 16
 LRS = (1e-3,) if IS_TINY else (5e-5, 1e-4, 2e-4)
 MILD_OUTER = {"outer_lr": 0.8, "outer_momentum": 0.5}
-DEFAULT_OUTER = {"outer_lr": 0.7, "outer_momentum": 0.9}
+OTHER_OUTERS = (
+    {"outer_lr": 0.7, "outer_momentum": 0.9},  # the defaults
+    {"outer_lr": 1.0, "outer_momentum": 0.0},  # plain averaging
+)
 FIRST_TUNING_SEED = 100
 
 Records = list[dict[str, float]]
@@ -153,10 +156,10 @@ def tune_method(args: argparse.Namespace, method: str) -> dict[str, float]:
         return statistics.mean(compute_losses(trial))
 
     trials = [{"lr": lr} | (MILD_OUTER if method == "mlscale" else {}) for lr in LRS]
-    if len(trials) > 1:
+    for outer in () if IS_TINY else OTHER_OUTERS:
         first, second, *_ = (trial["lr"] for trial in sorted(trials, key=score))
         between = float(f"{statistics.geometric_mean([first, second]):.2g}")
-        trials.append({"lr": first} | DEFAULT_OUTER if method == "mlscale" else {"lr": between})
+        trials.append({"lr": first} | outer if method == "mlscale" else {"lr": between})
     best = min(trials, key=score)
     for trial in trials:
         description = ", ".join(f"{name} {value:g}" for name, value in trial.items())

@@ -32,7 +32,7 @@ from mlscale.decentral.integrations.prepared import (
 from mlscale.decentral.user_loop.hints import show_hints
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
     from contextlib import AbstractContextManager
 
     from torch import Tensor, nn
@@ -152,7 +152,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         return trained is not None and set(model.parameters()) <= set(trained.parameters())
 
     def _build_replica(self) -> None:
-        model, optimizer = self._trained_model, self._trained_optimizer
+        model: Any = self._trained_model
+        optimizer = self._trained_optimizer
         if model is None or optimizer is None:
             return
         self._replica = make_replica(self, model, optimizer, self._gossip_options)
@@ -294,7 +295,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         self._replica = self._trained_model = self._trained_optimizer = None
 
 
-def _check_no_plugins(settings: dict[str, Any]) -> None:
+def _check_no_plugins(settings: Mapping[str, Any]) -> None:
     for key, name in UNSUPPORTED_PLUGINS.items():
         if settings.get(key) is not None:
             _reject_parallelism(name)

@@ -99,7 +99,7 @@ def add_gossip(trainer: TrainerT, **options: Any) -> TrainerT:
     return trainer
 
 
-class _GossipTrainer(_TrainerBase):
+class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
     """The overrides that precede the trainer's own class. Outside `train`, they have no effect."""
 
     _gossip_options: dict[str, Any]
@@ -127,7 +127,8 @@ class _GossipTrainer(_TrainerBase):
             prepared = super()._prepare_for_training(
                 max_steps, train_dataloader, resume_from_checkpoint
             )
-        vars(self.model).pop(PREPARED_FLAG, None)  # a later trainer must still add DDP
+        if PREPARED_FLAG in vars(self.model):  # a later trainer must still add DDP
+            delattr(self.model, PREPARED_FLAG)
         replica = make_replica(self.accelerator, self.model, self.optimizer, self._gossip_options)
         scope.callback(replica.release)
         scope.enter_context(override_attribute(self, "_replica", replica))
