@@ -151,7 +151,7 @@ def trainer_misuse(directory: Path) -> dict[str, Any]:
     case = Case(LOCAL, directory / "run", interval=STEPS_PER_EPOCH)
     RUNNERS["transformers"](case)
     case = replace(case, resumes=True)
-    results["algorithm atc"] = catch(lambda: RUNNERS["transformers"](replace(case, options={})))
+    results["uses atc"] = catch(lambda: RUNNERS["transformers"](replace(case, options={})))
     if dist.get_rank() == 1:
         (case.directory / "checkpoint-8/gossip_replica_1.pt").unlink()
     results["gossip_replica_1.pt"] = catch(lambda: RUNNERS["transformers"](case))
