@@ -31,6 +31,7 @@ SETTINGS = {
     "fp16": {"precision": "fp16"},
     "recompute": {"recomputes": True},
     "mid_epoch": {"interval": 3},
+    "second_epoch": {"interval": 5},
 }
 
 

@@ -84,6 +84,7 @@ def test_all_reduce_matches_ddp_of_framework(run_check, framework, num_ranks, ch
     ("framework", "num_ranks", "check"),
     list_cases(["resume-diloco", "resume-atc"], num_ranks=(2, 4))
     + list_cases(["resume-overlap-mid_epoch", "resume-diloco-mid_epoch-fp16"])
+    + list_cases(["resume-diloco-second_epoch"])
     + list_cases(
         [
             "resume-diloco-after_validation",
@@ -95,9 +96,10 @@ def test_all_reduce_matches_ddp_of_framework(run_check, framework, num_ranks, ch
 )
 def test_killed_and_resumed_run_equals_uninterrupted_run(run_check, framework, num_ranks, check):
     results = run_check(framework, num_ranks, check)
+    num_steps_saved = 3 if "mid_epoch" in check else 5 if "second_epoch" in check else 4
     for result in results:
         assert result["difference"] == 0
-        assert result["num_batches"] == [16, 10 if "mid_epoch" in check else 8]
+        assert result["num_batches"] == [16, 16 - 2 * num_steps_saved]
     uninterrupted, resumed = results[0]["sent_bytes"]
     assert resumed >= uninterrupted  # Lightning's sanity check can average once more
 

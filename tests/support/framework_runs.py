@@ -307,29 +307,31 @@ def run_accelerate(case: Case) -> Outcome:
 
 
 class StatefulLoader:
-    """Draws random batches of this rank's data, and can resume within an epoch."""
+    """Shuffles by epoch, and resumes within one. As in torchdata, `iter` fixes the order."""
 
     def __init__(self) -> None:
-        self.data = make_train_data()[dist.get_rank() :: dist.get_world_size()]
-        self.generator = torch.Generator().manual_seed(dist.get_rank())
-        self.position = 0
+        self.data = make_train_data()
+        self.sampler = torch.utils.data.DistributedSampler(self.data)
+        self.position = self.start = 0
 
     def __len__(self) -> int:
         return STEPS_PER_EPOCH * ACCUMULATION
 
     def __iter__(self) -> Any:
-        self.position %= len(self)
-        while self.position < len(self):
+        self.position, self.start = self.start, 0
+        return self._iterate(torch.tensor(list(self.sampler)).split(BATCH_SIZE)[self.position :])
+
+    def _iterate(self, batches: tuple[torch.Tensor, ...]) -> Any:
+        for indices in batches:
             self.position += 1
-            indices = torch.randint(len(self.data), (BATCH_SIZE,), generator=self.generator)
             yield torch.utils.data.default_collate([self.data[index] for index in indices])
 
     def state_dict(self) -> dict[str, Any]:
-        return {"position": self.position, "generator": self.generator.get_state()}
+        return {"position": self.position, "rank": dist.get_rank()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.position = state["position"]
-        self.generator.set_state(state["generator"])
+        assert state["rank"] == dist.get_rank()
+        self.start = state["position"]
 
 
 def run_lightning(case: Case) -> Outcome:

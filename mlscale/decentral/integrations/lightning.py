@@ -9,6 +9,7 @@ imported or installed when this module is imported.
 
 from __future__ import annotations
 
+import copy
 import sys
 import warnings
 from contextlib import ExitStack, nullcontext
@@ -163,15 +164,22 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         if state is None:
             return
         restore_rng(state, self.root_device)
-        # Lightning has already created the first iterator, with other random numbers and before
-        # setting the sampler's epoch. At the start of an epoch, it must be created again.
-        loop = self._trainer.fit_loop.epoch_loop
+        fit_loop = self._trainer.fit_loop
+        loop = fit_loop.epoch_loop
         start_epoch = loop.on_run_start
 
+        # Lightning has already created the first iterator, with other random numbers and before
+        # setting the sampler's epoch, so it must be created again.
         def start_resumed_epoch(fetcher: Any) -> None:
-            keeps_iterator = loop.restarting or self._trainer.fit_loop.is_resuming
-            if keeps_iterator and not loop.batch_progress.current.ready:
+            loader_states = state.pop("loaders", None)
+            if not loop.batch_progress.current.ready:
+                if loop.restarting or fit_loop.is_resuming:
+                    _clear_sampler_positions(fit_loop._combined_loader.flattened)
+                    iter(fetcher)
+            elif loader_states:
+                fit_loop._combined_loader._load_state_dicts(loader_states)
                 iter(fetcher)
+                restore_rng(state, self.root_device)
             start_epoch(fetcher)
 
         self._fit_scope.enter_context(override_attribute(loop, "on_run_start", start_resumed_epoch))
@@ -280,7 +288,17 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         check_num_replicas(len(replicas))
         state = self._loaded_state = replicas[self.global_rank]
         checkpoint.update(state.pop("entries"))
+        loop_state = checkpoint["loops"]["fit_loop"]["state_dict"]
+        state["loaders"] = copy.deepcopy(loop_state.get("combined_loader"))
         return checkpoint
+
+
+def _clear_sampler_positions(loaders: list[Any]) -> None:
+    """Keep torchdata's `StatefulDistributedSampler` from skipping the previous epoch's samples."""
+    for loader in loaders:
+        sampler = getattr(loader, "sampler", None)
+        if sampler is not None and hasattr(sampler, "next_yielded"):
+            sampler.next_yielded = None
 
 
 def _check_supported(trainer: Any) -> None:
