@@ -298,6 +298,7 @@ def run_accelerate(case: Case) -> Outcome:
                 accelerator.log({"step": step})
                 accelerator.save_state(case.directory / str(step))
     accelerator.wait_for_everyone()
+    accelerator.log({"step": step})
     if case.options is not None and case.options.get("overlap_sync"):
         accelerator.free_memory()  # as end_training, which would also end the process group
     outcome.final = copy_state(accelerator.unwrap_model(model))
