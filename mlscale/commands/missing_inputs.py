@@ -98,7 +98,12 @@ INPUT_CHECKS = (
         "--keep file not found: {}",
         "`mlscale quant probe` writes one to advice/keep.json in its run directory",
     ),
-    InputCheck((*TASK_COMMANDS, "qd."), "task", _get_python_file, "--task: {} does not exist"),
+    InputCheck(
+        (*TASK_COMMANDS, "qd.", "quant.quantize"),
+        "task",
+        _get_python_file,
+        "--task: {} does not exist",
+    ),
     InputCheck(
         TASK_COMMANDS, "data", _get_data_file, "--data {}: no such file or directory", DATA_HINT
     ),

@@ -22,6 +22,7 @@ from mlscale.core.runs.state_files import MODEL_FILES, in_directory
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
+from mlscale.quant.quantize.tasks.metrics import is_function_task, list_metric_names
 from mlscale.quant.recipe.config import PRESETS as RECIPE_PRESETS
 from mlscale.quant.recipe.config import UNFINISHED_JOB_FILES, RecipeConfig
 from mlscale.quant.survey.config import SURVEY_PRESETS, SurveyConfig
@@ -72,6 +73,12 @@ def _read_spread(document: Mapping[str, Any]) -> str:
     return "spread" if read_path(document, "config.sampling") == "spread" else "start"
 
 
+def _list_own_metrics(config: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Allow any name for the metrics of the user's function, which only a run reveals."""
+    task = config.get("task")
+    return {} if task and is_function_task(task) else {"task_metric": []}
+
+
 def _list_recipes(values: Mapping[str, Any]) -> dict[str, list[str]]:
     from mlscale.quant.recipe.conditions import make_conditions
 
@@ -94,17 +101,20 @@ PROBE_METRICS = MetricSet(
     worst_values=at_least_zero("top1", "coverage"),
 )
 QUANTIZE_METRICS = MetricSet(
-    higher=(
-        *("top1", "hidden_sqnr_db", "task_top1"),
-        *("task_accuracy", "task_accuracy_change", "task_correlation", "task_correlation_change"),
-    ),
+    higher=("top1", "hidden_sqnr_db", "task_top1", *list_metric_names(higher_is_better=True)),
     lower=(
         *("bytes", "kl", "perplexity_change", "score_error", "box_error", "variation_error"),
         *("task_kl", "task_score_error", "task_variation_error"),
-        *("task_perplexity", "task_perplexity_change", "output_bytes", "size_ratio"),
+        *list_metric_names(higher_is_better=False),
+        *("output_bytes", "size_ratio"),
         *("bits_per_weight", "bytes_per_token", "unreached_experts", "borrowing_experts"),
     ),
-    neither=("bytes_before", "input_bytes", "latency_ms", "latency_ms_before", "latency_ratio"),
+    neither=(
+        *("bytes_before", "input_bytes", "original_bytes"),
+        *("latency_ms", "latency_ms_before", "latency_ratio", "task_{task_metric}"),
+    ),
+    placeholders=_list_own_metrics,
+    synonyms={"task_wer_change": "task_word_error_rate_change"},
     conditions={
         "data": _identify_data("protocol.compared_on.text"),
         "sampling": _read_spread,
@@ -165,6 +175,7 @@ QUANT_QUANTIZE_COMMAND = Command(
     summary="Quantize a checkpoint, then export and verify the result.",
     examples=(
         "mlscale quant quantize --ckpt distilbert/distilgpt2 --out runs/int8",
+        "mlscale quant quantize --ckpt model.pt --task evaluate.py:score",
         "mlscale quant quantize --ckpt model.pt --scheme gptq --text calibration.txt",
         "mlscale quant quantize --ckpt model.pt --format gguf --target-bpw 5",
     ),

@@ -25,7 +25,10 @@ Sampling = Literal["auto", "start", "spread"]
 ModelOutput = Literal["auto", "logits", "scores", "features"]
 
 DATA_OPTIONS = ("text", "text_column", "label_column", "images", "audio")
-TRANSFORMERS_OPTIONS = (*DATA_OPTIONS, "base_model", "tokenizer", "model_config", "num_heads")
+TRANSFORMERS_OPTIONS = (
+    *DATA_OPTIONS,
+    *("base_model", "tokenizer", "model_config", "num_heads", "image_size"),
+)
 HARDWARE_HELP_SECTION = "Hardware"
 MODEL_HELP_SECTION = "Model"
 DATA_HELP_SECTION = "Calibration data"
@@ -114,6 +117,17 @@ class CheckpointConfig(ModelExecutionConfig):
         None,
         help="Number of attention heads. Default: inferred.",
         ge=1,
+        section=MODEL_HELP_SECTION,
+    )
+    image_size: int | None = opt(
+        None,
+        help=(
+            "Side of the images on which the model was trained, in pixels. Default: that of the "
+            "checkpoint, or else of its architecture."
+        ),
+        ge=1,
+        le=8192,
+        metavar="PIXELS",
         section=MODEL_HELP_SECTION,
     )
     trust: bool = trust_option(section=MODEL_HELP_SECTION)

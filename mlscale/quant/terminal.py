@@ -48,3 +48,13 @@ def summarize_experts(table: ExpertsTable | None) -> Iterator[SummaryBlock]:
         yield f"routers kept in full precision: {format_name_list(table['routers'], 2)}"
     if description := describe_unreached_experts(table):
         yield description
+
+
+def describe_compared_examples(compared: Mapping[str, Any]) -> str:
+    """Count the predictions of `protocol.compared_on`: one per text for a classifier."""
+    kind = compared["kind"]
+    count = compared.get("examples", 0)
+    if compared["is_per_example"] and kind in TOKEN_KIND_PREFIXES:
+        noun = "text" if kind == "text" else f"{TOKEN_KIND_PREFIXES[kind]}sequence"
+        return format_count(count, noun)
+    return describe_examples(kind, compared["num_tokens"], count)

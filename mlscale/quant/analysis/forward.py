@@ -45,6 +45,19 @@ SCORE_PROBLEM_TYPES = ("regression", "multi_label_classification")
 """Transformers `problem_type` values whose outputs are not normalized by a softmax."""
 
 
+class OutputShapeError(UserError):
+    """The outputs of two models cannot be paired value by value, as for a detector's boxes."""
+
+    def __init__(self, message: str, hint: str | None = None) -> None:
+        super().__init__(
+            message,
+            hint
+            or "let the module return a tensor of a fixed shape, such as its scores before "
+            "thresholding and NMS; or run `mlscale quant quantize --task FILE.py:FUNCTION` with "
+            "your own metric",
+        )
+
+
 @dataclass(frozen=True, slots=True)
 class ForwardOutput:
     """A model's output for one batch.
@@ -68,6 +81,17 @@ class ForwardOutput:
         """Return one example's values as (N, V); N is 1 for per-example predictions."""
         values = self.values[index]
         return values[None] if values.dim() == 1 else values
+
+
+def check_same_shape(reference: ForwardOutput, quantized: ForwardOutput) -> None:
+    """Raise an `OutputShapeError` if quantization has changed the shape of an output."""
+    if reference.kind == "words":  # lazy logits have the shape of the hidden states
+        return
+    if reference.values.shape != quantized.values.shape:
+        raise OutputShapeError(
+            f"quantization changes the shape of the output from {list(reference.values.shape)} to "
+            f"{list(quantized.values.shape)}, so its values cannot be compared"
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,9 @@ from mlscale.quant.linears import LinearRef
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+MAX_CACHED_LAYOUTS = 4096
+_output_strides: dict[tuple[Any, ...], tuple[int, ...]] = {}
+
 
 @dataclass(frozen=True, slots=True)
 class MatmulCall:
@@ -147,7 +150,8 @@ class _InterceptionMode(TorchFunctionMode):
         dtype = torch.get_autocast_dtype(device_type)
         exact = torch.autocast(device_type, dtype)(product.exact)
         with torch.autocast(device_type, enabled=False):
-            return self._handler(replace(product, exact=exact)).to(dtype)
+            y = self._handler(replace(product, exact=exact))
+        return y.to(torch.float64 if product.x.dtype == torch.float64 else dtype)
 
     def _find(self, tensor: Any, *, transposed: bool) -> LinearRef | None:
         """Return the layer whose weight a tensor views as (O, I), or as (I, O) if `transposed`."""
@@ -195,9 +199,10 @@ class _InterceptionMode(TorchFunctionMode):
         if linear := self._find(right, transposed=True):
             return self._call_handler(_make_unbiased_call(linear, left, lambda: func(left, right)))
         if (linear := self._find(left, transposed=False)) and right.dim() > 1:
-            return self._call_handler(
+            y = self._call_handler(
                 _make_unbiased_call(linear, right.mT, lambda: func(left, right).mT)
-            ).mT
+            )
+            return _match_strides(y.mT, func, left, right)
         return None
 
     def _bmm(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
@@ -236,7 +241,31 @@ class _InterceptionMode(TorchFunctionMode):
             y = y_BOL.reshape(len(images), len(weight), *size)
             return y if is_batch else y[0]
 
-        return self._call_handler(MatmulCall(linear, patches_BLI, exact, shaped, images))
+        y = self._call_handler(MatmulCall(linear, patches_BLI, exact, shaped, images))
+        return _match_strides(y, func, input, weight, bias, stride, padding, dilation, groups)
+
+
+def _match_strides(y: Tensor, func: Callable[..., Tensor], *args: Any) -> Tensor:
+    """Give a result the strides of `func(*args)`, on which a later `view` may depend.
+
+    They depend on the memory formats of the arguments and on the kernel that PyTorch selects, so
+    the real function runs once for each layout of its arguments.
+    """
+    layouts = (
+        (x.shape, x.stride(), x.dtype, x.device, x.requires_grad)
+        if isinstance(x, Tensor)
+        else str(x)
+        for x in args
+    )
+    key = (func, torch.is_autocast_enabled(y.device.type), *layouts)
+    if key not in _output_strides:
+        if len(_output_strides) >= MAX_CACHED_LAYOUTS:
+            _output_strides.clear()
+        with torch.no_grad():
+            _output_strides[key] = func(*args).stride()
+    if y.stride() == _output_strides[key]:
+        return y
+    return y.new_empty_strided(y.shape, _output_strides[key]).copy_(y)
 
 
 def _memory_key(tensor: Tensor) -> tuple[int, int]:

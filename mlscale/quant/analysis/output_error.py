@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from mlscale.core.resources.allocator import return_freed_memory
-from mlscale.quant.analysis.forward import LazyLogitsOutput
+from mlscale.quant.analysis.forward import LazyLogitsOutput, check_same_shape
 from mlscale.quant.analysis.variation import VariationAccumulator
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
@@ -119,6 +119,7 @@ class KLDivergenceAccumulator:
         self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
     ) -> None:
         """Accumulate the KL divergence of one batch."""
+        check_same_shape(reference, quantized)
         if tiled := _compare_in_tiles(batch, reference, [quantized]):
             self._kl.append(tiled[0].kl[1])
             return
@@ -152,6 +153,7 @@ class LogitsComparison(KLDivergenceAccumulator):
         self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
     ) -> None:
         """Accumulate the logit metrics of one batch."""
+        check_same_shape(reference, quantized)
         if tiled := _compare_in_tiles(batch, reference, [quantized]):
             self.add_positions(batch, *tiled, 1)
             return
@@ -226,6 +228,7 @@ class HiddenStateComparison:
         self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
     ) -> None:
         """Accumulate the SQNR and cosine similarity of one batch."""
+        check_same_shape(reference, quantized)
         self.variation.add(reference, quantized)
         self._sqnr.add(reference.values, quantized.values)
         self._cosines.append(F.cosine_similarity(reference.rows, quantized.rows, dim=1).cpu())
@@ -267,6 +270,7 @@ class ScoreComparison:
         self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
     ) -> None:
         """Accumulate the score errors of one batch."""
+        check_same_shape(reference, quantized)
         self.variation.add(reference, quantized)
         self._reference.append(reference.rows.cpu().double())
         errors_RV = quantized.rows.cpu().double() - self._reference[-1]

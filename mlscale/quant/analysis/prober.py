@@ -9,6 +9,7 @@ Shape letters: I features.
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -165,6 +166,13 @@ class Prober:
             self.has_compact_outputs = self.kind != "words"
             if self.kind == "words":
                 self._enable_lazy_logits(trace_inputs)
+
+    def read_as_logits(self, forward: Callable[[ModelInputs], ForwardOutput]) -> Prober:
+        """Return a prober of the same model for a `forward` that returns class logits."""
+        other = copy.copy(self)
+        other.kind = "classes"
+        other.forward = other.lazy_logits_forward = run_on_device(forward, self.device, self._dtype)
+        return other
 
     def _enable_lazy_logits(self, inputs: ModelInputs) -> None:
         lm_head = find_lm_head(self.model, self.exact_forward, inputs)

@@ -221,7 +221,7 @@ class MeasuredModelRow(TypedDict):
 class VerdictRow(TypedDict):
     """The verdict on plain int8. `reason` is None where the scalar error alone decides it."""
 
-    status: Literal["good enough", "not good enough", "withheld"]
+    status: Literal["good enough", "not good enough", "withheld", "undecided"]
     reason: str | None
 
 

@@ -17,7 +17,7 @@ from mlscale.core.data.resolve import resolve_dataset
 from mlscale.core.data.saved_datasets import check_not_tokenized
 from mlscale.core.data.source import DataSource, describe_usage, hash_texts
 from mlscale.core.data.splits import DatasetFiles
-from mlscale.core.data.text_files import MAX_CHAR_BYTES
+from mlscale.core.data.text_files import MAX_CHAR_BYTES, detect_text_file
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest
 from mlscale.core.report.numbers import format_count
@@ -169,6 +169,13 @@ class DatasetReader:
             self._counts[self._split if is_complete else "skipped"] += 1
             if is_complete:
                 yield line, cells
+
+    def iter_lines(self, shard: Path) -> Iterator[str]:
+        """Yield the lines of a plain text file that are not blank, without their line breaks."""
+        file = detect_text_file(shard)
+        self._notes += [*file.notes, f"{shard} is read as plain text, with one example per line"]
+        with file.open() as stream:
+            yield from (line.rstrip("\r\n") for line in stream if line.strip())
 
     def tokenize(self, texts: Sequence[str], tokenizer: Any, length: int) -> list[list[int]]:
         """Tokenize texts, truncating them to `length` tokens and counting the truncated ones."""

@@ -57,12 +57,16 @@ def attach_decoder_targets(
     examples: CalibrationData, targets: Sequence[Tensor], model: Any
 ) -> CalibrationData:
     """Add decoder targets (N,) and their teacher-forcing inputs to the examples."""
-    start = torch.tensor([get_decoder_start_token_id(model)])
     inputs = tuple(
-        {**example, DECODER_INPUT_IDS_KEY: torch.cat((start, target_N[:-1]))}
+        {**example, DECODER_INPUT_IDS_KEY: shift_decoder_targets(target_N, model)}
         for example, target_N in zip(examples.inputs, targets, strict=True)
     )
     return replace(examples, inputs=inputs, targets=tuple(targets))
+
+
+def shift_decoder_targets(target_N: Tensor, model: Any) -> Tensor:
+    """Return the decoder's inputs (N,) for teacher forcing on a target."""
+    return torch.cat((torch.tensor([get_decoder_start_token_id(model)]), target_N[:-1]))
 
 
 def get_decoder_start_token_id(model: Any) -> int:

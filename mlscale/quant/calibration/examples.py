@@ -83,6 +83,8 @@ class CalibrationData:
         source: Provenance of the data.
         kind: "text", "ids", "sampled", "random", "images", "sounds", "tones" or "batches".
         notes: Messages for the user about truncation and assumptions.
+        num_packed_records: The number of table rows that are packed into the sequences; 0 for
+            plain text, and None if the examples are not split from a text.
     """
 
     inputs: tuple[ModelInputs, ...]
@@ -90,6 +92,7 @@ class CalibrationData:
     source: DataSource
     kind: str
     notes: tuple[str, ...] = ()
+    num_packed_records: int | None = None
 
     @property
     def ids(self) -> tuple[Tensor, ...]:

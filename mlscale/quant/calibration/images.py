@@ -21,9 +21,10 @@ from mlscale.quant.calibration.spread import spread_items
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.identify.hub_files import PREPROCESSOR_FILE
 from mlscale.quant.loading.identify.preprocessing import find_preprocessor_file
+from mlscale.quant.loading.image_size import is_image_size_guessed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Iterator
 
     from numpy.typing import NDArray
     from torch import Tensor
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 MAX_IMAGE_PIXELS = 50_000_000
 """Larger images are rejected before they are decoded."""
+MAX_SMALL_IMAGE_FRACTION = 0.5
+"""Images of at most this fraction of a guessed size suggest that the guess is wrong."""
 
 
 def load_calibration_images(
@@ -50,7 +53,8 @@ def load_calibration_images(
     Raises:
         UserError: The image processor or the images are missing, or an image is unreadable.
     """
-    preprocess = _make_preprocessor(checkpoint)
+    preprocess = make_image_preprocessor(checkpoint)
+    images: Iterable[ImageArray]
     if directory is None:
         images = crop_sample_photographs(num_examples)
         origin = "scikit-learn and matplotlib"
@@ -58,16 +62,23 @@ def load_calibration_images(
         notes = list[str]()
     else:
         paths = find_media_files(directory, IMAGE_SUFFIXES, "images")
+        check_image_size(checkpoint, paths, preprocess)
         paths = spread_items(paths) if is_spread else paths
-        images = [read_image(path) for path in paths[:num_examples]]
+        images = map(read_image, paths[:num_examples])
         origin = directory.as_posix()
         name = f"images in {directory.name or directory}"
         notes = describe_too_few_examples(len(paths), num_examples, "image")
-    inputs = [{"pixel_values": preprocess(image)} for image in images]
+    inputs = []
+
+    def iter_images() -> Iterator[ImageArray]:  # a decoded photograph can take 100 MB
+        for image in images:
+            inputs.append({"pixel_values": preprocess(image)})
+            yield image
+
     source = DataSource(
         name=name,
         origin=origin,
-        sha256=hash_arrays(images),
+        sha256=hash_arrays(iter_images()),
         hashed="type, shape and bytes of the images",
     )
     if is_spread and directory is not None:
@@ -75,19 +86,56 @@ def load_calibration_images(
     return CalibrationData(inputs=tuple(inputs), source=source, kind="images", notes=tuple(notes))
 
 
-def _make_preprocessor(checkpoint: Checkpoint) -> Callable[[ImageArray], Tensor]:
-    from PIL import Image
+def make_image_preprocessor(checkpoint: Checkpoint) -> Callable[[ImageArray], Tensor]:
+    """Return the function from an image (H, W, 3) to the `pixel_values` of a checkpoint's model."""
+    from PIL import Image, ImageOps
 
     if checkpoint.module is not None and (transform := checkpoint.module.transform):
         return lambda image: transform(Image.fromarray(image))
     processor = load_processor(checkpoint)
+    size = checkpoint.image_size
+    options = {"do_resize": False, "do_center_crop": False} if size else {}
 
     def preprocess(image: ImageArray) -> Tensor:
+        picture = Image.fromarray(image)  # an array that is 1 or 3 pixels high would be ambiguous
+        if size:
+            picture = ImageOps.fit(picture, (size, size))
         with quiet_transformers():
-            pixels: Tensor = processor(images=image, return_tensors="pt")["pixel_values"][0]
+            features = processor(images=picture, return_tensors="pt", **options)
+        pixels: Tensor = features["pixel_values"][0]
         return pixels
 
     return preprocess
+
+
+def check_image_size(
+    checkpoint: Checkpoint, paths: Iterable[Path], preprocess: Callable[[ImageArray], Tensor]
+) -> None:
+    """Ask for `--image-size` if the size is a guess, and all images are far smaller.
+
+    Raises:
+        UserError: They are.
+    """
+    from PIL import Image
+
+    if not is_image_size_guessed(checkpoint):
+        return
+    crop = min(preprocess(np.zeros((64, 64, 3), np.uint8)).shape[-2:])
+    longest = 0
+    for path in paths:
+        try:
+            with Image.open(path) as image:
+                longest = max(longest, *image.size)
+        except (OSError, SyntaxError, ValueError, Image.DecompressionBombError):
+            continue  # `read_image` reports it, if it is used
+        if longest > MAX_SMALL_IMAGE_FRACTION * crop:
+            return
+    if longest:
+        raise UserError(
+            f"the images have at most {longest} pixels per side, but the architecture's default "
+            f"is {crop}, and {checkpoint.path} does not record the size that it was trained on",
+            f"pass --image-size {longest}, or --image-size {crop} if training enlarged the images",
+        )
 
 
 def load_processor(checkpoint: Checkpoint, *, audio: bool = False) -> Any:

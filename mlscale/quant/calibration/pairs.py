@@ -59,7 +59,6 @@ def load_text_pairs(
     num_examples: int,
     selection: ColumnSelection,
     *,
-    held_out: bool = False,
     is_spread: bool = False,
 ) -> CalibrationData | None:
     """Load source and target pairs, or return None if `text` is not a table with both columns.
@@ -70,7 +69,6 @@ def load_text_pairs(
         length: Maximum number of tokens in a source or a target.
         num_examples: Number of pairs to load.
         selection: The source column as the text, and the target column as the label.
-        held_out: Read the validation or test split of a directory.
         is_spread: Take the pairs from all over the data.
 
     Raises:
@@ -80,12 +78,12 @@ def load_text_pairs(
     tokenizer = checkpoint.tokenizer
     if tokenizer is None or not text or not path.exists():
         return None
-    reader = DatasetReader(path, selection, held_out=held_out)
+    reader = DatasetReader(path, selection)
     spread = (
         SpreadReader(reader.shards, MAX_TEXT_CHARS, MAX_RENDERED_RECORDS) if is_spread else None
     )
     pairs = _read_pairs(
-        reader, lambda opened: _find_source_and_target(opened, reader), num_examples, spread
+        reader, lambda opened: find_source_and_target(opened, reader), num_examples, spread
     )
     if not pairs:
         return None
@@ -94,16 +92,15 @@ def load_text_pairs(
         for side in zip(*pairs, strict=True)
     )
     source, notes = _describe_pairs(reader, pairs, spread)
-    notes += _describe_missing_prefix(checkpoint, [pair[0] for pair in pairs])
-    if not held_out:
-        notes += describe_too_few_examples(len(pairs), num_examples, "pair")
+    notes += describe_missing_prefix(checkpoint, [pair[0] for pair in pairs])
+    notes += describe_too_few_examples(len(pairs), num_examples, "pair")
     examples = CalibrationData(
         inputs=ids_to_inputs(texts), source=source, kind="text", notes=tuple(notes)
     )
     return attach_decoder_targets(examples, targets, checkpoint.model)
 
 
-def _describe_missing_prefix(checkpoint: Checkpoint, sources: Sequence[str]) -> list[str]:
+def describe_missing_prefix(checkpoint: Checkpoint, sources: Sequence[str]) -> list[str]:
     """Return a note if no source has a task prefix of the config, such as T5's "summarize: "."""
     tasks = (checkpoint.config or {}).get("task_specific_params") or {}
     prefixes = tuple(
@@ -117,7 +114,7 @@ def _describe_missing_prefix(checkpoint: Checkpoint, sources: Sequence[str]) -> 
     ]
 
 
-def _find_source_and_target(opened: ColumnTable, reader: DatasetReader) -> dict[str, str]:
+def find_source_and_target(opened: ColumnTable, reader: DatasetReader) -> dict[str, str]:
     """Return the "text" and "answer" columns of a table, or {} if it lacks either."""
     names = opened.table.names
     where = opened.table.name

@@ -47,11 +47,15 @@ MAX_RECORD_TOKENS = 1 << 17
 
 
 class TokenSelection(NamedTuple):
-    """Token IDs to split into sequences, the method if it is not "start", and notes."""
+    """Token IDs to split into sequences, the method if it is not "start", and notes.
+
+    `num_records` counts the records or passages that the tokens come from.
+    """
 
     ids: list[int]
     method: str
     notes: list[str]
+    num_records: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +114,7 @@ def select_tokens(
     if content.has_records:
         covered = format_count(num_covered, "record")
         notes.append(f"the sequences cover {covered} of the {len(content.passages):,} read")
-    return TokenSelection(ids, ", ".join(methods), notes)
+    return TokenSelection(ids, ", ".join(methods), notes, num_covered)
 
 
 def _take_tokens(

@@ -214,15 +214,16 @@ def mask_tokens(sequences: CalibrationData, tokenizer: Any, *, seed: int = 0) ->
         seed: Seed for the masked positions.
     """
     rng = torch.Generator().manual_seed(seed)
-    special = torch.tensor(sorted(tokenizer.all_special_ids))
-    masked = []
-    targets = []
-    for ids_N in sequences.ids:
-        is_masked_N = torch.rand(len(ids_N), generator=rng) < MASK_PROBABILITY
-        is_masked_N &= ~torch.isin(ids_N, special)
-        masked.append(ids_N.masked_fill(is_masked_N, tokenizer.mask_token_id))
-        targets.append(ids_N.masked_fill(~is_masked_N, IGNORE_INDEX))
-    return replace(sequences, inputs=ids_to_inputs(masked), targets=tuple(targets))
+    masked, targets = zip(*(mask_sequence(x, tokenizer, rng) for x in sequences.ids), strict=True)
+    return replace(sequences, inputs=ids_to_inputs(masked), targets=targets)
+
+
+def mask_sequence(ids_N: Tensor, tokenizer: Any, rng: torch.Generator) -> tuple[Tensor, Tensor]:
+    """Return one sequence with masked positions, and its targets (N,)."""
+    is_masked_N = torch.rand(len(ids_N), generator=rng) < MASK_PROBABILITY
+    is_masked_N &= ~torch.isin(ids_N, torch.tensor(sorted(tokenizer.all_special_ids)))
+    masked_N = ids_N.masked_fill(is_masked_N, tokenizer.mask_token_id)
+    return masked_N, ids_N.masked_fill(~is_masked_N, IGNORE_INDEX)
 
 
 def clear_targets(sequences: CalibrationData, note: str) -> CalibrationData:
@@ -269,7 +270,7 @@ def _split_text(
 ) -> CalibrationData:
     prefix, suffix = get_special_token_ids(tokenizer)
     content_length = _get_content_length(seq_len, len(prefix + suffix))
-    ids, method, selection_notes = select_tokens(
+    ids, method, selection_notes, num_records = select_tokens(
         content, tokenizer, content_length, num_sequences, sampling
     )
     notes = [*content.notes, *selection_notes]
@@ -297,6 +298,7 @@ def _split_text(
         source=mark_sampling(content.source, method),
         kind="text",
         notes=tuple(notes),
+        num_packed_records=num_records if content.has_records else 0,
     )
 
 

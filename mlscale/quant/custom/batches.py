@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -65,11 +65,15 @@ class UserBatches(CalibrationData):
     """Calibration data in which each entry of `inputs` is the index of a user-supplied batch.
 
     Args:
-        calls: The batches, by index.
+        calls: The batches, by index. All selections share the list, which can grow.
+        data: The iterable that the factory returned.
+        unread: Its batches after those that were read first, if more may be needed.
         num_gradient_batches: Number of leading batches on which gradients are computed.
     """
 
-    calls: tuple[ForwardArguments, ...]
+    calls: list[ForwardArguments]
+    data: Any = None
+    unread: Iterable[Any] = ()
     num_gradient_batches: int = MAX_GRADIENT_BATCHES
 
     @property
@@ -99,7 +103,9 @@ class UserBatches(CalibrationData):
         return list(self.inputs[: self.num_gradient_batches])
 
 
-def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: str) -> UserBatches:
+def read_batches(
+    batches: Any, model: nn.Module, max_batches: int, reference: str, *, keeps_rest: bool = False
+) -> UserBatches:
     """Read the first batches that a `--model-factory` function returned.
 
     Args:
@@ -108,6 +114,7 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
         model: The module, whose signature decides which items of a batch are its inputs.
         max_batches: Maximum number of batches to read.
         reference: The factory's name.
+        keeps_rest: Whether to keep the iterable, and any workers of it, for reading more.
 
     Raises:
         UserError: There is no batch, or iterating fails.
@@ -121,7 +128,8 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
             "return a list, DataLoader or generator of batches",
         )
     with translate_user_errors(f"reading the batches of {label}"):
-        items = list(itertools.islice(batches, max_batches))
+        unread = iter(batches)
+        items = list(itertools.islice(unread, max_batches))
     if not items:
         raise UserError(f"{label} returned no batches")
     notes: list[str] = []
@@ -134,7 +142,8 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
     masks = [call.kwargs.get("attention_mask") for call in calls]
     if any(isinstance(mask, Tensor) and not mask.all() for mask in masks):
         notes.append(PADDING_NOTE)
-    return make_user_batches(calls, "the factory's batches", reference, notes)
+    examples = make_user_batches(calls, "the factory's batches", reference, notes)
+    return replace(examples, data=batches, unread=unread) if keeps_rest else examples
 
 
 def is_batch_iterable(batches: Any) -> bool:
@@ -149,7 +158,7 @@ def make_user_batches(
     """Wrap forward arguments on the CPU as calibration data with the given provenance."""
     return UserBatches(
         inputs=tuple({BATCH_INDEX_KEY: torch.tensor(index)} for index in range(len(calls))),
-        calls=tuple(calls),
+        calls=list(calls),
         source=describe_tensors(
             (tensor for call in calls for tensor in call.tensors), name, origin
         ),

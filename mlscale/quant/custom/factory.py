@@ -14,7 +14,12 @@ from mlscale.core.errors import UserError
 from mlscale.core.user_code.loading import load_user_function, translate_user_errors, use_as_main
 from mlscale.quant.custom.batches import read_batches
 from mlscale.quant.formatting import format_name_list
-from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, ModuleSource
+from mlscale.quant.loading.checkpoint import (
+    Checkpoint,
+    ModelIdentification,
+    ModuleSource,
+    count_tensor_bytes,
+)
 from mlscale.quant.loading.checks import BUFFER_NAME_PATTERN, check_finite
 from mlscale.quant.loading.contents import drop_tied_weights, locate_checkpoint, read_weights
 from mlscale.quant.loading.tensor_names import (
@@ -45,7 +50,7 @@ def load_custom_model(
     """Build the user's module, load `--ckpt` into it, and read its example batches.
 
     With `keep_copy`, a copy of the module is kept for verifying an export, so that the factory does
-    not have to load its data twice.
+    not have to load its data twice. The unread batches are kept too, for evaluating it.
 
     Raises:
         UserError: The factory fails or returns something else, or the weights do not fit.
@@ -68,7 +73,9 @@ def load_custom_model(
             with translate_user_errors(label):
                 returned = factory()
             module, batches = _unpack(returned, label)
-            return module, read_batches(batches, module, max_batches, reference)
+            return module, read_batches(
+                batches, module, max_batches, reference, keeps_rest=keep_copy
+            )
 
     model, examples = call_factory(num_batches)
     copies = []
@@ -106,7 +113,11 @@ def load_custom_model(
         unused_tensors=tuple(unused),
         unused_matrices=count_unused_matrices(weights.state, unused),
         module=ModuleSource(
-            build=lambda: copies.pop() if copies else call_factory(1)[0], prefix=prefix
+            build=lambda: copies.pop() if copies else call_factory(1)[0],
+            prefix=prefix,
+            num_stored_bytes=count_tensor_bytes(
+                tensor for name, tensor in weights.state.items() if name.startswith(prefix)
+            ),
         ),
     )
     return checkpoint, examples

@@ -10,21 +10,21 @@ import functools
 import itertools
 from collections.abc import Mapping
 from dataclasses import is_dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.trees import map_tensors
+from mlscale.core.trees import list_tensors, map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.analysis.block_replay import StopForward
-from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.forward import ForwardOutput, OutputShapeError
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.custom.batches import ForwardArguments, UserBatches
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardBinder, OutputKind
@@ -46,64 +46,161 @@ CLASSIFIER_NAMES = frozenset({"fc", "classifier", "head", "heads", "lm_head"})
 PREFERRED_OUTPUT_KEYS = ("logits", "out", "output", "last_hidden_state")
 
 
-def make_custom_forward(
-    model: nn.Module, examples: CalibrationData, output: ModelOutput, run: Run
-) -> Callable[[ModelInputs], ForwardOutput]:
-    """Return a function that runs the module on one of the user's batches, or on images.
+class ModuleForward(NamedTuple):
+    """The functions that run any instance of a module, such as a reloaded export.
+
+    Attributes:
+        bind: Returns the function that runs an instance on one of the user's batches, or on images.
+        bind_as_logits: The same with the output read as logits, if its kind is unknown.
+        is_comparable: False if the outputs of two models cannot be paired value by value. `bind`
+            then returns all values in one row, which only tells whether two models are equal.
+    """
+
+    bind: ForwardBinder
+    bind_as_logits: ForwardBinder | None = None
+    is_comparable: bool = True
+
+
+def inspect_module_output(
+    model: nn.Module,
+    examples: CalibrationData,
+    output: ModelOutput,
+    run: Run,
+    *,
+    allows_detections: bool = False,
+) -> ModuleForward:
+    """Run a module to determine which of its outputs to compare, and by which metric.
+
+    Args:
+        model: The module.
+        examples: The user's batches, or images.
+        output: The value of `--model-output`.
+        run: Receives notes.
+        allows_detections: Whether another metric, such as the user's own, measures the module.
 
     Raises:
-        UserError: The forward pass fails, or returns no floating-point tensor.
+        UserError: The forward pass fails, or returns detections or no floating-point tensor.
         WorkFailed: The unquantized output is not finite.
     """
-    return make_forward_binder(model, examples, output, run)(model)
-
-
-def make_forward_binder(
-    model: nn.Module, examples: CalibrationData, output: ModelOutput, run: Run
-) -> ForwardBinder:
-    """Like `make_custom_forward`, but for any instance of the module, such as a reloaded export."""
     name = type(model).__name__
     inputs = to_truncated_batch(examples.inputs[0], 1)
+    arguments = _get_arguments(examples, inputs)
 
     # Not in inference mode: tensors that the module caches must be usable in the backward pass.
     with torch.no_grad():
-        key, first = _select_tensor(_call_module(model, examples, inputs), name)
+        with _find_token_tables(model, arguments) as vocab_sizes:
+            result = _call_module(model, examples, inputs)
+        if _has_detections(result, arguments.size):
+            if not allows_detections:
+                raise OutputShapeError(f"{name} returns a list of detections")
+            return ModuleForward(_bind_concatenated(examples), is_comparable=False)
+        if allows_detections and not _find_tensor(result):
+            return ModuleForward(_bind_concatenated(examples), is_comparable=False)
+        key, first = _select_tensor(result, name)
         _, second = _select_tensor(_call_module(model, examples, inputs), name)
     if not first.isfinite().all():
         raise WorkFailed(f"the output of {name} is NaN or infinite before any quantization")
-    if not torch.allclose(first, second, rtol=1e-4, atol=1e-6):
+    if first.shape != second.shape or not torch.allclose(first, second, rtol=1e-4, atol=1e-6):
         raise UserError(
             f"{name} returns different outputs for the same batch",
             "quantization error cannot be measured while forward() keeps state between calls",
         )
     if key:
         run.note(f"{name} returns a container; its item {key} is compared")
+    width = _flatten(first).shape[-1]
+    is_unknown = False
     if output == "auto":
-        output = "logits" if key == "logits" or _is_classifier(model, first) else "features"
-        example = " (logits for a classifier)" if output == "features" else ""
+        predicts_tokens = first.dim() in (2, 3) and width in vocab_sizes
+        is_unknown = not (key == "logits" or predicts_tokens or _is_classifier(model, first))
+        output = "features" if is_unknown else "logits"
+        example = " (logits for a classifier)" if is_unknown else ""
         run.note(
             f"the output of {name} is treated as {output} and compared by "
             f"{OUTPUT_METRIC_DESCRIPTIONS[output]}; --model-output changes this{example}"
         )
-    if output == "logits" and _flatten(first).shape[-1] == 1:
+    if output == "logits" and width == 1:
         output = "scores"  # a softmax over one class is constant
-    are_probabilities = output == "logits" and _is_distribution(_flatten(first))
+    are_probabilities = _is_distribution(_flatten(first))
 
-    def forward(instance: nn.Module, inputs: ModelInputs) -> ForwardOutput:
+    def forward(reading: str, instance: nn.Module, inputs: ModelInputs) -> ForwardOutput:
         result = _call_module(instance, examples, inputs)
+        if not _find_tensor(result):  # e.g. no object was found in this batch
+            if allows_detections:
+                return _concatenate_outputs(result)
+            raise OutputShapeError(f"{name} returns no values for some inputs")
         values = _flatten(_select_tensor(result, name)[1]).float()
-        if are_probabilities:
+        if are_probabilities and reading == "logits":
             values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
-        return ForwardOutput(OUTPUT_KINDS[output], values)
+        return ForwardOutput(OUTPUT_KINDS[reading], values)
+
+    def make_binder(reading: str) -> ForwardBinder:
+        return lambda instance: functools.partial(forward, reading, instance)
+
+    may_be_logits = is_unknown and width > 1
+    return ModuleForward(make_binder(output), make_binder("logits") if may_be_logits else None)
+
+
+def _has_detections(result: Any, batch_size: int) -> bool:
+    """Return whether an output lists the objects in each image, in no fixed number or order.
+
+    torchvision returns a dict of boxes and scores per image, and YOLO a matrix with a row per box.
+    """
+    if not isinstance(result, list) or not result:
+        return False
+    if all(isinstance(item, Mapping) for item in result):
+        return all("boxes" in item and len(item) > 1 for item in result)
+    are_matrices = all(isinstance(item, Tensor) and item.dim() == 2 for item in result)
+    return (
+        are_matrices
+        and len(result) == batch_size
+        and len({item.shape[1] for item in result}) == 1
+        and (len({len(item) for item in result}) > 1 or not len(result[0]))
+    )
+
+
+def _bind_concatenated(examples: CalibrationData) -> ForwardBinder:
+    def forward(instance: nn.Module, inputs: ModelInputs) -> ForwardOutput:
+        return _concatenate_outputs(_call_module(instance, examples, inputs))
 
     return lambda instance: functools.partial(forward, instance)
 
 
-def _call_module(model: nn.Module, examples: CalibrationData, inputs: ModelInputs) -> Any:
+def _concatenate_outputs(result: Any) -> ForwardOutput:
+    """Return all values of an output as one row, after a 1 that keeps it from being empty."""
+    parts = [tensor.flatten().float().cpu() for tensor in list_tensors(result)]
+    return ForwardOutput("hidden states", torch.cat([torch.ones(1), *parts])[None])
+
+
+@contextlib.contextmanager
+def _find_token_tables(model: nn.Module, arguments: ForwardArguments) -> Iterator[set[int]]:
+    """Collect the number of rows of each embedding that looks up an integer input.
+
+    A table of positions does not count: it can have as many rows as a model has features.
+    """
+    sizes: set[int] = set()
+    id_sets = [x.unique() for x in arguments.tensors if not x.is_floating_point()]
+
+    def record(table: Any, args: tuple[Any, ...]) -> None:
+        if args and isinstance(args[0], Tensor):
+            looked_up = args[0].unique().tolist()
+            if any(looked_up == ids.tolist() for ids in id_sets):
+                sizes.add(table.num_embeddings)
+
+    with contextlib.ExitStack() as hooks:
+        for module in model.modules():
+            if isinstance(module, nn.Embedding):
+                hooks.enter_context(module.register_forward_pre_hook(record))
+        yield sizes
+
+
+def _get_arguments(examples: CalibrationData, inputs: ModelInputs) -> ForwardArguments:
     if isinstance(examples, UserBatches):
-        batch = examples.get_call(inputs)
-    else:
-        batch = ForwardArguments((inputs["pixel_values"],), {})
+        return examples.get_call(inputs)
+    return ForwardArguments((inputs["pixel_values"],), {})
+
+
+def _call_module(model: nn.Module, examples: CalibrationData, inputs: ModelInputs) -> Any:
+    batch = _get_arguments(examples, inputs)
     # The module may modify its inputs in place, or sample noise even in evaluation mode.
     args, kwargs = map_tensors(make_input_copier(model), (batch.args, batch.kwargs), as_dicts=True)
     with (

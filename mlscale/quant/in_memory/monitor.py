@@ -21,7 +21,7 @@ from mlscale.core.seeding import seed_global_rngs
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import PaddingNote
 from mlscale.quant.custom.batches import UserBatches
-from mlscale.quant.custom.forward import make_custom_forward
+from mlscale.quant.custom.forward import inspect_module_output
 from mlscale.quant.in_memory.batches import build_calibration_data, copy_batch, take_batches
 from mlscale.quant.in_memory.model import borrow_model, check_model
 from mlscale.quant.in_memory.probe import IN_MEMORY_KIND, check_counts
@@ -178,7 +178,7 @@ class OutlierMonitor:
             forward = None
             if isinstance(examples, UserBatches):
                 run = Run("quant.probe", ProbeConfig(ckpt=Path(IN_MEMORY_KIND)))
-                forward = make_custom_forward(model, examples, "features", run)
+                forward = inspect_module_output(model, examples, "features", run).bind(model)
             tables = _build_tables(Prober(model, examples, forward=forward))
         for note in examples.notes:
             if isinstance(note, PaddingNote) and note not in self._notes:

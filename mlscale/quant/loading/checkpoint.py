@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,12 @@ class CustomModelCodeNote(str):
     """
 
     unknown_classes: tuple[str, ...] = ()
+
+
+class PreprocessingNote(str):
+    """A note on how the images of a torchvision or timm model are preprocessed."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,12 +72,20 @@ class ModuleSource:
         prefix: The prefix of the module's tensors in the checkpoint, e.g. "model." from Lightning.
         architecture: The torchvision or timm model; None for a module of `--model-factory`.
         transform: Converts a Pillow image to the input of that model.
+        make_transform: Returns the transform for another image size, and a description of it.
+        records_image_size: Whether the checkpoint determines the image size of `transform`.
+        label_names: The name of each class, if the checkpoint has them.
+        num_stored_bytes: The size of the module's tensors in the checkpoint.
     """
 
     build: Callable[[], nn.Module]
     prefix: str = ""
     architecture: VisionArchitecture | None = None
     transform: Callable[[Any], Tensor] | None = None
+    make_transform: Callable[[int], tuple[Callable[[Any], Tensor], str]] | None = None
+    records_image_size: bool = False
+    label_names: tuple[str, ...] = ()
+    num_stored_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,6 +118,7 @@ class Checkpoint:
         layout: The codebase whose tensor layout the file has, e.g. "nanoGPT"; "" for Transformers.
         module: Where `model` came from, unless Transformers built it or a caller passed it.
         likely_architecture: The torchvision or timm model that fits tensors without a `model`.
+        image_size: The value of `--image-size`.
     """
 
     path: Path
@@ -126,6 +141,7 @@ class Checkpoint:
     layout: str = ""
     module: ModuleSource | None = None
     likely_architecture: str = ""
+    image_size: int | None = None
 
     @property
     def folder(self) -> Path:
@@ -172,6 +188,11 @@ def get_vocab_size(checkpoint: Checkpoint) -> int | None:
             return value
     table = find_embedding_table(checkpoint.state)
     return None if table is None else len(table)
+
+
+def count_tensor_bytes(tensors: Iterable[Tensor]) -> int:
+    """Return the size of some tensors, counting tied ones once."""
+    return sum({(x.data_ptr(), x.numel()): x.numel() * x.element_size() for x in tensors}.values())
 
 
 def find_embedding_table(state: Mapping[str, Tensor]) -> Tensor | None:

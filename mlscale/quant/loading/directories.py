@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import filecmp
+import json
 import re
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, WEIGHT_FILES, find_snapshot
@@ -30,7 +31,7 @@ AUXILIARY_FILE_PATTERN = re.compile(
     r"|adapter_model\..*|tokenizer.*|.*optim_states.*|vocab.*|.*imatrix.*"
 )
 """Files that trainers write next to the weights, such as optimizer state."""
-TRAINING_STEP_PATTERN = re.compile(r"(?:checkpoint-|step[-_]?|epoch[-_]?)(\d+)", re.IGNORECASE)
+TRAINING_STEP_PATTERN = re.compile(r"(?:checkpoint|ckpt|step|epoch|iter)[-_=]?(\d+)", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,9 +174,16 @@ def _make_no_weights_error(directory: Path, entries: list[Path]) -> UserError:
         ]
     if suggestions:
         newest = max(suggestions, key=_step_sort_key)
-        return UserError(
-            f"{directory} contains no weights, but a subdirectory does", f"pass {newest}"
-        )
+        hint = f"pass {newest}"
+        best = _find_best_checkpoint(newest)
+        if best == newest:
+            hint += ", the best checkpoint according to trainer_state.json"
+        elif best in suggestions:
+            hint = (
+                f"pass {best}, the best checkpoint according to trainer_state.json, or {newest}, "
+                "the last one"
+            )
+        return UserError(f"{directory} contains no weights, but a subdirectory does", hint)
     dcp = [entry for entry in subdirectories if (entry / ".metadata").is_file()]
     if dcp:
         return unsupported_formats.DCP_CHECKPOINT.error(dcp[0])
@@ -186,7 +194,26 @@ def _make_no_weights_error(directory: Path, entries: list[Path]) -> UserError:
 
 
 def _has_standard_weights(directory: Path) -> bool:
-    return directory.is_dir() and any((directory / name).exists() for name in STANDARD_WEIGHT_FILES)
+    names = (*STANDARD_WEIGHT_FILES, *ADAPTER_WEIGHT_FILES)
+    return directory.is_dir() and any((directory / name).exists() for name in names)
+
+
+def _find_best_checkpoint(newest: Path) -> Path | None:
+    """Return the sibling that a `Trainer` checkpoint records as the best, if it records one."""
+    try:
+        state = json.loads((newest / "trainer_state.json").read_text(encoding="utf-8"))
+        # The recorded path is that of the machine that trained, which may have run Windows.
+        return newest.with_name(PureWindowsPath(state["best_model_checkpoint"]).name)
+    except (OSError, LookupError, RecursionError, TypeError, ValueError):
+        return None
+
+
+def parse_training_step(path: Path) -> int | None:
+    """Return the step or epoch in the name of a checkpoint, or else of its directory."""
+    for name in (path.name, path.parent.name):
+        if matches := TRAINING_STEP_PATTERN.findall(name):
+            return int(matches[-1])  # Lightning writes epoch=2-step=300.ckpt
+    return None
 
 
 def _step_sort_key(directory: Path) -> tuple[int, str]:

@@ -28,6 +28,7 @@ from mlscale.quant.loading.contents import (
 )
 from mlscale.quant.loading.gguf import read_gguf
 from mlscale.quant.loading.identify.resolve import ModelOverrides, identify_model
+from mlscale.quant.loading.image_size import set_image_size
 from mlscale.quant.loading.model_copies import drop_model_copies
 from mlscale.quant.loading.tokenizers import read_tokenizer
 from mlscale.quant.loading.vision.resolve import (
@@ -90,6 +91,8 @@ def read_checkpoint(
             )
         else:
             checkpoint = _identify(validate_weights(source, weights), overrides, run)
+    if config.image_size:
+        checkpoint = set_image_size(checkpoint, config.image_size)
     for note in checkpoint.notes:
         run.note(note)
     if checkpoint.weights_note:

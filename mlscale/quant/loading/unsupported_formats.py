@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from mlscale.core.errors import UserError
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-SAVE_STATE_DICT_HINT = "save the weights with torch.save(model.state_dict(), 'model.pt')"
+WEIGHTS_FILE_PLACEHOLDER = "{weights_file}"
+"""Stands in a hint for a file name that is not taken, so that following it overwrites nothing."""
+SAVE_STATE_DICT_HINT = (
+    f"save the weights with torch.save(model.state_dict(), '{WEIGHTS_FILE_PLACEHOLDER}')"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +29,14 @@ class UnsupportedFormat:
 
     def error(self, path: Path) -> UserError:
         """Build the user error for `path`."""
-        return UserError(f"{path} {self.description}", self.hint)
+        numbered = (f"state_dict_{number}.pt" for number in itertools.count(2))
+        name = next(
+            name
+            for name in itertools.chain(["state_dict.pt"], numbered)
+            if not Path(name).exists() and not (path.parent / name).exists()
+        )
+        hint = self.hint.replace(WEIGHTS_FILE_PLACEHOLDER, name)
+        return UserError(f"{path} {self.description}", hint)
 
 
 EMPTY_CHECKPOINT = UnsupportedFormat("is empty", "download or save it again")
@@ -36,8 +45,8 @@ TRUNCATED_SAFETENSORS = UnsupportedFormat(
     "download or save it again",
 )
 USE_MODEL_FACTORY_HINT = (
-    f"{SAVE_STATE_DICT_HINT}, then run: mlscale quant probe --ckpt model.pt --model-factory "
-    "FILE.py:FUNCTION, where the function returns (module, batches)"
+    f"{SAVE_STATE_DICT_HINT}, then run: mlscale quant probe --ckpt {WEIGHTS_FILE_PLACEHOLDER} "
+    "--model-factory FILE.py:FUNCTION, where the function returns (module, batches)"
 )
 TORCHSCRIPT_PROGRAM = UnsupportedFormat(
     "is a TorchScript program (torch.jit.save), whose layers cannot be instrumented",

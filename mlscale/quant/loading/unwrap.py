@@ -109,7 +109,7 @@ def _make_not_a_dict_error(content: Any, path: Path) -> UserError:
     )
     return UserError(
         f"{path} contains {description}, not a state dict",
-        "save the weights with torch.save(model.state_dict(), 'model.pt')",
+        "save the weights with torch.save(model.state_dict(), 'state_dict.pt')",
     )
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.answers import join_sentences
-from mlscale.core.report.numbers import format_count, format_percent
+from mlscale.core.report.numbers import format_count, format_magnitude, format_percent
 from mlscale.core.report.summary import StyledText, short_table, to_plain_text
 from mlscale.core.resources.allocations import format_bytes
+from mlscale.quant.probe.outliers import describe_outliers
 from mlscale.quant.probe.report.recommendation import (
     build_recommendation_table,
     describe_recommendation,
@@ -33,7 +35,7 @@ def answer_probe(document: Document) -> str:
     kept = table["models"]["recommended"]
     status = table["verdict"]["status"]
     extra_bytes = kept["bytes"] - plain["bytes"]
-    if extra_bytes and table["keep"] and status != "withheld":
+    if extra_bytes and table["keep"] and status not in ("withheld", "undecided"):
         verdict += f"; the kept layers add {format_bytes(extra_bytes)}"
         claims_gain = status == "not good enough" and get_error(kept) < get_error(plain)
         is_gain_clear = plain["ci95"] and kept["ci95"] and kept["ci95"][1] < plain["ci95"][0]
@@ -44,17 +46,31 @@ def answer_probe(document: Document) -> str:
 
 
 def _describe_change(document: Document) -> str:
-    """Return a sentence on the top predictions, if the export changes them as the probe does."""
+    """Return a sentence on the top predictions, or else on the error of the plain int8 export."""
     tables = document["tables"]
     (row,) = (row for row in tables["model"] if row["scheme"] == "w8a8")
     if row["top1"] is None or not tables["recommendation"]["compares_schemes"]:
-        return ""
+        return f"{_describe_error(document)}. "
     changed = "none" if row["top1"] == 1 else format_percent(1 - row["top1"], 2)
     data = _describe_data(document)
     tokens = document["protocol"]["tokens"]
     if tokens["kind"] == "text" and document["protocol"]["output"] != "words":  # a classifier
         data = format_count(tokens["num_sequences"], "text")
     return f"int8 changes {changed} of the top predictions on {data}. "
+
+
+def _describe_error(document: Document) -> str:
+    table = document["tables"]["recommendation"]
+    error = get_error(table["models"]["w8a8"])
+    examples = format_count(table["examples"], "example")
+    output = document["protocol"]["output"]
+    if not math.isfinite(error):
+        return f"int8 makes the outputs NaN or infinite on {examples}"
+    if output == "hidden states":
+        return f"int8 changes the outputs by {format_percent(error**0.5, 2)} (RMS) on {examples}"
+    if output == "scores":
+        return f"int8 changes the scores by {format_magnitude(error**0.5, 2)} (RMS) on {examples}"
+    return f"int8 has a KL divergence of {format_magnitude(error, 2)} nats on {examples}"
 
 
 def _describe_data(document: Document) -> str:
@@ -75,6 +91,7 @@ def summarize_probe_briefly(document: Document) -> Iterator[SummaryBlock]:
     yield from (short_table(table), table.caption, "")
     yield f"model: {protocol['model']}, probed on {_describe_data(document)}"
     yield from summarize_identification(protocol)
+    yield describe_outliers(tables)
     for label, text in describe_recommendation(tables, protocol).items():
         if label != "recommendation":
             style = "bold red" if label == "WARNING" else ""

@@ -91,7 +91,9 @@ class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
         if self.model_factory:
             reject_options(self, "model_factory", ("weights_only",))
         if self.weights_only:
-            reject_options(self, "weights_only", (*DATA_OPTIONS, "sweep", "target_kl"))
+            reject_options(
+                self, "weights_only", (*DATA_OPTIONS, "image_size", "sweep", "target_kl")
+            )
         if self.sampling == "spread" and self.weights_only:
             raise UserError("--sampling spread cannot be combined with --weights-only")
         if self.keep_budget != DEFAULT_KEEP_BUDGET and (self.weights_only or not self.uses_budget):

@@ -16,6 +16,7 @@ import torch
 
 from mlscale.core.config import get_display_name
 from mlscale.core.errors import UserError
+from mlscale.core.report.numbers import format_percent
 from mlscale.core.system.shell import format_shell_command
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.output_error import OutputComparison
@@ -24,7 +25,7 @@ from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.options import CalibrationOptions, CheckpointConfig, ModuleOptions
 from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.verdict import judge_plain_int8
-from mlscale.quant.quantize.config import QuantizeConfig
+from mlscale.quant.quantize.config import DEFAULT_NUM_EVAL_SEQUENCES
 from mlscale.quant.runtime.convolution import fake_quantize_conv_input
 from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
@@ -53,11 +54,13 @@ class EvaluationData(NamedTuple):
         examples: The calibration data, or a longer selection from its source.
         indices: The entries of `examples.inputs` to use.
         is_held_out: False if they also chose the layers, because there are no others.
+        needs_count: Whether `quant quantize` may take further examples unless it gets a count.
     """
 
     examples: CalibrationData
     indices: range
     is_held_out: bool = True
+    needs_count: bool = False
 
 
 def select_evaluation_data(
@@ -135,6 +138,50 @@ class RecommendationEvaluator:
             "weight_only": [weight.name for weight in weight_only],
             "compares_schemes": self._is_exported_as_probed,
         }
+
+    def reconcile_readings(
+        self,
+        config: ProbeConfig,
+        checkpoint: Checkpoint,
+        data: EvaluationData,
+        as_features: VerdictRow,
+        prober: Prober,
+    ) -> VerdictRow:
+        """Judge an output of an unknown kind as logits too, with a prober that reads it so.
+
+        Returns:
+            The verdict on it as features, or "undecided" if that differs.
+        """
+        evaluator = dataclasses.replace(self, prober=prober)
+
+        def measure(examples: CalibrationData) -> OutputComparison:
+            batches = prober.list_batches(examples)
+            return evaluator._compare(batches, {PRIMARY_SCHEME: ()}, (), None)[PRIMARY_SCHEME]
+
+        probed = measure(prober.examples)
+        error = measure(data.examples.select(data.indices)).quantization_error
+        as_logits: VerdictRow = {"status": "not good enough", "reason": None}
+        if error <= (config.target_kl or NEGLIGIBLE_KL):
+            as_logits = judge_plain_int8(
+                config,
+                checkpoint,
+                prober,
+                probed,
+                lambda examples: probed if examples is prober.examples else measure(examples),
+            )
+        # Embeddings and regressors often have one largest value, which withholds only this reading.
+        if as_logits["status"] in (as_features["status"], "withheld"):
+            return as_features
+        changed = format_percent(1 - (probed.row()["top1"] or 0.0), 2)
+        features, logits = (
+            "has no verdict" if row["status"] == "withheld" else f"is {row['status']}"
+            for row in (as_features, as_logits)
+        )
+        reason = (
+            f"plain int8 {features} if the outputs are features, but {logits} if they are logits "
+            f"({changed} of the top predictions change); choose with --model-output"
+        )
+        return {"status": "undecided", "reason": reason}
 
     @property
     def _is_exported_as_probed(self) -> bool:
@@ -238,7 +285,7 @@ def format_quantize_command(config: ProbeConfig, data: EvaluationData, *options:
     num_others = len(data.examples.inputs) - len(data.indices)
     if num_others and data.examples.kind not in ("text", "ids"):  # these depend on their number
         arguments += ["--num-sequences", str(num_others)]
-    if len(data.indices) != QuantizeConfig(ckpt=config.ckpt).num_eval_sequences:
+    if len(data.indices) != DEFAULT_NUM_EVAL_SEQUENCES or data.needs_count:
         arguments += ["--num-eval-sequences", str(len(data.indices))]
     if data.indices.start:
         arguments += ["--eval-offset", str(data.indices.start)]

@@ -21,8 +21,9 @@ from mlscale.quant.analysis.sweep import run_sensitivity_sweep
 from mlscale.quant.calibration.dataset_reader import track_source
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
-from mlscale.quant.custom.forward import make_custom_forward
+from mlscale.quant.custom.forward import inspect_module_output
 from mlscale.quant.custom.load import load_model
+from mlscale.quant.evidence import is_default_data
 from mlscale.quant.export_schemes import EXPORT_SCHEMES
 from mlscale.quant.planning.placement import Placement
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
@@ -179,15 +180,15 @@ def probe_model(
     """
     assert checkpoint.model is not None  # noqa: S101 - checked by the caller
     steps = ProgressCounter(run)
-    forward = None
+    module = None
     if checkpoint.module is not None or isinstance(examples, UserBatches):
-        forward = make_custom_forward(checkpoint.model, examples, config.model_output, run)
+        module = inspect_module_output(checkpoint.model, examples, config.model_output, run)
     prober = Prober(
         checkpoint.model,
         examples,
         batch_tokens=config.batch_tokens,
         on_progress=steps,
-        forward=forward,
+        forward=module.bind(checkpoint.model) if module else None,
         dtype=config.dtype,
         memory=placement.memory if placement else None,
     )
@@ -237,10 +238,17 @@ def probe_model(
         prober, calibration, rows, run, config, layout, ranking.errors, checkpoint.layout
     )
     num_used = ranking.num_inputs if config.uses_budget else len(examples.inputs)
-    held_out = select_evaluation_data(config, checkpoint, examples, num_used)
+    held_out = select_evaluation_data(config, checkpoint, examples, num_used)._replace(
+        needs_count=prober.kind != "words" and not is_default_data(config)
+    )
     evaluator = RecommendationEvaluator(prober, calibration, layout, comparisons, references)
     with steps.track_blocks(prober.model, prober.wiring.blocks):
         recommendation = evaluator.evaluate(config, checkpoint, kept, held_out)
+        if module and module.bind_as_logits:
+            as_logits = prober.read_as_logits(module.bind_as_logits(checkpoint.model))
+            recommendation["verdict"] = evaluator.reconcile_readings(
+                config, checkpoint, held_out, recommendation["verdict"], as_logits
+            )
     directory = run.path if layout.is_exportable and layout.quantizes_any(kept) else None
     command = directory and format_quantize_command(
         config, held_out, "--keep", str(directory / KEEP_FILE)

@@ -2,60 +2,55 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mlscale.core.report.answers import (
-    Difference,
     format_estimate,
     format_names,
-    format_points,
-    format_signed,
     format_signed_percent,
     get_metric_values,
     join_sentences,
 )
-from mlscale.core.report.numbers import format_count, format_fixed, format_magnitude, format_percent
+from mlscale.core.report.numbers import format_fixed, format_magnitude, format_percent
 from mlscale.core.resources.allocations import format_bytes
-from mlscale.quant.terminal import describe_examples
+from mlscale.quant.evidence import MIN_PREDICTIONS
+from mlscale.quant.quantize.tasks.wording import describe_task
+from mlscale.quant.quantize.terminal import is_within_noise
+from mlscale.quant.terminal import describe_compared_examples
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from mlscale.core.report.summary import Document
+    from mlscale.quant.quantize.rows import SpeedTable
 
 
 def answer_quantize(document: Document) -> str:
-    """Give the size, and the change in the task's metric or else in the model's outputs."""
+    """Give the change in the task's metric and the size, or the size and the outputs' change."""
     values = get_metric_values(document)
     tables = document["tables"]
+    original = values.get("original_bytes", values["input_bytes"])
     size = (
         f"The quantized model takes {format_bytes(values['output_bytes'])}, "
-        f"{values['size_ratio']:.0%} of the original {format_bytes(values['input_bytes'])}"
+        f"{values['size_ratio']:.0%} of the original {format_bytes(original)}"
     )
+    size += _describe_speed(tables.get("speed"))
     if tables["severe_degradation"]:
         size += ", but it is severely degraded"
-    quality = _describe_task(tables["task"]) or _describe_outputs(document)
+    task = tables["task"]
+    first, second = (describe_task(task), size) if task else (size, _describe_outputs(document))
     if document["protocol"]["ignores_custom_code"]:
-        quality += "; the checkpoint's custom code was not run"
-    return join_sentences(size, quality)
+        second += "; the checkpoint's custom code was not run"
+    return join_sentences(first, second)
 
 
-def _describe_task(task: Mapping[str, Any] | None) -> str:
-    if task is None or task["change"] is None:
+def _describe_speed(table: SpeedTable | None) -> str:
+    if table is None:
         return ""
-    metric = task["measured"]
-    before = format_magnitude(task["before"], 4)
-    if metric == "accuracy":
-        before = format_percent(task["before"])
-        change = format_estimate(task["change"], task["ci95"], format_points, " points")
-    else:
-        show = format_signed_percent if metric == "perplexity" else format_signed
-        change = format_estimate(task["change"], task["ci95"], show)
-    examples = format_count(task["texts"], "task example")
-    text = f"On {examples}, the {metric} of {before} changes by {change}"
-    if Difference(metric, task["change"], task["ci95"]).sign == 0:
-        text += ", which is not significant"
-    return text
+    if is_within_noise(table):
+        return ", and with load_quantized its speed does not differ measurably"
+    speedup = table["original"]["median_ms"] / table["quantized"]["median_ms"]
+    if speedup < 1:
+        return f", and with load_quantized it takes {format_magnitude(1 / speedup)} times as long"
+    return f", and with load_quantized it is {format_magnitude(speedup)} times as fast"
 
 
 def _describe_outputs(document: Document) -> str:
@@ -78,5 +73,11 @@ def _describe_outputs(document: Document) -> str:
     if row["hidden_sqnr_db"] is not None:
         sqnr = format_fixed(row["hidden_sqnr_db"], 1)
         effects.append(f"the outputs have a signal-to-noise ratio (SQNR) of {sqnr} dB")
-    examples = describe_examples(data["kind"], data["num_tokens"], data["examples"])
-    return f"On {examples}, {format_names(effects) or 'the outputs have no finite SQNR'}"
+    examples = describe_compared_examples(data)
+    text = f"On {examples}, {format_names(effects) or 'the outputs have no finite SQNR'}"
+    if not (reason := data["weak_evidence"]):
+        return text
+    count = data["examples"] if data["is_per_example"] else data["num_tokens"]
+    if count < MIN_PREDICTIONS:
+        return f"{text}, but these are too few to rely on"
+    return f"{text}, but that says little, because {reason}"

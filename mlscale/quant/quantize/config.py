@@ -10,6 +10,7 @@ from mlscale.core.config import format_flag, opt, validate_fields
 from mlscale.core.config.options import report_option
 from mlscale.core.errors import UserError
 from mlscale.quant.export_schemes import (
+    CALIBRATED_SCHEMES,
     EIGHT_BIT_TARGET_SCHEMES,
     EXPORT_SCHEMES,
     GGUF_SCHEMES,
@@ -41,6 +42,8 @@ GGUF_SIZES = {
 }  # fmt: skip
 """Bits per weight of llama.cpp's mixtures on Llama 3.1 8B, from its `tools/quantize/README.md`."""
 DEFAULT_NUM_SEQUENCES = 16
+DEFAULT_NUM_EVAL_SEQUENCES = 4
+MAX_EVAL_EXAMPLES = 256
 DEFAULT_SHARD_GB = 4.0
 
 
@@ -160,17 +163,29 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     task: Path | None = opt(
         None,
         help=(
-            "Dataset file with texts for evaluating the model before and after quantization. "
-            "Reports accuracy, correlation or perplexity, depending on the model's head."
+            "Evaluate the model before and after quantization on texts, conversations, a "
+            "directory of images per class or of WAV files, or with FILE.py:FUNCTION, which "
+            "receives the model and returns its score."
+        ),
+        metavar="DATA",
+        section="Evaluation",
+    )
+    task_classes: Path | None = opt(
+        None,
+        help=(
+            "Text file with one line per output of an image classifier, which names its directory "
+            "in --task. Default: the model's labels, or else the order of ImageFolder."
         ),
         metavar="FILE",
         section="Evaluation",
     )
-    num_eval_sequences: int = opt(
-        4,
+    num_eval_sequences: int | None = opt(
+        None,
         help=(
             "Number of held-out sequences, images or --model-factory batches for comparing the "
-            "quantized and unquantized models."
+            f"quantized and unquantized models. Default: {DEFAULT_NUM_EVAL_SEQUENCES}, or up to "
+            f"{MAX_EVAL_EXAMPLES} examples from all over your data if the model makes one "
+            "prediction for each."
         ),
         ge=0,
         section="Evaluation",
@@ -194,7 +209,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
         metavar="GB",
         section="Export",
     )
-    report: bool = report_option(help="Write report.html for a GGUF type or a GGUF target.")
+    report: bool = report_option()
 
     def __post_init__(self) -> None:
         """Validate the fields and reject conflicting options."""
@@ -230,7 +245,11 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
                 f"--scheme {self.scheme} cannot be combined with {flags[0]}",
                 f"{flags[0]} selects the precision of each layer; remove it or --scheme",
             )
-        if self.target_kl and not self.num_eval_sequences:
+        if self.task_classes and not self.task:
+            raise UserError(
+                "--task-classes requires --task", "pass a directory of images to --task"
+            )
+        if self.target_kl and not self.num_held_out:
             raise UserError(
                 "--target-kl needs held-out sequences to measure the KL divergence",
                 "set --num-eval-sequences to at least 1",
@@ -261,6 +280,17 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
                 f"--scheme {self.scheme} does not apply to --gguf-type {self.gguf_type}",
                 "remove --scheme",
             )
+
+    @property
+    def num_held_out(self) -> int:
+        """The number of sequences that are held out from the calibration data."""
+        count = self.num_eval_sequences
+        return DEFAULT_NUM_EVAL_SEQUENCES if count is None else count
+
+    @property
+    def is_calibrated(self) -> bool:
+        """Whether the calibration data can change a weight or a scale."""
+        return self.uses_gptq or self.scheme in CALIBRATED_SCHEMES
 
     @property
     def has_size_target(self) -> bool:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.quant.equivalence import MASKED_LOGIT_MAGNITUDE, relative_error
+from mlscale.quant.quantize.tasks.metrics import list_styled_rows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -16,14 +17,13 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.quant.analysis.forward import ForwardOutput
-    from mlscale.quant.quantize.rows import TaskMetricRow
+    from mlscale.quant.quantize.rows import TaskTable
 
 SEVERE_KL_THRESHOLD = 0.3
 """Nats per position. If the original model is calibrated, perplexity rises by 35% at this KL."""
 SEVERE_PERPLEXITY_INCREASE = 0.35
 SEVERE_RELATIVE_ERROR = 0.5
 """Error of logits, hidden states or scores as a fraction of their spread (6 dB)."""
-SEVERE_ACCURACY_DROP = 0.1
 MAX_LOGIT_ERROR_POSITIONS = 256
 
 
@@ -47,15 +47,12 @@ def _center_logits(logits_NV: Tensor) -> Tensor:
     return (logits_NV - mean_N1).masked_fill_(masked_NV, 0)
 
 
-def find_severe_degradation(
-    row: Mapping[str, Any], logit_error: float | None, task: TaskMetricRow | None
-) -> list[str]:
+def find_severe_degradation(row: Mapping[str, Any], logit_error: float | None) -> list[str]:
     """Return one phrase for each metric that indicates severe degradation.
 
     Args:
         row: Comparison of the quantized model with the original.
         logit_error: Result of `compute_logit_error`.
-        task: Results of both models on the user's task, if there is one.
     """
     findings = []
     if row["kl"] is not None and row["kl"] >= SEVERE_KL_THRESHOLD:
@@ -75,15 +72,21 @@ def find_severe_degradation(
             f"the error is {row['variation_error']:.0%} of the outputs' standard deviation "
             "between examples"
         )
-    return findings + (_find_task_degradation(task) if task else [])
+    return findings
 
 
-def _find_task_degradation(task: TaskMetricRow) -> list[str]:
+def find_task_degradation(task: TaskTable) -> list[str]:
+    """Return one phrase for each built-in task metric that indicates severe degradation."""
     findings = []
-    if task["measured"] == "accuracy" and task["change"] <= -SEVERE_ACCURACY_DROP:
-        findings.append(f"task accuracy drops by {-100 * task['change']:.0f} points")
-    if task["measured"] == "correlation" and task["change"] <= -SEVERE_ACCURACY_DROP:
-        findings.append(f"task correlation drops by {-task['change']:.2f}")
-    if task["measured"] == "perplexity" and task["change"] >= SEVERE_PERPLEXITY_INCREASE:
-        findings.append(f"task perplexity rises by {task['change']:.0%}")
+    for row, style in list_styled_rows(task):
+        worsening = -row["change"] if style.higher_is_better else row["change"]
+        if style.severe_change is None or worsening < style.severe_change:
+            continue
+        amounts = {
+            "points": f"{100 * worsening:.0f} points",
+            "relative": f"{worsening:.0%}",
+            "absolute": f"{worsening:.2f}",
+        }
+        verb = "drops" if style.higher_is_better else "rises"
+        findings.append(f"task {row['measured']} {verb} by {amounts[style.change]}")
     return findings

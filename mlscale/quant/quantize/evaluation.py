@@ -1,4 +1,4 @@
-"""Compare a model before and after quantization, on held-out examples and on the user's task."""
+"""Compare a model before and after quantization, on held-out examples."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from mlscale.core.streaming.tensor import LazyTensor, to_lazy
 from mlscale.quant.analysis.forward import ForwardOutput, LazyLogitsOutput
 from mlscale.quant.analysis.output_error import make_output_comparison
 from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
-from mlscale.quant.quantize.task import TaskEvaluator
 from mlscale.quant.streaming.offload import ActivationStore, load_activations
 
 if TYPE_CHECKING:
@@ -23,22 +22,18 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.rows import OutputMetrics
     from mlscale.quant.analysis.variation import OutputVariation
     from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
-    from mlscale.quant.quantize.rows import TaskMetricRow
-    from mlscale.quant.quantize.task_tables import EvalTask
 
 
 class Comparison(NamedTuple):
-    """The effect of quantization.
+    """The effect of quantization on the held-out examples.
 
     Attributes:
-        model_row: Metrics on the held-out examples; None without any.
-        task_row: Metrics on `--task`; None without a task.
+        model_row: The metrics; None without examples, or if the outputs cannot be compared.
         degradation: Findings of severe degradation.
-        variation: How the held-out outputs vary; None for a language model.
+        variation: How the outputs vary; None for a language model.
     """
 
     model_row: OutputMetrics | None
-    task_row: TaskMetricRow | None
     degradation: list[str]
     variation: OutputVariation | None = None
 
@@ -55,6 +50,7 @@ class ReferenceOutputs(Sequence[ForwardOutput]):
         self._outputs: list[ForwardOutput] = []
         with prober.memory.cache_weights(batches):
             for output in prober.iter_outputs(batches):
+                prober.report_status(f"original model: batch {len(self) + 1} of {len(batches)}")
                 saved = _map_tensors(output, store.save)
                 if isinstance(saved, LazyLogitsOutput):
                     saved = replace(saved, head=copy_head(saved.head))
@@ -90,8 +86,9 @@ class Evaluator:
 
     Args:
         prober: Holds the model and the calibration data.
-        held_out: The evaluation examples, possibly none.
-        task: The user's task, if any.
+        held_out: The examples that are held out from calibration, possibly none.
+        compared: The examples of the result's metrics: `held_out`, more than those, or None if the
+            outputs cannot be compared.
         batch_tokens: Maximum number of tokens per batch.
 
     Attributes:
@@ -99,34 +96,53 @@ class Evaluator:
         sample: The held-out examples, or one calibration example, which still reveals severe
             degradation.
         reference_outputs: Outputs of the unquantized model on the batches of `sample`.
+        compared_batches: The batches of `compared`.
+        compared_outputs: Outputs of the unquantized model on those, or else on `sample`.
     """
 
     def __init__(
-        self, prober: Prober, held_out: CalibrationData, task: EvalTask | None, batch_tokens: int
+        self,
+        prober: Prober,
+        held_out: CalibrationData,
+        compared: CalibrationData | None,
+        batch_tokens: int,
     ) -> None:
         self._prober = prober
+        self._is_comparable = compared is not None
         self.batches = list(held_out.batches(batch_tokens))
         self.sample = held_out if self.batches else prober.examples.split(1)[0]
         self._sample_batches = self.batches or list(self.sample.batches(batch_tokens))
         self.reference_outputs = ReferenceOutputs(prober, self._sample_batches)
-        self._task = TaskEvaluator(task, prober.forward) if task else None
+        self.compared_batches = self.batches if self._is_comparable else []
+        self.compared_outputs = self.reference_outputs
+        if compared is not None and compared is not held_out:
+            self.compared_batches = list(compared.batches(batch_tokens))
+            self.compared_outputs = ReferenceOutputs(prober, self.compared_batches)
 
     def compare(self) -> Comparison:
-        """Evaluate the quantized model, and free the outputs of the unquantized one."""
+        """Evaluate the quantized model, and free the outputs of the unquantized one.
+
+        Raises:
+            OutputShapeError: The outputs of the two models have different shapes.
+        """
+        if not self._is_comparable:
+            return Comparison(None, [])
         comparison = make_output_comparison(self._prober.kind)
         logit_error = None
-        outputs = self._prober.iter_outputs(self._sample_batches)
-        with torch.inference_mode(), self._prober.memory.cache_weights(self._sample_batches):
-            for index, batch in enumerate(self._sample_batches):
-                before, after = self.reference_outputs[index], next(outputs)
+        batches = self.compared_batches or self._sample_batches
+        outputs = self._prober.iter_outputs(batches)
+        with torch.inference_mode(), self._prober.memory.cache_weights(batches):
+            for index, batch in enumerate(batches):
+                self._prober.report_status(f"quantized model: batch {index + 1} of {len(batches)}")
+                before, after = self.compared_outputs[index], next(outputs)
                 comparison.add(batch, before, after)
                 if index == 0:
                     logit_error = compute_logit_error(after, before)
                 del before, after
         self.reference_outputs.clear()
+        self.compared_outputs.clear()
         row = comparison.row()
-        task_row = self._task.compare() if self._task else None
-        degradation = find_severe_degradation(row, logit_error, task_row)
+        degradation = find_severe_degradation(row, logit_error)
         return Comparison(
-            row if self.batches else None, task_row, degradation, comparison.variation.summarize()
+            row if self.compared_batches else None, degradation, comparison.variation.summarize()
         )

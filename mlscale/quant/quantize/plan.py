@@ -100,7 +100,7 @@ def plan_quantization(requested: ExportFormat, job: QuantizationJob) -> Quantiza
         skipped=skipped,
         export=export_plan,
         is_calibrated=is_calibrated,
-        rtn_baseline=_evaluate_rtn_baseline(prober, schemes, job.batches, job.reference_outputs),
+        rtn_baseline=_evaluate_rtn_baseline(prober, schemes, *job.compared),
     )
 
 
@@ -136,6 +136,7 @@ def apply_plan(plan: QuantizationPlan, job: QuantizationJob) -> QuantizationSumm
         rtn_baseline=plan.rtn_baseline,
         skipped=[*plan.skipped, *unsmoothed],
         experts=experts,
+        float_compute=[layer.name for layer in plan.layers if layer.is_convolution],
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import format_bytes
@@ -19,7 +19,6 @@ from mlscale.quant.quantize.auxiliary_files import (
 from mlscale.quant.quantize.blocks import BLOCKS_DIR
 from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
 from mlscale.quant.quantize.publish import EXPORT_STAGING_DIR, list_export_files, remove_directory
-from mlscale.quant.quantize.task import EVAL_BATCH_TOKENS
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
 from mlscale.quant.runtime.save import QUANT_METADATA_FILE
 
@@ -34,21 +33,21 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import LinearRef
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.task_tables import EvalTask
+    from mlscale.quant.quantize.tasks.base import EvalTask
 
 HALF_PRECISION_BYTES = 2
 
 
 def describe_workload(
     config: QuantizeConfig,
-    task: EvalTask | None,
+    task: EvalTask[Any] | None,
     data: tuple[CalibrationData, CalibrationData] | None = None,
 ) -> Workload:
     """Describe the work on the evaluation and calibration data, or on the largest data allowed."""
     batch_tokens = max(config.batch_tokens, config.seq_len)
     if data is not None:
         batch_tokens = max(count_batch_tokens(examples, config.batch_tokens) for examples in data)
-    task_tokens = count_batch_tokens(task.examples, EVAL_BATCH_TOKENS) if task else 0
+    task_tokens = task.batch_tokens if task else 0
     uses_hessians = config.uses_gptq
     return Workload(
         batch_tokens=max(batch_tokens, task_tokens),

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import Tensor
 
 from mlscale.core.runs.results import Metric, Result
+from mlscale.quant.evidence import predicts_per_token
+from mlscale.quant.loading.checkpoint import count_tensor_bytes
 from mlscale.quant.loading.contents import locate_weights
 from mlscale.quant.quantize.speed import build_speed_metrics
-from mlscale.quant.quantize.task import build_error_metrics, build_task_metrics
+from mlscale.quant.quantize.tasks.metrics import get_metric_name, list_styled_rows
 from mlscale.quant.runtime.convert import get_half_precision_params
 
 if TYPE_CHECKING:
@@ -26,27 +28,37 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.evaluation import Comparison
     from mlscale.quant.quantize.formats.base import QuantizationSummary
-    from mlscale.quant.quantize.rows import SpeedTable, VerificationTable
+    from mlscale.quant.quantize.rows import SpeedTable, TaskTable, VerificationTable
 
 METRIC_DEFINITIONS = {
     "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
     "bytes_before": "size of the whole model in float32",
     "bytes": "stored size: unquantized matrices in 16 bits, vectors in float32",
     "input_bytes": "size of the input's weight files",
+    "original_bytes": "size of the model's own tensors in these files",
     "output_bytes": "size of the exported weight files; the same as bytes if none were written",
-    "size_ratio": "output_bytes / input_bytes",
+    "size_ratio": "output_bytes / original_bytes",
     "bits_per_weight": "8 * bytes / number of parameters, with output_bytes for GGUF",
+}
+ERROR_METRIC_UNITS = {
+    "kl": "nats per position",
+    "top1": "fraction of positions",
+    "hidden_sqnr_db": "dB",
+    "score_error": "root mean square, in units of the score",
+    "box_error": "fraction of the image size",
+    "variation_error": "fraction of the standard deviation between examples",
 }
 MIXED_PRECISION_SCHEME = "mixed precision"
 """Scheme name stored in results when a target selects the bit width of each layer."""
 
 
 class InputSize(NamedTuple):
-    """The number of parameters of a model, their size in float32, and the size of its files."""
+    """The number of parameters of a model, and its size in float32, in all files and as stored."""
 
     num_weights: int
     num_float32_bytes: int
     num_file_bytes: int
+    num_stored_bytes: int
 
 
 def measure_input_size(checkpoint: Checkpoint) -> InputSize:
@@ -54,7 +66,15 @@ def measure_input_size(checkpoint: Checkpoint) -> InputSize:
     model = checkpoint.model
     assert model is not None  # noqa: S101 - checked by the caller
     num_weights = sum(param.numel() for param in model.parameters())
-    return InputSize(num_weights, compute_model_bytes(model), measure_input_bytes(checkpoint))
+    num_file_bytes = measure_input_bytes(checkpoint)
+    if checkpoint.module is not None:  # its `state` has been converted to float32
+        num_stored_bytes = checkpoint.module.num_stored_bytes
+    else:
+        used = checkpoint.state.keys() - set(checkpoint.unused_tensors)
+        num_stored_bytes = count_tensor_bytes(checkpoint.state[name] for name in used)
+    # The tensors of a quantized input are larger than its files, once they are dequantized.
+    num_stored_bytes = min(num_stored_bytes, num_file_bytes)
+    return InputSize(num_weights, compute_model_bytes(model), num_file_bytes, num_stored_bytes)
 
 
 def build_result(
@@ -66,10 +86,11 @@ def build_result(
     input_size: InputSize,
     eval_examples: CalibrationData,
     comparison: Comparison,
+    weak_evidence: str,
     verification: VerificationTable | None,
     speed: SpeedTable | None,
 ) -> Result:
-    """Build the `Result` of `quant quantize`.
+    """Build the `Result` of `quant quantize`, to which `add_task_result` adds the task.
 
     Args:
         run: The current run.
@@ -79,11 +100,12 @@ def build_result(
         input_size: Size of the unquantized model.
         eval_examples: Held-out examples on which both models were evaluated.
         comparison: The metrics of both models.
+        weak_evidence: Why a small error on these examples says little, or "".
         verification: Result of reloading the export, or None if nothing was written.
         speed: The latencies, if they were measured.
     """
-    model_row, task_row, degradation, _ = comparison
-    num_weights, num_bytes_before, num_input_bytes = input_size
+    model_row, degradation, variation = comparison
+    num_weights, num_bytes_before, num_input_bytes, num_original_bytes = input_size
     size = summary.export_format.measure(summary, num_weights)
     worst_first = sorted(summary.replaced, key=lambda layer: layer.weight_sqnr_db)
     metrics = _build_metrics(
@@ -93,7 +115,10 @@ def build_result(
     metrics |= {
         "input_bytes": Metric(num_input_bytes, "bytes", 1),
         "output_bytes": Metric(num_output_bytes, "bytes", 1),
-        "size_ratio": Metric(num_output_bytes / num_input_bytes, "fraction of the input size", 1),
+        "original_bytes": Metric(num_original_bytes, "bytes", 1),
+        "size_ratio": Metric(
+            num_output_bytes / num_original_bytes, "fraction of the input size", 1
+        ),
     }
     if speed is not None:
         metrics |= build_speed_metrics(speed)
@@ -110,7 +135,7 @@ def build_result(
         )
     return Result(
         study=run.study,
-        metrics=metrics | (build_task_metrics(task_row) if task_row else {}),
+        metrics=metrics,
         protocol={
             "model": type(checkpoint.model).__name__,
             "scheme": get_scheme_name(config),
@@ -126,6 +151,10 @@ def build_result(
                 "kind": eval_examples.kind,
                 "num_tokens": eval_examples.num_positions,
                 "examples": eval_examples.num_examples,
+                "is_per_example": bool(
+                    variation and not predicts_per_token(eval_examples, variation)
+                ),
+                "weak_evidence": weak_evidence or None,
             },
             **METRIC_DEFINITIONS,
         },
@@ -139,7 +168,7 @@ def build_result(
             "kept": list(summary.kept),
             "heads": list(summary.heads),
             "experts": summary.experts,
-            "task": task_row,
+            "task": None,
             "skipped": [dataclasses.asdict(layer) for layer in summary.skipped],
             "severe_degradation": list(degradation),
             "verification": verification,
@@ -148,6 +177,29 @@ def build_result(
             "speed": speed,
         },
     )
+
+
+def add_task_result(result: Result, table: TaskTable, degradation: list[str]) -> Result:
+    """Return the result with a task's table and metrics, and these findings of degradation."""
+    errors = build_error_metrics(table["output_error"], table["texts"] or 1)
+    metrics = {f"task_{key}": metric for key, metric in errors.items()}
+    for row, style in list_styled_rows(table):
+        name = get_metric_name(row["measured"])
+        count = row["texts"] or 1
+        unit = "relative" if style.change == "relative" else style.unit
+        metrics[name] = Metric(row["after"], style.unit, count)
+        metrics[f"{name}_change"] = Metric(row["change"], unit, count, row["ci95"])
+    tables = {**result.tables, "task": table, "severe_degradation": degradation}
+    return dataclasses.replace(result, metrics={**result.metrics, **metrics}, tables=tables)
+
+
+def build_error_metrics(row: Mapping[str, Any] | None, num_examples: int) -> dict[str, Metric]:
+    """Convert the values of an `OutputMetrics` row that apply to the model to result metrics."""
+    return {
+        name: Metric(row[name], unit, num_examples)
+        for name, unit in ERROR_METRIC_UNITS.items()
+        if row is not None and row[name] is not None
+    }
 
 
 def _describe_module(checkpoint: Checkpoint) -> str | None:

@@ -8,12 +8,14 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.rows import OutputMetrics
 
 
+TaskKind = Literal["texts", "chat", "embeddings", "images", "speech", "function"]
+
+
 class TaskMetricRow(TypedDict):
-    """A task metric before and after quantization, evaluated on `texts` examples.
+    """A task metric before and after quantization, evaluated on `texts` examples of any kind.
 
     `change` is a relative change for perplexity, and otherwise a difference. `ci95` is its 95%
-    confidence interval. `output_error` compares both models' outputs on these examples. It is None
-    for a language model, whose logits would be too large to keep.
+    confidence interval. `texts` is None if the user's function returned a single number.
     """
 
     measured: str
@@ -21,7 +23,18 @@ class TaskMetricRow(TypedDict):
     after: float
     change: float
     ci95: tuple[float, float] | None
-    texts: int
+    texts: int | None
+
+
+class TaskTable(TaskMetricRow):
+    """The "task" table: the main metric, and any `others`.
+
+    `output_error` compares both models' outputs on the examples. It is None for a language model,
+    whose logits would be too large to keep, and for tasks that score no single forward pass.
+    """
+
+    kind: TaskKind
+    others: list[TaskMetricRow]
     source: dict[str, Any]
     output_error: OutputMetrics | None
 
@@ -70,12 +83,16 @@ class GgufTable(TypedDict):
 
 
 class LoaderVerificationRow(TypedDict):
-    """The result of reloading an export with one loader. `reason` explains a skipped check."""
+    """The result of reloading an export with one loader. `reason` explains a skipped check.
+
+    `first_call` is the method that ran first after loading, if the model ran.
+    """
 
     loader: str
     status: Literal["passed", "skipped"]
     output_error: float | None
     reason: str | None
+    first_call: NotRequired[str]
 
 
 class VllmCompatibility(TypedDict):

@@ -8,19 +8,24 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.core.system.files import DISK_FULL_ERRNOS
 from mlscale.core.user_code.trust import format_resume_command
+from mlscale.quant.analysis.forward import OutputShapeError
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.progress import ProgressCounter
-from mlscale.quant.calibration.columns import select_columns
 from mlscale.quant.calibration.examples import ShortfallNote, describe_sequences, to_truncated_batch
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.load import load_model
-from mlscale.quant.evidence import MIN_PREDICTIONS, find_weak_evidence, get_data_flag
-from mlscale.quant.export_schemes import CALIBRATED_SCHEMES
+from mlscale.quant.evidence import (
+    MIN_PREDICTIONS,
+    find_weak_evidence,
+    get_data_flag,
+    is_default_data,
+)
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.planning.placement import Placement, move_model
 from mlscale.quant.planning.workload import MAX_VERIFICATION_TOKENS
@@ -31,6 +36,7 @@ from mlscale.quant.quantize.export import export_model
 from mlscale.quant.quantize.formats.base import QuantizationJob
 from mlscale.quant.quantize.formats.module import ModuleFormat
 from mlscale.quant.quantize.formats.registry import get_format_class
+from mlscale.quant.quantize.held_out import load_compared_examples
 from mlscale.quant.quantize.publish import recover_model
 from mlscale.quant.quantize.resources import (
     check_disk_space,
@@ -40,7 +46,8 @@ from mlscale.quant.quantize.resources import (
 )
 from mlscale.quant.quantize.results import build_result, measure_input_size
 from mlscale.quant.quantize.speed import measure_latency
-from mlscale.quant.quantize.task_tables import EvalTask, read_eval_task
+from mlscale.quant.quantize.task_run import TaskRun
+from mlscale.quant.quantize.tasks.load import load_task
 
 if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
@@ -65,9 +72,7 @@ def run(config: QuantizeConfig, run: Run) -> Result:
         recover_model(run.path)
     try:
         # Rounding a sum differently would change a few weights of a calibrated export.
-        is_exact = (
-            config.uses_gptq or config.scheme in CALIBRATED_SCHEMES or config.format == "gguf"
-        )
+        is_exact = config.is_calibrated or config.format == "gguf"
         chunking = contextlib.nullcontext() if is_exact else allow_small_chunks()
         with Placement(config, run) as placement, chunking:
             result = _quantize_checkpoint(config, run, placement)
@@ -77,8 +82,8 @@ def run(config: QuantizeConfig, run: Run) -> Result:
             resume = format_resume_command(run.path, to_dict(config))
             error.hint = f"free some disk space, then run `{resume}`"
         raise
-    if result.tables["gguf"] is not None and config.report and run.path is not None:
-        from mlscale.quant.quantize.gguf.report import write_report
+    if config.report and run.path is not None:
+        from mlscale.quant.quantize.report import write_report
 
         write_report(run, result)
     return result
@@ -90,10 +95,12 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     config = export_format.config
     checkpoint = export_format.checkpoint
     model = export_format.model
-    task = _load_task(config, checkpoint, run)
+    task = load_task(config, checkpoint)
+    for note in task.notes if task else ():
+        run.note(note)
     placement.load_if_fits(model, describe_workload(config, task))
-    eval_examples, calibration = _load_examples(config, checkpoint, batches, run)
-    placement.move_to_device(model, describe_workload(config, task, (eval_examples, calibration)))
+    loaded, held_out, calibration = _load_examples(config, checkpoint, batches, run)
+    placement.move_to_device(model, describe_workload(config, task, (held_out, calibration)))
     space = check_disk_space(export_format.estimate_disk_space, run)
     store, fingerprint = _open_block_store(export_format, calibration, run, placement)
     export_format.check_outputs()
@@ -112,8 +119,14 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     placement.reserve_logits(is_compact=prober.has_compact_outputs)
 
     # Evaluate, quantize and evaluate again
+    task_run = task and TaskRun(task, prober, config, run)
+    compared = None
+    if export_format.has_comparable_outputs:
+        compared = load_compared_examples(config, checkpoint, prober, loaded, held_out, run)
+    if compared is held_out and len(held_out.inputs) < config.num_held_out:
+        run.note(_describe_stage("evaluation", held_out, config.num_held_out))
     with progress.track_blocks(model, prober.wiring.blocks):
-        evaluator = Evaluator(prober, eval_examples, task, config.batch_tokens)
+        evaluator = Evaluator(prober, held_out, compared, config.batch_tokens)
     timed_batch = _select_timed_batch(config, evaluator.sample, placement, run)
     latency_before = timed_batch and measure_latency(prober, timed_batch)
     job = QuantizationJob(
@@ -121,6 +134,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
         unfused=unfused,
         batches=evaluator.batches,
         reference_outputs=evaluator.reference_outputs,
+        compared=(evaluator.compared_batches, evaluator.compared_outputs),
         progress=progress,
         store=store,
         block_bytes=space.blocks,
@@ -128,9 +142,10 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     )
     summary = export_format.quantize(job)
     with progress.track_blocks(model, prober.wiring.blocks):
-        comparison = evaluator.compare()
-    _note_high_error(config, comparison, run)
-    _note_weak_evidence(config, eval_examples, comparison, run)
+        comparison = _compare_outputs(evaluator, has_task=task is not None)
+    _note_missed_target(config, comparison, run)
+    eval_examples = compared or held_out.select([])
+    weak_evidence = _note_weak_evidence(config, eval_examples, comparison, run)
     speed: SpeedTable | None = None
     if timed_batch and latency_before:
         speed = {
@@ -155,9 +170,14 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
         input_size=input_size,
         eval_examples=eval_examples,
         comparison=comparison,
+        weak_evidence=weak_evidence,
         verification=verification,
         speed=speed,
     )
+    if task_run:  # last, so that nothing in it can lose or change the export
+        result = task_run.finish(result, has_default_data=is_default_data(config))
+    if findings := result.tables["severe_degradation"]:
+        run.note(f"severe degradation: {'; '.join(findings)}")
     if store is not None:
         run.clean_up(store.clear)
     return result
@@ -196,8 +216,7 @@ def _load_model(
 def _count_examples(config: QuantizeConfig) -> int:
     """Return the number of examples to load for calibration and evaluation together."""
     return (
-        max(config.num_sequences or DEFAULT_NUM_SEQUENCES, config.eval_offset)
-        + config.num_eval_sequences
+        max(config.num_sequences or DEFAULT_NUM_SEQUENCES, config.eval_offset) + config.num_held_out
     )
 
 
@@ -212,22 +231,12 @@ def _select_timed_batch(
     return next(examples.batches(config.batch_tokens))
 
 
-def _load_task(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> EvalTask | None:
-    columns = select_columns(config)
-    if not config.task:
-        return None
-    task = read_eval_task(config.task, checkpoint, config.seq_len, columns)
-    for note in task.examples.notes:
-        run.note(note)
-    return task
-
-
 def _load_examples(
     config: QuantizeConfig, checkpoint: Checkpoint, batches: UserBatches | None, run: Run
-) -> tuple[CalibrationData, CalibrationData]:
-    """Load the examples and split them into held-out evaluation data and calibration data."""
+) -> tuple[CalibrationData, CalibrationData, CalibrationData]:
+    """Return the first examples, and their split into held-out data and calibration data."""
     num_sequences = config.num_sequences or DEFAULT_NUM_SEQUENCES
-    is_calibrated = config.uses_gptq or config.scheme in CALIBRATED_SCHEMES
+    is_calibrated = config.is_calibrated
     pack_rows = config.pack_rows or is_calibrated  # A few short rows are too few tokens.
 
     def load(count: int, *, mixed: bool = False) -> CalibrationData:
@@ -245,7 +254,7 @@ def _load_examples(
             f"{describe_sequences(examples.inputs)}",
             "lower --eval-offset, or provide more data",
         )
-    held_out = indices[config.eval_offset :][: config.num_eval_sequences]
+    held_out = indices[config.eval_offset :][: config.num_held_out]
     evaluation = examples.select(held_out)
     calibration = examples.select([i for i in indices if i not in held_out][:num_sequences])
     if config.uses_gptq and not config.text and examples.kind == "text":
@@ -257,9 +266,7 @@ def _load_examples(
             run.note("the text is too short to hold out evaluation data, so calibration reuses it")
     if is_calibrated:
         run.note(_describe_stage("calibration", calibration, num_sequences))
-    if len(evaluation.inputs) < config.num_eval_sequences:
-        run.note(_describe_stage("evaluation", evaluation, config.num_eval_sequences))
-    return evaluation, calibration
+    return examples, evaluation, calibration
 
 
 def _describe_stage(stage: str, examples: CalibrationData, num_requested: int) -> str:
@@ -289,24 +296,38 @@ def _open_block_store(
     return store, fingerprint
 
 
-def _note_high_error(config: QuantizeConfig, comparison: Comparison, run: Run) -> None:
+def _compare_outputs(evaluator: Evaluator, *, has_task: bool) -> Comparison:
+    try:
+        return evaluator.compare()
+    except OutputShapeError:
+        if not has_task:
+            raise
+        return Comparison(None, [])  # the task measures what the outputs cannot
+
+
+def _note_missed_target(config: QuantizeConfig, comparison: Comparison, run: Run) -> None:
     error = comparison.model_row["quantization_error"] if comparison.model_row else None
     if error is not None and config.target_kl and error > config.target_kl:
         run.note(
             f"the quantized model's error, {error:.2g}, exceeds --target-kl {config.target_kl:g}"
         )
-    if comparison.degradation:
-        run.note(f"severe degradation: {'; '.join(comparison.degradation)}")
 
 
 def _note_weak_evidence(
     config: QuantizeConfig, examples: CalibrationData, comparison: Comparison, run: Run
-) -> None:
-    if comparison.model_row is None or comparison.variation is None or comparison.degradation:
-        return
-    if reason := find_weak_evidence(config, examples, comparison.variation):
+) -> str:
+    """Return why a small held-out error says little, or "", and note how to measure it better."""
+    if comparison.model_row is None:
+        return ""
+    if comparison.variation is None:  # a language model, which predicts every token
+        count = format_count(examples.num_positions, "token")
+        is_weak = examples.num_positions < MIN_PREDICTIONS
+        return f"it was measured on only {count}" if is_weak else ""
+    reason = find_weak_evidence(config, examples, comparison.variation)
+    if reason and not comparison.degradation and not config.task:
         source = "--model-factory" if config.model_factory else get_data_flag(examples)
         run.note(
             f"the held-out error says little, because {reason}; measure it on at least "
             f"{MIN_PREDICTIONS} typical inputs with {source} and --num-eval-sequences"
         )
+    return reason

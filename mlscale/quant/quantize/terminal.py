@@ -7,13 +7,21 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import format_count, format_significant
-from mlscale.core.report.summary import Document, StyledText, SummaryBlock, named_table
+from mlscale.core.report.summary import (
+    Document,
+    StyledText,
+    SummaryBlock,
+    named_table,
+    to_plain_text,
+)
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.formatting import format_name_list
+from mlscale.quant.quantize.tasks import wording
+from mlscale.quant.quantize.tasks.metrics import list_styled_rows
 from mlscale.quant.terminal import (
     MAX_LISTED_NAMES,
     NUM_WORST_LAYERS,
-    describe_examples,
+    describe_compared_examples,
     summarize_experts,
     summarize_identification,
 )
@@ -21,15 +29,13 @@ from mlscale.quant.terminal import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from mlscale.quant.quantize.rows import SpeedTable, TaskMetricRow, VerificationTable
+    from mlscale.quant.quantize.rows import SpeedTable, TaskTable, VerificationTable
 
 INT8_ACTIVATION_SCHEMES = ("w8a8", "smoothquant")
-LOAD_INSTRUCTIONS = {
-    "mlscale": "saved to model/ in the run directory; load it with "
-    "mlscale.quant.load_quantized() or from_pretrained(..., trust_remote_code=True)",
-    "compressed-tensors": "saved to model/ in the run directory; load it with "
-    "mlscale.quant.load_quantized() or from_pretrained() (requires compressed-tensors)",
-    "gguf": "saved to model/model.gguf in the run directory, for llama.cpp and compatible runtimes",
+INT8_MATMUL_SCHEMES = (*INT8_ACTIVATION_SCHEMES, "llm-int8")
+FROM_PRETRAINED_CALLS = {
+    "mlscale": "from_pretrained(..., trust_remote_code=True)",
+    "compressed-tensors": "from_pretrained() (requires compressed-tensors)",
 }
 
 
@@ -49,7 +55,7 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     yield from summarize_experts(tables.get("experts"))
     yield from _summarize_output_error(document)
     yield from _summarize_task(tables.get("task"))
-    yield from _summarize_speed(tables.get("speed"))
+    yield from summarize_speed(tables.get("speed"))
     titles = ["lowest-SQNR layers", "inputs", "outputs", "weight SQNR, dB"]
     rows = [
         [
@@ -65,7 +71,7 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
         yield named_table(titles, rows)
     if document["artifacts"]:
         yield ""
-        yield from _summarize_export(_get_load_instruction(protocol), tables.get("verification"))
+        yield from summarize_export(protocol, tables)
         yield from _summarize_vllm(tables)
         links = fnmatch.filter(document["artifacts"], "model/*-*.gguf")
         yield from (f"also linked as {name}" for name in links)
@@ -108,18 +114,34 @@ def _describe_size(metrics: Mapping[str, Any]) -> str:
     if "input_bytes" not in metrics:  # The files were not measured.
         before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
         return f"{format_bytes(after)} ({after / before:.0%} of {format_bytes(before)} in float32)"
-    before, after = metrics["input_bytes"]["value"], metrics["output_bytes"]["value"]
+    before = metrics.get("original_bytes", metrics["input_bytes"])["value"]
+    after = metrics["output_bytes"]["value"]
     return f"{format_bytes(after)} ({after / before:.0%} of the {format_bytes(before)} input)"
 
 
-def _summarize_task(task: TaskMetricRow | None) -> Iterator[SummaryBlock]:
-    if task:
-        yield _describe_task(task)
-        if error := task.get("output_error"):
-            yield f"  {_describe_output_error(error)}"
+def _summarize_task(task: TaskTable | None) -> Iterator[SummaryBlock]:
+    if not task:
+        return
+    for row, style in list_styled_rows(task):
+        sample = wording.describe_sample(task, row).replace(" task ", " ")
+        before, after = (wording.format_value(row, style, key) for key in ("before", "after"))
+        yield to_plain_text(
+            f"task {wording.describe_metric(task, row)}{sample and f' on {sample}'}: {before} "
+            f"before, {after} after, a change of {wording.format_change(row, style)}"
+        )
+    if error := task.get("output_error"):
+        yield f"  {describe_output_error(error)}"
 
 
-def _summarize_speed(table: SpeedTable | None) -> Iterator[SummaryBlock]:
+def is_within_noise(table: SpeedTable) -> bool:
+    """Return whether the interquartile ranges of the two latencies overlap."""
+    quartiles = (table["original"]["quartiles_ms"], table["quantized"]["quartiles_ms"])
+    lows, highs = zip(*quartiles, strict=True)
+    return bool(max(lows) <= min(highs))
+
+
+def summarize_speed(table: SpeedTable | None) -> Iterator[str]:
+    """Yield the latencies of `--measure-speed`, if they were measured."""
     if table is None:
         return
     before, after = table["original"], table["quantized"]
@@ -130,26 +152,42 @@ def _summarize_speed(table: SpeedTable | None) -> Iterator[SummaryBlock]:
             format_significant(x) for x in (row["median_ms"], *row["quartiles_ms"])
         )
         yield f"  {label}: {median} ms (quartiles {low} to {high})"
-    lows, highs = zip(before["quartiles_ms"], after["quartiles_ms"], strict=True)
-    caveat = ", which is within the noise" if max(lows) <= min(highs) else ""
-    yield f"  the quantized model takes {ratio:.2f} times as long{caveat}"
+    caveat = ", which is within the noise" if is_within_noise(table) else ""
+    yield f"  with load_quantized, the quantized model takes {ratio:.2f} times as long{caveat}"
 
 
-def _get_load_instruction(protocol: Mapping[str, Any]) -> str:
-    if module := protocol.get("module"):
-        arguments = "DIRECTORY, YourModule()" if module == "custom" else "DIRECTORY"
-        return (
-            "saved to model/ in the run directory; load it with "
-            f"mlscale.quant.load_quantized({arguments})"
-        )
-    return LOAD_INSTRUCTIONS[protocol["format"]]
+def _describe_loaders(protocol: Mapping[str, Any], tables: Mapping[str, Any]) -> list[str]:
+    """Say where the export is, and whether each of its loaders computes in int8."""
+    if protocol["format"] == "gguf":
+        return [
+            "saved to model/model.gguf in the run directory, for llama.cpp and compatible runtimes"
+        ]
+    module = protocol.get("module")
+    arguments = "DIRECTORY, YourModule()" if module == "custom" else "DIRECTORY"
+    floats = set(tables.get("float_compute", ()))
+    num_int8 = sum(
+        row.get("scheme") in INT8_MATMUL_SCHEMES and row["name"] not in floats
+        for row in tables["layers"]
+    )
+    arithmetic = "computes in floating point, which saves no time"
+    if num_int8 == len(tables["layers"]):
+        arithmetic = "computes in int8"
+    elif num_int8:
+        arithmetic = f"computes {num_int8:,} of the {len(tables['layers']):,} layers in int8"
+    lines = [
+        "saved to model/ in the run directory; load it with:",
+        f"  mlscale.quant.load_quantized({arguments}), which {arithmetic}",
+    ]
+    if not module:
+        call = FROM_PRETRAINED_CALLS[protocol["format"]]
+        lines.append(f"  {call}, which computes in floating point and is no faster")
+    return lines
 
 
-def _summarize_export(
-    load_instruction: str, verification: VerificationTable | None
-) -> Iterator[SummaryBlock]:
+def summarize_export(protocol: Mapping[str, Any], tables: Mapping[str, Any]) -> Iterator[str]:
     """Yield the export's location and the loaders that reproduced the in-memory model."""
-    lines = [load_instruction]
+    lines = _describe_loaders(protocol, tables)
+    verification: VerificationTable | None = tables.get("verification")
     if verification is not None:
         for row in verification["loaders"]:
             if row["status"] != "passed":
@@ -182,39 +220,20 @@ def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
     yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 
 
-def _describe_task(task: TaskMetricRow) -> str:
-    """Describe the task metric before and after quantization, with the CI of the change."""
-    is_accuracy = task["measured"] == "accuracy"
-    units = {"perplexity": (100, "%"), "accuracy": (100, " points")}
-    factor, unit = units.get(task["measured"], (1, ""))
-    format_value = "{:.1%}".format if is_accuracy else "{:.4g}".format
-    change = f"{factor * task['change']:+.2g}{unit}"
-    if task["ci95"]:
-        low, high = (f"{factor * bound:+.2g}" for bound in task["ci95"])
-        change += f", 95% CI {low} to {high}"
-    return (
-        f"task {task['measured']} on {format_count(task['texts'], 'example')}: "
-        f"{format_value(task['before'])} before, {format_value(task['after'])} after ({change})"
-    )
-
-
 def _summarize_output_error(document: Document) -> Iterator[SummaryBlock]:
     row = document["tables"]["model"]
     protocol = document["protocol"]
     if row is None:
         return
-    compared = protocol["compared_on"]
-    examples = describe_examples(
-        compared["kind"], compared["num_tokens"], compared.get("examples", 0)
-    )
+    examples = describe_compared_examples(protocol["compared_on"])
     yield f"compared with float32 on {examples}:"
-    yield f"  {_describe_output_error(row)}"
+    yield f"  {describe_output_error(row)}"
     if baseline := document["tables"].get("nearest"):
         yield "round-to-nearest instead of GPTQ:"
-        yield f"  {_describe_output_error(baseline)}"
+        yield f"  {describe_output_error(baseline)}"
 
 
-def _describe_output_error(row: Mapping[str, Any]) -> str:
+def describe_output_error(row: Mapping[str, Any]) -> str:
     """Describe the error metrics that apply to the model's output type."""
     parts = []
     if row["kl"] is not None:

@@ -28,6 +28,7 @@ from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.linears import is_weight_transposed
 from mlscale.quant.quantize.consumers import ExportLoader, silence_loaders
+from mlscale.quant.quantize.first_call import make_first_call
 from mlscale.quant.quantize.transforms import compute_output_error, is_output_finite
 from mlscale.quant.quantize.verify_layers import (
     ExportMismatchError,
@@ -104,9 +105,10 @@ def verify_export(
             continue
         try:
             with silence_loaders():
-                error = _compare_reloaded_model(
-                    loader.load(directory), model, layers, run_model, expected
-                )
+                reloaded = loader.load(directory)
+                first_call = make_first_call(reloaded, model, inputs)
+                error = _compare_reloaded_model(reloaded, model, layers, run_model, expected)
+                del reloaded
         except ExportMismatchError as mismatch:
             raise WorkFailed(
                 f"the export differs when loaded by {loader.name}: {mismatch}"
@@ -119,7 +121,7 @@ def verify_export(
                 f"the export does not load or run with {loader.name}: "
                 f"{sanitize_for_display(cause, 300)}"
             ) from failure
-        rows.append(row | {"status": "passed", "output_error": error})
+        rows.append(row | {"status": "passed", "output_error": error, "first_call": first_call})
         if num_weights >= MIN_WEIGHTS_FOR_GC and not has_lazy_tensors(model):
             gc.collect()  # models have reference cycles; hold only one reloaded model at a time
             return_freed_memory()

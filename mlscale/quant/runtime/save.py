@@ -242,14 +242,23 @@ def _convert_to_compressed_format(
         list(dict.fromkeys(name for key in float_layers for name in list_names(key))),
         experts_kind,
     )
-    # Otherwise, a hook decompresses the weights when the model is first called. `generate` runs the
-    # vision tower before that, and sentence-transformers calls `forward` directly.
+    # Otherwise, a hook decompresses the weights when the model is first called. `generate` runs an
+    # encoder or a vision tower before that, and sentence-transformers calls `forward` directly.
     quantization = model_config["quantization_config"]
     vision_prefixes = find_vision_prefixes(model)
-    is_encoder = is_sentence_model(model) and len(quantization["config_groups"]) == 1
+    is_encoder = bypasses_forward_hooks(model) and len(quantization["config_groups"]) == 1
     if is_encoder or any(f"{name}.".startswith(vision_prefixes) for name in layers):
         quantization["dequantize"] = True
     return tensors, model_config
+
+
+def bypasses_forward_hooks(model: Any) -> bool:
+    """Return whether the usual first call of a model can reach a layer without `model(...)`."""
+    is_encoder_decoder = getattr(model.config, "is_encoder_decoder", False)
+    # CLIP has `get_image_features`, and sentence-transformers drops a masked LM's head.
+    has_towers = hasattr(model, "get_text_features")
+    is_masked_lm = type(model).__name__.endswith("ForMaskedLM")
+    return bool(is_encoder_decoder or has_towers or is_masked_lm or is_sentence_model(model))
 
 
 def is_sentence_model(model: Any) -> bool:

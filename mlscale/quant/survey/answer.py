@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.report.answers import format_estimate, format_names, join_sentences
 from mlscale.core.report.numbers import format_fixed, format_magnitude
 from mlscale.core.statistics.comparison import get_interval_sign
-from mlscale.quant.survey.results import METRIC_LABELS
+from mlscale.quant.survey.results import METRIC_LABELS, find_training_steps
 
 if TYPE_CHECKING:
     from mlscale.core.report.summary import Document
@@ -42,6 +42,12 @@ def answer_survey(document: Document) -> str:
     if len({row["data"] for row in rows}) > 1:
         values += ", but the models ran on different data"
     trend = "There are too few different models to test a correlation with size"
+    if find_training_steps(rows):
+        first, *_, last = (row for row in tables["models"] if row[metric] is not None)
+        trend = (
+            f"It is {format_magnitude(first[metric])}{unit} at the first checkpoint, and "
+            f"{format_magnitude(last[metric])}{unit} at the last"
+        )
     for row in tables["correlations"]:
         if row["metric"] == metric and (sign := get_interval_sign(row["ci95"])) is not None:
             correlation = format_estimate(row["mean"], row["ci95"], format_fixed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
@@ -9,7 +10,7 @@ from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Sectio
 from mlscale.core.report.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.numbers import format_compact, format_interval, format_magnitude
 from mlscale.core.report.summary import short_table
-from mlscale.quant.survey.results import METRIC_LABELS
+from mlscale.quant.survey.results import METRIC_LABELS, find_training_steps, have_one_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -44,23 +45,27 @@ def write_report(run: Run, result: Result) -> None:
 
     rows = result.tables["models"]
     findings = result.tables["findings"]
+    if have_one_size(rows):
+        subject = "training step" if find_training_steps(rows) else "checkpoint"
+        plot = plot_against_step
+        caption = "Each marker is one checkpoint."
+    else:
+        subject = "model size"
+        plot = plot_against_size
+        caption = "Each marker is one model. Lines connect the models of one architecture."
+    name = f"outliers_vs_{subject.replace(' ', '_')}"
     figure = FigureBlock(
-        svg=render_figure(
-            run,
-            "outliers_vs_model_size",
-            lambda fig: plot_against_size(fig, rows),
-            height_in=3.0,
-        ),
-        caption="Each marker is one model. Lines connect the models of one architecture.",
-        alt="Outlier features, largest activation and W8A8 KL divergence against parameter count",
+        svg=render_figure(run, name, lambda fig: plot(fig, rows), height_in=3.0),
+        caption=caption,
+        alt=f"Outlier features, largest activation and W8A8 KL divergence against {subject}",
     )
     sections = (
-        Section("Outliers and int8 error by model size", (figure,)),
+        Section(f"Outliers and int8 error by {subject}", (figure,)),
         *([Section("Findings", (KeyValueList(findings),))] if findings else []),
         Section("Models", (build_models_table(rows),)),
         Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )
-    title = "Effect of model size on outliers and int8 error"
+    title = f"Effect of {subject} on outliers and int8 error"
     write_html_report(run, build_report(run, result, title=title, sections=sections))
 
 
@@ -69,7 +74,7 @@ def build_models_table(rows: Sequence[ModelRow]) -> SortableTable:
     short_names = [PurePath(row["model"]).name for row in rows]
     is_unique = len(set(short_names)) == len(rows)
     return SortableTable(
-        caption="Models in order of size. Intervals are over the calibration sequences.",
+        caption="Models in order of size and step. Intervals are over the calibration sequences.",
         columns=(
             Column("model", short="model"),
             Column("architecture"),
@@ -110,8 +115,26 @@ def plot_against_size(figure: Figure, rows: Sequence[ModelRow]) -> None:
     add_legend(figure, list(panels[0].lines))
 
 
+def plot_against_step(figure: Figure, rows: Sequence[ModelRow]) -> None:
+    """Plot each metric of equally sized checkpoints against their steps, or else their order."""
+    from matplotlib.ticker import MaxNLocator
+
+    steps = find_training_steps(rows)
+    positions = [steps.get(row["model"], number) for number, row in enumerate(rows, 1)]
+    names = " ".join(steps).lower()
+    xlabel = "epoch" if "epoch" in names and "step" not in names else "training step"
+    style = get_series_style(0)
+    panels = figure.subplots(1, len(METRIC_LABELS), sharex=True)
+    for axes, (metric, label) in zip(panels, METRIC_LABELS.items(), strict=True):
+        values = [math.nan if (value := row[metric]) is None else value for row in rows]
+        axes.plot(positions, values, color=style.color, marker=style.marker, linewidth=1.0)
+        axes.set(xlabel=xlabel if steps else "checkpoint, in the table's order", ylabel=label)
+        axes.xaxis.set_major_locator(MaxNLocator(4, integer=True))
+        _scale_values(axes, rows, metric)
+
+
 def _plot_metric(axes: Axes, rows: Sequence[ModelRow], metric: SurveyMetric) -> None:
-    from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
+    from matplotlib.ticker import LogLocator, NullFormatter
 
     for series, family in enumerate(dict.fromkeys(row["family"] for row in rows)):
         points = [
@@ -135,6 +158,12 @@ def _plot_metric(axes: Axes, rows: Sequence[ModelRow], metric: SurveyMetric) -> 
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 3) if is_narrow else (1,), numticks=5))
     axes.xaxis.set_major_formatter(lambda value, _: format_compact(value))
     axes.xaxis.set_minor_formatter(NullFormatter())
+    _scale_values(axes, rows, metric)
+
+
+def _scale_values(axes: Axes, rows: Sequence[ModelRow], metric: SurveyMetric) -> None:
+    from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
+
     values = [value for row in rows if (value := row[metric]) is not None]
     if metric not in LOG_SCALE_METRICS:
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict, cast
 
 from mlscale.core.report.numbers import format_mean_with_ci
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import get_interval_sign, spearman_correlation
+from mlscale.quant.loading.directories import parse_training_step
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -75,7 +77,10 @@ def build_survey_result(config: SurveyConfig, run: Run) -> Result:
     """Build the result from the records of the configured models, ordered by size."""
     names = {ckpt.as_posix() for ckpt in config.ckpts}
     rows = [cast("ModelRow", record) for record in run.records if record.get("model") in names]
-    rows.sort(key=lambda row: row["parameters"])
+    order = [ckpt.as_posix() for ckpt in config.ckpts]
+    rows.sort(key=lambda row: (row["parameters"], order.index(row["model"])))
+    if steps := find_training_steps(rows):
+        rows.sort(key=lambda row: steps[row["model"]])
     for row in rows:
         if row["warning"]:
             run.note(WarningNote(f"{row['model']}: {row['warning']}"))
@@ -109,6 +114,18 @@ def build_survey_result(config: SurveyConfig, run: Run) -> Result:
             },
         },
     )
+
+
+def have_one_size(rows: Sequence[ModelRow]) -> bool:
+    """Return whether several models have one architecture and size, like a run's checkpoints."""
+    return len(rows) > 1 and len({(row["family"], row["parameters"]) for row in rows}) == 1
+
+
+def find_training_steps(rows: Sequence[ModelRow]) -> dict[str, int]:
+    """Return the step of each model if all are checkpoints of one run, or else {}."""
+    found = {row["model"]: parse_training_step(Path(row["model"])) for row in rows}
+    steps = {name: step for name, step in found.items() if step is not None}
+    return steps if have_one_size(rows) and len(set(steps.values())) == len(rows) else {}
 
 
 def correlate_size(rows: Sequence[ModelRow], metric: SurveyMetric) -> SizeCorrelationRow | None:

@@ -47,6 +47,12 @@ def _fill_probe(document: Document) -> None:
 def _fill_quantize(document: Document) -> None:
     document["protocol"].setdefault("format", "mlscale")
     document["tables"].setdefault("verification", None)
+    if task := document["tables"].get("task"):
+        task.setdefault("kind", "texts")
+        task.setdefault("others", [])
+    if compared := document["protocol"].get("compared_on"):
+        compared.setdefault("is_per_example", False)
+        compared.setdefault("weak_evidence", None)
 
 
 def _fill_pretrain_study(document: Document) -> None:

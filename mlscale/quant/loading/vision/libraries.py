@@ -147,7 +147,11 @@ def build_model(architecture: VisionArchitecture) -> nn.Module:
 
 
 def create_transform(
-    name: str, model: Any, overrides: Mapping[str, Any], training_args: Mapping[str, Any]
+    name: str,
+    model: Any,
+    overrides: Mapping[str, Any],
+    training_args: Mapping[str, Any],
+    image_size: int | None = None,
 ) -> tuple[Callable[[Any], Tensor], str]:
     """Return the library's evaluation transform for Pillow images, and a description of it.
 
@@ -156,6 +160,7 @@ def create_transform(
         model: An instance of it.
         overrides: The `pretrained_cfg` of a timm model's own `config.json`.
         training_args: The arguments of timm's `train.py`, such as `img_size`, or an empty dict.
+        image_size: A size other than the library's, to which the shorter side is resized.
     """
     library = import_library(name)
     if name.startswith("timm/"):
@@ -163,6 +168,9 @@ def create_transform(
         config = library.data.resolve_data_config(
             training_args, pretrained_cfg=model.pretrained_cfg | stated
         )
+        if image_size not in (None, config["input_size"][-1]):
+            input_size = (config["input_size"][0], image_size, image_size)
+            config |= {"input_size": input_size, "crop_pct": 1.0}
         transform = library.data.create_transform(**config)
         if config["input_size"][0] == 1:
             transform.transforms.insert(0, lambda image: image.convert("L"))
@@ -174,6 +182,9 @@ def create_transform(
         # vit_h_14 is built for 224 pixels, but its default weights are for 518.
         fixed_size = getattr(model, "image_size", None)
         transform = next(item for item in transforms if fixed_size in (None, item.crop_size[0]))
+        if image_size not in (None, transform.crop_size[0]):
+            transform.crop_size = [image_size]
+            transform.resize_size = [image_size]
         size, resized = transform.crop_size[0], transform.resize_size[0]
         mean, std = transform.mean, transform.std
     mean_text, std_text = (", ".join(f"{x:.3g}" for x in values) for values in (mean, std))

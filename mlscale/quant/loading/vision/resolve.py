@@ -12,7 +12,13 @@ import torch
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
-from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, ModuleSource
+from mlscale.quant.loading.checkpoint import (
+    Checkpoint,
+    ModelIdentification,
+    ModuleSource,
+    PreprocessingNote,
+    count_tensor_bytes,
+)
 from mlscale.quant.loading.configs import read_adjacent_settings
 from mlscale.quant.loading.tensor_names import describe_shape_mismatch, find_wrapper_prefix
 from mlscale.quant.loading.vision.catalog import find_catalog_match
@@ -165,16 +171,18 @@ def _attach_model(
         if architecture != VisionArchitecture(name, model_args=model_args):
             model = build_model(architecture)
     _load_state(model.eval(), state, name)
-    transform, preprocessing = create_transform(
-        name, model, settings.get("pretrained_cfg") or {}, _get_timm_training_args(contents)
+    data_config = settings.get("pretrained_cfg") or {}
+    training_args = _get_timm_training_args(contents)
+    make_transform = functools.partial(create_transform, name, model, data_config, training_args)
+    transform, preprocessing = make_transform()
+    check_forward(model, transform, name)
+    # The position embeddings of a ViT fit only one size.
+    has_fixed_size = hasattr(model, "image_size") or (
+        getattr(model, "pretrained_cfg", {}).get("fixed_input_size")
     )
-    _check_forward(model, transform, name)
+    label_names = settings.get("label_names")
 
-    notes = [
-        *contents.notes,
-        f"images are preprocessed as for {name}: {preprocessing}; if the model was trained with "
-        f"other preprocessing, {FACTORY_HINT}",
-    ]
+    notes = [*contents.notes, describe_preprocessing(name, preprocessing)]
     if architecture.head_layer:
         notes.append(
             f"assuming that the head applies only the linear layer {architecture.head_layer}"
@@ -197,11 +205,23 @@ def _attach_model(
             prefix=prefix,
             architecture=architecture,
             transform=transform,
+            make_transform=make_transform,
+            records_image_size=bool(has_fixed_size or training_args or "input_size" in data_config),
+            label_names=tuple(map(str, label_names)) if isinstance(label_names, list) else (),
+            num_stored_bytes=count_tensor_bytes(state.values()),
         ),
     )
 
 
-def _check_forward(model: nn.Module, transform: Callable[[Any], Tensor], name: str) -> None:
+def describe_preprocessing(name: str, preprocessing: str) -> PreprocessingNote:
+    """Return the note on the preprocessing that `create_transform` describes."""
+    return PreprocessingNote(
+        f"images are preprocessed as for {name}: {preprocessing}; if the model was trained with "
+        f"other preprocessing, pass --image-size, or {FACTORY_HINT}"
+    )
+
+
+def check_forward(model: nn.Module, transform: Callable[[Any], Tensor], name: str) -> None:
     """Run one image. Layers without weights, such as the pooling in a new head, may be missing."""
     from PIL import Image
 

@@ -73,6 +73,8 @@ def _describe_verdict(
     layers = f"{format_count(len(table['keep']), 'layer')} in 16 bits"
     if verdict["status"] == "withheld":
         return f"no verdict: the int8 error is small here, but {verdict['reason']}"
+    if verdict["status"] == "undecided":
+        return f"undecided: {verdict['reason']}"
     if verdict["status"] == "good enough":
         optional = f"; keeping {layers} is optional" if table["keep"] else ""
         return f"plain int8 is good enough (error below {table['acceptable_error']:.2g}){optional}"

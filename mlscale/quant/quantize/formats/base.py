@@ -42,8 +42,9 @@ class QuantizationJob(NamedTuple):
     Attributes:
         prober: Holds the model and the calibration data.
         unfused: The model's unfused experts. Those that stay in 16 bits are fused again.
-        batches: Held-out batches.
+        batches: Held-out batches, on which a KL target is measured.
         reference_outputs: Outputs of the unquantized model on `batches`.
+        compared: The batches of the result's metrics, and the same outputs on them.
         progress: Progress counter.
         store: Holds the finished blocks; None without a run directory.
         block_bytes: The disk space that the missing blocks will take.
@@ -54,6 +55,7 @@ class QuantizationJob(NamedTuple):
     unfused: dict[str, FusedExperts]
     batches: Sequence[CalibrationBatch]
     reference_outputs: Sequence[ForwardOutput]
+    compared: tuple[Sequence[CalibrationBatch], Sequence[ForwardOutput]]
     progress: ProgressCounter
     store: BlockStore | None
     block_bytes: int
@@ -113,7 +115,7 @@ class QuantizationSummary(NamedTuple):
         skipped: Layers that failed a numerical check of a transform.
         experts: The experts and routers of a mixture-of-experts model; None for other models.
         gguf: The types and predicted errors of the matrices, if mlscale's GGUF encoders ran.
-        float_compute: The quantized layers of a module that have no integer kernel.
+        float_compute: The quantized layers that have no integer kernel.
     """
 
     export_format: ExportFormat
@@ -158,6 +160,7 @@ class ExportFormat(ABC):
         verification_hint: What to try if the written files fail verification.
         copies_unused_tensors: Whether the export can have tensors that the model does not use.
         bind_forward: Returns the function that runs the model, or a reloaded export.
+        has_comparable_outputs: Whether the outputs of two models can be paired value by value.
 
     Raises:
         UserError: The format cannot store the model, its tokenizer or the options.
@@ -177,6 +180,7 @@ class ExportFormat(ABC):
         self.model: Any = checkpoint.model
         self.run = run
         self.bind_forward: ForwardBinder = make_forward
+        self.has_comparable_outputs = True
 
     def prepare(self, examples: CalibrationData) -> dict[str, FusedExperts]:
         """Make the model ready for analysis on its examples, and return its unfused experts."""

@@ -28,6 +28,7 @@ from mlscale.quant.runtime.gpt2 import (
     to_opt_config,
     to_opt_state_dict,
 )
+from mlscale.quant.runtime.save import bypasses_forward_hooks
 from mlscale.quant.schemes.plain import choose_group_size
 
 if TYPE_CHECKING:
@@ -190,6 +191,11 @@ def _find_packing_incompatibility(
     vision_prefixes = find_vision_prefixes(model)
     if any(f"{linear.name}.".startswith(vision_prefixes) for linear in layers):
         return "transformers cannot run a quantized vision tower with mixed bit widths or groups"
+    if bypasses_forward_hooks(model):
+        return (
+            f"transformers cannot dequantize {type(model).__name__} with mixed bit widths or group "
+            "sizes before its first call"
+        )
     with disable_hub_kernels(), quiet_transformers(), torch.device("meta"):
         skeleton = type(model)(copy.deepcopy(model.config))
     for module in skeleton.modules():

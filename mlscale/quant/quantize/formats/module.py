@@ -9,7 +9,7 @@ import torch
 
 from mlscale.core.config import format_flag
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.quant.custom.forward import make_forward_binder
+from mlscale.quant.custom.forward import inspect_module_output
 from mlscale.quant.export_schemes import CALIBRATED_SCHEMES, W8A8
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.metrics.outputs import sqnr_db
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.layers import QuantizedLayers
     from mlscale.quant.quantize.unfuse import FusedExperts
 
-TRANSFORMERS_ONLY_OPTIONS = ("target_mb", "target_bpw", "target_kl", "task")
+TRANSFORMERS_ONLY_OPTIONS = ("target_mb", "target_bpw", "target_kl")
 
 
 class ModuleFormat(MlscaleFormat):
@@ -64,8 +64,12 @@ class ModuleFormat(MlscaleFormat):
 
     def prepare(self, examples: CalibrationData) -> dict[str, FusedExperts]:
         """Determine the module's output. Any experts stay fused, and are stored as weights only."""
-        output = self.config.model_output
-        self.bind_forward = make_forward_binder(self.model, examples, output, self.run)
+        config = self.config
+        forward = inspect_module_output(
+            self.model, examples, config.model_output, self.run, allows_detections=bool(config.task)
+        )
+        self.bind_forward = forward.bind
+        self.has_comparable_outputs = forward.is_comparable
         return {}
 
     def quantize(self, job: QuantizationJob) -> QuantizationSummary:
@@ -93,11 +97,10 @@ class ModuleFormat(MlscaleFormat):
         make_room(self.run, job.block_bytes)
         summary = apply_plan(plan, job)
         names = [weight.name for weight in self._weight_only]
-        convolutions = [layer.name for layer in layers if layer.is_convolution]
         return summary._replace(
             schemes={**summary.schemes, **dict.fromkeys(names, W8A8.name)},
             heads=(),
-            float_compute=[*convolutions, *names],
+            float_compute=[*summary.float_compute, *names],
         )
 
     def quantize_layers(self, job: QuantizationJob, plan: QuantizationPlan) -> QuantizedLayers:

@@ -1,11 +1,10 @@
-"""The HTML report of a GGUF file whose types mlscale selected."""
+"""The report's sections on a GGUF file whose types mlscale selected."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
-from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import format_interval, format_magnitude
 from mlscale.core.resources.allocations import format_bytes
@@ -22,8 +21,8 @@ MIN_PLOTTED_KL_FRACTION = 1e-2
 """The curve ends at this fraction of the file's predicted KL divergence."""
 
 
-def write_report(run: Run, result: Result) -> None:
-    """Write `report.html` with the size, the KL divergence and the type of each tensor."""
+def build_gguf_sections(run: Run, result: Result) -> list[Section]:
+    """Build the sections with the size, the KL divergence and the type of each tensor."""
     table: GgufTable = result.tables["gguf"]
     sections = [Section("File", (KeyValueList(_describe_file(result)),))]
     if table["predicted_kl"]:
@@ -43,9 +42,7 @@ def write_report(run: Run, result: Result) -> None:
         )
         sections.append(Section("KL divergence by size", (figure,), export_name="size"))
     sections.append(Section("Tensors", (build_tensor_table(table),)))
-    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
-    title = f"GGUF quantization of {result.protocol['model']}"
-    write_html_report(run, build_report(run, result, title=title, sections=tuple(sections)))
+    return sections
 
 
 def _describe_file(result: Result) -> dict[str, str]:

@@ -1,0 +1,148 @@
+"""Enough examples to judge a model that makes one prediction for each.
+
+Four sequences give a language model a thousand predictions, but four images give a classifier four,
+and the first four of a sorted directory have one class. Such a model is therefore compared on up to
+256 examples from all over the user's data. Those that chose a weight, a scale or a layer are
+excluded: with `--scheme smoothquant` and 50 images, the 16 of calibration, which leaves 34.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from mlscale.core.data.source import hash_arrays
+from mlscale.core.errors import UserError
+from mlscale.quant.calibration.dataset_reader import mark_sampling
+from mlscale.quant.calibration.examples import BATCH_INDEX_KEY, to_truncated_batch
+from mlscale.quant.calibration.load import load_calibration_data
+from mlscale.quant.custom.batches import UserBatches
+from mlscale.quant.custom.spread_batches import read_spread_batches
+from mlscale.quant.evidence import is_default_data
+from mlscale.quant.quantize.config import DEFAULT_NUM_EVAL_SEQUENCES, MAX_EVAL_EXAMPLES
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mlscale.core.runs.run import Run
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
+    from mlscale.quant.loading.checkpoint import Checkpoint
+    from mlscale.quant.quantize.config import QuantizeConfig
+
+
+def load_compared_examples(
+    config: QuantizeConfig,
+    checkpoint: Checkpoint,
+    prober: Prober,
+    loaded: CalibrationData,
+    held_out: CalibrationData,
+    run: Run,
+) -> CalibrationData:
+    """Return the examples on which the result compares the two models.
+
+    Args:
+        config: Quantization config.
+        checkpoint: Supplies the preprocessing.
+        prober: Holds the unquantized model and the calibration data.
+        loaded: The calibration data and `held_out` together, in the order of the data.
+        held_out: The examples to use if the model or the data allows no others.
+        run: Receives notes and progress.
+
+    Raises:
+        UserError: One of the further examples is unreadable.
+    """
+    is_pipe = config.text == "-" or Path(config.text).is_fifo()
+    if config.num_eval_sequences is not None or is_default_data(config) or is_pipe:
+        return held_out
+    if not _predicts_once_per_example(prober):
+        return held_out
+    chosen = _list_choosing_inputs(config, prober.examples, loaded, held_out)
+    run.reporter.progress(0, None, "reading the evaluation examples")
+    try:
+        if isinstance(loaded, UserBatches):
+            excluded = {int(inputs[BATCH_INDEX_KEY]) for inputs in chosen}
+            spread: CalibrationData | None = read_spread_batches(
+                loaded, checkpoint.model, excluded, MAX_EVAL_EXAMPLES, config.seed
+            )
+        else:
+            spread = _load_spread(config, checkpoint, loaded, chosen)
+    except UserError as error:
+        skip = f"--num-eval-sequences {DEFAULT_NUM_EVAL_SEQUENCES} reads only the first examples"
+        raise UserError(error.message, f"{error.hint}; {skip}" if error.hint else skip) from error
+    if spread is None or not spread.inputs:
+        return held_out
+    for note in spread.notes:
+        run.note(note)
+    return spread
+
+
+def _predicts_once_per_example(prober: Prober) -> bool:
+    if prober.kind == "words":
+        return False
+    examples = prober.examples
+    first = examples.inputs[0]
+    size = examples.get_call(first).size if isinstance(examples, UserBatches) else 1
+    with torch.no_grad():
+        values = prober.forward(to_truncated_batch(first, 16)).values
+    return values.dim() == 2 and len(values) == size
+
+
+def _list_choosing_inputs(
+    config: QuantizeConfig,
+    calibration: CalibrationData,
+    loaded: CalibrationData,
+    held_out: CalibrationData,
+) -> list[ModelInputs]:
+    """Return the examples that choose a weight, a scale or a layer, here or in a probe."""
+    if not config.eval_offset and any(name.endswith(".json") for name in config.keep):
+        return list(loaded.inputs)  # a probe ranks the layers on the first examples
+    chosen = list(loaded.inputs[: config.eval_offset])
+    if config.is_calibrated:
+        chosen += calibration.inputs
+    if config.target_kl:
+        chosen += held_out.inputs
+    return chosen
+
+
+def _load_spread(
+    config: QuantizeConfig,
+    checkpoint: Checkpoint,
+    loaded: CalibrationData,
+    chosen: Sequence[ModelInputs],
+) -> CalibrationData | None:
+    """Load examples from all over the data; None if they cannot be told from the chosen ones."""
+
+    def load(count: int, **changes: Any) -> CalibrationData:
+        settings: Any = dataclasses.replace(config, num_sequences=count, **changes)
+        return load_calibration_data(settings, checkpoint)
+
+    if chosen and loaded.num_packed_records is not None:
+        if not loaded.num_packed_records:  # plain text, whose sequences can overlap in part
+            return None
+        # The count of records is approximate, because tokens can merge across their boundaries.
+        chosen_ids = set(map(id, chosen))
+        num_free = next(i for i, inputs in enumerate(loaded.inputs) if id(inputs) in chosen_ids)
+        first = 0
+        if num_free and "sampling" not in (loaded.source.usage or {}):
+            first = max(0, (load(num_free, pack_rows=True).num_packed_records or 0) - 2)
+        chosen = load(loaded.num_packed_records + 1, pack_rows=False).inputs[first:]
+    excluded = set(map(_hash_inputs, chosen))
+    examples = load(MAX_EVAL_EXAMPLES + len(chosen), sampling="spread", pack_rows=False)
+    indices = [
+        i for i, inputs in enumerate(examples.inputs) if _hash_inputs(inputs) not in excluded
+    ]
+    source = examples.source
+    if excluded:  # a gate must not take these for the examples of an uncalibrated export
+        source = mark_sampling(source, f"spread, without {len(excluded)} examples")
+    # The notes on the columns are those of the calibration data, and a shortfall is expected.
+    notes = tuple(note for note in examples.notes if note.startswith("--sampling spread can"))
+    selected = examples.select(indices[:MAX_EVAL_EXAMPLES])
+    return dataclasses.replace(selected, source=source, notes=notes)
+
+
+def _hash_inputs(inputs: ModelInputs) -> str:
+    return hash_arrays(tensor.numpy() for tensor in inputs.values())

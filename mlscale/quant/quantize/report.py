@@ -1,0 +1,111 @@
+"""The HTML report of `mlscale quant quantize`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.report.blocks import Column, KeyValueList, Section, SortableTable
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.resources.allocations import format_bytes
+from mlscale.quant.formatting import format_name_list
+from mlscale.quant.quantize.gguf.report import build_gguf_sections
+from mlscale.quant.quantize.tasks import wording
+from mlscale.quant.quantize.tasks.metrics import list_styled_rows
+from mlscale.quant.quantize.terminal import describe_output_error, summarize_export, summarize_speed
+from mlscale.quant.terminal import describe_compared_examples
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
+
+
+def write_report(run: Run, result: Result) -> None:
+    """Write `report.html` with the task's metrics, the size, the error, the loaders and layers."""
+    tables = result.tables
+    sections = []
+    if findings := tables["severe_degradation"]:
+        facts = {f"Finding {number}": text for number, text in enumerate(findings, 1)}
+        sections.append(Section("Severe degradation", (KeyValueList(facts),)))
+    if tables["task"]:
+        sections.append(Section("Task", (_build_task_table(tables["task"]),)))
+    if tables["gguf"] is not None:
+        sections += build_gguf_sections(run, result)
+    else:
+        sections.append(Section("Model", (KeyValueList(_describe_model(result)),)))
+        sections.append(Section("Layers", (_build_layer_table(tables),)))
+    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
+    subject = "GGUF quantization" if result.protocol["format"] == "gguf" else "Quantization"
+    title = f"{subject} of {result.protocol['model']}"
+    write_html_report(run, build_report(run, result, title=title, sections=tuple(sections)))
+
+
+def _build_task_table(table: Mapping[str, Any]) -> SortableTable:
+    return SortableTable(
+        caption=f"Both models on {table['source']['name']}. Intervals are paired by example.",
+        columns=tuple(map(Column, ("metric", "original", "quantized", "change", "examples"))),
+        rows=tuple(
+            (
+                wording.describe_metric(table, row),
+                wording.format_value(row, style, "before"),
+                wording.format_value(row, style, "after"),
+                wording.format_change(row, style),
+                "" if row["texts"] is None else f"{row['texts']:,}",
+            )
+            for row, style in list_styled_rows(table)
+        ),
+    )
+
+
+def _describe_model(result: Result) -> dict[str, str]:
+    tables = result.tables
+    protocol = result.protocol
+    size, original = (
+        format_bytes(int(result.metrics[name].value or 0))
+        for name in ("output_bytes", "original_bytes")
+    )
+    facts = {
+        "Size": f"{size}, from {original}",
+        "Scheme and format": f"{protocol['scheme']}, {protocol['format']}",
+        "Bits per weight": f"{result.metrics['bits_per_weight'].value:.2f}",
+    }
+    if kept := [*tables["kept"], *tables["heads"]]:
+        facts["Kept in 16 bits"] = format_name_list(kept, 20)
+    if tables["model"] is not None:
+        examples = describe_compared_examples(protocol["compared_on"])
+        facts[f"Error on {examples}"] = describe_output_error(tables["model"])
+    if tables["task"] and tables["task"]["output_error"]:
+        facts["Error on the task's examples"] = describe_output_error(
+            tables["task"]["output_error"]
+        )
+    if tables["speed"]:
+        heading, *lines = summarize_speed(tables["speed"])
+        facts["Speed"] = f"{heading} {'; '.join(line.strip() for line in lines)}"
+    facts["Export"] = "; ".join(summarize_export(protocol, tables))
+    return facts
+
+
+def _build_layer_table(tables: Mapping[str, Any]) -> SortableTable:
+    return SortableTable(
+        caption="The quantized layers, starting with the lowest weight SQNR.",
+        columns=(
+            Column("layer", "long"),
+            Column("scheme"),
+            Column("inputs", "number", 0),
+            Column("outputs", "number", 0),
+            Column("size (MB)", "magnitude", 3),
+            Column("weight SQNR (dB)", "number", 1),
+        ),
+        rows=tuple(
+            (
+                row["name"],
+                row["scheme"] or "",
+                row["features_in"],
+                row["features_out"],
+                row["num_bytes"] / 1e6,
+                row["weight_sqnr_db"],
+            )
+            for row in tables["layers"]
+        ),
+    )

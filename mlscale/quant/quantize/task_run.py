@@ -1,0 +1,88 @@
+"""Run `--task` on the unquantized model, and on the quantized one once it has been exported."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.config import to_dict
+from mlscale.core.errors import MlscaleError
+from mlscale.core.user_code.trust import format_resume_command
+from mlscale.quant.planning.placement import move_model
+from mlscale.quant.quantize.degradation import find_severe_degradation, find_task_degradation
+from mlscale.quant.quantize.results import add_task_result
+from mlscale.quant.quantize.tasks.base import TaskModel
+from mlscale.quant.runtime.restore import MODEL_SUBDIR
+
+if TYPE_CHECKING:
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.tasks.base import EvalTask
+
+
+class TaskRun:
+    """Evaluates the model on construction, and again in `finish`.
+
+    Raises:
+        UserError: The task fails on the unquantized model.
+    """
+
+    def __init__(
+        self, task: EvalTask[Any], prober: Prober, config: QuantizeConfig, run: Run
+    ) -> None:
+        self._task = task
+        self._prober = prober
+        self._config = config
+        self._run = run
+        num_notes = len(task.notes)
+        self._before = task.measure(self._describe_model("original"))
+        for note in task.notes[num_notes:]:
+            run.note(note)
+
+    def finish(self, result: Result, *, has_default_data: bool) -> Result:
+        """Evaluate the quantized model, and add the task to its result.
+
+        Args:
+            result: The result of the export.
+            has_default_data: Whether mlscale supplied the held-out examples.
+
+        Raises:
+            UserError: The task fails. The error carries the result, which keeps the export.
+        """
+        run = self._run
+        move_model(self._prober.model, str(self._prober.device))
+        try:
+            table = self._task.compare(self._before, self._describe_model("quantized"))
+        except MlscaleError as error:
+            error.partial = replace(result, status="failed")
+            if run.path is not None:
+                resume = format_resume_command(run.path, to_dict(self._config))
+                error.message += (
+                    f"; the export in {run.path / MODEL_SUBDIR} is complete, but was not evaluated"
+                )
+                error.hint = "; ".join(filter(None, (error.hint, f"to try again, run `{resume}`")))
+            raise
+        findings = result.tables["severe_degradation"]
+        # A chat model was not trained to predict prompts, nor Whisper to transcribe tones.
+        is_media = table["kind"] in ("images", "speech")
+        if table["kind"] == "chat" or (is_media and has_default_data):
+            if findings:
+                run.note(f"on held-out data that is unlike the task's, {'; '.join(findings)}")
+            errors = table["output_error"]
+            findings = find_severe_degradation(errors, None) if errors else []
+        return add_task_result(result, table, [*findings, *find_task_degradation(table)])
+
+    def _describe_model(self, state: str) -> TaskModel:
+        def report(done: int, total: int | None, unit: str) -> None:
+            count = f"{done:,} of {total:,}" if total else f"{done:,}"
+            self._run.reporter.progress(done, total, f"task, {state} model: {count} {unit}")
+
+        return TaskModel(
+            module=self._prober.model,
+            forward=self._prober.forward,
+            device=str(self._prober.device),
+            dtype=self._config.dtype,
+            on_progress=report,
+        )

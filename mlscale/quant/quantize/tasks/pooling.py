@@ -1,0 +1,157 @@
+"""The modules with which a sentence-transformers model turns hidden states into an embedding.
+
+Examples are never padded, so no pooling needs a mask.
+
+Shape letters: B examples; N positions; D features.
+
+Source: sentence-transformers 6.3 (file names, keys and the meaning of each mode).
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from mlscale.core.data.model_files import MODULE_LIST_FILE
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
+
+    from mlscale.quant.loading.checkpoint import Checkpoint
+
+
+def _compute_weighted_mean(x_BND: Tensor) -> Tensor:
+    weights_N = torch.arange(1.0, x_BND.shape[1] + 1)
+    return weights_N @ x_BND / weights_N.sum()
+
+
+POOLING_MODES: dict[str, tuple[str, Callable[[Tensor], Tensor]]] = {
+    "cls": ("pooling_mode_cls_token", lambda x: x[:, 0]),
+    "max": ("pooling_mode_max_tokens", lambda x: x.amax(dim=1)),
+    "mean": ("pooling_mode_mean_tokens", lambda x: x.mean(dim=1)),
+    "mean_sqrt_len_tokens": (
+        "pooling_mode_mean_sqrt_len_tokens",
+        lambda x: x.sum(dim=1) / x.shape[1] ** 0.5,
+    ),
+    "weightedmean": ("pooling_mode_weightedmean_tokens", _compute_weighted_mean),
+    "lasttoken": ("pooling_mode_lasttoken", lambda x: x[:, -1]),
+}
+"""Each mode's key in configs without `pooling_mode`, and its function from (B, N, D) to (B, D)."""
+OWN_FUNCTION_HINT = "compute the embeddings in your own function, with --task FILE.py:FUNCTION"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pooling:
+    """How a text becomes an embedding.
+
+    Args:
+        modes: The pooling modes, whose results are concatenated.
+        layers: The modules after the pooling, on the CPU.
+        description: Names all of these.
+        max_length: The number of tokens to which texts are truncated, if the model sets one.
+        is_lowercase: Whether texts are converted to lowercase.
+        prompt: The default prompt, which precedes every text.
+    """
+
+    modes: tuple[str, ...] = ("mean",)
+    layers: tuple[Callable[[Tensor], Tensor], ...] = ()
+    description: str = "mean pooling"
+    max_length: int | None = None
+    is_lowercase: bool = False
+    prompt: str = ""
+
+    def __call__(self, hidden_BND: Tensor) -> Tensor:
+        """Return the embeddings (B, D) of hidden states on the CPU."""
+        x_BD = torch.cat([POOLING_MODES[mode][1](hidden_BND) for mode in self.modes], dim=1)
+        for layer in self.layers:
+            x_BD = layer(x_BD)
+        return x_BD
+
+
+def read_pooling(checkpoint: Checkpoint) -> Pooling | None:
+    """Return the pooling of a sentence-transformers model, or None if the checkpoint has none.
+
+    Raises:
+        UserError: A module is unknown, or its files are invalid.
+    """
+    files = find_auxiliary_files(checkpoint)
+    if MODULE_LIST_FILE not in files:
+        return None
+    try:
+        return _read_modules(files)
+    except (AttributeError, LookupError, OSError, RuntimeError, TypeError, ValueError) as error:
+        raise UserError(
+            f"cannot read the modules of {files[MODULE_LIST_FILE]}: {summarize_error(error)}",
+            OWN_FUNCTION_HINT,
+        ) from None
+
+
+def _read_modules(files: Mapping[str, Path]) -> Pooling | None:
+    def read_json(name: str) -> Any:
+        return json.loads(files[name].read_text(encoding="utf-8-sig"))
+
+    modules = [(row["type"].rpartition(".")[2], row["path"]) for row in read_json(MODULE_LIST_FILE)]
+    kinds = [kind for kind, _ in modules]
+    if "Pooling" not in kinds:  # a reranker, or one embedding per token
+        return None
+    if kinds[:2] != ["Transformer", "Pooling"]:
+        raise ValueError(f"unsupported modules before the pooling: {', '.join(kinds)}")
+    config = read_json(f"{modules[1][1]}/config.json")
+    modes = config.get("pooling_mode") or [
+        mode for mode, (key, _) in POOLING_MODES.items() if config.get(key, mode == "mean")
+    ]
+    modes = [modes] if isinstance(modes, str) else modes
+    if not modes or not POOLING_MODES.keys() >= set(modes):
+        raise ValueError(f"unsupported pooling mode {modes}")
+
+    general = "config_sentence_transformers.json"
+    settings = read_json(general) if general in files else {}
+    name = settings.get("default_prompt_name")
+    prompt = settings["prompts"][name] if name else ""
+    if prompt and not config.get("include_prompt", True):
+        raise ValueError("pooling that excludes the prompt is not supported")
+    text_file = next((name for name in files if name.startswith("sentence_")), None)
+    text_settings = read_json(text_file) if text_file else {}
+    return Pooling(
+        modes=tuple(modes),
+        layers=tuple(_read_layer(kind, path, files) for kind, path in modules[2:]),
+        description=", then ".join([f"{' and '.join(modes)} pooling", *kinds[2:]]),
+        max_length=text_settings.get("max_seq_length"),
+        is_lowercase=bool(text_settings.get("do_lower_case")),
+        prompt=prompt,
+    )
+
+
+def _read_layer(kind: str, path: str, files: Mapping[str, Path]) -> Callable[[Tensor], Tensor]:
+    if kind == "Normalize":
+        return F.normalize
+    if kind == "Dropout":
+        return nn.Identity()
+    if kind not in ("Dense", "LayerNorm"):
+        raise ValueError(f"unsupported module {kind}")
+    if f"{path}/model.safetensors" in files:
+        stored = load_file(files[f"{path}/model.safetensors"])
+    else:
+        stored = torch.load(files[f"{path}/pytorch_model.bin"], "cpu", weights_only=True)
+    state = {name: tensor.float() for name, tensor in stored.items()}
+    if kind == "LayerNorm":
+        weight, bias = state["norm.weight"], state["norm.bias"]
+        return functools.partial(
+            F.layer_norm, normalized_shape=weight.shape, weight=weight, bias=bias
+        )
+    config = json.loads(files[f"{path}/config.json"].read_text(encoding="utf-8-sig"))
+    if config.get("use_residual"):
+        raise ValueError("a Dense module with a residual connection is not supported")
+    activation = getattr(nn, config.get("activation_function", "Tanh").rpartition(".")[2])()
+    weight, optional_bias = state["linear.weight"], state.get("linear.bias")
+    return lambda x_BD: activation(F.linear(x_BD, weight, optional_bias))
