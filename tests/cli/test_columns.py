@@ -28,7 +28,7 @@ from mlscale.pretrain.predict.files import open_prediction_inputs
 from mlscale.quant.calibration.columns import select_columns
 from mlscale.quant.calibration.text import read_calibration_text
 from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.quantize.task_tables import read_eval_task
+from mlscale.quant.quantize.tasks.tables import read_text_task
 from mlscale.tokenize.evaluation.classification import read_labeled_texts
 
 NUM_ROWS = 30
@@ -107,7 +107,8 @@ def read_quant_task(path, head="Sequence", labels=("no", "yes"), problem_type=No
         id2label=dict(enumerate(labels)), num_labels=len(labels), problem_type=problem_type
     )
     checkpoint = SimpleNamespace(model=model, tokenizer=tokenize, config={}, path=Path())
-    return read_eval_task(Path(path), checkpoint, 64, ColumnSelection(**columns))
+    task = read_text_task(Path(path), checkpoint, 64, ColumnSelection(**columns))
+    return SimpleNamespace(source=task.source, labels=tuple(item.label for item in task.examples))
 
 
 def infer_objective(path, objective="masked-lm", **options):
@@ -137,7 +138,7 @@ def check_readers(path, texts, text=None, label=None):
     assert read_labeled_texts(path, columns).texts == tuple(map(" ".join, texts))
     assert read_calibration_text(path, columns=columns)[0] == "\n\n".join(joined)
     quant_task = read_quant_task(path, text=text, label=label)
-    assert quant_task.examples.source.sha256 == hash_texts(part for row in texts for part in row)
+    assert quant_task.source["sha256"] == hash_texts(part for row in texts for part in row)
     assert quant_task.labels == (0, 1) * (NUM_ROWS // 2)
 
 
@@ -219,7 +220,7 @@ def test_quant_reads_indicator_columns_and_class_names():
 def test_held_out_data_and_predictions_use_the_training_columns():
     write("set/train.jsonl", make_rows("title:short body:long label:class"))
     test = write("set/test.jsonl", make_rows("title:long body:short label:class"))
-    assert read_quant_task("set").examples.source.usage["columns"]["body"] == "text"
+    assert read_quant_task("set").source["usage"]["columns"]["body"] == "text"
     assert open_corpus([test], preferred_column="body").column == "body"
     assert read_for_prediction(test, {"text_columns": ["body"]})[0] == ("body 0",)
 

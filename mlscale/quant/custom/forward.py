@@ -90,12 +90,11 @@ def inspect_module_output(
     with torch.no_grad():
         with _find_token_tables(model, arguments) as vocab_sizes:
             result = _call_module(model, examples, inputs)
-        if _has_detections(result, arguments.size):
-            if not allows_detections:
-                raise OutputShapeError(f"{name} returns a list of detections")
+        has_detections = _has_detections(result, arguments.size)
+        if allows_detections and (has_detections or not _find_tensor(result)):
             return ModuleForward(_bind_concatenated(examples), is_comparable=False)
-        if allows_detections and not _find_tensor(result):
-            return ModuleForward(_bind_concatenated(examples), is_comparable=False)
+        if has_detections:
+            raise OutputShapeError(f"{name} returns a list of detections")
         key, first = _select_tensor(result, name)
         _, second = _select_tensor(_call_module(model, examples, inputs), name)
     if not first.isfinite().all():
@@ -120,24 +119,34 @@ def inspect_module_output(
         )
     if output == "logits" and width == 1:
         output = "scores"  # a softmax over one class is constant
-    are_probabilities = _is_distribution(_flatten(first))
+    reader = _OutputReader(examples, output, _is_distribution(_flatten(first)), allows_detections)
+    may_be_logits = is_unknown and width > 1
+    as_logits = reader._replace(reading="logits").bind if may_be_logits else None
+    return ModuleForward(reader.bind, as_logits)
 
-    def forward(reading: str, instance: nn.Module, inputs: ModelInputs) -> ForwardOutput:
-        result = _call_module(instance, examples, inputs)
+
+class _OutputReader(NamedTuple):
+    """Runs a module, and reads its main output as "logits", "scores" or "features"."""
+
+    examples: CalibrationData
+    reading: str
+    are_probabilities: bool
+    allows_detections: bool
+
+    def bind(self, instance: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:
+        return functools.partial(self._run, instance)
+
+    def _run(self, instance: nn.Module, inputs: ModelInputs) -> ForwardOutput:
+        name = type(instance).__name__
+        result = _call_module(instance, self.examples, inputs)
         if not _find_tensor(result):  # e.g. no object was found in this batch
-            if allows_detections:
+            if self.allows_detections:
                 return _concatenate_outputs(result)
             raise OutputShapeError(f"{name} returns no values for some inputs")
         values = _flatten(_select_tensor(result, name)[1]).float()
-        if are_probabilities and reading == "logits":
+        if self.are_probabilities and self.reading == "logits":
             values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
-        return ForwardOutput(OUTPUT_KINDS[reading], values)
-
-    def make_binder(reading: str) -> ForwardBinder:
-        return lambda instance: functools.partial(forward, reading, instance)
-
-    may_be_logits = is_unknown and width > 1
-    return ModuleForward(make_binder(output), make_binder("logits") if may_be_logits else None)
+        return ForwardOutput(OUTPUT_KINDS[self.reading], values)
 
 
 def _has_detections(result: Any, batch_size: int) -> bool:

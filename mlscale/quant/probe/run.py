@@ -178,20 +178,8 @@ def probe_model(
         UserError: No layer can be analyzed, or the model fails on the calibration data.
         WorkFailed: The unquantized model produces non-finite values.
     """
-    assert checkpoint.model is not None  # noqa: S101 - checked by the caller
     steps = ProgressCounter(run)
-    module = None
-    if checkpoint.module is not None or isinstance(examples, UserBatches):
-        module = inspect_module_output(checkpoint.model, examples, config.model_output, run)
-    prober = Prober(
-        checkpoint.model,
-        examples,
-        batch_tokens=config.batch_tokens,
-        on_progress=steps,
-        forward=module.bind(checkpoint.model) if module else None,
-        dtype=config.dtype,
-        memory=placement.memory if placement else None,
-    )
+    prober, as_logits = _make_probers(config, run, checkpoint, examples, steps, placement)
     if placement is not None:
         placement.reserve_logits(is_compact=prober.has_compact_outputs)
     _check_layers_called(prober)
@@ -244,8 +232,7 @@ def probe_model(
     evaluator = RecommendationEvaluator(prober, calibration, layout, comparisons, references)
     with steps.track_blocks(prober.model, prober.wiring.blocks):
         recommendation = evaluator.evaluate(config, checkpoint, kept, held_out)
-        if module and module.bind_as_logits:
-            as_logits = prober.read_as_logits(module.bind_as_logits(checkpoint.model))
+        if as_logits is not None:
             recommendation["verdict"] = evaluator.reconcile_readings(
                 config, checkpoint, held_out, recommendation["verdict"], as_logits
             )
@@ -287,6 +274,34 @@ def probe_model(
         },
         tables=tables,
     )
+
+
+def _make_probers(
+    config: ProbeConfig,
+    run: Run,
+    checkpoint: Checkpoint,
+    examples: CalibrationData,
+    steps: ProgressCounter,
+    placement: Placement | None,
+) -> tuple[Prober, Prober | None]:
+    """Return the prober, and one that reads an output of an unknown kind as logits."""
+    model = checkpoint.model
+    assert model is not None  # noqa: S101 - checked by the caller
+    module = None
+    if checkpoint.module is not None or isinstance(examples, UserBatches):
+        module = inspect_module_output(model, examples, config.model_output, run)
+    prober = Prober(
+        model,
+        examples,
+        batch_tokens=config.batch_tokens,
+        on_progress=steps,
+        forward=module.bind(model) if module else None,
+        dtype=config.dtype,
+        memory=placement.memory if placement else None,
+    )
+    if module is None or module.bind_as_logits is None:
+        return prober, None
+    return prober, prober.read_as_logits(module.bind_as_logits(model))
 
 
 def _is_exportable(config: ProbeConfig, checkpoint: Checkpoint) -> bool:

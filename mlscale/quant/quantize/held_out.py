@@ -17,7 +17,11 @@ import torch
 from mlscale.core.data.source import hash_arrays
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.dataset_reader import mark_sampling
-from mlscale.quant.calibration.examples import BATCH_INDEX_KEY, to_truncated_batch
+from mlscale.quant.calibration.examples import (
+    BATCH_INDEX_KEY,
+    describe_sequences,
+    to_truncated_batch,
+)
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.spread_batches import read_spread_batches
@@ -32,52 +36,70 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.formats.base import ExportFormat
 
 
 def load_compared_examples(
+    export_format: ExportFormat, prober: Prober, loaded: CalibrationData, held_out: CalibrationData
+) -> CalibrationData | None:
+    """Return the examples on which the result compares the two models; None for a detector.
+
+    Args:
+        export_format: Holds the config, the checkpoint and the run.
+        prober: Holds the unquantized model and the calibration data.
+        loaded: The calibration data and `held_out` together, in the order of the data.
+        held_out: The examples to use if the model or the data allows no others.
+
+    Raises:
+        UserError: One of the further examples is unreadable.
+    """
+    config = export_format.config
+    run = export_format.run
+    if not export_format.has_comparable_outputs:
+        return None
+    spread = _load_more(config, export_format.checkpoint, prober, loaded, held_out, run)
+    if spread is not None and spread.inputs:
+        for note in spread.notes:
+            run.note(note)
+        return spread
+    if len(held_out.inputs) < config.num_held_out:
+        run.note(describe_stage("evaluation", held_out, config.num_held_out))
+    return held_out
+
+
+def describe_stage(stage: str, examples: CalibrationData, num_requested: int) -> str:
+    """Return a note on how many examples calibration or evaluation uses."""
+    note = f"{stage} uses {describe_sequences(examples.inputs)}"
+    if len(examples.inputs) < num_requested:
+        note += f" instead of {num_requested:,}, because the data is too short"
+    return note
+
+
+def _load_more(
     config: QuantizeConfig,
     checkpoint: Checkpoint,
     prober: Prober,
     loaded: CalibrationData,
     held_out: CalibrationData,
     run: Run,
-) -> CalibrationData:
-    """Return the examples on which the result compares the two models.
-
-    Args:
-        config: Quantization config.
-        checkpoint: Supplies the preprocessing.
-        prober: Holds the unquantized model and the calibration data.
-        loaded: The calibration data and `held_out` together, in the order of the data.
-        held_out: The examples to use if the model or the data allows no others.
-        run: Receives notes and progress.
-
-    Raises:
-        UserError: One of the further examples is unreadable.
-    """
+) -> CalibrationData | None:
     is_pipe = config.text == "-" or Path(config.text).is_fifo()
     if config.num_eval_sequences is not None or is_default_data(config) or is_pipe:
-        return held_out
+        return None
     if not _predicts_once_per_example(prober):
-        return held_out
+        return None
     chosen = _list_choosing_inputs(config, prober.examples, loaded, held_out)
     run.reporter.progress(0, None, "reading the evaluation examples")
     try:
         if isinstance(loaded, UserBatches):
             excluded = {int(inputs[BATCH_INDEX_KEY]) for inputs in chosen}
-            spread: CalibrationData | None = read_spread_batches(
+            return read_spread_batches(
                 loaded, checkpoint.model, excluded, MAX_EVAL_EXAMPLES, config.seed
             )
-        else:
-            spread = _load_spread(config, checkpoint, loaded, chosen)
+        return _load_spread(config, checkpoint, loaded, chosen)
     except UserError as error:
         skip = f"--num-eval-sequences {DEFAULT_NUM_EVAL_SEQUENCES} reads only the first examples"
         raise UserError(error.message, f"{error.hint}; {skip}" if error.hint else skip) from error
-    if spread is None or not spread.inputs:
-        return held_out
-    for note in spread.notes:
-        run.note(note)
-    return spread
 
 
 def _predicts_once_per_example(prober: Prober) -> bool:

@@ -36,7 +36,7 @@ from mlscale.quant.quantize.export import export_model
 from mlscale.quant.quantize.formats.base import QuantizationJob
 from mlscale.quant.quantize.formats.module import ModuleFormat
 from mlscale.quant.quantize.formats.registry import get_format_class
-from mlscale.quant.quantize.held_out import load_compared_examples
+from mlscale.quant.quantize.held_out import describe_stage, load_compared_examples
 from mlscale.quant.quantize.publish import recover_model
 from mlscale.quant.quantize.resources import (
     check_disk_space,
@@ -45,19 +45,18 @@ from mlscale.quant.quantize.resources import (
     make_room,
 )
 from mlscale.quant.quantize.results import build_result, measure_input_size
-from mlscale.quant.quantize.speed import measure_latency
+from mlscale.quant.quantize.speed import SpeedComparison
 from mlscale.quant.quantize.task_run import TaskRun
 from mlscale.quant.quantize.tasks.load import load_task
 
 if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
-    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
+    from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.custom.batches import UserBatches
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.formats.base import ExportFormat
-    from mlscale.quant.quantize.rows import SpeedTable
 
 
 def run(config: QuantizeConfig, run: Run) -> Result:
@@ -82,6 +81,8 @@ def run(config: QuantizeConfig, run: Run) -> Result:
             resume = format_resume_command(run.path, to_dict(config))
             error.hint = f"free some disk space, then run `{resume}`"
         raise
+    if findings := result.tables["severe_degradation"]:
+        run.note(f"severe degradation: {'; '.join(findings)}")
     if config.report and run.path is not None:
         from mlscale.quant.quantize.report import write_report
 
@@ -95,9 +96,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     config = export_format.config
     checkpoint = export_format.checkpoint
     model = export_format.model
-    task = load_task(config, checkpoint)
-    for note in task.notes if task else ():
-        run.note(note)
+    task = load_task(config, checkpoint, run)
     placement.load_if_fits(model, describe_workload(config, task))
     loaded, held_out, calibration = _load_examples(config, checkpoint, batches, run)
     placement.move_to_device(model, describe_workload(config, task, (held_out, calibration)))
@@ -120,15 +119,10 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
 
     # Evaluate, quantize and evaluate again
     task_run = task and TaskRun(task, prober, config, run)
-    compared = None
-    if export_format.has_comparable_outputs:
-        compared = load_compared_examples(config, checkpoint, prober, loaded, held_out, run)
-    if compared is held_out and len(held_out.inputs) < config.num_held_out:
-        run.note(_describe_stage("evaluation", held_out, config.num_held_out))
+    compared = load_compared_examples(export_format, prober, loaded, held_out)
     with progress.track_blocks(model, prober.wiring.blocks):
         evaluator = Evaluator(prober, held_out, compared, config.batch_tokens)
-    timed_batch = _select_timed_batch(config, evaluator.sample, placement, run)
-    latency_before = timed_batch and measure_latency(prober, timed_batch)
+    timer = _start_timer(config, prober, evaluator.sample, placement, run)
     job = QuantizationJob(
         prober=prober,
         unfused=unfused,
@@ -146,14 +140,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     _note_missed_target(config, comparison, run)
     eval_examples = compared or held_out.select([])
     weak_evidence = _note_weak_evidence(config, eval_examples, comparison, run)
-    speed: SpeedTable | None = None
-    if timed_batch and latency_before:
-        speed = {
-            "original": latency_before,
-            "quantized": measure_latency(prober, timed_batch),
-            "examples": len(timed_batch.numbers),
-            "setup": describe_compute_setup(config.dtype, run.device),
-        }
+    speed = timer.finish() if timer else None
 
     # Save the model, reload it as its consumers will, and compare
     move_model(model, "cpu")
@@ -176,8 +163,6 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     )
     if task_run:  # last, so that nothing in it can lose or change the export
         result = task_run.finish(result, has_default_data=is_default_data(config))
-    if findings := result.tables["severe_degradation"]:
-        run.note(f"severe degradation: {'; '.join(findings)}")
     if store is not None:
         run.clean_up(store.clear)
     return result
@@ -220,15 +205,20 @@ def _count_examples(config: QuantizeConfig) -> int:
     )
 
 
-def _select_timed_batch(
-    config: QuantizeConfig, examples: CalibrationData, placement: Placement, run: Run
-) -> CalibrationBatch | None:
+def _start_timer(
+    config: QuantizeConfig,
+    prober: Prober,
+    examples: CalibrationData,
+    placement: Placement,
+    run: Run,
+) -> SpeedComparison | None:
     if not config.measure_speed:
         return None
     if placement.is_streaming:
         run.note("--measure-speed is not used, because the weights are streamed from disk")
         return None
-    return next(examples.batches(config.batch_tokens))
+    batch = next(examples.batches(config.batch_tokens))
+    return SpeedComparison(prober, batch, describe_compute_setup(config.dtype, run.device))
 
 
 def _load_examples(
@@ -265,15 +255,8 @@ def _load_examples(
         if is_calibrated:
             run.note("the text is too short to hold out evaluation data, so calibration reuses it")
     if is_calibrated:
-        run.note(_describe_stage("calibration", calibration, num_sequences))
+        run.note(describe_stage("calibration", calibration, num_sequences))
     return examples, evaluation, calibration
-
-
-def _describe_stage(stage: str, examples: CalibrationData, num_requested: int) -> str:
-    note = f"{stage} uses {describe_sequences(examples.inputs)}"
-    if len(examples.inputs) < num_requested:
-        note += f" instead of {num_requested:,}, because the data is too short"
-    return note
 
 
 def _open_block_store(

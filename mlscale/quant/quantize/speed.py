@@ -34,6 +34,25 @@ def measure_latency(prober: Prober, batch: CalibrationBatch) -> LatencyRow:
     return {"median_ms": median, "quartiles_ms": (low, high), "repeats": len(times_ms)}
 
 
+class SpeedComparison:
+    """Times the unquantized model on construction, and the quantized model in `finish`."""
+
+    def __init__(self, prober: Prober, batch: CalibrationBatch, setup: str) -> None:
+        self._prober = prober
+        self._batch = batch
+        self._setup = setup
+        self._before = measure_latency(prober, batch)
+
+    def finish(self) -> SpeedTable:
+        """Return the `speed` table."""
+        return {
+            "original": self._before,
+            "quantized": measure_latency(self._prober, self._batch),
+            "examples": len(self._batch.numbers),
+            "setup": self._setup,
+        }
+
+
 def build_speed_metrics(table: SpeedTable) -> dict[str, Metric]:
     """Convert the `speed` table to result metrics."""
     before, after = table["original"], table["quantized"]

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.calibration.examples import ModelInputs
 
-    from mlscale.quant.analysis.forward import ForwardOutput
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from mlscale.quant.analysis.rows import OutputMetrics
-    from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.quantize.rows import TaskKind, TaskMetricRow, TaskTable
 
 EVAL_BATCH_TOKENS = 2048

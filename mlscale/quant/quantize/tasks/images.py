@@ -12,8 +12,12 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
+
+from torch import Tensor
 
 from mlscale.core.data.image_folder import IMAGE_SUFFIXES
 from mlscale.core.data.source import DataSource
@@ -29,10 +33,7 @@ from mlscale.quant.quantize.tasks.examples import TaskExample
 from mlscale.quant.quantize.tasks.predictions import ExampleScores, PredictionTask
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from torch import Tensor
+    from collections.abc import Iterator
 
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.rows import TaskKind

@@ -23,6 +23,7 @@ from mlscale.quant.quantize.tasks.tables import OWN_FUNCTION_HINT, read_text_tas
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from mlscale.core.runs.run import Run
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.tasks.base import EvalTask
@@ -30,15 +31,21 @@ if TYPE_CHECKING:
 DEFAULT_POOLING = replace(Pooling(), description="mean pooling, as the model has no modules.json")
 
 
-def load_task(config: QuantizeConfig, checkpoint: Checkpoint) -> EvalTask[Any] | None:
+def load_task(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> EvalTask[Any] | None:
     """Read the examples of `--task`, or import its function. Return None without a task.
 
     Raises:
         UserError: The model has no built-in task, or the data or an option does not fit it.
     """
-    path = config.task
-    if path is None:
+    if config.task is None:
         return None
+    task = _select_task(config.task, config, checkpoint)
+    for note in task.notes:
+        run.note(note)
+    return task
+
+
+def _select_task(path: Path, config: QuantizeConfig, checkpoint: Checkpoint) -> EvalTask[Any]:
     model: Any = checkpoint.model
     is_function = is_function_task(path)
     is_image_classifier = not is_function and bool(list_class_labels(checkpoint))

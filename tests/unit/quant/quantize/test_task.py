@@ -16,12 +16,15 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.results import Result
 from mlscale.core.statistics.intervals import paired_accuracy_interval
 from mlscale.quant.analysis.forward import make_forward
+from mlscale.quant.calibration.columns import DETECTED_COLUMNS
 from mlscale.quant.calibration.pairs import load_sentence_pairs
 from mlscale.quant.calibration.text import read_calibration_text
-from mlscale.quant.quantize.task import TaskEvaluator, build_task_metrics
-from mlscale.quant.quantize.task_tables import read_eval_task
+from mlscale.quant.quantize.results import add_task_result
+from mlscale.quant.quantize.tasks.base import TaskModel
+from mlscale.quant.quantize.tasks.tables import read_text_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,65 +43,77 @@ def make_checkpoint(model: Any, path: Path) -> Any:
     )
 
 
+def read_task(path: Path, checkpoint: Any, length: int) -> Any:
+    return read_text_task(path, checkpoint, length, DETECTED_COLUMNS)
+
+
+def start_task(task: Any, model: Any) -> Callable[[], Any]:
+    """Measure the model, and return the function that compares it with its later state."""
+    wrapped = TaskModel(module=model, forward=make_forward(model))
+    before = task.measure(wrapped)
+    return lambda: task.compare(before, wrapped)
+
+
+def list_ids(task: Any) -> list[list[int]]:
+    return [example.inputs["input_ids"].tolist() for example in task.examples]
+
+
 def write_table(tmp_path: Path, text: str) -> Path:
     (tmp_path / "task.csv").write_text(text)
     return tmp_path / "task.csv"
 
 
-def test_task_evaluator_measures_classifier_accuracy(make_model: MakeModel, tmp_path: Path) -> None:
+def test_text_task_measures_classifier_accuracy(make_model: MakeModel, tmp_path: Path) -> None:
     model = make_model("bert")
     model.config.id2label = {0: "Bad", 1: "Good", 2: "LABEL_2"}
     rows = "1;w5 w6;good\n2;w7;2\n3;;bad\n4;w1 w2 w4; Bad \n5;w9;GOOD\n"
     path = write_table(tmp_path, f"id;text;label\n{rows}")
-    task = read_eval_task(path, make_checkpoint(model, tmp_path), 20)
-    assert task.labels == (1, 2, 0, 1)
+    task = read_task(path, make_checkpoint(model, tmp_path), 20)
+    assert [example.label for example in task.examples] == [1, 2, 0, 1]
 
     def predict_always(number: int) -> None:
         model.classifier.weight.data.zero_()
         model.classifier.bias.data = torch.eye(3)[number]
 
     predict_always(2)
-    evaluator = TaskEvaluator(task, make_forward(model))
+    compare = start_task(task, model)
     predict_always(1)
-    row = evaluator.compare()
+    row = compare()
     assert (row["measured"], row["texts"]) == ("accuracy", 4)
     assert (row["before"], row["after"], row["change"]) == (0.25, 0.5, 0.25)
     assert row["ci95"] == paired_accuracy_interval(num_gained=2, num_lost=1, num_examples=4)
-    assert build_task_metrics(row)["task_accuracy_change"].value == 0.25
+    metrics = add_task_result(Result(study="quant.quantize"), row, []).metrics
+    assert metrics["task_accuracy_change"].value == 0.25
     # The logits move from (0, 0, 1) to (0, 1, 0), so KL = (e - 1) / (e + 2).
-    assert build_task_metrics(row)["task_kl"].value == pytest.approx((np.e - 1) / (np.e + 2))
+    assert metrics["task_kl"].value == pytest.approx((np.e - 1) / (np.e + 2))
     assert row["output_error"]["top1"] == 0
 
 
-def test_task_evaluator_measures_language_model_perplexity(
+def test_text_task_measures_language_model_perplexity(
     make_model: MakeModel, tmp_path: Path
 ) -> None:
     model = make_model("llama")
     path = write_table(tmp_path, "text\nw5 w6 w7\nw8 w9\n")
-    evaluator = TaskEvaluator(
-        read_eval_task(path, make_checkpoint(model, tmp_path), 20), make_forward(model)
-    )
+    compare = start_task(read_task(path, make_checkpoint(model, tmp_path), 20), model)
     with torch.inference_mode():
         losses = [
             model(input_ids=ids, labels=ids).loss * (ids.shape[1] - 1)
             for ids in (torch.tensor([[5, 6, 7]]), torch.tensor([[8, 9]]))
         ]
-    row = evaluator.compare()
+    row = compare()
     assert row["before"] == row["after"] == pytest.approx(float((sum(losses) / 3).exp()), rel=1e-4)
     assert row["change"] == 0
 
 
-def test_task_evaluator_measures_seq2seq_target_perplexity(
+def test_text_task_measures_seq2seq_target_perplexity(
     make_model: MakeModel, tmp_path: Path
 ) -> None:
     model = make_model("t5")
     path = write_table(tmp_path, "question,answer\nw5 w6 w7,w8 w9\n")
-    evaluator = TaskEvaluator(
-        read_eval_task(path, make_checkpoint(model, tmp_path), 20), make_forward(model)
-    )
+    compare = start_task(read_task(path, make_checkpoint(model, tmp_path), 20), model)
     with torch.inference_mode():
         loss = model(input_ids=torch.tensor([[5, 6, 7]]), labels=torch.tensor([[8, 9]])).loss
-    assert evaluator.compare()["before"] == pytest.approx(float(loss.exp()), rel=1e-4)
+    assert compare()["before"] == pytest.approx(float(loss.exp()), rel=1e-4)
 
 
 @pytest.mark.parametrize(
@@ -111,23 +126,23 @@ def test_task_evaluator_measures_seq2seq_target_perplexity(
         ("llama", "text\n", "task.csv"),
     ],
 )
-def test_read_eval_task_rejects_unsuitable_table(
+def test_read_text_task_rejects_unsuitable_table(
     name: str, text: str, message: str, make_model: MakeModel, tmp_path: Path
 ) -> None:
     with pytest.raises(UserError, match=message):
-        read_eval_task(write_table(tmp_path, text), make_checkpoint(make_model(name), tmp_path), 20)
+        read_task(write_table(tmp_path, text), make_checkpoint(make_model(name), tmp_path), 20)
 
 
 def test_task_and_text_read_their_splits_of_a_sharded_directory(make_model, tmp_path):
     shards = {"train-1": "w1", "train-2": "w2", "test-2": "w3 w4 w5 w6", "test-10": "w7 w8 w9"}
     for name, text in shards.items():
         (tmp_path / f"{name}.csv").write_text(f"id,text\n1,{text}\n2,\n")
-    examples = read_eval_task(tmp_path, make_checkpoint(make_model("gpt2"), tmp_path), 3).examples
-    assert [ids.tolist() for ids in examples.ids] == [[3, 4, 5], [7, 8, 9]]
-    assert examples.source.usage["examples"] == {"test": 2, "skipped": 2, "truncated": 1}
-    assert examples.source.usage["columns"] == {"id": "unused", "text": "text"}
+    task = read_task(tmp_path, make_checkpoint(make_model("gpt2"), tmp_path), 3)
+    assert list_ids(task) == [[3, 4, 5], [7, 8, 9]]
+    assert task.source["usage"]["examples"] == {"test": 2, "skipped": 2, "truncated": 1}
+    assert task.source["usage"]["columns"] == {"id": "unused", "text": "text"}
     for part in ("train-1.csv", "'id'", "skipped 2 rows", "truncated 1 text"):
-        assert part in " ".join(examples.notes)
+        assert part in " ".join(task.notes)
     text, _, notes, *_ = read_calibration_text(str(tmp_path))
     assert text == "w1\n\nw2"
     assert "test-10.csv" in " ".join(notes)
@@ -146,8 +161,8 @@ def make_bert_checkpoint(make_model, path, head, **settings):
 def evaluate_rows(checkpoint, rows):
     path = checkpoint.path / "task.jsonl"
     path.write_text("\n".join(map(json.dumps, rows)))
-    task = read_eval_task(path, checkpoint, 64)
-    row = TaskEvaluator(task, make_forward(checkpoint.model)).compare()
+    task = read_task(path, checkpoint, 64)
+    row = start_task(task, checkpoint.model)()
     assert row["change"] == 0
     return row["measured"], row["before"]
 
@@ -183,15 +198,17 @@ def test_taggers_and_multi_label_classifiers_are_scored_per_label(make_model, tm
     assert evaluate_rows(classifier, rows) == ("accuracy", pytest.approx((2 + 1 + 3) / 9))
 
 
-def test_masked_lm_is_scored_on_masked_tokens_and_a_backbone_is_rejected(make_model, tmp_path):
+def test_masked_lm_is_scored_on_masked_tokens_and_other_heads_are_rejected(make_model, tmp_path):
     checkpoint = make_bert_checkpoint(make_model, tmp_path, "ForMaskedLM")
     _, perplexity = evaluate_rows(checkpoint, [{"text": "a b c " * 15}])
-    examples = read_eval_task(tmp_path / "task.jsonl", checkpoint, 64).examples
-    assert checkpoint.tokenizer.mask_token_id in examples.ids[0]
-    loss = checkpoint.model(examples.ids[0][None], labels=examples.targets[0][None]).loss
+    ((inputs, _, targets),) = read_task(tmp_path / "task.jsonl", checkpoint, 64).examples
+    assert checkpoint.tokenizer.mask_token_id in inputs["input_ids"]
+    loss = checkpoint.model(inputs["input_ids"][None], labels=targets[None]).loss
     assert perplexity == pytest.approx(float(loss.exp()), rel=1e-4)
-    with pytest.raises(UserError, match="classification head"):
-        evaluate_rows(make_bert_checkpoint(make_model, tmp_path, "Model"), [{"text": "a"}])
+    with pytest.raises(UserError, match="no built-in metric for BertForQuestionAnswering"):
+        evaluate_rows(
+            make_bert_checkpoint(make_model, tmp_path, "ForQuestionAnswering"), [{"text": "a"}]
+        )
 
 
 def test_conversations_are_rendered_with_the_chat_template(make_model, tmp_path):
@@ -204,7 +221,7 @@ def test_conversations_are_rendered_with_the_chat_template(make_model, tmp_path)
     text, _, notes, *_ = read_calibration_text(str(path), checkpoint.tokenizer)
     assert text == "w1 w5 w1 w6 "
     assert "unused columns: 'source'" in " ".join(notes)
-    assert read_eval_task(path, checkpoint, 20).examples.ids[0].tolist() == [1, 5, 1, 6]
+    assert list_ids(read_task(path, checkpoint, 20)) == [[1, 5, 1, 6]]
 
 
 def test_tool_calls_from_parquet_are_rendered_as_from_json(make_model, tmp_path):
