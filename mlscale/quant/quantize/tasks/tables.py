@@ -252,14 +252,14 @@ def _iter_tagged(path: Path, reader: DatasetReader, checkpoint: Checkpoint, leng
     tokenizer: Any = checkpoint.tokenizer
     num_unscored = 0
     for words, tags in _iter_sentences(reader, model.config):
-        encoded = tokenizer(words, is_split_into_words=True, truncation=True, max_length=length)
-        word_ids = encoded.word_ids()
+        encoded = tokenizer([words], is_split_into_words=True, truncation=True, max_length=length)
+        word_ids = encoded.word_ids(0)
         labels = [
             IGNORE_INDEX if word in (None, previous) else tags[word]
             for previous, word in zip([None, *word_ids], word_ids, strict=False)
         ]
         num_unscored += len(tags) - sum(label != IGNORE_INDEX for label in labels)
-        inputs = {INPUT_IDS_KEY: torch.tensor(encoded["input_ids"])}
+        inputs = {INPUT_IDS_KEY: torch.tensor(encoded["input_ids"][0])}
         yield [" ".join(words)], TaskExample(inputs, labels)
     if num_unscored:
         reader.add_notes([f"{path}: words beyond --seq-len or without a token: {num_unscored:,}"])

@@ -64,7 +64,7 @@ def test_probe_and_export_of_classifier_have_the_kl_of_its_rows(checkpoint, tmp_
     assert any("only 8 examples" in note for note in probe.notes)
 
     export = mlscale.run("quant.quantize", out="int8", **options)
-    inputs = [TOKENIZER(text, return_tensors="pt") for text in TEXTS[:4]]
+    inputs = [TOKENIZER(text, return_tensors="pt") for text in TEXTS]
     with torch.no_grad():
         before, after = (
             torch.cat([model(**row).logits for row in inputs]).double().log_softmax(dim=1)

@@ -11,6 +11,7 @@ import pytest
 from PIL import Image
 
 from mlscale.core.errors import UserError
+from mlscale.quant.loading.identify.preprocessing import LOCAL_FILES_SOURCE
 from mlscale.quant.calibration.images import (
     crop_sample_photographs,
     load_calibration_images,
@@ -35,7 +36,14 @@ def checkpoint(tmp_path: Path) -> Any:
         **PROCESSOR_SETTINGS,
     }
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(settings))
-    return SimpleNamespace(module=None, folder=tmp_path, path=tmp_path)
+    return SimpleNamespace(
+        module=None,
+        folder=tmp_path,
+        path=tmp_path,
+        image_size=None,
+        state={},
+        identification=SimpleNamespace(tokenizer_source=LOCAL_FILES_SOURCE),
+    )
 
 
 @pytest.fixture

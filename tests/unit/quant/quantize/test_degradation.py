@@ -9,7 +9,11 @@ import torch
 
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.output_error import OUTPUT_METRIC_NAMES
-from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
+from mlscale.quant.quantize.degradation import (
+    compute_logit_error,
+    find_severe_degradation,
+    find_task_degradation,
+)
 
 
 @pytest.mark.parametrize(
@@ -24,14 +28,19 @@ from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_
         ({"score_error": 1.0, "score_spread": 5.0}, {"score_error": 3.0, "score_spread": 5.0}),
         ({"measured": "accuracy", "change": -0.02}, {"measured": "accuracy", "change": -0.2}),
         ({"measured": "perplexity", "change": 0.1}, {"measured": "perplexity", "change": 2.0}),
+        (
+            {"kind": "function", "measured": "accuracy", "change": -0.2},
+            {"measured": "word error rate", "change": 0.2},
+        ),
     ],
 )
 def test_find_severe_degradation_separates_mild_from_severe(
     mild: dict[str, Any], severe: dict[str, Any]
 ) -> None:
     def find(values: dict[str, Any]) -> list[str]:
-        task = values if "measured" in values else None
-        return find_severe_degradation(dict.fromkeys(OUTPUT_METRIC_NAMES) | values, None, task)
+        if "measured" in values:
+            return find_task_degradation({"kind": "texts", "others": [], **values})
+        return find_severe_degradation(dict.fromkeys(OUTPUT_METRIC_NAMES) | values, None)
 
     assert (len(find(mild)), len(find(severe))) == (0, 1)
 

@@ -129,7 +129,7 @@ def test_quantize_keeps_routers_exact_and_reports_file_sizes(run_quantize: Any) 
     before = (run.config.ckpt / "model.safetensors").stat().st_size
     after = (run.path / "model" / "quantised.safetensors").stat().st_size
     sizes = [result.metrics[name].value for name in ("input_bytes", "output_bytes", "size_ratio")]
-    assert sizes == [before, after, after / before]
+    assert sizes == [before, after, after / (4 * model.num_parameters())]
 
 
 @pytest.mark.slow

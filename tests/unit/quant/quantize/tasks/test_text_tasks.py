@@ -1,0 +1,132 @@
+"""Tests for `--task` with plain text, conversations and embedding models."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import save_file
+from task_models import make_texts, make_tokenizer, quantize, save_text_model, write_conversations
+from torch.nn import functional as F
+
+from mlscale.core.errors import UserError
+from mlscale.quant import load_quantized
+from mlscale.quant.calibration.columns import DETECTED_COLUMNS
+from mlscale.quant.quantize.tasks import chat
+from mlscale.quant.quantize.tasks.texts import is_plain_text
+
+TOKENIZER = make_tokenizer()
+
+
+def encode(text):
+    return torch.tensor([TOKENIZER(text).input_ids])
+
+
+@torch.no_grad()
+def compute_perplexity(model, pairs):
+    counts = [int((labels[:, 1:] != -100).sum()) for _, labels in pairs]
+    losses = [model(ids, labels=labels).loss for ids, labels in pairs]
+    return float((torch.stack(losses) @ torch.tensor(counts).float() / sum(counts)).exp())
+
+
+def test_plain_text_has_one_example_per_line():
+    original = save_text_model("LlamaForCausalLM")
+    lines = ['" w1 , w2', "w3 , w4 , w5 ; w6", *make_texts(6)]
+    Path("diary.txt").write_text("\r\n\r\n".join([*lines, "w7"]))
+    table = quantize(task="diary.txt", seq_len=32).tables["task"]
+    pairs = [(encode(line), encode(line)) for line in lines]
+    expected = [compute_perplexity(model, pairs) for model in (original, load_quantized("run"))]
+    assert [table["before"], table["after"]] == pytest.approx(expected, rel=1e-4)
+    assert table["texts"] == 9
+
+
+@pytest.mark.parametrize(
+    ("first_line", "is_plain"),
+    [("Text, and a label.", True), ("a,b", True), ("id\ttext", False), ('{"text": "a"}', False)],
+)
+def test_is_plain_text_recognizes_tables_without_their_extension(first_line, is_plain):
+    Path("data.txt").write_text(f"{first_line}\nmore\n")
+    assert is_plain_text(Path("data.txt"), DETECTED_COLUMNS) == is_plain
+
+
+def test_chat_task_scores_answers_and_compares_greedy_ones(monkeypatch):
+    monkeypatch.setattr(chat, "MAX_ANSWER_TOKENS", 6)
+    original = save_text_model("LlamaForCausalLM")
+    chats = write_conversations("chats.jsonl", make_texts(12))
+    result = quantize(task="chats.jsonl", seq_len=16, scheme="fp8")
+    exported = load_quantized("run")
+
+    pairs = []
+    for messages in chats:
+        ids = encode(TOKENIZER.apply_chat_template(messages, tokenize=False))
+        labels = torch.full_like(ids, -100)
+        for answer in (slice(4, 6), slice(10, None)):  # each with its end token
+            labels[:, answer] = ids[:, answer]
+        pairs.append((ids, labels))
+    table = result.tables["task"]
+    expected = [compute_perplexity(model, pairs) for model in (original, exported)]
+    assert [table["before"], table["after"]] == pytest.approx(expected, rel=1e-4)
+
+    def answer(model, messages):
+        text = TOKENIZER.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
+        ids = encode(text)
+        return model.generate(ids, attention_mask=torch.ones_like(ids), max_new_tokens=6).tolist()
+
+    num_same = sum(answer(original, turns[:3]) == answer(exported, turns[:3]) for turns in chats)
+    assert 0 < num_same < 12
+    assert result.metrics["task_answer_agreement"].value == num_same / 12
+    assert "perplexity of the answers" in result.answer
+    assert "too few" in result.answer
+
+
+def write_modules(pooling, *others):
+    kinds = ["Transformer", "Pooling", *others]
+    modules = [
+        {"path": f"{index}_{kind}" if index else "", "type": f"sentence_transformers.models.{kind}"}
+        for index, kind in enumerate(kinds)
+    ]
+    Path("model/modules.json").write_text(json.dumps(modules))
+    Path("model/1_Pooling").mkdir()
+    Path("model/1_Pooling/config.json").write_text(json.dumps(pooling))
+
+
+@pytest.mark.parametrize("class_name", ["BertModel", "BertForMaskedLM", "LlamaModel"])
+def test_embedding_task_uses_the_models_own_pooling(class_name):
+    original = save_text_model(class_name)
+    dense = torch.randn(8, 32) / 4
+    pool = {
+        "BertModel": lambda x: torch.tanh(dense @ x[0]),
+        "BertForMaskedLM": lambda x: torch.cat([x[-1], x.amax(dim=0)]),
+        "LlamaModel": lambda x: x.mean(dim=0),
+    }[class_name]
+    if class_name == "BertModel":
+        write_modules({"pooling_mode_cls_token": True, "pooling_mode_mean_tokens": False}, "Dense")
+        Path("model/2_Dense").mkdir()
+        save_file({"linear.weight": dense}, "model/2_Dense/model.safetensors")
+        settings = {"activation_function": "torch.nn.modules.activation.Tanh"}
+        Path("model/2_Dense/config.json").write_text(json.dumps(settings))
+    elif class_name == "BertForMaskedLM":
+        write_modules({"pooling_mode": ["lasttoken", "max"]}, "Normalize")
+    texts = make_texts(50)
+    Path("texts.txt").write_text("\n".join([*texts, texts[0]]))
+    metrics = quantize(task="texts.txt", seq_len=16, scheme="w4-group").metrics
+
+    with torch.no_grad():
+        before, after = (
+            F.normalize(torch.stack([pool(model.base_model(encode(x))[0][0]) for x in texts]))
+            for model in (original, load_quantized("run"))
+        )
+    cosine = metrics["task_cosine_similarity"]
+    assert (cosine.value, cosine.n) == (pytest.approx(float((before * after).sum(1).mean())), 50)
+    old, new = ((x @ x.T).argsort(descending=True)[:, 1:11].tolist() for x in (before, after))
+    overlap = sum(len(set(a) & set(b)) for a, b in zip(old, new, strict=True)) / 500
+    assert metrics["task_neighbor_overlap"].value == pytest.approx(overlap)
+    assert overlap < 1
+
+
+def test_embedding_task_rejects_an_unknown_module():
+    save_text_model("BertModel")
+    write_modules({"pooling_mode": "mean"}, "Router")
+    Path("texts.txt").write_text("w1")
+    with pytest.raises(UserError, match="unsupported module Router"):
+        quantize(task="texts.txt")
