@@ -137,7 +137,11 @@ class _InterceptionMode(TorchFunctionMode):
         if unfused is not None:
             with self:
                 output = unfused(*args, **kwargs)
-            return func(*args, **kwargs) if output is None else output
+            if output is None:
+                return func(*args, **kwargs)
+            if func in UNFUSED_RECURRENT_FUNCTIONS:
+                return _match_autocast_dtypes(output, func, *args)
+            return output
         interceptor = self._interceptors.get(func)
         result = interceptor(func, *args, **kwargs) if interceptor else None
         return func(*args, **kwargs) if result is None else result
@@ -266,6 +270,17 @@ def _match_strides(y: Tensor, func: Callable[..., Tensor], *args: Any) -> Tensor
     if y.stride() == _output_strides[key]:
         return y
     return y.new_empty_strided(y.shape, _output_strides[key]).copy_(y)
+
+
+def _match_autocast_dtypes(output: Any, func: Callable[..., Any], *args: Any) -> Any:
+    """Give a recurrent layer's outputs the real dtypes, which under autocast vary by kernel."""
+    if not torch.is_autocast_enabled(args[0].device.type):
+        return output
+    with torch.no_grad():
+        real = func(*args)
+    if isinstance(output, Tensor):
+        return output.to(real.dtype)
+    return tuple(y.to(expected.dtype) for y, expected in zip(output, real, strict=True))
 
 
 def _memory_key(tensor: Tensor) -> tuple[int, int]:

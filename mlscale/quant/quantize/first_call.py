@@ -7,6 +7,7 @@ encoder of Whisper or BART before that, and sentence-transformers bypasses the h
 
 from __future__ import annotations
 
+import copy
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -21,6 +22,8 @@ from mlscale.quant.calibration.examples import (
 from mlscale.quant.runtime.save import is_sentence_model
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from mlscale.quant.calibration.examples import ModelInputs
 
 NUM_PROMPT_TOKENS = 4
@@ -67,8 +70,18 @@ def make_first_call(reloaded: Any, model: Any, inputs: ModelInputs) -> str:
         try:
             return call(reloaded)
         except Exception:
-            try:
-                call(model)
-            except Exception:  # noqa: BLE001 - the call needs other arguments, whatever the export
-                return "forward"
-            raise
+            if _works_in_memory(call, model, reloaded):
+                raise
+    return "forward"  # the call needs other arguments, whatever the export
+
+
+def _works_in_memory(call: Callable[[Any], str], model: Any, reloaded: Any) -> bool:
+    """Return whether a call succeeds on the model, with the generation settings of its export."""
+    twin = copy.copy(model)
+    if reloaded.can_generate():
+        twin.generation_config = reloaded.generation_config
+    try:
+        call(twin)
+    except Exception:  # noqa: BLE001 - a model can raise anything
+        return False
+    return True

@@ -118,7 +118,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     placement.reserve_logits(is_compact=prober.has_compact_outputs)
 
     # Evaluate, quantize and evaluate again
-    task_run = task and TaskRun(task, prober, config, run)
+    task_run = task and TaskRun(task, prober, export_format)
     compared = load_compared_examples(export_format, prober, loaded, held_out)
     with progress.track_blocks(model, prober.wiring.blocks):
         evaluator = Evaluator(prober, held_out, compared, config.batch_tokens)

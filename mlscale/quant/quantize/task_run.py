@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.errors import MlscaleError
+from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
+from mlscale.core.data.transformers_models import quiet_transformers
+from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.quant.planning.placement import move_model
+from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.degradation import find_severe_degradation, find_task_degradation
 from mlscale.quant.quantize.results import add_task_result
 from mlscale.quant.quantize.tasks.base import TaskModel
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
+from mlscale.quant.runtime.standalone import load_generation_config
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from mlscale.core.runs.results import Result
-    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.formats.base import ExportFormat
     from mlscale.quant.quantize.tasks.base import EvalTask
 
 
@@ -29,15 +35,15 @@ class TaskRun:
         UserError: The task fails on the unquantized model.
     """
 
-    def __init__(
-        self, task: EvalTask[Any], prober: Prober, config: QuantizeConfig, run: Run
-    ) -> None:
+    def __init__(self, task: EvalTask[Any], prober: Prober, export_format: ExportFormat) -> None:
         self._task = task
         self._prober = prober
-        self._config = config
-        self._run = run
+        self._checkpoint = export_format.checkpoint
+        self._config = export_format.config
+        self._run = run = export_format.run
         num_notes = len(task.notes)
-        self._before = task.measure(self._describe_model("original"))
+        with self._use_generation_config():
+            self._before = task.measure(self._describe_model("original"))
         for note in task.notes[num_notes:]:
             run.note(note)
 
@@ -54,16 +60,10 @@ class TaskRun:
         run = self._run
         move_model(self._prober.model, str(self._prober.device))
         try:
-            table = self._task.compare(self._before, self._describe_model("quantized"))
-        except MlscaleError as error:
-            error.partial = replace(result, status="failed")
-            if run.path is not None:
-                resume = format_resume_command(run.path, to_dict(self._config))
-                error.message += (
-                    f"; the export in {run.path / MODEL_SUBDIR} is complete, but was not evaluated"
-                )
-                error.hint = "; ".join(filter(None, (error.hint, f"to try again, run `{resume}`")))
-            raise
+            with self._use_generation_config():
+                table = self._task.compare(self._before, self._describe_model("quantized"))
+        except (UserError, WorkFailed) as error:
+            raise self._describe_failure(error, result) from error
         findings = result.tables["severe_degradation"]
         # A chat model was not trained to predict prompts, nor Whisper to transcribe tones.
         is_media = table["kind"] in ("images", "speech")
@@ -73,6 +73,35 @@ class TaskRun:
             errors = table["output_error"]
             findings = find_severe_degradation(errors, None) if errors else []
         return add_task_result(result, table, [*findings, *find_task_degradation(table)])
+
+    @contextlib.contextmanager
+    def _use_generation_config(self) -> Iterator[None]:
+        """Give the model the checkpoint's generation settings, which calibration does not use."""
+        model: Any = self._prober.model
+        file = None
+        if self._checkpoint.module is None and model.can_generate():
+            file = find_auxiliary_files(self._checkpoint).get(GENERATION_CONFIG_FILE)
+        if file is None:
+            yield
+            return
+        original = model.generation_config
+        with quiet_transformers():
+            load_generation_config(model, file.parent)
+        try:
+            yield
+        finally:
+            model.generation_config = original
+
+    def _describe_failure(self, error: MlscaleError, result: Result) -> MlscaleError:
+        message = error.message
+        hint = error.hint
+        if (path := self._run.path) is not None:
+            resume = format_resume_command(path, to_dict(self._config))
+            message += f"; the export in {path / MODEL_SUBDIR} is complete, but was not evaluated"
+            hint = "; ".join(filter(None, (hint, f"to try again, run `{resume}`")))
+        failure = type(error)(message, hint)
+        failure.partial = replace(result, status="failed")
+        return failure
 
     def _describe_model(self, state: str) -> TaskModel:
         def report(done: int, total: int | None, unit: str) -> None:

@@ -64,6 +64,12 @@ class QuantizedConv(nn.Module):
         return weight_OI.view(len(weight_OI), -1, *self.kernel)
 
     @property
+    def out_channels(self) -> int:
+        """The number of output channels, which a model's own code may read."""
+        matrix: Any = self.matrix
+        return int(matrix.out_features)
+
+    @property
     def bias(self) -> Tensor | None:
         """The bias (O,), or None."""
         bias: Any = self.matrix.bias

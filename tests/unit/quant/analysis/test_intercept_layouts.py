@@ -56,6 +56,14 @@ LAYERS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def without_attention_fast_path():
+    """Interception turns it off, as training does, so a module cannot rely on its strides."""
+    torch.backends.mha.set_fastpath_enabled(False)
+    yield
+    torch.backends.mha.set_fastpath_enabled(True)
+
+
 def describe_outputs(model, x):
     """Return each output's dtype, shape, and the strides that a `view` depends on."""
     return [

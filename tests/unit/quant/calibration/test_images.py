@@ -11,12 +11,12 @@ import pytest
 from PIL import Image
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.identify.preprocessing import LOCAL_FILES_SOURCE
 from mlscale.quant.calibration.images import (
     crop_sample_photographs,
     load_calibration_images,
     read_image,
 )
+from mlscale.quant.loading.identify.preprocessing import LOCAL_FILES_SOURCE
 
 if TYPE_CHECKING:
     from pathlib import Path

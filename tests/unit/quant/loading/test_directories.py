@@ -1,11 +1,14 @@
 """Tests for selecting the weights file in a checkpoint directory."""
 
+import json
+import re
 from pathlib import Path
 
 import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.directories import select_weights_file
+from mlscale.quant.loading.unsupported_formats import TORCHSCRIPT_PROGRAM
 
 
 def create_files(folder: Path, *names: str) -> Path:
@@ -94,3 +97,23 @@ def test_only_a_hub_snapshot_without_weights_suggests_a_download(folder, tmp_pat
     with pytest.raises(UserError, match="no weights") as caught:
         select_weights_file(create_files(tmp_path / folder, "config.json"))
     assert ("network access" in caught.value.hint) == (folder != "model")
+
+
+def test_select_weights_file_suggests_the_best_checkpoint_of_a_trainer(tmp_path: Path) -> None:
+    for step in (5, 10):
+        directory = tmp_path / f"checkpoint-{step}"
+        directory.mkdir()
+        (directory / "model.safetensors").touch()
+        state = {"best_model_checkpoint": "elsewhere\\checkpoint-5"}
+        (directory / "trainer_state.json").write_text(json.dumps(state))
+    with pytest.raises(UserError) as caught:
+        select_weights_file(tmp_path)
+    assert caught.value.hint.startswith(f"pass {tmp_path / 'checkpoint-5'}, the best")
+
+
+@pytest.mark.parametrize("name", ["model.pt", "state_dict.pt"])
+def test_hint_for_torchscript_saves_to_a_new_file(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).touch()
+    hint = TORCHSCRIPT_PROGRAM.error(tmp_path / name).hint
+    saved, probed = re.findall(r"\w+\.pt\b", hint)
+    assert saved == probed != name

@@ -7,8 +7,15 @@ from pathlib import Path
 
 import pytest
 import torch
-from task_models import make_texts, make_tokenizer, preprocess_images, quantize
-from task_models import save_text_model, save_vit, write_images
+from task_models import (
+    make_texts,
+    make_tokenizer,
+    preprocess_images,
+    quantize,
+    save_text_model,
+    save_vit,
+    write_images,
+)
 
 import mlscale
 from mlscale.cli.main import run_command

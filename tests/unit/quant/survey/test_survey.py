@@ -1,17 +1,20 @@
 """Tests for `quant survey`, against `quant probe`, SciPy and hand-computed values."""
 
 import math
+import shutil
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from matplotlib.figure import Figure
 from scipy import stats
 from transformers import BertConfig, BertModel, GPT2Config, GPT2LMHeadModel
 
 import mlscale
 from mlscale.core.errors import UserError
 from mlscale.quant.survey import run as survey
+from mlscale.quant.survey.report import plot_against_step
 from mlscale.quant.survey.results import compute_spearman_interval, correlate_size
 
 pytestmark = pytest.mark.slow
@@ -97,3 +100,19 @@ def test_compute_spearman_interval_rarely_excludes_zero_for_unrelated_ranks(num_
     rhos = [np.corrcoef(ranks, rng.permutation(ranks))[0, 1] for _ in range(1_000)]
     intervals = [compute_spearman_interval(rho, num_models) for rho in rhos]
     assert np.mean([low > 0 or high < 0 for low, high in intervals]) < 0.06
+
+
+def test_survey_of_one_run_plots_its_checkpoints_by_step():
+    names = [f"checkpoint-{step}" for step in (1400, 700)]
+    for name in names:
+        shutil.copytree("small", name)
+    result = mlscale.run("quant.survey", ckpts=",".join(names), out="survey", **CALIBRATION)
+    rows = result.tables["models"]
+    assert [row["model"] for row in rows] == names[::-1]
+    assert "by training step" in Path("survey/report.html").read_text()
+    figure = Figure()
+    plot_against_step(figure, rows)
+    assert figure.axes[2].lines[0].get_xydata().tolist() == [
+        [700, rows[0]["kl"]],
+        [1400, rows[1]["kl"]],
+    ]

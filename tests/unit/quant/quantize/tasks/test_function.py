@@ -100,14 +100,18 @@ def test_function_task_equals_the_function_on_the_original_and_the_export(net):
         before = net["energy"](net["model"])["energy"].double()
         after = net["energy"](load_quantized("run", net["Net"]()))["energy"].double()
     table = result.tables["task"]
-    assert (table["before"], table["after"]) == pytest.approx((before.mean(), after.mean()))
+    assert (table["before"], table["after"]) == pytest.approx(
+        (float(before.mean()), float(after.mean()))
+    )
     assert table["ci95"] == pytest.approx(stats.ttest_rel(after, before).confidence_interval())
     peak = result.metrics["task_peak_value_change"]
     assert (peak.value, peak.ci95) == (pytest.approx(float(after.max() - before.max())), None)
     assert result.answer.startswith("On 40 task examples, the energy changes by")
     assert "peak value" in Path("run/report.html").read_text()
     with pytest.raises(GateFailed):
-        mlscale.check("run", require="task_peak_value_change>=1")
+        run_task("net.py:energy", require="task_peak_value_change>=1")
+    with pytest.raises(UserError, match="unknown metric 'task_energy'"):
+        run_task(".", require="task_energy>=1")
 
 
 @pytest.mark.parametrize(
@@ -156,7 +160,7 @@ def test_function_task_explains_the_task_of_training_commands(net):
 
 
 def test_failure_in_the_function_keeps_the_export(net):
-    with pytest.raises(UserError, match="is complete, but was not evaluated"):
+    with pytest.raises(UserError, match="ZeroDivisionError.*is complete, but was not evaluated"):
         run_task("net.py:fail_when_quantized")
     assert json.loads(Path("run/result.json").read_text())["status"] == "failed"
     exported = load_quantized("run", net["Net"]())

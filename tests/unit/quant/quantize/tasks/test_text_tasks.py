@@ -52,6 +52,8 @@ def test_is_plain_text_recognizes_tables_without_their_extension(first_line, is_
 def test_chat_task_scores_answers_and_compares_greedy_ones(monkeypatch):
     monkeypatch.setattr(chat, "MAX_ANSWER_TOKENS", 6)
     original = save_text_model("LlamaForCausalLM")
+    original.generation_config.repetition_penalty = 3.0
+    original.generation_config.save_pretrained("model")
     chats = write_conversations("chats.jsonl", make_texts(12))
     result = quantize(task="chats.jsonl", seq_len=16, scheme="fp8")
     exported = load_quantized("run")
