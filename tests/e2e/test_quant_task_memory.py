@@ -44,11 +44,13 @@ def write_task(kind, count):
 
 
 @pytest.mark.parametrize("kind", ["images", "speech", "embeddings", "text", "chat", "classifier"])
-def test_task_memory_is_the_same_for_200_and_2000_examples(kind, tmp_path, monkeypatch):
+def test_task_memory_is_the_same_for_200_and_2000_examples(
+    kind, tmp_path, monkeypatch, record_property
+):
     monkeypatch.chdir(tmp_path)
     peaks_kb = []
     for count in (200, 2000):
         command = [sys.executable, "-c", MEASURE, write_task(kind, count), f"run{count}"]
         peaks_kb.append(int(subprocess.run(command, capture_output=True, check=True).stdout))
-    print(f"{kind}: peak memory {peaks_kb} kB")
+    record_property("peaks_kb", peaks_kb)
     assert peaks_kb[1] - peaks_kb[0] < MAX_GROWTH_KB

@@ -1,5 +1,6 @@
 """A sequence classifier is measured on the texts of a table, not on their concatenation."""
 
+import itertools
 import json
 from types import SimpleNamespace
 
@@ -64,7 +65,8 @@ def test_probe_and_export_of_classifier_have_the_kl_of_its_rows(checkpoint, tmp_
     assert any("only 8 examples" in note for note in probe.notes)
 
     export = mlscale.run("quant.quantize", out="int8", **options)
-    inputs = [TOKENIZER(text, return_tensors="pt") for text in TEXTS]
+    by_length = itertools.groupby(sorted(TEXTS, key=len), key=len)
+    inputs = [TOKENIZER(list(texts), return_tensors="pt") for _, texts in by_length]
     with torch.no_grad():
         before, after = (
             torch.cat([model(**row).logits for row in inputs]).double().log_softmax(dim=1)

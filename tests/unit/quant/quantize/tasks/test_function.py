@@ -38,7 +38,8 @@ class Locked(Net):
 
 class Detector(Net):
     def forward(self, images):
-        found = [cells[cells[:, 4] > cells[:, 4].mean()] for cells in self.body(images).flatten(2).mT]
+        grids = self.body(images).flatten(2).mT
+        found = [cells[cells[:, 4] > cells[:, 4].mean()] for cells in grids]
         return [{"boxes": cells[:, :4], "scores": cells[:, 4]} for cells in found]
 
 class Thresholded(Net):
@@ -160,7 +161,7 @@ def test_function_task_explains_the_task_of_training_commands(net):
 
 
 def test_failure_in_the_function_keeps_the_export(net):
-    with pytest.raises(UserError, match="ZeroDivisionError.*is complete, but was not evaluated"):
+    with pytest.raises(UserError, match=r"ZeroDivisionError.*is complete, but was not evaluated"):
         run_task("net.py:fail_when_quantized")
     assert json.loads(Path("run/result.json").read_text())["status"] == "failed"
     exported = load_quantized("run", net["Net"]())
