@@ -69,6 +69,7 @@ nav:
           - Probe: docs/reference/quant.md
           - Checkpoints: docs/reference/quant_checkpoints.md
           - Schemes and exports: docs/reference/quant_export.md
+          - Task evaluation: docs/reference/quant_tasks.md
           - GGUF: docs/reference/quant_gguf.md
           - Large models: docs/reference/quant_large_models.md
           - Outliers during training: docs/reference/quant_training.md
