@@ -298,15 +298,24 @@ def test_decentral_plan_and_graphs_describe_the_largest_size():
     [
         (None, "Its outputs were not compared with those of the original."),
         (
-            ("accuracy", 0.9, -0.02, [-0.05, 0.01], 50),
-            "of 90.0% changes by -2.0 points (95% CI -5.0 to +1.0), which is not significant.",
+            ("accuracy", 0.9, 0.88, -0.02, [-0.05, 0.01], 50),
+            "by -2.0 points (95% CI -5.0 to +1.0), from 90.0% to 88.0%, which is not significant.",
         ),
-        (("perplexity", 20, 0.02, [0.01, 0.03], 50), "by +2.0% (95% CI +1.0% to +3.0%)."),
-        (("correlation", 0.8, -0.1, None, 50), "of 0.8000 changes by -0.10."),
+        (
+            ("perplexity", 20, 20.4, 0.02, [0.01, 0.03], 50),
+            "by +2.0% (95% CI +1.0% to +3.0%), from",
+        ),
+        (
+            ("correlation", 0.8, 0.7, -0.1, None, 9),
+            "by -0.10, from 0.8000 to 0.7000; these are too few",
+        ),
     ],
 )
 def test_quantize_states_size_and_task_metric(task, expected):
-    row = task and make_rows("measured before change ci95 texts", task)[0]
+    row = task and make_rows("measured before after change ci95 texts", task)[0] | {
+        "kind": "texts",
+        "others": [],
+    }
     sizes = {"input_bytes": 800, "output_bytes": 200, "size_ratio": 0.25}
     text = answer(
         "quant.quantize",
@@ -317,7 +326,8 @@ def test_quantize_states_size_and_task_metric(task, expected):
         severe_degradation=["KL"],
     )
     assert "200 bytes, 25% of the original 800 bytes, but it is severely degraded." in text
-    assert text.endswith(expected)
+    assert expected in text
+    assert text.startswith("On ") == (task is not None)
 
 
 def test_quant_diff_qualifies_equal_checkpoints_and_compares_probes():

@@ -63,9 +63,12 @@ def describe_task(table: Mapping[str, Any]) -> str:
     (row, style), *others = list_styled_rows(table)
     before, after = (format_value(row, style, key) for key in ("before", "after"))
     sample = describe_sample(table, row)
+    subject = f"On {sample}, the" if sample else "The task"
+    if table["kind"] == "function":  # its name can be any word, such as "boxes"
+        subject += " metric"
     text = (
-        f"{f'On {sample}, the' if sample else 'The task'} {describe_metric(table, row)} changes by "
-        f"{format_change(row, style)}, from {before} to {after}"
+        f"{subject} {describe_metric(table, row)} changes by {format_change(row, style)}, from "
+        f"{before} to {after}"
     )
     if Difference("", row["change"], row["ci95"]).sign == 0:
         text += ", which is not significant"
@@ -74,8 +77,8 @@ def describe_task(table: Mapping[str, Any]) -> str:
             text += "; for a confidence interval, return one value per example"
     elif others:
         other, other_style = others[0]
-        subject = "greedy answers" if table["kind"] == "chat" else "nearest neighbors"
-        text += f", and {format_value(other, other_style, 'after')} of the {subject} stay the same"
+        items = "greedy answers" if table["kind"] == "chat" else "nearest neighbors"
+        text += f", and {format_value(other, other_style, 'after')} of the {items} stay the same"
     if sample and row["texts"] < MIN_PREDICTIONS:
         text += "; these are too few examples to rely on"
     return text

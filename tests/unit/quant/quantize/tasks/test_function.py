@@ -107,7 +107,7 @@ def test_function_task_equals_the_function_on_the_original_and_the_export(net):
     assert table["ci95"] == pytest.approx(stats.ttest_rel(after, before).confidence_interval())
     peak = result.metrics["task_peak_value_change"]
     assert (peak.value, peak.ci95) == (pytest.approx(float(after.max() - before.max())), None)
-    assert result.answer.startswith("On 40 task examples, the energy changes by")
+    assert result.answer.startswith("On 40 task examples, the metric energy changes by")
     assert "peak value" in Path("run/report.html").read_text()
     with pytest.raises(GateFailed):
         run_task("net.py:energy", require="task_peak_value_change>=1")
