@@ -187,11 +187,11 @@ def _find_token_tables(model: nn.Module, arguments: ForwardArguments) -> Iterato
     A table of positions does not count: it can have as many rows as a model has features.
     """
     sizes: set[int] = set()
-    id_sets = [x.unique() for x in arguments.tensors if not x.is_floating_point()]
+    id_sets = [torch.unique(x) for x in arguments.tensors if not x.is_floating_point()]
 
     def record(table: Any, args: tuple[Any, ...]) -> None:
         if args and isinstance(args[0], Tensor):
-            looked_up = args[0].unique().tolist()
+            looked_up = torch.unique(args[0]).tolist()
             if any(looked_up == ids.tolist() for ids in id_sets):
                 sizes.add(table.num_embeddings)
 

@@ -46,7 +46,7 @@ from mlscale.quant.quantize.resources import (
 )
 from mlscale.quant.quantize.results import build_result, measure_input_size
 from mlscale.quant.quantize.speed import SpeedComparison
-from mlscale.quant.quantize.task_run import TaskRun
+from mlscale.quant.quantize.task_run import TaskRun, limit_kernel_cache
 from mlscale.quant.quantize.tasks.load import load_task
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def run(config: QuantizeConfig, run: Run) -> Result:
         # Rounding a sum differently would change a few weights of a calibrated export.
         is_exact = config.is_calibrated or config.format == "gguf"
         chunking = contextlib.nullcontext() if is_exact else allow_small_chunks()
-        with Placement(config, run) as placement, chunking:
+        with Placement(config, run) as placement, chunking, limit_kernel_cache(config):
             result = _quantize_checkpoint(config, run, placement)
     except WorkFailed as error:
         # Repeating a command that has --overwrite would discard the finished blocks

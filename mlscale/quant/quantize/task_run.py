@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +11,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.system.environment import override_environment
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.quant.planning.placement import move_model
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
@@ -24,8 +26,23 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.results import Result
     from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.formats.base import ExportFormat
     from mlscale.quant.quantize.tasks.base import EvalTask
+
+KERNEL_CACHE_VARIABLE = "ONEDNN_PRIMITIVE_CACHE_CAPACITY"
+MAX_CACHED_KERNELS = 64
+
+
+def limit_kernel_cache(config: QuantizeConfig) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which oneDNN keeps few kernels, unless the process has already used it.
+
+    It compiles an int8 kernel of about 0.5 MB for each number of rows, and keeps 1,024 of them.
+    More task examples have more batch shapes, and would fill that cache. Timings need the default.
+    """
+    if not config.task or config.measure_speed or KERNEL_CACHE_VARIABLE in os.environ:
+        return contextlib.nullcontext()
+    return override_environment({KERNEL_CACHE_VARIABLE: str(MAX_CACHED_KERNELS)})
 
 
 class TaskRun:

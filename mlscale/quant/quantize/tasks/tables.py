@@ -104,7 +104,8 @@ def _get_classifier_kind(config: Any) -> Objective:
 
 def _iter_unlabeled(reader: DatasetReader, tokenizer: Any, length: int) -> Rows:
     for texts in iter_texts(reader, tokenizer):
-        yield texts, TaskExample(*reader.encode([("\n\n".join(texts),)], tokenizer, length))
+        (inputs,) = reader.encode([("\n\n".join(texts),)], tokenizer, length)
+        yield texts, TaskExample(inputs)
 
 
 def _mask_rows(rows: Iterable[tuple[Sequence[str], TaskExample]], tokenizer: Any) -> Rows:
