@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from mlscale.core.report.numbers import format_count
 from mlscale.quant.custom.batches import UserBatches
+from mlscale.quant.terminal import MIN_PREDICTIONS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -13,8 +14,6 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.variation import OutputVariation
     from mlscale.quant.calibration.examples import CalibrationData
 
-MIN_PREDICTIONS = 32
-"""Examples, or tokens of a model with an output per token, that a verdict needs."""
 TOKEN_DATA_KINDS = ("text", "ids", "sampled", "random")
 DATA_FLAGS = {"images": "--images DIR", "sounds": "--audio DIR", "tones": "--audio DIR"}
 

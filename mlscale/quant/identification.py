@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.blocks import KeyValueList, Section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from pathlib import Path
 
 HEAD_COUNT_METHOD_LABELS = {
     "loss": "inferred from the lowest loss",
@@ -16,6 +18,8 @@ HEAD_COUNT_METHOD_LABELS = {
 }
 LOCAL_CONFIG_SOURCES = (None, "config.json", "the GGUF file")
 LOCAL_TOKENIZER_SOURCES = (None, "the files next to the checkpoint", "the GGUF file")
+
+TRAINING_STEP_PATTERN = re.compile(r"(?:checkpoint|ckpt|step|epoch|iter)[-_=]?(\d+)", re.IGNORECASE)
 
 
 def describe_identification(identification: Mapping[str, Any]) -> list[str]:
@@ -54,3 +58,11 @@ def _describe_evidence(identification: Mapping[str, Any]) -> str:
         return f"confirmed by a loss of {loss:.2f} on English text"
     verdict = "confirmed by the token embeddings" if confirmed_by else "not confirmed"
     return verdict if loss is None else f"{verdict} (loss {loss:.2f} on English text)"
+
+
+def parse_training_step(path: Path) -> int | None:
+    """Return the step or epoch in the name of a checkpoint, or else of its directory."""
+    for name in (path.name, path.parent.name):
+        if matches := TRAINING_STEP_PATTERN.findall(name):
+            return int(matches[-1])  # Lightning writes epoch=2-step=300.ckpt
+    return None

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 NUM_WORST_LAYERS = 10
 MAX_LISTED_NAMES = 3
+MIN_PREDICTIONS = 32
+"""Examples, or tokens of a model with an output per token, that a verdict needs."""
 
 
 TOKEN_KIND_PREFIXES = {"text": "", "ids": "", "random": "RANDOM ", "sampled": "sampled "}

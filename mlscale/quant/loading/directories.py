@@ -13,6 +13,7 @@ from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, WEIGHT_FILES, fi
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list
+from mlscale.quant.identification import TRAINING_STEP_PATTERN
 from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.file_formats import make_read_error
 
@@ -31,7 +32,6 @@ AUXILIARY_FILE_PATTERN = re.compile(
     r"|adapter_model\..*|tokenizer.*|.*optim_states.*|vocab.*|.*imatrix.*"
 )
 """Files that trainers write next to the weights, such as optimizer state."""
-TRAINING_STEP_PATTERN = re.compile(r"(?:checkpoint|ckpt|step|epoch|iter)[-_=]?(\d+)", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,14 +206,6 @@ def _find_best_checkpoint(newest: Path) -> Path | None:
         return newest.with_name(PureWindowsPath(state["best_model_checkpoint"]).name)
     except (OSError, LookupError, RecursionError, TypeError, ValueError):
         return None
-
-
-def parse_training_step(path: Path) -> int | None:
-    """Return the step or epoch in the name of a checkpoint, or else of its directory."""
-    for name in (path.name, path.parent.name):
-        if matches := TRAINING_STEP_PATTERN.findall(name):
-            return int(matches[-1])  # Lightning writes epoch=2-step=300.ckpt
-    return None
 
 
 def _step_sort_key(directory: Path) -> tuple[int, str]:

@@ -16,12 +16,12 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.evidence import (
-    MIN_PREDICTIONS,
     find_weak_evidence,
     get_data_flag,
     is_default_data,
     predicts_per_token,
 )
+from mlscale.quant.terminal import MIN_PREDICTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,10 +13,9 @@ from mlscale.core.report.answers import (
 )
 from mlscale.core.report.numbers import format_fixed, format_magnitude, format_percent
 from mlscale.core.resources.allocations import format_bytes
-from mlscale.quant.evidence import MIN_PREDICTIONS
 from mlscale.quant.quantize.tasks.wording import describe_task
 from mlscale.quant.quantize.terminal import is_within_noise
-from mlscale.quant.terminal import describe_compared_examples
+from mlscale.quant.terminal import MIN_PREDICTIONS, describe_compared_examples
 
 if TYPE_CHECKING:
     from mlscale.core.report.summary import Document

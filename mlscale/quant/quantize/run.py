@@ -21,7 +21,6 @@ from mlscale.quant.calibration.examples import ShortfallNote, describe_sequences
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.load import load_model
 from mlscale.quant.evidence import (
-    MIN_PREDICTIONS,
     find_weak_evidence,
     get_data_flag,
     is_default_data,
@@ -48,6 +47,7 @@ from mlscale.quant.quantize.results import build_result, measure_input_size
 from mlscale.quant.quantize.speed import SpeedComparison
 from mlscale.quant.quantize.task_run import TaskRun, limit_kernel_cache
 from mlscale.quant.quantize.tasks.load import load_task
+from mlscale.quant.terminal import MIN_PREDICTIONS
 
 if TYPE_CHECKING:
     from mlscale.core.runs.results import Result

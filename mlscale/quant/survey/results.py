@@ -10,7 +10,7 @@ from mlscale.core.report.numbers import format_mean_with_ci
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import get_interval_sign, spearman_correlation
-from mlscale.quant.loading.directories import parse_training_step
+from mlscale.quant.identification import parse_training_step
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -125,7 +125,7 @@ def find_training_steps(rows: Sequence[ModelRow]) -> dict[str, int]:
     """Return the step of each model if all are checkpoints of one run, or else {}."""
     found = {row["model"]: parse_training_step(Path(row["model"])) for row in rows}
     steps = {name: step for name, step in found.items() if step is not None}
-    return steps if have_one_size(rows) and len(set(steps.values())) == len(rows) else {}
+    return steps if len(set(steps.values())) == len(rows) and have_one_size(rows) else {}
 
 
 def correlate_size(rows: Sequence[ModelRow], metric: SurveyMetric) -> SizeCorrelationRow | None:

@@ -12,8 +12,8 @@ from mlscale.core.report.answers import (
     format_signed_percent,
 )
 from mlscale.core.report.numbers import format_count, format_fixed, format_magnitude, format_percent
-from mlscale.quant.evidence import MIN_PREDICTIONS
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows
+from mlscale.quant.terminal import MIN_PREDICTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
