@@ -47,7 +47,7 @@ def answer_train(document: Document) -> str:
             f" after {format_count(values['steps'], 'optimizer step')}, with a mean batch size of "
             f"{format_headline(values['mean_batch'])}"
         )
-    return join_sentences(text, *describe_references(document))
+    return join_sentences(text, describe_references(document))
 
 
 def answer_probe(document: Document) -> str:

@@ -37,7 +37,7 @@ def answer_train(document: Document) -> str:
     quality = describe_test_metrics(last, document["protocol"])
     return join_sentences(
         f"The model has {quality} after {format_count(last['epoch'], 'epoch')} on {stages}",
-        *describe_references(document),
+        describe_references(document),
     )
 
 

@@ -79,7 +79,7 @@ def test_finetuning_reports_the_losses_of_the_base_and_the_loaded_model(engine, 
     initial, final = (result.metrics[name].value for name in ("initial_test_loss", "test_loss"))
     assert initial == pytest.approx(compute_loss(load_base()), rel=1e-4)
     assert final == pytest.approx(compute_loss(mlscale.load_model("run")), rel=1e-4)
-    assert "Training lowered the test loss from" in result.answer
+    assert "training lowered the test loss from" in result.answer.lower()
     assert "Next-token accuracy" in Path("run/report.html").read_text("utf-8")
 
     file = Path("run/result.json")  # as if the process had been killed after its last checkpoint

@@ -422,6 +422,8 @@ def test_runs_resume_completes_stored_run_or_names_changed_rule(
     assert len(records) == len(expected.get("records", records))
     if "records" in expected:
         renamed = [rename_record(result["study"], record) for record in expected["records"]]
+        for record in renamed:
+            record.pop("metrics_version", None)  # Runs no longer store versions of rules.
         expected = expected | {"records": renamed}
     records = read_run(tmp_path / name).read_records()
     assert not differences(expected, {"metrics": result["metrics"], "records": records})

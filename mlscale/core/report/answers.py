@@ -233,8 +233,8 @@ def name_accuracy(text: str, protocol: Mapping[str, Any]) -> str:
     return text.replace("accuracy", NEXT_TOKEN_ACCURACY).replace("Accuracy", "Next-token accuracy")
 
 
-def describe_references(document: Document) -> list[str]:
-    """Return sentences that compare a trained model with the majority class and with its start."""
+def describe_references(document: Document) -> str:
+    """Compare a trained model with the majority class and with its start, in one sentence."""
     values = get_metric_values(document)
     protocol = document["protocol"]
     sentences = []
@@ -253,7 +253,13 @@ def describe_references(document: Document) -> list[str]:
             if start == end
             else f"Training {verb} the test loss from {start} to {end}{change}"
         )
-    return sentences
+    return join_clauses(*sentences)
+
+
+def join_clauses(*sentences: str) -> str:
+    """Join the nonempty sentences with semicolons, since an answer has at most two."""
+    first, *others = [text for text in sentences if text] or [""]
+    return "; ".join([first, *(text[0].lower() + text[1:] for text in others)])
 
 
 def describe_test_metrics(values: Mapping[str, float], protocol: Mapping[str, Any]) -> str:

@@ -5,7 +5,12 @@ from __future__ import annotations
 from statistics import mean
 from typing import TYPE_CHECKING
 
-from mlscale.core.report.answers import describe_references, join_sentences, name_accuracy
+from mlscale.core.report.answers import (
+    describe_references,
+    join_clauses,
+    join_sentences,
+    name_accuracy,
+)
 from mlscale.core.report.numbers import format_count, format_magnitude, format_percent
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.system.torchrun import torchrun_world
@@ -44,7 +49,8 @@ def answer_train(document: Document) -> str:
     if accuracy is not None and own_accuracy and own_accuracy - accuracy > NOTABLE_ACCURACY_GAP:
         name = name_accuracy("a test accuracy", protocol)
         text += f", although the replicas themselves have {name} of {format_percent(own_accuracy)}"
-    return join_sentences(text, *describe_references(document), _describe_traffic(document))
+    details = join_clauses(describe_references(document), _describe_traffic(document))
+    return join_sentences(text, details)
 
 
 def suggest_baseline(document: Document, run_path: Path) -> tuple[str, list[str]]:
