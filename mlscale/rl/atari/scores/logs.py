@@ -28,6 +28,7 @@ from mlscale.rl.atari.scores.dreamer import DREAMER_SCORE_TAG
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
 from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES
 from mlscale.rl.atari.scores.episode_windows import (
+    average_logged_episodes,
     compute_running_means,
     describe_window,
     is_episode_metric,
@@ -151,11 +152,12 @@ def average_final_evaluation(
 
 
 def renumber_consecutive_steps(
-    layout: TableLayout, cells: CellParser, totals: list[MeanScoreAtStep]
+    layout: TableLayout, cells: CellParser, totals: list[MeanScoreAtStep], notes: list[str]
 ) -> list[MeanScoreAtStep]:
     """Read steps such as 0, 1, 2 as iterations. They count episodes, since no game takes one step.
 
-    The frames are then unknown, unless `--frames-per-iteration` gives them.
+    The frames are then unknown, unless `--frames-per-iteration` gives them. Without it, whole
+    numbers are the scores of single games, which are averaged. A running mean has fractions.
     """
     frame_skips = {cells.frame_skip} if cells.frame_skip else set(cells.inferred_frame_skips)
     is_converted = "--frame-skip" in cells.applicable_flags and len(frame_skips) == 1
@@ -175,10 +177,14 @@ def renumber_consecutive_steps(
     starts_at_zero = any(total.frames == 0 for total in totals)
     length = get_consecutive_step_length(cells.frames_per_iteration, starts_at_zero=starts_at_zero)
     cells.iteration_length = length
-    return [
+    totals = [
         total._replace(frames=(total.frames // frame_skip + length.offset) * (length.frames or 1))
         for total in totals
     ]
+    is_per_game = length.frames is None and all(float(total.mean).is_integer() for total in totals)
+    if is_per_game and not layout.has_episodes and not is_episode_metric(layout.score_name):
+        return average_logged_episodes(layout.score_name, cells, totals, notes)
+    return totals
 
 
 def is_scalar_log(table: InputTable, roles: dict[str, int]) -> bool:

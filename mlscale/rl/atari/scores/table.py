@@ -298,7 +298,7 @@ def _read_runs(
         all_totals = average_logged_episodes(layout.score_name, cells, all_totals, notes)
     elif not layout.has_episodes and not is_event_file(source.files[0]):
         all_totals = average_final_evaluation(layout, cells, all_totals, notes)
-    all_totals = renumber_consecutive_steps(layout, cells, all_totals)
+    all_totals = renumber_consecutive_steps(layout, cells, all_totals, notes)
     notes += map(describe_frame_skip, sorted(cells.inferred_frame_skips))
     notes += [cells.iteration_length.note] if cells.iteration_length else []
     env_ids = cells.get_env_ids()

@@ -77,6 +77,13 @@ def test_consecutive_steps_are_not_frames(write, header, gap, per_iteration, fra
     assert (agent.frames, agent.scores["pong"].tolist()) == (frames, [4])
 
 
+@pytest.mark.parametrize(("fraction", "expected"), [(0, 94.5), (0.5, 99.5)])
+def test_log_that_is_numbered_by_episode_averages_single_games(write, fraction, expected):
+    rows = "".join(f"0,{index},{index + fraction}\n" for index in range(100))
+    logs = write({"dqn_pong.csv": f"Wall time,Step,Value\n{rows}"})
+    assert get_scores(logs) == {"pong": [expected]}
+
+
 @pytest.mark.parametrize("counter", ["episodes", "episode"])
 @pytest.mark.parametrize("steps", ["steps", "seconds"])
 def test_running_mean_log_is_scored_by_its_last_row(write, counter, steps):
