@@ -129,7 +129,8 @@ def test_decentral_answer_says_if_the_replicas_are_better_than_their_mean(run_cl
     last = result.tables["epochs"][-1]
     assert "although" not in result.answer
     last["accuracy"] = last["local_accuracy"] - 0.06
-    assert "although" in answer_train({"tables": result.tables, "protocol": result.protocol})
+    document = {"metrics": {}, "tables": result.tables, "protocol": result.protocol}
+    assert "although" in answer_train(document)
 
 
 def probe_small_model(run_cli):

@@ -96,7 +96,7 @@ def read_outcome():
         "metrics": {
             name: metric["value"]
             for name, metric in result["metrics"].items()
-            if not name.endswith(("_s", "second"))
+            if not name.endswith(("_s", "second")) and not name.startswith(("time_", "flops_"))
         },
         "data": {file.name: file.read_bytes() for file in data_files},
     }

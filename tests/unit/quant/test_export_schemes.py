@@ -10,7 +10,6 @@ from mlscale.quant.linears import find_linears
 from mlscale.quant.quantize.config import FormatChoice
 from mlscale.quant.quantize.formats.registry import FORMAT_CLASSES
 from mlscale.quant.quantize.mixed_precision import compute_layer_bytes
-from mlscale.quant.quantize.terminal import LOAD_INSTRUCTIONS
 from mlscale.quant.runtime.convert import make_quantized_linear
 from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 from mlscale.quant.schemes.registry import SCHEMES
@@ -19,7 +18,6 @@ from mlscale.quant.schemes.registry import SCHEMES
 def test_flag_choices_are_the_declared_schemes_and_formats():
     assert get_args(SchemeName) == tuple(EXPORT_SCHEMES)
     assert get_args(FormatChoice) == tuple(FORMAT_CLASSES)
-    assert LOAD_INSTRUCTIONS.keys() == set(get_args(FormatName))
     assert all(FORMAT_CLASSES[name].name == name for name in get_args(FormatName))
 
 

@@ -74,6 +74,7 @@ def test_recipe_sweep_writes_result_report_and_models(
     json.dumps(run.finish(result))
     names = {path.name for path in (tmp_path / "run").iterdir()}
     assert names == {
+        "run_manifest.json",
         "config.json",
         "metrics.jsonl",
         "result.json",
