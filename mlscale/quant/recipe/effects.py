@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -115,7 +115,7 @@ def _average_paired_differences(
     )
     if summary is None:
         return None
-    difference: MeanDifference = {"seeds": seeds, **summary}
+    difference = cast("MeanDifference", {"seeds": seeds, **summary})
     excess_diverged = sum(len(reference["seeds"]) - len(row["seeds"]) for row, reference in pairs)
     return withhold_biased_interval(difference, excess_diverged, higher_is_better=False)
 
