@@ -33,6 +33,7 @@ CHANGED_TEST_DATA = {
     "vocabularies-compared": "text:",
     **dict.fromkeys(("bench", "batch-study", "interlock-bench"), "earlier rules:"),
     **dict.fromkeys(("chat-tuned", "chat-4bit"), "test set:"),
+    **dict.fromkeys(("module-int8", "module-fp8", "module-4bit"), "data:"),
 }
 """Released runs that are no baselines under today's rules, with the start of the reason."""
 

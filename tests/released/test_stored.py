@@ -316,7 +316,7 @@ def test_command_reproduces_result_from_stored_run(
         if not shutil.which("llama-results"):
             before["tables"]["verification"]["gguf"].pop("llama_cpp_relative_error", None)
     for part in ("metrics", "tables"):
-        found = differences(before[part], today[part])
+        found = omit_redefined_metrics(differences(before[part], today[part]))
         if command.out == "vocabulary-eval":  # The intervals of few words have become wider.
             found = [item for item in found if "/ci95/" not in item]
         assert (commit, command.out) in NOT_COMPARED or not found
@@ -349,6 +349,11 @@ def test_walk_export_keeps_onnx_interface(commit: str, stored: Path) -> None:
 
 def read_files(path: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
+
+
+def omit_redefined_metrics(found: list[str]) -> list[str]:
+    """`size_ratio` was relative to the checkpoint's files, and is now relative to its tensors."""
+    return [item for item in found if "/size_ratio/" not in item]
 
 
 def assert_remedy_works(path: Path, error: mlscale.UserError, rules: list[ChangedRule]) -> None:
@@ -426,7 +431,8 @@ def test_runs_resume_completes_stored_run_or_names_changed_rule(
             record.pop("metrics_version", None)  # Runs no longer store versions of rules.
         expected = expected | {"records": renamed}
     records = read_run(tmp_path / name).read_records()
-    assert not differences(expected, {"metrics": result["metrics"], "records": records})
+    found = differences(expected, {"metrics": result["metrics"], "records": records})
+    assert not omit_redefined_metrics(found)
 
 
 @pytest.fixture(scope="module")
