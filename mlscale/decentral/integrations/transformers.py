@@ -250,5 +250,5 @@ class _ReplicaCheck(TrainerCallback):
 
 
 def _gather_locally(values: Any, *_args: Any, **_kwargs: Any) -> Any:
-    """Return what gathering would return if this were the only rank."""
+    """Return the result of a gather over this rank alone."""
     return map_tensors(torch.atleast_1d, values)

@@ -80,7 +80,7 @@ def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
 def _add_interval_method(document: dict[str, Any]) -> dict[str, Any]:
     """Name the percentile bootstrap in Atari scores that were stored before there was a choice.
 
-    This is no entry of `EARLIER_DEFAULTS`, because a resumed evaluation is scored anew.
+    This is not in `EARLIER_DEFAULTS`, because a resumed evaluation is scored again.
     """
     for key in ("protocol", "config"):
         if isinstance(document.get(key), dict) and "interval_method" not in document[key]:

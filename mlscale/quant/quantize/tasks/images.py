@@ -73,7 +73,7 @@ class ImageTask(PredictionTask):
     """Top-1 accuracy on image files.
 
     Attributes:
-        chance_accuracy: That of a guess among the directories, if their order gave their classes.
+        chance_accuracy: Accuracy of random guessing, if the classes were matched by order.
     """
 
     kind: ClassVar[TaskKind] = "images"
