@@ -5,8 +5,11 @@ one shard of every update and sums them in float32. In the second, it sends that
 replica therefore sends as many values as in a ring all-reduce, and all decode the same bytes. The
 rounding errors of both exchanges are added to the next update (error feedback).
 
+The arithmetic works on one tile of a shard at a time. Whole-model temporaries would take several
+times the model's memory, and on a CPU more time than the exchanges.
+
 Shape letters: R replicas in this process; N replicas; P parameters; L parameters of a fragment;
-C parameters of a shard; S encoded bytes; F fragments.
+T parameters of a tile; S encoded bytes; F fragments.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.compression.transfer_dtypes import ShardFormat
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from torch import Tensor
 
@@ -169,8 +172,10 @@ class OuterSync(Algorithm):
             self._sent_RL = tensors["sent"].to(self.x.device)
 
     def _synchronize(self) -> None:
-        """Synchronize the whole model. After a failure, the interval can be ended again."""
-        error = None if self._error is None else self._error.clone()
+        """Synchronize the whole model. If replaceable peers fail, the interval can end again."""
+        error = self._error
+        if error is not None and self.peers is not self.mixer:
+            error = error.clone()
         try:
             self._scatter(0)
             self.flush()
@@ -185,17 +190,21 @@ class OuterSync(Algorithm):
         self._fragment = fragment
         weight = self._own_examples_F[fragment] / self._all_examples_F[fragment]
         self._own_examples_F[fragment] = self._all_examples_F[fragment] = 0.0
-        x_RL = self._select(self.x)
-        update_RL = (self._select(self.outer) - x_RL).mul_(weight).float()
-        if self._error is not None:
-            update_RL += self._select(self._error)
+        x_RL, outer_RL = self._select(self.x), self._select(self.outer)
         shard = self._get_format()
         num_ranks = self.peers.locate(self.x)[1]
-        padded_RL = F.pad(update_RL, (0, num_ranks * shard.num_values - x_RL.shape[1]))
-        sent_RNS = shard.encode(padded_RL.view(len(x_RL), num_ranks, shard.num_values))
-        if self._error is not None:
-            decoded_RL = shard.decode(sent_RNS).flatten(1)[:, : x_RL.shape[1]]
-            self._select(self._error).copy_(update_RL - decoded_RL)
+        sent_RNS = x_RL.new_empty((len(x_RL), num_ranks, shard.num_bytes), dtype=torch.uint8)
+        for rank, tile, columns in self._iterate_tiles(shard):
+            update_RT = (outer_RL[:, columns] - x_RL[:, columns]).mul_(weight).float()
+            if self._error is not None:
+                update_RT += self._select(self._error)[:, columns]
+            width = update_RT.shape[1]
+            padding = tile.stop - tile.start - width
+            padded_RT = F.pad(update_RT, (0, padding)) if padding else update_RT
+            shard.encode(padded_RT, sent_RNS[:, rank], tile)
+            if self._error is not None:
+                update_RT -= shard.decode(sent_RNS[:, rank], tile)[:, :width]
+                self._select(self._error)[:, columns] = update_RT
         if self._options.overlap:
             self._sent_RL = x_RL.clone()
         self._receive = self.peers.start_all_to_all(sent_RNS)
@@ -205,33 +214,43 @@ class OuterSync(Algorithm):
         """Sum the received shards, and send the sum to all replicas."""
         self.wait()
         shard = self._get_format()
-        ranks, num_ranks = self.peers.locate(self.x)
-        sum_RC = shard.decode(self._received_RNS).sum(dim=1)
-        sent_RS = shard.encode(sum_RC)
-        if self._error is not None:
-            errors_RL = self._select(self._error)
-            residual_RC = sum_RC - shard.decode(sent_RS)
-            for row, rank in enumerate(ranks):
-                error_C = errors_RL[row, rank * shard.num_values : (rank + 1) * shard.num_values]
-                error_C += residual_RC[row, : len(error_C)]
-        sent_RNS = sent_RS.unsqueeze(1).repeat(1, num_ranks, 1)
+        ranks, _ = self.peers.locate(self.x)
+        sent_RNS = torch.empty_like(self._received_RNS)
+        for tile in shard.split_into_tiles(self.x.device):
+            sum_RT = shard.decode(self._received_RNS, tile).sum(dim=1)
+            shard.encode(sum_RT, sent_RNS[:, 0], tile)
+            if self._error is not None:
+                residual_RT = sum_RT.sub_(shard.decode(sent_RNS[:, 0], tile))
+                for row, rank in enumerate(ranks):
+                    error_T = self._select(self._error)[row, _get_columns(shard, rank, tile)]
+                    error_T += residual_RT[row, : len(error_T)]
+        sent_RNS[:, 1:] = sent_RNS[:, :1].clone()
         self._receive = self.peers.start_all_to_all(sent_RNS)
         self._phase = _Phase.GATHER
 
     def _apply(self) -> None:
         """Take the outer step of the current fragment."""
         self.wait()
-        x_RL, outer_RL, momentum_RL = map(self._select, (self.x, self.outer, self.momentum))
-        update_RL = self._get_format().decode(self._received_RNS).flatten(1)[:, : x_RL.shape[1]]
-        # Without fused multiply-adds, the outer parameters are identical on any hardware.
-        momentum_RL.mul_(self._beta).add_(update_RL)
-        outer_RL.sub_((momentum_RL * self._beta).add_(update_RL).mul_(self._lr))
-        if self._options.overlap:
-            x_RL.sub_(self._sent_RL).add_(outer_RL)
-        else:
-            x_RL.copy_(outer_RL)
+        shard = self._get_format()
+        fragments = [self._select(values) for values in (self.x, self.outer, self.momentum)]
+        for rank, tile, columns in self._iterate_tiles(shard):
+            x_RT, outer_RT, momentum_RT = (values_RL[:, columns] for values_RL in fragments)
+            update_RT = shard.decode(self._received_RNS[:, rank], tile)[:, : x_RT.shape[1]]
+            # Without fused multiply-adds, the outer parameters are identical on any hardware.
+            momentum_RT.mul_(self._beta).add_(update_RT)
+            outer_RT.sub_((momentum_RT * self._beta).add_(update_RT).mul_(self._lr))
+            if self._options.overlap:
+                x_RT.sub_(self._sent_RL[:, columns]).add_(outer_RT)
+            else:
+                x_RT.copy_(outer_RT)
         self._phase = _Phase.IDLE
         self._received_RNS = torch.empty(0, dtype=torch.uint8)
+
+    def _iterate_tiles(self, shard: ShardFormat) -> Iterator[tuple[int, slice, slice]]:
+        """Yield the rank that sums each tile, and its range in that shard and in the fragment."""
+        for rank in range(self.peers.locate(self.x)[1]):
+            for tile in shard.split_into_tiles(self.x.device):
+                yield rank, tile, _get_columns(shard, rank, tile)
 
     def _get_format(self) -> ShardFormat:
         shard_size = math.ceil(self._fragment_size / self.peers.locate(self.x)[1])
@@ -245,3 +264,9 @@ class OuterSync(Algorithm):
     @staticmethod
     def _get_rows(values: Tensor) -> Tensor:
         return values if values.ndim == 2 else values.unsqueeze(0)
+
+
+def _get_columns(shard: ShardFormat, rank: int, tile: slice) -> slice:
+    """Return a tile's range in the fragment. Because of padding, it may reach beyond the end."""
+    offset = rank * shard.num_values
+    return slice(offset + tile.start, offset + tile.stop)

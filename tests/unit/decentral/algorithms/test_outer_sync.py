@@ -6,6 +6,7 @@ import torch
 from mlscale.decentral.algorithms.base import finish_step
 from mlscale.decentral.algorithms.registry import make_algorithm
 from mlscale.decentral.algorithms.sync_options import SyncOptions
+from mlscale.decentral.compression import transfer_dtypes
 from mlscale.decentral.compression.transfer_dtypes import ShardFormat
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.plan.config import PlanConfig
@@ -70,6 +71,17 @@ def test_error_feedback_loses_no_update(dtype, overlap):
     assert (algorithm.outer == algorithm.outer[0]).all()
 
 
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8"])
+@pytest.mark.parametrize("overlap", [False, True])
+def test_tile_size_changes_no_bit(dtype, overlap, monkeypatch):
+    def run():
+        return train(build(SyncOptions(dtype, overlap), shape=(3, 14_003)), range(19)).state_dict()
+
+    whole = run()
+    monkeypatch.setattr(transfer_dtypes, "CPU_TILE_BLOCKS", 2)
+    torch.testing.assert_close(run(), whole, atol=0, rtol=0)
+
+
 @pytest.mark.parametrize("stop", range(1, INNER_STEPS + 1))
 def test_overlapped_sync_resumes_exactly_at_any_step(stop):
     options = SyncOptions("int8", overlap=True)
@@ -120,6 +132,8 @@ def test_plan_predicts_waiting_and_throughput_with_straggler():
 def test_int8_shards_round_to_nearest_level_and_keep_nonfinite_values():
     shard = ShardFormat("int8", num_blocks=3, block_size=3)
     values = torch.tensor([[254, -2.9, 3.1, 0, 0, 0, 1, float("inf"), 1]])
-    decoded = shard.decode(shard.encode(values))[0]
+    sent = torch.empty(1, shard.num_bytes, dtype=torch.uint8)
+    shard.encode(values, sent, slice(0, 9))
+    decoded = shard.decode(sent, slice(0, 9))[0]
     assert decoded[:6].tolist() == [254, -2, 4, 0, 0, 0]
     assert not decoded[6:].isfinite().any()
