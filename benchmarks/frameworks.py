@@ -12,6 +12,9 @@ number of steps. The first three are the same learning rates. The other two lie 
 rates for DDP and `LocalSGD`, and vary the outer optimizer for mlscale. This phase has no bandwidth
 limit, and its times are not used.
 
+outer: the three outer optimizers at mlscale's tuned learning rate, on more tuning seeds. This phase
+informs the manual, and does not change the settings that are timed.
+
 time: each rank is a network namespace with a link of 500 Mbit/s, and the seeds are new. DDP runs
 first and sets the target. The others stop at the target, or after twice its steps. All are
 evaluated every 16 steps, and a method's time is that of its first evaluation at or below the
@@ -168,6 +171,18 @@ def tune_method(args: argparse.Namespace, method: str) -> dict[str, float]:
     return best
 
 
+def compare_outer_optimizers(args: argparse.Namespace, lr: float) -> None:
+    """Run and print each outer optimizer on `--seeds` tuning seeds."""
+    print("\n| outer_lr | outer_momentum | validation loss by seed |\n| ---: | ---: | ---: |")
+    for outer in (MILD_OUTER, *OTHER_OUTERS):
+        runs = [
+            run_once(args, "tune", method="mlscale", steps=args.steps, seed=seed, lr=lr, **outer)
+            for seed in range(FIRST_TUNING_SEED, FIRST_TUNING_SEED + args.seeds)
+        ]
+        losses = ", ".join(f"{records[-1]['loss']:.3f}" for records in runs)
+        print(f"| {outer['outer_lr']} | {outer['outer_momentum']} | {losses} |", flush=True)
+
+
 def time_seed(args: argparse.Namespace, tuned: dict[str, Any], seed: int) -> dict[str, Any]:
     """Run and print all methods, and return the first record of each at the target, or None."""
     ddp = run_once(args, "time", method="ddp", steps=args.steps, seed=seed, **tuned["ddp"])
@@ -203,9 +218,9 @@ def print_speedups(results: list[dict[str, Any]]) -> None:
 
 
 def main() -> None:
-    """Tune, or read the stored trials, and then time the methods if that is requested."""
+    """Tune, or read the stored trials, and then run the requested phase."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("phase", choices=("tune", "time"))
+    parser.add_argument("phase", choices=("tune", "outer", "time"))
     parser.add_argument("directory", type=Path, nargs="?", default=Path("runs/frameworks"))
     parser.add_argument("--steps", type=int, default=48, help="steps of DDP, in whole rounds")
     parser.add_argument("--seeds", type=int, default=3)
@@ -220,6 +235,8 @@ def main() -> None:
 
     print("| method | trial | validation loss by seed | best |\n| --- | --- | ---: | --- |")
     tuned = {method: tune_method(args, method) for method in reversed(METHODS)}
+    if args.phase == "outer":
+        compare_outer_optimizers(args, tuned["mlscale"]["lr"])
     if args.phase == "time":
         print("\n| seed | method | reached | steps | test loss | seconds | MB sent |")
         print("| ---: | --- | --- | ---: | ---: | ---: | ---: |")
