@@ -130,7 +130,8 @@ class TrainingTask:
         head: Builds an auxiliary head from an example of a pipeline stage's output.
         processor: The tokenizer or image processor that is saved with a Transformers model.
         is_custom: Whether the datasets are the user's, which may use the global generators.
-        is_pretrained: Whether the model is known to start from a checkpoint.
+        may_be_pretrained: Whether the model starts from a checkpoint, or from the user's code,
+            which can load one in any way.
         preprocessing: The constants of a built-in task's preprocessing that depend on its data.
         has_slow_dataset: Whether loading a batch may take long enough to need worker processes.
         has_random_transforms: Whether a built-in dataset uses the global generators.
@@ -164,7 +165,7 @@ class TrainingTask:
     head: Callable[[Tensor], nn.Module] | None = None
     processor: Any = None
     is_custom: bool = False
-    is_pretrained: bool = False
+    may_be_pretrained: bool = False
     preprocessing: Mapping[str, Any] = field(default_factory=dict)
     has_slow_dataset: bool = False
     has_random_transforms: bool = False

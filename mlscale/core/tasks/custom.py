@@ -26,7 +26,7 @@ from mlscale.core.tasks.batch import Batch, describe_shapes
 from mlscale.core.tasks.collators import get_collator_processor, remove_unused_columns
 from mlscale.core.tasks.datasets import CollatedDataset, InputFormat, collate_examples
 from mlscale.core.tasks.definition import Task
-from mlscale.core.tasks.model_factory import ModelFactory, has_pretrained_weights, list_eval_modules
+from mlscale.core.tasks.model_factory import ModelFactory, list_eval_modules
 from mlscale.core.tasks.objective import IGNORE_INDEX, DeclaredWeight, get_logits
 from mlscale.core.tasks.objective_detection import (
     check_labels,
@@ -324,7 +324,7 @@ def _validate_on_examples(
         head=definition.head,
         processor=get_collator_processor(definition.collate),
         is_custom=True,
-        is_pretrained=has_pretrained_weights(model),
+        may_be_pretrained=True,
         has_slow_dataset=True,
         outputs_per_example=math.ceil(logits.numel() / size) if logits is not None else 1,
     )

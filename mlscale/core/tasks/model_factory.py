@@ -93,14 +93,6 @@ def _is_pretrained(module: nn.Module) -> bool:
     return is_transformers_model(module) or hasattr(module, "peft_config")
 
 
-def has_pretrained_weights(model: nn.Module) -> bool:
-    """Return whether a model contains one that Transformers' `from_pretrained` has loaded."""
-    return any(
-        is_transformers_model(module) and getattr(module, "name_or_path", "")
-        for module in model.modules()
-    )
-
-
 def _is_trainable(module: nn.Module) -> bool:
     return any(param.requires_grad for param in module.parameters())
 

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 INITIAL_LOSS_FILE = "initial_test_loss.json"
 
 
-def starts_from_pretrained_weights(task: TrainingTask, config: object) -> bool:
-    """Return whether the first step changes a checkpoint's weights, and not another run's."""
-    return task.is_pretrained and getattr(config, "continue_from", None) is None
+def measures_initial_loss(task: TrainingTask, config: object) -> bool:
+    """Return whether the first step may change a checkpoint's weights, and not another run's."""
+    return task.may_be_pretrained and getattr(config, "continue_from", None) is None
 
 
 class InitialLoss:
@@ -39,7 +39,7 @@ class InitialLoss:
     def __init__(self, task: TrainingTask, run: Run) -> None:
         self._run = run
         self.value: float | None = None
-        self.is_pending = starts_from_pretrained_weights(task, run.config)
+        self.is_pending = measures_initial_loss(task, run.config)
         if run.path is not None:
             self.read(run.path)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.tasks.evaluation import LossAccumulator, iter_evaluation, iter_test_batches
-from mlscale.core.tasks.reference_scores import starts_from_pretrained_weights
+from mlscale.core.tasks.reference_scores import measures_initial_loss
 from mlscale.core.training.precision import autocast
 from mlscale.interlock.runtime.inference import iter_forward_passes
 
@@ -29,7 +29,7 @@ def needs_whole_model(pipeline: PipelineSetup) -> bool:
 
 def needs_initial_loss(pipeline: PipelineSetup, start_step: int) -> bool:
     """Return whether the stages have pretrained weights, which they evaluate before training."""
-    return not start_step and starts_from_pretrained_weights(pipeline.task, pipeline.config)
+    return not start_step and measures_initial_loss(pipeline.task, pipeline.config)
 
 
 def evaluate_stages(

@@ -118,7 +118,7 @@ def load_pretrained_task(
     notes += [replace_flags(note, READER_FLAG_REPLACEMENTS) for note in built.notes]
     return replace(
         task,
-        is_pretrained=True,
+        may_be_pretrained=True,
         source=built.source,
         processor=built.processor,
         test_selection=built.test_selection,

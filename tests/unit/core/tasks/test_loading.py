@@ -124,7 +124,23 @@ def test_answer_says_that_a_classifier_does_not_beat_the_majority_class(command)
     majority = 1 - source["make_task"]().test.tensors[1].float().mean().item()
     assert result.protocol["majority_class_accuracy"] == pytest.approx(majority)
     assert "not clearly above that of predicting the majority class" in result.answer
-    assert "initial_test_loss" not in result.metrics
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_initial_loss_is_that_of_the_weights_that_a_custom_task_loads(command):
+    source = TASK_SOURCE.replace(
+        "    return torch.nn.Sequential(*layers)",
+        "    layers[1] = torch.nn.Linear(4, 4)\n"
+        "    model = torch.nn.Sequential(*layers)\n"
+        "    model.load_state_dict(torch.load('weights.pt'))\n"
+        "    return model",
+    )
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 2))
+    torch.save(model.state_dict(), "weights.pt")
+    result, namespace = train_custom(source, command=command)
+    x, y = namespace["make_task"]().test.tensors
+    expected = F.cross_entropy(model(x), y).item()
+    assert result.metrics["initial_test_loss"].value == pytest.approx(expected, rel=1e-5)
 
 
 def test_task_warns_about_the_hooks_of_a_lightning_module():
