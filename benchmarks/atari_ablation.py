@@ -14,7 +14,8 @@ is the mean of ten evaluation episodes, so that all variants take equally many r
 3. `bundled`: the bundled `dqn_mbe` plays 30 episodes with and without autofire, in games with a
    FIRE button at which it is weak. It is not trained again, and the intervals are over episodes.
 
-Each margin is a tenth of the difference between human and random scores.
+Each margin is a tenth of the difference between human and random scores. Each step writes its
+scores to `RUNS_DIR/values`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from tiny_mode import IS_TINY, parse_arguments
-from verdicts import print_verdict, run_study, subtract
+from verdicts import Experiment, subtract
 
 import mlscale
 from mlscale.core.runs.metrics_log import read_records
@@ -60,12 +61,10 @@ if IS_TINY:
 
 
 def measure_scores(
-    runs_dir: Path, workers: int | None, variant: str, game: str, seeds: range
+    experiment: Experiment, variant: str, game: str, seeds: range
 ) -> dict[int, float]:
     """Train and evaluate a variant, print its row, and return the mean score of each seed."""
-    study = run_study(
-        runs_dir,
-        workers,
+    study = experiment.run_study(
         "atari.study",
         "parallel",
         tiny={"frames": 512, "num_envs": 2},
@@ -84,10 +83,11 @@ def measure_scores(
             "atari.eval",
             ckpt=study.path / f"{game}-s{seed}",
             episodes=1 if IS_TINY else 10,
-            workers=workers,
-            out=runs_dir / f"{study.path.name}_eval_{seed}",
+            workers=experiment.workers,
+            out=experiment.runs_dir / f"{study.path.name}_eval_{seed}",
         )
         scores[seed] = evaluation.tables["agents"][0]["games"][0]["score"]
+    experiment.add_measurement(f"{game}, {variant} (score)", scores)
     listed = ", ".join(f"{score:.1f}" for score in scores.values())
     print(f"| {game} | {variant} | {listed} |", flush=True)
     return scores
@@ -99,7 +99,7 @@ def get_margin(name: str) -> float:
     return (game.human - game.random) / 10
 
 
-def compare_bundled_agents(runs_dir: Path, workers: int | None, game: str) -> None:
+def compare_bundled_agents(experiment: Experiment, game: str) -> None:
     """Evaluate the bundled agent with and without autofire, on the same new episodes."""
     scores = {}
     for name, agent in {"defaults": "dqn_mbe", "autofire": AUTOFIRE_AGENT}.items():
@@ -109,15 +109,16 @@ def compare_bundled_agents(runs_dir: Path, workers: int | None, game: str) -> No
             games=game,
             episodes=BUNDLED_EPISODES,
             seed=3_000,
-            workers=workers,
-            out=runs_dir / f"bundled_{game}_{name}",
+            workers=experiment.workers,
+            out=experiment.runs_dir / f"bundled_{game}_{name}",
         )
         records = read_records(evaluation.path / "metrics.jsonl")
         scores[name] = {record["episode"]: record["score"] for record in records}
+        experiment.add_measurement(f"{game}, {name} (score by episode)", scores[name])
         print(f"| {game} | bundled, {name} | {statistics.fmean(scores[name].values()):.1f} |")
     gains = subtract(scores["autofire"], scores["defaults"])
     claim = f"autofire helps the bundled agent on {game} (score)"
-    print_verdict(claim, gains, margin=get_margin(game))
+    experiment.test_claim(claim, gains, margin=get_margin(game))
 
 
 def main() -> None:
@@ -130,23 +131,28 @@ def main() -> None:
     args = parse_arguments(parser, workers=1)
     if "confirm" in args.steps and "screen" not in args.steps and args.variant is None:
         parser.error("the step confirm needs the step screen or --variant")
-    runs_dir = args.runs_dir / "tiny" if IS_TINY else args.runs_dir
 
     means = {}
     if "screen" in args.steps:
+        experiment = Experiment("atari_screen", args.runs_dir, args.workers)
         for variant in VARIANTS:
-            scores = measure_scores(runs_dir, args.workers, variant, GAME, SCREENING_SEEDS)
+            scores = measure_scores(experiment, variant, GAME, SCREENING_SEEDS)
             means[variant] = statistics.fmean(scores.values())
         del means["defaults"]
+        experiment.write_values()
     if "confirm" in args.steps:
+        experiment = Experiment("atari_confirm", args.runs_dir, args.workers)
         best = args.variant or max(means, key=means.__getitem__)
-        changed = measure_scores(runs_dir, args.workers, best, GAME, CONFIRMATION_SEEDS)
-        defaults = measure_scores(runs_dir, args.workers, "defaults", GAME, CONFIRMATION_SEEDS)
+        changed = measure_scores(experiment, best, GAME, CONFIRMATION_SEEDS)
+        defaults = measure_scores(experiment, "defaults", GAME, CONFIRMATION_SEEDS)
         gains = subtract(changed, defaults)
-        print_verdict(f"{best} helps on {GAME} (score)", gains, margin=get_margin(GAME))
+        experiment.test_claim(f"{best} helps on {GAME} (score)", gains, margin=get_margin(GAME))
+        experiment.write_values()
     if "bundled" in args.steps:
+        experiment = Experiment("atari_bundled", args.runs_dir, args.workers)
         for game in BUNDLED_GAMES:
-            compare_bundled_agents(runs_dir, args.workers, game)
+            compare_bundled_agents(experiment, game)
+        experiment.write_values()
 
 
 if __name__ == "__main__":

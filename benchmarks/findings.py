@@ -3,7 +3,8 @@
 Run: python benchmarks/findings.py RUNS_DIR [NAME ...] [--workers N]
 
 The experiments run one after another, and each takes hours. Repeating the command resumes an
-interrupted experiment, and prints the verdicts of the finished ones. `verdicts.py` defines them.
+interrupted experiment, and prints the verdicts of the finished ones. `verdicts.py` defines them,
+and the file of values by seed that each experiment writes to `RUNS_DIR/values`.
 
 The seeds that choose a learning rate are excluded. A diverged run drops its seed from a comparison,
 so each line gives the number of seeds. The first line of an experiment is its main test, and the
@@ -13,35 +14,32 @@ intervals are not corrected for the others.
 from __future__ import annotations
 
 import argparse
-import functools
 import json
 import math
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tiny_mode import IS_TINY, parse_arguments
-from verdicts import compute_log_ratios, get_values, print_verdict, run_study, subtract
+from tiny_mode import parse_arguments
+from verdicts import Experiment, compute_log_ratios, get_values, subtract
 
 import mlscale
 from mlscale.batching.config import StudyConfig
 from mlscale.core.config import from_dict
+from mlscale.core.statistics.comparison import index_by_seed
 from mlscale.core.sweeps.seed_sweep import get_seeds
 from mlscale.core.sweeps.targets import find_cost_to_loss
 from mlscale.interlock.bench.target_loss import predict_time
 from mlscale.interlock.config import BenchConfig
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    RunStudy = Callable[..., mlscale.RunResult]
     Row = dict[str, Any]
 
 LARGEST_BATCH_CONTROLLER = "noise-scale:1000000"
 """Grows the batch by 10% per step up to the maximum, and measures the noise that AdaScale needs."""
 
 
-def run_clipping(run: RunStudy) -> None:
+def run_clipping(experiment: Experiment) -> None:
     """Test whether training without gradient clipping enlarges outliers (Ahmadian et al. 2023).
 
     The effect is the logarithm of the ratio of the largest activations, averaged over both weight
@@ -49,19 +47,22 @@ def run_clipping(run: RunStudy) -> None:
     deviation of 0.36, so 40 seeds find that effect with a probability of 99%, and rule out the
     margin with 88% if there is none. The paper varies clipping only at the lower weight decay.
     """
-    result = run("quant.recipe", "findings_clipping", tiny={"seeds": 2, "steps": 10})
+    result = experiment.run_study(
+        "quant.recipe", "findings_clipping", tiny={"seeds": 2, "steps": 10}
+    )
     margin = math.log(1.2)
     (effect,) = (row for row in result.tables["effects"] if row["factor"] == "max_grad_norm")
-    log_ratios = [math.log(ratio) for ratio in effect["max_abs_ratio"]["values"]]
-    print_verdict("no clipping enlarges outliers (log ratio)", log_ratios, margin=margin)
+    ratios = index_by_seed(effect["max_abs_ratio"]["seeds"], effect["max_abs_ratio"])
+    log_ratios = {seed: math.log(ratio) for seed, ratio in ratios.items()}
+    experiment.test_claim("no clipping enlarges outliers (log ratio)", log_ratios, margin=margin)
 
     rows = {(row["weight_decay"], row["max_grad_norm"]): row for row in result.tables["conditions"]}
     unclipped, clipped = (get_values(rows[0.001, clip], "max_abs") for clip in (0.0, 1.0))
     log_ratios = compute_log_ratios(unclipped, clipped)
-    print_verdict("the same at weight decay 0.001 (log ratio)", log_ratios, margin=margin)
+    experiment.test_claim("the same at weight decay 0.001 (log ratio)", log_ratios, margin=margin)
 
 
-def run_lunar_lander(run: RunStudy) -> None:
+def run_lunar_lander(experiment: Experiment) -> None:
     """Test whether model-based exploration speeds up learning on LunarLander (Gou and Liu 2019).
 
     The paper found no gain here, so "not reproduced" agrees with it. The effect is `dqn_mbe` minus
@@ -72,15 +73,15 @@ def run_lunar_lander(run: RunStudy) -> None:
     It needs the `box2d` extra.
     """
     tiny = {"env": "CartPole-v1", "seeds": 2, "steps": 300, "explore": {"only_steps": 100}}
-    result = run("rl.study", "findings_lunar", tiny=tiny)
+    result = experiment.run_study("rl.study", "findings_lunar", tiny=tiny)
     rows = {row["agent"]: row for row in result.tables["agents"]}
     gains = subtract(get_values(rows["dqn_mbe"], "auc"), get_values(rows["dqn"], "auc"))
-    print_verdict("dqn_mbe learns faster than dqn (return)", gains, margin=40)
+    experiment.test_claim("dqn_mbe learns faster than dqn (return)", gains, margin=40)
     for agent, row in rows.items():
         print(f"final return of {agent}: {row['final_return']['mean']:.1f}", flush=True)
 
 
-def run_interlocking(run: RunStudy) -> None:
+def run_interlocking(experiment: Experiment) -> None:
     """Test both claims of Gomez et al. 2022 on a GPT, without and with the local loss.
 
     Quality: pairwise training reaches a lower test loss than local training. The margin is half of
@@ -94,18 +95,22 @@ def run_interlocking(run: RunStudy) -> None:
     """
     tiny = {"seeds": 4, "lrs": [0.02], "epochs": 1, "max_train_samples": 8, "batch_size": 4}
     tiny |= {"task": "digits-resnet8", "split_points": [1, 2, 3], "target_loss": 100.0}
-    result = run("interlock.bench", "findings_text_rates", tiny=tiny)
+    result = experiment.run_study("interlock.bench", "findings_text_rates", tiny=tiny)
     config = from_dict(BenchConfig, result.config, where="result.json")
     seeds = get_seeds(config)[config.tuning_seeds :]
     rows = {row["strategy"]: row for row in result.tables["strategies"]}
     losses = {name: get_values(rows.get(name), "test_loss", seeds) for name in config.strategies}
     speeds = {name: compute_speeds(result, config, rows.get(name), seeds) for name in losses}
+    for name, values in speeds.items():
+        experiment.add_measurement(f"speed of {name}", values)
     for name in ("pairwise@0", "pairwise", "end-to-end"):
         gains = subtract(losses["local"], losses[name])
-        print_verdict(f"{name} beats local training (test loss)", gains, margin=0.033)
+        experiment.test_claim(f"{name} beats local training (test loss)", gains, margin=0.033)
     for name in ("pairwise@0", "pairwise"):
         gains = subtract(speeds[name], speeds["end-to-end"])
-        print_verdict(f"{name} is faster than end-to-end training (speed)", gains, margin=0.1)
+        experiment.test_claim(
+            f"{name} is faster than end-to-end training (speed)", gains, margin=0.1
+        )
 
 
 def compute_speeds(
@@ -127,7 +132,7 @@ def compute_speeds(
     return speeds
 
 
-def run_simigrad(run: RunStudy) -> None:
+def run_simigrad(experiment: Experiment) -> None:
     """Test whether SimiGrad is more accurate at an equal mean batch size (Qin et al. 2021).
 
     The first study measures SimiGrad's mean batch size. The second trains both baselines at that
@@ -138,12 +143,14 @@ def run_simigrad(run: RunStudy) -> None:
     """
     preset = "findings_image_long"
     tiny = {"task": "digits", "seeds": 4, "lrs": [0.03], "epochs": 2, "evaluations": 1}
-    result = run("batch.study", preset, tiny=tiny | {"controllers": ["simigrad:0.9"]})
+    result = experiment.run_study(
+        "batch.study", preset, tiny=tiny | {"controllers": ["simigrad:0.9"]}
+    )
     config = from_dict(StudyConfig, result.config, where="result.json")
     seeds = get_seeds(config)[config.tuning_seeds :]
     (simigrad,) = (row for row in result.tables["methods"] if row["method"] in config.controllers)
     batch_size = round(simigrad["mean_batch"] / config.micro_batch_size) * config.micro_batch_size
-    baselines = run(
+    baselines = experiment.run_study(
         "batch.study",
         preset,
         tiny=tiny,
@@ -158,11 +165,11 @@ def run_simigrad(run: RunStudy) -> None:
     for label, name in names.items():
         gains = subtract(*(get_values(row, "accuracy", seeds) for row in (simigrad, rows[name])))
         sizes = f"mean batch sizes {simigrad['mean_batch']:.0f} and {rows[name]['mean_batch']:.0f}"
-        points = [100 * gain for gain in gains]
-        print_verdict(f"SimiGrad beats {label} at {sizes} (points)", points, margin=0.2)
+        points = {seed: 100 * gain for seed, gain in gains.items()}
+        experiment.test_claim(f"SimiGrad beats {label} at {sizes} (points)", points, margin=0.2)
 
 
-def run_locomotion(run: RunStudy) -> None:
+def run_locomotion(experiment: Experiment) -> None:
     """Test whether more parallel environments shorten training (Rudin et al. 2021).
 
     All runs have the same samples per update and in total. The effect is the logarithm of the ratio
@@ -172,19 +179,19 @@ def run_locomotion(run: RunStudy) -> None:
     earlier training times varied by 5%, and no variance of the reward was known in advance.
     """
     tiny = {"batch_size": 96, "num_envs": [2, 8, 48], "samples": 192, "seeds": 2}
-    result = run("walk.study", "findings_parallel", tiny=tiny)
+    result = experiment.run_study("walk.study", "findings_parallel", tiny=tiny)
     rows = result.tables["splits"]
     few, many, most = rows[0], rows[len(rows) // 2], rows[-1]
     log_ratios = compute_log_ratios(get_values(few, "cpu_s"), get_values(many, "cpu_s"))
     claim = f"{many['num_envs']} environments train faster than {few['num_envs']} (log ratio)"
-    print_verdict(claim, log_ratios, margin=math.log(1.2))
+    experiment.test_claim(claim, log_ratios, margin=math.log(1.2))
     for first, second in ((few, many), (many, most)):
         losses = subtract(get_values(first, "exploring"), get_values(second, "exploring"))
         claim = f"{second['num_envs']} environments learn less than {first['num_envs']} (reward)"
-        print_verdict(claim, losses, margin=0.05)
+        experiment.test_claim(claim, losses, margin=0.05)
 
 
-def run_ada(run: RunStudy) -> None:
+def run_ada(experiment: Experiment) -> None:
     """Test whether Ada converges faster than static graphs (Xie et al. 2025).
 
     The target is the lowest test loss that every run with the same number of replicas reaches. The
@@ -201,7 +208,7 @@ def run_ada(run: RunStudy) -> None:
         "epochs": 3,
         "max_train_samples": 144,
     }
-    result = run("decentral.bench", "findings_convergence", tiny=tiny)
+    result = experiment.run_study("decentral.bench", "findings_convergence", tiny=tiny)
     rows = {(row["n"], row["graph"]): row for row in result.tables["targets"]}
     for cost in ("steps", "bytes"):
         for (n, graph), row in rows.items():
@@ -211,7 +218,7 @@ def run_ada(run: RunStudy) -> None:
                 get_values(row, cost), get_values(rows.get((n, "ada")), cost)
             )
             claim = f"with {n} replicas, Ada needs fewer {cost} than {graph} (log ratio)"
-            print_verdict(claim, log_ratios, margin=math.log(1.1))
+            experiment.test_claim(claim, log_ratios, margin=math.log(1.1))
 
 
 EXPERIMENTS = {
@@ -225,7 +232,7 @@ EXPERIMENTS = {
 
 
 def main() -> None:
-    """Run the selected experiments, and print their verdicts."""
+    """Run the selected experiments, print their verdicts and write their values."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("runs_dir", type=Path, help="Directory for the runs.")
     parser.add_argument("names", nargs="*", help=f"Default: {' '.join(EXPERIMENTS)}.")
@@ -233,10 +240,11 @@ def main() -> None:
     args = parse_arguments(parser, workers=1)
     if unknown := [name for name in args.names if name not in EXPERIMENTS]:
         parser.error(f"unknown experiment {unknown[0]}; choose from {', '.join(EXPERIMENTS)}")
-    runs_dir = args.runs_dir / "tiny" if IS_TINY else args.runs_dir
     try:
         for name in args.names or EXPERIMENTS:
-            EXPERIMENTS[name](functools.partial(run_study, runs_dir, args.workers))
+            experiment = Experiment(name, args.runs_dir, args.workers)
+            EXPERIMENTS[name](experiment)
+            experiment.write_values()
     except mlscale.MlscaleError as error:
         print(f"error: {error.message}", error.hint or "", sep="\n", file=sys.stderr)
         sys.exit(error.exit_code)

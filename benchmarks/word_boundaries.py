@@ -20,7 +20,8 @@ Prepare DIR with these commands. The tasks are by Hofmann et al. 2021 (Superbiza
 The settings, seeds and criteria were fixed before it ran. The paper claims no substantial gain, and
 the margin is 0.02 F1. For each task and method, the claim is reproduced if the 95% interval of the
 gain over `none` lies below the margin, not reproduced if it lies above it, and otherwise
-inconclusive. A task counts only if pretraining is significantly better than random weights.
+inconclusive. A task counts only if pretraining is significantly better than random weights. The
+scores by seed are written to `RUNS_DIR/values` (see `verdicts.py`).
 
 Five earlier seeds had a standard deviation of 0.018 on names, so eight give an interval of about
 0.015 on each side. Pilots of `none` with another seed chose the budget by the gain of pretraining
@@ -33,13 +34,17 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiny_inputs import make_scratch_dir, write_tiny_text
 from tiny_mode import IS_TINY, parse_arguments
-from verdicts import run_study
+from verdicts import Experiment
 
+from mlscale.core.statistics.comparison import index_by_seed
 from mlscale.pretrain.finetune.significance import get_significant_sign
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 MARGIN = 0.02
 
@@ -53,34 +58,45 @@ def make_tiny_options() -> dict[str, Any]:
     return options | {"corpus": [write_tiny_text()], "tasks": [task]}
 
 
-def format_gain(gain: dict[str, Any] | None) -> str:
-    """Format a difference of scores with its interval."""
-    if gain is None or gain["ci95"] is None:
-        return "no interval"
-    low, high = gain["ci95"]
-    return f"{gain['mean']:.3f} [{low:.3f}, {high:.3f}]"
-
-
-def judge_gain(gain: dict[str, Any] | None) -> str:
+def decide_no_gain(ci95: Sequence[float] | None) -> str:
     """Return the verdict on the claim that a gain is smaller than the margin."""
-    if gain is None or gain["ci95"] is None:
+    if ci95 is None:
         return "inconclusive"
-    low, high = gain["ci95"]
+    low, high = ci95
     if high < MARGIN:
         return "reproduced"
     return "not reproduced" if low > MARGIN else "inconclusive"
 
 
+def evaluate_task(experiment: Experiment, row: dict[str, Any]) -> None:
+    """Test each method's gain on one task, given its row of the table `answers`."""
+    pretraining = row["baselines"]["random-start"]
+    is_valid = pretraining is not None and get_significant_sign(pretraining) == 1
+    gains = {"pretraining": pretraining, **row["effects"]}
+    for name, gain in gains.items():
+        # Unlike a t-interval over seeds, the study's interval also resamples the test examples.
+        ci95 = None if gain is None else gain["ci95"]
+        effects = {} if gain is None else index_by_seed(gain["seeds"], gain)
+        if not is_valid:
+            verdict = "does not count"
+        elif name == "pretraining":
+            verdict = "counts"
+        else:
+            verdict = decide_no_gain(ci95)
+        margin = 0 if name == "pretraining" else MARGIN
+        claim = f"{row['task']}, gain of {name}"
+        experiment.add_test(claim, effects, margin=margin, ci95=ci95, verdict=verdict)
+
+
 def main() -> None:
-    """Run or resume the study, and print its verdicts."""
+    """Run or resume the study, print its verdicts and write its values."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("runs_dir", type=Path, help="Directory for the run.")
     parser.add_argument("--data-dir", type=Path, required=True, help="The corpus and the tasks.")
     parser.add_argument("--workers", type=int, help="Parallel training runs. Default: all cores.")
     args = parse_arguments(parser, workers=1, data_dir=Path())
-    result = run_study(
-        args.runs_dir / "tiny" if IS_TINY else args.runs_dir,
-        args.workers,
+    experiment = Experiment("word_boundaries", args.runs_dir, args.workers)
+    result = experiment.run_study(
         "pretrain.study",
         "findings_equivalence",
         tiny=make_tiny_options() if IS_TINY else {},
@@ -92,12 +108,8 @@ def main() -> None:
         ],
     )
     for row in result.tables["answers"]:
-        pretraining = row["baselines"]["random-start"]
-        is_valid = pretraining is not None and get_significant_sign(pretraining) == 1
-        print(f"{row['task']}, gain of pretraining: {format_gain(pretraining)}")
-        for method, gain in row["effects"].items():
-            verdict = judge_gain(gain) if is_valid else "does not count"
-            print(f"{row['task']}, gain of {method}: {format_gain(gain)}, {verdict}")
+        evaluate_task(experiment, row)
+    experiment.write_values()
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ import pytest
 from benchmark_cases import BENCHMARKS, CASES, ROOT, contains_row
 from huggingface_hub import try_to_load_from_cache
 from runner import TIMEOUT_S
+from scipy import stats
 
 pytestmark = [
     pytest.mark.nightly,
@@ -73,6 +74,28 @@ def run_case(case, directory):
     return output
 
 
+def check_values_file(path, output):
+    """Check that an experiment's file of values by seed gives the figures that it printed."""
+    text = path.read_text()
+    assert str(path.parents[3]) not in text  # The file is meant to be committed.
+    content = json.loads(text)
+    assert content["is_tiny"]
+    assert content["tests"] or content["measurements"]
+    for run in content["runs"].values():
+        assert run["versions"]["mlscale"]
+        assert run["tables"] or content["measurements"]
+    for test in content["tests"]:
+        effects = list(test["effects"].values())
+        assert len(effects) == 2
+        if test["ci95"] is None:
+            assert effects[0] == pytest.approx(effects[1])
+            continue
+        low, high = test["ci95"]
+        if path.stem != "word_boundaries":  # Its intervals also resample the test examples.
+            low, high = stats.ttest_1samp(effects, 0).confidence_interval()
+        assert f"{test['claim']}: {sum(effects) / 2:.3f} [{low:.3f}, {high:.3f}]" in output
+
+
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.command)
 def test_tiny_benchmark_prints_its_rows(case, tmp_path):
     skip_if_unavailable(case)
@@ -84,3 +107,5 @@ def test_tiny_benchmark_prints_its_rows(case, tmp_path):
     assert not re.findall(r".*\b(?:nan|inf)\b.*", output)
     for name in case.files:
         assert (tmp_path / name).stat().st_size > 0
+        if name.startswith("runs/tiny/values/"):
+            check_values_file(tmp_path / name, output)
