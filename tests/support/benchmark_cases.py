@@ -52,6 +52,7 @@ CASES = [
     Case(
         "atari_ablation.py runs",
         ["| defaults | #, # |", "helps on breakout (score): ", "| bundled, autofire | # |"],
+        files=[f"runs/tiny/values/atari_{step}.json" for step in ("screen", "confirm", "bundled")],
     ),
     Case("atari_bundle.py runs --output-dir weights", [": bundled with a mean score of #"]),
     Case(
@@ -156,17 +157,40 @@ CASES = [
         modules=["stable_baselines3"],
     ),
     Case(
-        "findings.py runs clipping", ["enlarges outliers (log ratio): # [#, #], margin #, 2 seeds"]
+        "findings.py runs clipping",
+        ["enlarges outliers (log ratio): # [#, #], margin #, 2 seeds"],
+        files=["runs/tiny/values/clipping.json"],
     ),
-    Case("findings.py runs lunar_lander", ["than dqn (return): # [#, #], margin 40, 2 seeds"]),
+    Case(
+        "findings.py runs lunar_lander",
+        ["than dqn (return): # [#, #], margin 40, 2 seeds"],
+        files=["runs/tiny/values/lunar_lander.json"],
+    ),
     Case(
         "findings.py runs interlocking",
         ["pairwise@0 beats local training (test loss): # [#, #]", "end-to-end training (speed): "],
+        files=["runs/tiny/values/interlocking.json"],
     ),
-    Case("findings.py runs simigrad", ["SimiGrad beats AdaScale at mean batch sizes # and #"]),
-    Case("findings.py runs locomotion", ["8 environments train faster than 2 (log ratio): # ["]),
-    Case("findings.py runs ada", ["Ada needs fewer bytes than torus (log ratio): # [#, #]"]),
-    Case("word_boundaries.py runs", ["gain of pretraining: ", "gain of binary: "]),
+    Case(
+        "findings.py runs simigrad",
+        ["SimiGrad beats AdaScale at mean batch sizes # and #"],
+        files=["runs/tiny/values/simigrad.json"],
+    ),
+    Case(
+        "findings.py runs locomotion",
+        ["8 environments train faster than 2 (log ratio): # ["],
+        files=["runs/tiny/values/locomotion.json"],
+    ),
+    Case(
+        "findings.py runs ada",
+        ["Ada needs fewer bytes than torus (log ratio): # [#, #]"],
+        files=["runs/tiny/values/ada.json"],
+    ),
+    Case(
+        "word_boundaries.py runs",
+        ["gain of pretraining: ", "gain of binary: "],
+        files=["runs/tiny/values/word_boundaries.json"],
+    ),
     Case("image_defaults.py", ["| tiny | shapes | # |"]),
     Case("imagenet.py loader", ["mlscale: ~", "Pillow: ~", "ratio: ~"]),
     Case("imagenet.py startup", ["rank 0, first step starts: # s", "rank 1, step 1 ends: # s"]),
