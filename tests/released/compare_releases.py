@@ -1,7 +1,7 @@
 """Run the same cases with two versions of mlscale, and fail on any difference that is not listed.
 
 `.ci/release previous` installs the libraries and calls this script. See "Comparison with the
-previous release" in CONTRIBUTING.md.
+previous release" in docs/releasing.md.
 """
 
 from __future__ import annotations

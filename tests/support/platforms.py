@@ -49,7 +49,7 @@ needs_windows = pytest.mark.skipif(not IS_WINDOWS, reason="needs Windows")
 
 
 def fails_in_wine(cause):
-    """Return a marker that skips a test under Wine. CONTRIBUTING.md lists the evidence."""
+    """Return a marker that skips a test under Wine. docs/platform_testing.md has the evidence."""
     return pytest.mark.skipif(IS_WINE, reason=f"fails only in Wine: {cause}")
 
 
