@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import typer
+from public_names import list_public_names
 
 from mlscale.cli.main import app
 
@@ -47,6 +48,34 @@ def test_relative_links_resolve(page):
         if not target.exists() or (anchor and anchor not in list_anchors(target)):
             broken.append(link)
     assert not broken
+
+
+def test_contents_list_every_page_by_its_title():
+    docs = ROOT / "docs"
+    contents = (docs / "README.md").read_text(encoding="utf-8")
+    missing = []
+    for page in sorted([*docs.glob("guides/*.md"), *docs.glob("reference/*.md")]):
+        title = page.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+        link = f"[{title}]({page.relative_to(docs).as_posix()})"
+        if link not in contents:
+            missing.append(link)
+    assert not missing
+
+
+def test_site_navigation_lists_every_page():
+    """The site's strict build does not check the navigation."""
+    navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2]
+    listed = {ROOT / name for name in re.findall(r"\S+\.md$", navigation, re.MULTILINE)}
+    assert set(ROOT.glob("docs/**/*.md")) <= listed
+    assert all(page.is_file() for page in listed)
+    assert not re.findall(r".*: docs/(?:guides|reference)/.*", navigation), "use the page's title"
+
+
+def test_python_signatures_cover_every_public_name():
+    signatures = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
+    assert sorted(re.findall(r"^::: (\S+)", signatures, re.MULTILINE)) == sorted(
+        list_public_names()
+    )
 
 
 @for_each_page

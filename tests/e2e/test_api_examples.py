@@ -1,15 +1,13 @@
 """Every function and class on the page of the Python API has an example that works."""
 
 import pkgutil
-import re
 from pathlib import Path
 
 import api_examples
 import pytest
 from matrix import nightly
+from public_names import list_public_names
 from runner import run_python
-
-import mlscale
 
 pytestmark = pytest.mark.slow
 pytest.importorskip("accelerate")
@@ -18,15 +16,6 @@ ROOT = Path(__file__).parents[2]
 MODELS = [line.split()[0] for line in (ROOT / "tests/models.txt").read_text().splitlines()]
 NIGHTLY_PACKAGES = ("batching", "decentral", "interlock", "pretrain", "quant")
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-
-
-def list_public_names():
-    page = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
-    names = {f"mlscale.{name}" for name in mlscale.__all__ if name != "__version__"}
-    for module, imported in re.findall(r"`from (\S+) import ([^`]+)`", page):
-        names.update(f"{module}.{name}" for name in imported.split(", "))
-    names.update(f"mlscale.core.distributed.{name}" for name in re.findall(r"\w+RankError", page))
-    return [*sorted(names), "mlscale.core.runs.open_run"]
 
 
 @pytest.mark.parametrize(
