@@ -6,11 +6,12 @@ import math
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
+from torch import nn
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from torch import Tensor, nn
+    from torch import Tensor
 
     from mlscale.rl.walk.config import PpoConfig
     from mlscale.rl.walk.observations import ObservationLayout
@@ -44,8 +45,6 @@ def make_actor_critic(
     learn: PpoConfig, layout: ObservationLayout, seed: int, device: str = "cpu"
 ) -> ActorCritic:
     """Initialize the actor and critic; a seed gives the same weights on every device."""
-    from torch import nn
-
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         actor = build_mlp(layout.num_actor_observations, learn.hidden, NUM_ACTIONS)
@@ -59,8 +58,6 @@ def make_actor_critic(
 
 def build_mlp(num_in: int, hidden: Sequence[int], num_out: int) -> nn.Sequential:
     """Build an MLP with ELU activations."""
-    from torch import nn
-
     layers: list[nn.Module] = []
     for num in hidden:
         layers += [nn.Linear(num_in, num), nn.ELU(inplace=True)]
