@@ -67,7 +67,15 @@ ENCODE_METRICS = MetricSet(
 TOKENIZE_TRAIN_COMMAND = Command(
     name="tokenize.train",
     summary="Train BPE, WordPiece or Unigram tokenizers on a corpus.",
-    examples=("mlscale tokenize train corpus.txt --model bpe --out runs/bpe",),
+    details=(
+        "The defaults suit encoders such as BERT: Transformers adds [CLS] and [SEP] to each text. "
+        "For a GPT-style model, use --preset decoder, which is byte-level, adds no token to a "
+        "text, and has EOS and padding tokens."
+    ),
+    examples=(
+        "mlscale tokenize train corpus.txt --model bpe --out runs/bpe",
+        "mlscale tokenize train corpus.txt --preset decoder --out runs/gpt",
+    ),
     config_type=TrainConfig,
     run="mlscale.tokenize.train.run:run",
     summarize="mlscale.tokenize.terminal:summarize_train",

@@ -13,6 +13,7 @@ from mlscale.tokenize.tokenizer.variants import build_backend
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
 
     from mlscale.tokenize.tokenizer.variants import TokenizerVariant
@@ -31,10 +32,12 @@ def serialize_tokenizer(
     *,
     corpus: dict[str, Any] | None = None,
     is_lossless: bool | None = None,
+    token_roles: Mapping[str, str] | None = None,
 ) -> dict[str, str]:
     """Return the contents of a tokenizer directory's files, keyed by file name.
 
-    `is_lossless` says whether it restored its training text, if that was measured.
+    `is_lossless` says whether it restored its training text, if that was measured. `token_roles`
+    maps keys of the Transformers config, such as `eos_token`, to custom special tokens.
     """
     backend = build_backend(variant, vocabulary)
     settings: dict[str, Any] = {
@@ -49,6 +52,7 @@ def serialize_tokenizer(
             pair="[CLS] $A [SEP] $B:1 [SEP]:1",
             special_tokens=[(token, backend.token_to_id(token)) for token in ("[CLS]", "[SEP]")],
         )
+    settings |= token_roles or {}
     if variant.special_tokens:
         settings["additional_special_tokens"] = list(variant.special_tokens)
     return {

@@ -35,13 +35,16 @@ def count_segments(texts: Sequence[str], segments: StringCounts) -> None:
     """Add the segments of separate texts to `segments`."""
     encoded = [text.encode() for text in texts]
     data = b"".join(encoded)
+    # A segment starts where whitespace follows other text. Multibyte whitespace becomes as many
+    # zero bytes, which keeps the offsets, so that a space after it does not split its run.
     masked = data
     if not data.isascii():
         for char in _MULTIBYTE_WHITESPACE:
             masked = masked.replace(char.encode(), bytes(len(char.encode())))
     byte_B = np.frombuffer(masked, np.uint8)
     is_start_B = np.ones(len(data) + 1, bool)
-    is_start_B[1:-1] = (byte_B[:-1] > ord(" ")) & np.isin(byte_B[1:], list(b" \t\r\n"))
+    follows_text = byte_B[:-1] > ord(" ")  # all lower bytes are whitespace or control characters
+    is_start_B[1:-1] = follows_text & np.isin(byte_B[1:], list(b" \t\r\n"))
     is_start_B[np.cumsum([len(text) for text in encoded])] = True
     bounds = np.flatnonzero(is_start_B)
     segments.add_slices(data, bounds, np.arange(len(bounds) - 1))

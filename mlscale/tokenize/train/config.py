@@ -15,6 +15,7 @@ from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 SUBWORD_MODELS = ("bpe", "wordpiece", "unigram")
 SPACE_TREATMENTS = ("default", "prime", "removed")
 ALL_CHOICE: Final = "all"
+END_OF_TEXT = "<|endoftext|>"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +65,7 @@ class TrainConfig(VocabularyConfig):
         help=(
             "Comma-separated space treatments: default (word-boundary markers in tokens), prime "
             "(spaces are separate tokens), removed (spaces are dropped), all (these three), or "
-            "code (byte-level, with tokens for indentation and other runs of whitespace)."
+            "code (GPT-2's byte-level pipeline, for any text; has tokens for runs of whitespace)."
         ),
         metavar="NAMES",
     )
@@ -77,6 +78,22 @@ class TrainConfig(VocabularyConfig):
         ),
         metavar="TOKENS",
     )
+    eos_token: str | None = opt(
+        None,
+        help=(
+            "Special token to add and to save as the end-of-sequence token. Default: "
+            "<|endoftext|> if a code tokenizer has it in --special-tokens."
+        ),
+        metavar="TOKEN",
+    )
+    pad_token: str | None = opt(
+        None,
+        help=(
+            "Special token to add and to save as the padding token. Default: [PAD], or none for "
+            "a code tokenizer."
+        ),
+        metavar="TOKEN",
+    )
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
@@ -87,22 +104,27 @@ class TrainConfig(VocabularyConfig):
         """
         validate_fields(self)
         for index, token in enumerate(self.special_tokens):
-            if token in SPECIAL_TOKENS:
-                problem = "is built in"
-                hint = f"every vocabulary has {', '.join(SPECIAL_TOKENS)}, so omit them"
-            elif token in self.special_tokens[:index]:
-                problem = "is listed twice"
-                hint = "list each token once"
-            elif not token or " " in token or not token.isprintable():
-                problem = "is empty or contains whitespace or control characters"
-                example = quote_argument("<gene>,<drug>")
-                hint = f"separate the tokens with commas, e.g. --special-tokens {example}"
-            elif len(token) == 1 and token.isascii():
-                problem = "is already a regular token"
-                hint = f"use a longer token, e.g. <{token}>"
-            else:
-                continue
-            raise UserError(f"--special-tokens: {token!r} {problem}", hint)
+            _check_special_token("--special-tokens", token)
+            if token in self.special_tokens[:index]:
+                raise UserError(
+                    f"--special-tokens: {token!r} is listed twice", "list each token once"
+                )
+        for flag, role_token in (("--eos-token", self.eos_token), ("--pad-token", self.pad_token)):
+            if role_token is not None:
+                _check_special_token(flag, role_token)
+
+    @property
+    def added_tokens(self) -> tuple[str, ...]:
+        """All custom special tokens in ID order. The EOS and padding tokens are last if unlisted."""
+        tokens = (*self.special_tokens, self.eos_token, self.pad_token)
+        return tuple(token for token in dict.fromkeys(tokens) if token is not None)
+
+    def get_token_roles(self, spaces: str) -> dict[str, str]:
+        """Return the custom EOS and padding tokens of a space treatment, by Transformers' keys."""
+        roles = {"eos_token": self.eos_token, "pad_token": self.pad_token}
+        if self.eos_token is None and spaces == "code" and END_OF_TEXT in self.added_tokens:
+            roles["eos_token"] = END_OF_TEXT
+        return {role: token for role, token in roles.items() if token is not None}
 
     @property
     def models(self) -> tuple[str, ...]:
@@ -114,6 +136,24 @@ class TrainConfig(VocabularyConfig):
         """The requested space treatments, without duplicates."""
         names = (*SPACE_TREATMENTS, *self.spaces) if ALL_CHOICE in self.spaces else self.spaces
         return tuple(name for name in dict.fromkeys(names) if name != ALL_CHOICE)
+
+
+def _check_special_token(flag: str, token: str) -> None:
+    if token in SPECIAL_TOKENS:
+        problem = "is built in"
+        hint = f"every vocabulary has {', '.join(SPECIAL_TOKENS)}, so omit them"
+    elif not token or " " in token or not token.isprintable():
+        problem = "is empty or contains whitespace or control characters"
+        example = quote_argument("<gene>,<drug>")
+        hint = f"separate the tokens with commas, e.g. --special-tokens {example}"
+        if flag != "--special-tokens":
+            hint = f"give one token, e.g. {flag} {quote_argument('<end>')}"
+    elif len(token) == 1 and token.isascii():
+        problem = "is already a regular token"
+        hint = f"use a longer token, e.g. <{token}>"
+    else:
+        return
+    raise UserError(f"{flag}: {token!r} {problem}", hint)
 
 
 def tiny_preset() -> TrainConfig:
@@ -128,4 +168,16 @@ def paper_preset() -> TrainConfig:
     return TrainConfig(model=(ALL_CHOICE,), spaces=(ALL_CHOICE,), vocab_size=16_000)
 
 
-TRAIN_PRESETS = {"tiny": tiny_preset, "paper": paper_preset}
+def decoder_preset() -> TrainConfig:
+    """Return the preset for GPT-style models: GPT-2's byte-level BPE, with EOS and padding."""
+    # Collators ignore the padding token in the loss, so a model that pads with its EOS token
+    # never learns to stop.
+    return TrainConfig(
+        spaces=("code",),
+        byte_level=True,
+        eos_token=END_OF_TEXT,
+        pad_token="<|pad|>",  # noqa: S106
+    )
+
+
+TRAIN_PRESETS = {"tiny": tiny_preset, "paper": paper_preset, "decoder": decoder_preset}

@@ -48,7 +48,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         config,
         run,
         sample.add,
-        special_tokens=config.special_tokens,
+        special_tokens=config.added_tokens,
         counts_segments="code" in config.treatments,
     )
     if "code" not in config.treatments and corpus.origin != "packages":  # docstrings are prose
@@ -61,7 +61,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         config,
         config.models,
         config.treatments,
-        special_tokens=config.special_tokens,
+        special_tokens=config.added_tokens,
     )
     directories = {
         variant: "." if len(variants) == 1 else get_variant_name(variant) for variant in variants
@@ -77,7 +77,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     # Save each vocabulary as soon as it is trained.
     alphabet = None if config.treatments == ("code",) else select_alphabet(config, run, words)
     for output in run_training_jobs(missing, words, config.vocab_size, alphabet, on_progress):
-        _save_vocabularies(output, directories, source, sample, run)
+        _save_vocabularies(config, output, directories, source, sample, run)
         trained_as = get_variant_name(output.training.source)
         num_tokens = len(output.vocabularies[output.training.variants[-1]].pieces)
         if num_tokens < config.vocab_size:
@@ -172,6 +172,7 @@ def _find_finished_variants(
 
 
 def _save_vocabularies(
+    config: TrainConfig,
     output: VocabularyTrainingOutput,
     directories: Mapping[TokenizerVariant, str],
     source: dict[str, Any],
@@ -181,7 +182,10 @@ def _save_vocabularies(
     """Save the vocabularies of one training job and log a record for each."""
     for variant, vocabulary in output.vocabularies.items():
         lost = describe_lost_text(build_backend(variant, vocabulary), sample.passages)
-        files = serialize_tokenizer(variant, vocabulary, corpus=source, is_lossless=not lost)
+        roles = config.get_token_roles(variant.spaces)
+        files = serialize_tokenizer(
+            variant, vocabulary, corpus=source, is_lossless=not lost, token_roles=roles
+        )
         for file, content in files.items():
             run.write(_get_relative_path(directories[variant], file), content)
         run.log(

@@ -13,6 +13,7 @@ from transformers import AutoTokenizer
 
 import mlscale
 from mlscale.core.errors import UserError
+from mlscale.core.errors import UserError
 from mlscale.tokenize import load_tokenizer, open_ids
 from mlscale.tokenize.encoding.exact_documents import iter_exact_documents
 from mlscale.tokenize.encoding.layout import TextLayout
@@ -129,3 +130,43 @@ def test_iter_exact_document_keeps_every_byte(blocks):
     assert b"".join(iter_exact_documents(blocks, TextLayout("files", "exact"))) == (
         data and TEXT_START_BYTE + data
     )
+
+
+def test_decoder_preset_loads_as_a_gpt_tokenizer(tmp_path):
+    directory = train(tmp_path, preset="decoder", special_tokens="<user>", vocab_size=508).path
+    oracle = ByteLevelBPETokenizer()
+    oracle.train_from_iterator([SOURCE], vocab_size=500, show_progress=False)
+    auto = AutoTokenizer.from_pretrained(directory)
+    assert auto.special_tokens_map == {"eos_token": "<|endoftext|>", "pad_token": "<|pad|>"}
+    assert auto("<user><|endoftext|><|pad|>").input_ids == [5, 6, 7]
+    texts = list(HELD_OUT.values())
+    batch = auto(texts, padding=True)
+    assert set(batch) == {"input_ids", "attention_mask"}
+    assert auto.batch_decode(batch.input_ids, skip_special_tokens=True) == texts
+    for text in texts:
+        assert auto.convert_ids_to_tokens(auto(text).input_ids) == oracle.encode(text).tokens
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({"spaces": "code"}, "<|endoftext|>"),
+        ({"spaces": "code", "eos_token": "</s>"}, "</s>"),
+        ({"spaces": "prime", "eos_token": "</s>"}, "</s>"),
+        ({"spaces": "prime"}, None),
+    ],
+)
+def test_train_saves_the_eos_token_that_encode_appends(tmp_path, settings, expected):
+    directory = train(tmp_path, special_tokens="<|endoftext|>", vocab_size=300, **settings).path
+    auto = AutoTokenizer.from_pretrained(directory)
+    assert auto.eos_token == expected
+    out = tmp_path / "ids.bin"
+    corpus = str(tmp_path / "*.py")
+    mlscale.run("tokenize.encode", corpus=corpus, tokenizer=directory, append_eos=True, out=out)
+    assert open_ids(out).document(0).ids_W[-1] == auto.convert_tokens_to_ids(expected or "[SEP]")
+
+
+@pytest.mark.parametrize("token", ["[SEP]", "a b", "x"])
+def test_train_rejects_an_invalid_eos_token(tmp_path, token):
+    with pytest.raises(UserError, match="--eos-token"):
+        train(tmp_path, eos_token=token)
