@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.answers import (
     Difference,
@@ -11,14 +11,15 @@ from mlscale.core.report.answers import (
     format_names,
     format_points,
     format_signed_percent,
+    join_clauses,
     join_sentences,
 )
 from mlscale.core.report.numbers import format_fixed, format_percent
 from mlscale.tokenize.compare.results import MODEL_TITLES
-from mlscale.tokenize.evaluation.results import UNK_RATE_WARNING_THRESHOLD
+from mlscale.tokenize.evaluation.unknown import has_many_unknown_tokens, list_incomplete_languages
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from mlscale.core.report.summary import Document
     from mlscale.tokenize.evaluation.results import TokenizerRow
@@ -27,10 +28,22 @@ if TYPE_CHECKING:
 def answer_eval(document: Document) -> str:
     """Give the tokenizers' compression, and compare their F1 with that of the first one."""
     rows = document["tables"]["tokenizers"]
-    return join_sentences(_describe_compression(rows), _describe_f1(document))
+    compression = _describe_compression(rows, document["protocol"]["text"])
+    return join_sentences(join_clauses(compression, _describe_parity(rows)), _describe_f1(document))
 
 
-def _describe_compression(rows: Sequence[TokenizerRow]) -> str:
+def _describe_parity(rows: Sequence[TokenizerRow]) -> str:
+    names = [
+        f"{language} with {row['name']}"
+        for row in rows
+        for language in list_incomplete_languages(row)
+    ]
+    if not names:
+        return ""
+    return f"Unknown or dropped characters make the parity of {format_names(names)} unreliable"
+
+
+def _describe_compression(rows: Sequence[TokenizerRow], source: Mapping[str, Any]) -> str:
     sizes = sorted(
         (size, row["name"]) for row in rows if (size := row["streams"]["kept"]["bytes_per_token"])
     )
@@ -40,14 +53,17 @@ def _describe_compression(rows: Sequence[TokenizerRow]) -> str:
     text = low if len(sizes) == 1 else f"from {low} to {high}"
     if len(sizes) > 1 and sizes[0][0] == sizes[-1][0]:
         text = f"{format_fixed(sizes[0][0])} bytes with each tokenizer"
-    lossy = [
-        row["name"]
-        for row in rows
-        if (row["streams"]["removed"]["unknown"] or 0) > UNK_RATE_WARNING_THRESHOLD
-    ]
-    if lossy:
-        text += f", but unknown tokens inflate the value of {format_names(lossy)}"
-    return f"Counting space tokens, the average token covers {text}"
+    # Without --corpus, the text is not one that the user gave.
+    corpus = " of Python docstrings" if source["origin"] == "packages" else ""
+    return (
+        f"Counting space tokens, the average token{corpus} covers {text}{_describe_unknown(rows)}"
+    )
+
+
+def _describe_unknown(rows: Sequence[TokenizerRow]) -> str:
+    """Return a clause on the tokenizers with many unknown tokens, or "" if there are none."""
+    names = [row["name"] for row in rows if has_many_unknown_tokens(row)]
+    return f", but unknown tokens distort the counts of {format_names(names)}" if names else ""
 
 
 def _describe_f1(document: Document) -> str:
@@ -86,7 +102,7 @@ def answer_compare(document: Document) -> str:
     tokens = (
         f"At a vocabulary size of {size:,}, removing the word-boundary markers changes the token "
         f"count by {_format_token_changes(rows, 'kept')} with space tokens, and by "
-        f"{_format_token_changes(rows, 'removed')} without them"
+        f"{_format_token_changes(rows, 'removed')} without them{_describe_unknown(rows)}"
     )
     gold = next(iter(document["protocol"]["golds"]), None)
     if gold is None:

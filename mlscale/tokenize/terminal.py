@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.report.numbers import format_significant
 from mlscale.core.report.summary import (
     Document,
     SummaryBlock,
@@ -76,7 +77,7 @@ def summarize_encode(document: Document) -> Iterator[SummaryBlock]:
 def summarize_export(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the exported SentencePiece file."""
     num_tokens = document["metrics"]["pieces"]["value"]
-    yield f"{document['protocol']['file']}: {num_tokens:,} tokens; IDs match for known characters"
+    yield f"{document['protocol']['file']}: {num_tokens:,} tokens, with their IDs unchanged"
 
 
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
@@ -94,6 +95,8 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
         yield ""
     yield f"{protocol['text_words']:,} words, {protocol['text_bytes']:,} bytes"
     yield from _summarize_text(rows, protocol, "the first row")
+    if "files" in rows[0]:
+        yield from _summarize_files(rows)
     for texts in protocol["labeled"]:
         scores = [row["labeled"][texts] for row in rows]
         yield (
@@ -127,27 +130,64 @@ def _summarize_text(
     for stream, title in WHITESPACE_MODE_LABELS.items():
         table = build_text_metrics_table(rows, [stream])
         yield short_table(table, first_header=f"{title} spaces")
+    unknown = [
+        f"{format_significant(100 * fraction, 2)}% with {escape_control_chars(row['name'])}"
+        for row in rows
+        if (fraction := row["streams"]["removed"]["unknown"])
+    ]
+    yield f"unknown tokens, without spaces: {', '.join(unknown) or 'none'}"
     yield "tok/word: tokens per word (fertility); B/tok: bytes per token"
     yield f"ratio: token count relative to {baseline}"
     yield "whole: % of words that are one token; dup: % of vocabulary duplicated by markers"
     yield f"Shan., Renyi: Shannon and Renyi efficiency, alpha {protocol['renyi_alpha']:g}"
 
 
+def _summarize_files(rows: Sequence[TokenizerRow]) -> Iterator[SummaryBlock]:
+    """Summarize the token counts of each file of the corpus."""
+    yield "\ntokens by file, with spaces"
+    for name in rows[0]["files"]:
+        cells = []
+        for row in rows:
+            counts = row["files"][name]
+            size = counts["num_bytes"] / counts["num_tokens"] if counts["num_tokens"] else None
+            cells.append(
+                (
+                    row["name"],
+                    f"{counts['num_tokens']:,}",
+                    f"{counts['num_unknown']:,}",
+                    _format_optional(size, ".2f"),
+                )
+            )
+        yield named_table((escape_control_chars(name), "tokens", "unknown", "B/tok"), cells)
+
+
 def _summarize_languages(rows: Sequence[TokenizerRow]) -> Iterator[SummaryBlock]:
-    first, *others = rows[0]["languages"]["kept"]["parity"]
-    cells = [
-        (
-            row["name"],
-            WHITESPACE_MODE_LABELS[stream],
-            f"{costs['gini']:.3f}",
-            *(f"{costs['parity'][name]:.2f}" for name in others),
-        )
-        for row in rows
-        for stream, costs in row["languages"].items()
-    ]
+    """Summarize the token counts and parity of each language, in one table per tokenizer."""
+    first = next(iter(rows[0]["languages"]["kept"]["parity"]))
     yield f"\ntoken parity on parallel text ({first} = 1); Gini is 0 if all languages are equal"
-    titles = ("tokenizer", "spaces", "Gini", *others)
-    yield named_table(titles, cells, text_columns=("spaces",))
+    for row in rows:
+        streams = [row["languages"][stream] for stream in WHITESPACE_MODE_LABELS]
+        kept = row["languages"]["kept"]
+        unknown = kept.get("num_unknown", {})  # a stored result may lack them
+        cells = [
+            (
+                language,
+                f"{num_tokens:,}",
+                _format_optional(unknown.get(language), ","),
+                _format_optional(kept["bytes_per_token"][language], ".2f"),
+                *(_format_optional(costs["parity"][language], ".2f") for costs in streams),
+            )
+            for language, num_tokens in kept["num_tokens"].items()
+        ]
+        ginis = (_format_optional(costs["gini"], ".3f") for costs in streams)
+        titles = ("tokens", "unknown", "B/tok", "parity", "without spaces")
+        yield named_table(
+            (escape_control_chars(row["name"]), *titles), [*cells, ("Gini", "", "", "", *ginis)]
+        )
+
+
+def _format_optional(value: float | None, spec: str) -> str:
+    return "-" if value is None else format(value, spec)
 
 
 def summarize_compare(document: Document) -> Iterator[SummaryBlock]:

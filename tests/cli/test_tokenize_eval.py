@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import jsonschema
 import pytest
+from tokenizers import Tokenizer, pre_tokenizers
+from tokenizers.models import BPE, Model, WordPiece
 
 from mlscale.cli import main
 from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
@@ -71,8 +73,8 @@ def test_eval_tables_fit_80_columns(capsys: Capture) -> None:
     out, err = capsys.readouterr()
     _answer, _, *lines = out.splitlines()
     assert lines[0] == "morpheme boundaries on 3 unimorph words (%)"
-    # Two rows each: boundary metrics, classification, corpus metrics and parallel text.
-    assert sum(line.startswith("bpe-prime") for line in lines) == 8
+    # Two rows each of boundary metrics, classification and corpus metrics, and one parity table.
+    assert sum(line.startswith("bpe-prime") for line in lines) == 7
     assert f"56 words, {len(TEXT.replace(chr(10), ''))} bytes" in lines
     assert "token parity on parallel text (en = 1); Gini is 0 if all languages are equal" in lines
     assert "diagnostics" in lines[-1]
@@ -158,3 +160,41 @@ def test_eval_invalid_input_prints_error_and_hint(
     assert err.startswith("error: ")
     assert error in err.splitlines()[0]
     assert err.splitlines()[1].startswith("hint: ")
+
+
+def save_english_tokenizer(directory: Path, model: Model) -> None:
+    """Save `en.txt`, `el.txt` with five Greek words a line, and a tokenizer without Greek."""
+    backend = Tokenizer(model)
+    backend.pre_tokenizer = pre_tokenizers.Whitespace()
+    backend.save(str(directory / "english.json"))
+    (directory / "en.txt").write_text("a b a b\n" * 10, encoding="utf-8")
+    (directory / "el.txt").write_text("τα παιδιά παίζουν στον κήπο\n" * 10, encoding="utf-8")
+
+
+def test_eval_shows_unknown_tokens_by_file_and_language(capsys: Capture, directory: Path) -> None:
+    save_english_tokenizer(directory, WordPiece({"[UNK]": 0, "a": 1, "b": 2}, unk_token="[UNK]"))
+    texts = ("--corpus", "en.txt,el.txt", "--parallel", "en=en.txt,el=el.txt")
+    assert run_eval("english.json", *texts, "--gold", "none") == 0
+    out, err = capsys.readouterr()
+    rows = [line.split() for line in out.splitlines()]
+    # A Greek line has 23 letters of two bytes and 4 spaces.
+    assert rows[rows.index(["el.txt", "tokens", "unknown", "B/tok"]) + 1][1:] == [
+        "50",
+        "50",
+        "10.00",
+    ]
+    assert ["en", "40", "0", "1.75", "1.00", "1.00"] in rows
+    assert ["el", "50", "50", "10.00", "1.25", "1.25"] in rows
+    assert "56% with english" in out
+    assert "parity of el with english" in " ".join(out.split())
+    assert "50 of the 50 tokens of el are unknown" in err
+    assert "tokens of en" not in err
+
+
+def test_eval_notes_characters_that_bpe_drops(capsys: Capture, directory: Path) -> None:
+    save_english_tokenizer(directory, BPE({"a": 0, "b": 1}, []))
+    texts = ("--corpus", "en.txt,el.txt", "--parallel", "en=en.txt,el=el.txt")
+    assert run_eval("english.json", *texts, "--gold", "none") == 0
+    out, err = capsys.readouterr()
+    assert "parity of el with english" in " ".join(out.split())
+    assert "drops 230 characters of el" in err

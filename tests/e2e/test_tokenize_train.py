@@ -146,7 +146,7 @@ def test_export_command_writes_unigram_vocab_and_rejects_bpe(tmp_path: Path) -> 
     run_cli("tokenize", "train", "a.txt", *both, cwd=tmp_path)
     out, _ = run_cli("tokenize", "export", "run/unigram-prime", "a.vocab", cwd=tmp_path)
     num_pieces = len((tmp_path / "a.vocab").read_text().splitlines())
-    assert out == f"a.vocab: {num_pieces} tokens; IDs match for known characters\n"
+    assert out == f"a.vocab: {num_pieces} tokens, with their IDs unchanged\n"
     _, err = run_cli("tokenize", "export", "run/bpe-prime", "b.vocab", cwd=tmp_path, code=2)
     assert err.startswith("error: SentencePiece would split text differently: its BPE ")
     assert not (tmp_path / "b.vocab").exists()

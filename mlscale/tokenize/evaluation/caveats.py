@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.saved_datasets import is_dataset_dict
 from mlscale.core.data.scripts import compute_unspaced_fraction
 from mlscale.core.inputs.patterns import expand_pattern, is_pattern
+from mlscale.tokenize.evaluation.unknown import describe_incomplete_parts
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -42,6 +43,8 @@ def describe_caveats(
         text: Its word counts.
     """
     yield from _describe_training_text(tokenizers, corpus)
+    for row in rows:
+        yield from describe_incomplete_parts(row)
     unspaced = compute_unspaced_fraction(text.sample)
     if unspaced > MIN_UNSPACED_FRACTION:
         yield (
@@ -69,7 +72,7 @@ def _describe_training_text(tokenizers: Sequence[Tokenizer], corpus: Corpus) -> 
     for relation, group in names.items():
         yield (
             f"the evaluation corpus {relation} the training corpus of "
-            f"{', '.join(dict.fromkeys(group))}, so the corpus metrics are optimistic; use "
+            f"{', '.join(dict.fromkeys(group))}, so the corpus metrics may be optimistic; use "
             "`tokenize eval --corpus` with held-out text"
         )
 

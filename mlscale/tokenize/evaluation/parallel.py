@@ -14,6 +14,7 @@ import numpy as np
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
 from mlscale.tokenize.evaluation.bootstrap import NUM_RESAMPLES, bootstrap_sums, percentile_interval
+from mlscale.tokenize.evaluation.token_counts import count_dropped_chars
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,6 +47,8 @@ class LanguageCosts:
 
     Attributes:
         num_tokens: Token count per language.
+        num_unknown: How many of those are the unknown token.
+        num_dropped: Number of characters without any token; see `count_dropped_chars`.
         bytes_per_token: Mean bytes per token, per language.
         parity: Each language's token count divided by the baseline's.
         parity_ci95: Confidence interval of each parity.
@@ -54,6 +57,8 @@ class LanguageCosts:
     """
 
     num_tokens: dict[str, int]
+    num_unknown: dict[str, int]
+    num_dropped: dict[str, int]
     bytes_per_token: dict[str, float]
     parity: dict[str, float]
     parity_ci95: dict[str, tuple[float, float] | None]
@@ -99,6 +104,8 @@ def read_parallel_text(specs: Sequence[str]) -> ParallelText:
     return ParallelText(tuple(texts), tuple(zip(*full, strict=True)), notes)
 
 
+# A tokenizer that drops all of a language has no tokens to divide by.
+@np.errstate(divide="ignore", invalid="ignore")
 def compute_language_costs(
     tokenizer: Tokenizer,
     text: ParallelText,
@@ -111,13 +118,15 @@ def compute_language_costs(
 
     `stream` selects whether whitespace tokens are counted; the default is as trained.
     """
-    tokens_NL = np.array(
-        [
-            [len(line.ids_T) for line in tokenizer.encode_batch(lines, stream=stream)]
-            for lines in text.lines
-        ],
-        np.int64,
-    ).T
+    lengths = []
+    num_unknown = {}
+    num_dropped = {}
+    for language, lines in zip(text.languages, text.lines, strict=True):
+        encoded = tokenizer.encode_batch(lines, stream=stream)
+        lengths.append([len(line.ids_T) for line in encoded])
+        num_unknown[language] = sum(int(np.sum(line.ids_T == tokenizer.unk_id)) for line in encoded)
+        num_dropped[language] = count_dropped_chars(tokenizer, lines)
+    tokens_NL = np.array(lengths, np.int64).T
     sums_1L = tokens_NL.sum(0, keepdims=True).astype(np.float64)
     sums_BL = bootstrap_sums(tokens_NL, num_resamples=num_resamples, seed=seed)
     parity_BL = compute_parity(sums_BL)
@@ -125,6 +134,8 @@ def compute_language_costs(
     names = text.languages
     return LanguageCosts(
         num_tokens=dict(zip(names, sums_1L[0].astype(int).tolist(), strict=True)),
+        num_unknown=num_unknown,
+        num_dropped=num_dropped,
         bytes_per_token=dict(zip(names, (num_bytes / sums_1L[0]).tolist(), strict=True)),
         parity=dict(zip(names, compute_parity(sums_1L)[0].tolist(), strict=True)),
         parity_ci95={

@@ -11,7 +11,7 @@ from mlscale.tokenize.evaluation.boundaries import (
     compute_paired_differences,
 )
 from mlscale.tokenize.evaluation.metrics import TokenizerMetrics, compute_tokenizer_metrics
-from mlscale.tokenize.evaluation.token_counts import count_tokens
+from mlscale.tokenize.evaluation.token_counts import count_dropped_chars, count_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -59,6 +59,7 @@ class TokenizerRow(TypedDict):
     golds: dict[str, dict[str, MetricEstimate]]
     size: NotRequired[int | None]
     labeled: NotRequired[dict[str, dict[str, Any]]]
+    files: NotRequired[dict[str, dict[str, int]]]
     languages: NotRequired[dict[str, dict[str, Any]]]
 
 
@@ -88,7 +89,13 @@ def evaluate_tokenizer(
     if unknown > UNK_RATE_WARNING_THRESHOLD:
         run.note(
             f"{tokenizer.name}: {format_significant(100 * unknown, 2)}% of the text's tokens are "
-            "unknown, which makes its token count look lower than it would otherwise be"
+            "unknown, so its token count does not cover the whole text"
+        )
+    if num_dropped := count_dropped_chars(tokenizer, text.sample):
+        run.note(
+            f"{tokenizer.name} has no unknown token and drops {num_dropped:,} of "
+            f"{sum(map(len, text.sample)):,} sampled characters, so its token count does not cover "
+            "the whole text"
         )
     return metrics
 

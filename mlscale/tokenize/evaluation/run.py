@@ -18,6 +18,7 @@ from mlscale.tokenize.evaluation.classification import (
     compare_classification_f1,
     read_labeled_datasets,
 )
+from mlscale.tokenize.evaluation.files import add_file_counts
 from mlscale.tokenize.evaluation.parallel import compute_language_costs, read_parallel_text
 from mlscale.tokenize.evaluation.results import (
     TOKEN_STREAMS,
@@ -81,6 +82,7 @@ def run(config: EvalConfig, run: Run) -> Result:
         build_tokenizer_row(tokenizer, by_stream, metrics[0])
         for tokenizer, by_stream in zip(tokenizers, metrics, strict=True)
     ]
+    add_file_counts(rows, tokenizers, corpus, run)
 
     # Morpheme boundary metrics, and their differences from the first tokenizer.
     changes = []

@@ -16,7 +16,7 @@ from collections import Counter
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain, islice
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -175,6 +175,26 @@ def count_tokens(
         )
     lines = ([(line, 1)] for block in text.reread() for line in split_nonempty_lines(block))
     return _count_weighted_tokens(tokenizer, lines, by_line=True)
+
+
+def count_dropped_chars(tokenizer: Tokenizer, lines: Iterable[str]) -> int:
+    """Count the characters that BPE without an unknown token omits, as it has no token for them.
+
+    Whitespace is not counted. For a byte-level tokenizer, each byte is a character.
+    """
+    if tokenizer.kind != "bpe" or tokenizer.unk_id is not None:
+        return 0
+    backend: Any = tokenizer.backend
+    if backend.model.byte_fallback:
+        return 0
+    chars: Counter[str] = Counter()
+    for line in lines:
+        text = line if backend.normalizer is None else backend.normalizer.normalize_str(line)
+        if backend.pre_tokenizer is not None:
+            text = "".join(word for word, _ in backend.pre_tokenizer.pre_tokenize_str(text))
+        chars.update(text)
+    known = set("".join(tokenizer.vocabulary))
+    return sum(count for char, count in chars.items() if char not in known and not char.isspace())
 
 
 def _iter_weighted_texts(text: TextCounts) -> Iterator[WeightedSegments]:

@@ -115,7 +115,7 @@ class TrainConfig(VocabularyConfig):
 
     @property
     def added_tokens(self) -> tuple[str, ...]:
-        """All custom special tokens in ID order. The EOS and padding tokens are last if unlisted."""
+        """All custom special tokens in ID order, ending with unlisted EOS and padding tokens."""
         tokens = (*self.special_tokens, self.eos_token, self.pad_token)
         return tuple(token for token in dict.fromkeys(tokens) if token is not None)
 

@@ -13,7 +13,6 @@ from transformers import AutoTokenizer
 
 import mlscale
 from mlscale.core.errors import UserError
-from mlscale.core.errors import UserError
 from mlscale.tokenize import load_tokenizer, open_ids
 from mlscale.tokenize.encoding.exact_documents import iter_exact_documents
 from mlscale.tokenize.encoding.layout import TextLayout
