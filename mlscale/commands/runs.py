@@ -278,7 +278,15 @@ def _restore_invocation(invocation: Invocation[ResumeConfig]) -> Invocation[Any]
     working_dir = _get_original_working_dir(stored)
     out = stored.path if working_dir is None else stored.path.resolve()
     gates = invocation.gates or (get_stored_gates(stored.result) if command.metrics else ())
-    return Invocation(command=command, config=config, out=out, working_dir=working_dir, gates=gates)
+    notes: tuple[str, ...] = ()
+    if stored.status == "complete":
+        outcome = (
+            "it is computed again" if command.policy.recomputes else "nothing is left to resume"
+        )
+        notes = (f"{stored.path} was already complete, so {outcome}",)
+    return Invocation(
+        command=command, config=config, out=out, working_dir=working_dir, notes=notes, gates=gates
+    )
 
 
 def _get_original_working_dir(stored: StoredRun) -> Path | None:
@@ -323,7 +331,10 @@ RUNS_COMPARE_COMMAND = Command(
 RUNS_RESUME_COMMAND = Command(
     name="runs.resume",
     summary="Resume a run that was interrupted, was killed or failed.",
-    details="The run keeps its quality gates, unless --require gives others.",
+    details=(
+        "The run keeps its quality gates, unless --require gives others. A note says if it was "
+        "already complete."
+    ),
     examples=("mlscale runs resume runs/cartpole",),
     config_type=ResumeConfig,
     rewrite=_restore_invocation,
