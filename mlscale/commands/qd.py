@@ -63,6 +63,7 @@ QD_RUN_COMMAND = Command(
     presets=RUN_PRESETS,
     default_preset=select_default_preset,
     label=lambda config: config.task,
+    list_main_files=lambda _config: {"solutions": "archive.csv"},
     rewrite=_trust_named_task,
 )
 QD_STUDY_COMMAND = Command(

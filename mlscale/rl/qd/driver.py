@@ -20,7 +20,7 @@ from mlscale.rl.qd.emitters.registry import check_num_genes
 from mlscale.rl.qd.evaluation.evaluator import open_evaluator
 from mlscale.rl.qd.evolution import QdSearchLoop, make_search
 from mlscale.rl.qd.memory import estimate_search
-from mlscale.rl.qd.results import build_search_result, generate_notes
+from mlscale.rl.qd.results import build_search_result, describe_best_elite, generate_notes
 from mlscale.rl.qd.tasks.devices import resolve_task_device
 from mlscale.rl.qd.tasks.registry import make_task
 
@@ -82,6 +82,7 @@ def _finalize_search(config: RunConfig, run: Run, loop: QdSearchLoop) -> Result:
         run.note(note)
     run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
     result = _build_result(config, run, loop)
+    result = replace(result, tables={"best": describe_best_elite(loop.search.state)})
     if config.report and run.path is not None:
         from mlscale.rl.qd.report import write_report
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import CodeSnippet, KeyValueList, MetricCard, ReportBlock, Section
 from mlscale.core.report.build import build_report, render_html, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
+from mlscale.core.report.figures import render_figure
 from mlscale.core.report.numbers import (
     format_count,
     format_headline,
@@ -16,6 +18,7 @@ from mlscale.core.report.numbers import (
 from mlscale.core.report.panels import Panel
 from mlscale.core.runs.run import Run
 from mlscale.rl.qd.answer import answer_run
+from mlscale.rl.qd.figures import plot_heatmap
 from mlscale.rl.qd.page.pack import build_heatmap_widget
 from mlscale.rl.qd.results import build_search_result, generate_notes
 from mlscale.rl.qd.search_arguments import flags_to_keywords
@@ -39,7 +42,9 @@ archive.add(genomes, fitness, solutions.get_field("measures"))  # any pyribs arc
 
 
 def write_report(run: Run, result: Result, state: SearchState) -> None:
-    """Write `report.html` into the run's directory."""
+    """Write `report.html` into the run's directory, and its figures into `figures/`."""
+    paint = partial(plot_heatmap, archive=state.archive, problem=state.problem)
+    render_figure(run, "archive_heatmap", paint, height_in=4.4, width_in=5.6)
     write_html_report(run, _build_report(run, result, state))
 
 

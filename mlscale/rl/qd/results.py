@@ -49,6 +49,19 @@ def build_search_result(state: SearchState, study: str, status: RunStatus = "com
     )
 
 
+def describe_best_elite(state: SearchState) -> dict[str, Any] | None:
+    """Return the cell index and the named descriptors of the fittest elite, if there is one."""
+    elites = state.archive.elites()
+    if not len(elites.cells_F):
+        return None
+    best = int(elites.fitness_F.argmax())
+    values = zip(state.problem.descriptors, elites.descriptors_FK[best].tolist(), strict=True)
+    return {
+        "index": int(elites.cells_F[best]),
+        "descriptors": [{"name": axis.name, "value": value} for axis, value in values],
+    }
+
+
 def generate_notes(state: SearchState) -> Iterator[str]:
     """Warn about dropped solutions, clipped descriptors, and unsuitable offsets or thresholds."""
     offset = state.problem.offset
@@ -75,6 +88,6 @@ def generate_notes(state: SearchState) -> Iterator[str]:
     ):
         yield (
             f"{emitter.num_below_threshold:,} of {state.step:,} solutions were below CMA-MAE's "
-            f"minimum threshold of {emitter.min_threshold:g}, which limits exploration; set a "
+            f"minimum threshold of {emitter.min_threshold:g}, which can limit exploration; set a "
             "lower --min-threshold"
         )

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.report.numbers import format_magnitude
 from mlscale.core.report.summary import Document, SummaryBlock, metrics_table
+from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
 def summarize_run(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the archive's QD-score, coverage and maximum fitness."""
+    """Summarize the archive's QD-score, coverage and maximum fitness, and its best elite."""
     metrics = document["metrics"]
     protocol = document["protocol"]
     if not metrics:
@@ -21,3 +23,9 @@ def summarize_run(document: Document) -> Iterator[SummaryBlock]:
         f"{protocol['task']}, {protocol['search']}: {protocol['evaluations']:,} evaluations in "
         f"{protocol['generations']:,} generations, {protocol['cells']:,} cells"
     )
+    if best := document["tables"].get("best"):
+        position = "; ".join(
+            f"{escape_control_chars(axis['name'])} = {format_magnitude(axis['value'])}"
+            for axis in best["descriptors"]
+        )
+        yield f"best solution: cell {best['index']} (index in archive.csv), at {position}"

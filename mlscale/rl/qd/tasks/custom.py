@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import MlscaleError, UserError
 from mlscale.core.user_code.loading import get_user_function, load_user_module
 from mlscale.rl.qd.cells import parse_cells
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, TaskEvaluation
@@ -24,6 +25,10 @@ if TYPE_CHECKING:
 
 TASK_SIGNATURE_HINT = (
     "the function must take genomes (B, D) and return fitness (B,) and descriptors (B, K)"
+)
+ONE_SOLUTION_HINT = (
+    "the function works on one solution, but must accept a batch: genomes (B, D). To loop over "
+    "it, pass a function that returns tuple(zip(*map(evaluate_one, genomes)))"
 )
 
 
@@ -60,6 +65,7 @@ class CustomTask(UserTask):
                 "set it to the genome length that the function expects",
             )
         self.descriptors = _build_descriptors(config.cells, config.bounds or UNIT_BOUNDS)
+        self._has_evaluated_batch = False
 
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
         """Call the function, and validate and convert its output.
@@ -71,24 +77,56 @@ class CustomTask(UserTask):
 
         if not self.uses_tensors:
             return super().evaluate(genomes_BD)
-        fitness_B, descriptors_BK = convert_outputs(
-            *self._call(genomes_BD.clone(memory_format=torch.contiguous_format)),
-            num=len(genomes_BD),
-            num_descriptors=len(self.descriptors),
-            device=genomes_BD.device,
-            source=f"{self.name} returned",
-        )
+        with self._explain_one_solution_function(genomes_BD):
+            fitness_B, descriptors_BK = convert_outputs(
+                *self._call(genomes_BD.clone(memory_format=torch.contiguous_format)),
+                num=len(genomes_BD),
+                num_descriptors=len(self.descriptors),
+                device=genomes_BD.device,
+                source=f"{self.name} returned",
+            )
         # The function may write the results of its next call to the same tensors.
         return TaskEvaluation(fitness_B.clone(), descriptors_BK.clone())
 
     def evaluate_array(self, genomes_BD: FloatArray) -> tuple[FloatArray, FloatArray]:
         """Call a function that takes NumPy arrays. See `evaluate`."""
+        with self._explain_one_solution_function(genomes_BD):
+            return self._call_and_convert(genomes_BD.copy(), len(genomes_BD))
+
+    def _call_and_convert(
+        self, genomes: Tensor | FloatArray, num: int
+    ) -> tuple[FloatArray, FloatArray]:
         return convert_outputs_to_numpy(
-            *self._call(genomes_BD.copy()),
-            num=len(genomes_BD),
+            *self._call(genomes),
+            num=num,
             num_descriptors=len(self.descriptors),
             source=f"{self.name} returned",
         )
+
+    @contextlib.contextmanager
+    def _explain_one_solution_function(self, genomes_BD: Tensor | FloatArray) -> Iterator[None]:
+        """If the first batch fails, test whether the function expects one genome of shape (D,)."""
+        try:
+            yield
+        except UserError as error:
+            if not self._has_evaluated_batch and self._accepts_only_one_solution(genomes_BD):
+                error.hint = ONE_SOLUTION_HINT
+            raise
+        self._has_evaluated_batch = True
+
+    def _accepts_only_one_solution(self, genomes_BD: Tensor | FloatArray) -> bool:
+        """Return whether the function accepts the first genome, but not a batch of its copies."""
+        # In a batch as large as D or K, a mix-up of the axes could go unnoticed.
+        num = min({3, 4, 5} - {self.num_genes, len(self.descriptors)})
+        try:
+            self._call_and_convert(genomes_BD[[0]][0], 1)  # indexing with a list copies
+        except MlscaleError:
+            return False
+        try:
+            self._call_and_convert(genomes_BD[[0] * num], num)
+        except MlscaleError:
+            return True
+        return False
 
     def _call(self, genomes_BD: Tensor | FloatArray) -> tuple[Any, Any]:
         """Call the function on a copy of the genomes, which it may modify."""

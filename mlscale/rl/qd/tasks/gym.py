@@ -209,8 +209,8 @@ class GymTask(UserTask):
         self.close()
         if play_start() != first:
             self.notes = (
-                f"{self.name} is not deterministic given its seed, so replaying an elite gives "
-                "another return; sample from self.np_random",
+                f"{self.name} is not deterministic given its seed, so replaying an elite can "
+                "give another return; sample from self.np_random",
             )
         elif repeated != first:
             self._reuses_envs = False
