@@ -57,5 +57,5 @@ def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     from mlscale.interlock.plan.run import build_plan_table
 
     yield short_table(build_plan_table(document["tables"]["strategies"]))
-    yield "time: per batch, in units of one stage's forward pass; util.: stage utilization"
+    yield "time: predicted per batch, in forward passes of one stage; util.: utilization"
     yield "1F1B break-even: micro-batches from which a 1F1B pipeline is at least as fast"

@@ -154,5 +154,6 @@ def answer_plan(document: Document) -> str:
     values = get_metric_values(document)
     return join_sentences(
         f"The study pretrains and fine-tunes {format_count(values['trainings'], 'encoder')}, which "
-        f"takes roughly {format_magnitude(values['hours'], 2)} hours on one worker"
+        f"would take roughly {format_magnitude(values['hours'], 2)} hours on one worker at an "
+        "assumed speed that was not measured"
     )

@@ -383,26 +383,40 @@ def test_tokenize_eval_flags_compression_by_unknown_tokens():
     text = answer(
         "tokenize.eval",
         {},
-        {"labeled": {}, "golds": {"g": {}}},
+        {"labeled": {}, "golds": {"g": {}}, "text": {"origin": "packages"}},
         tokenizers=rows,
         differences=[change],
     )
-    assert "to 5.00 bytes with a, but unknown tokens inflate the value of a." in text
+    assert "token of Python docstrings covers" in text
+    assert "to 5.00 bytes with a, but unknown tokens distort the counts of a." in text
     assert "significantly higher for b (+2.0 points" in text
 
 
 def test_tokenize_compare_counts_tokens_at_the_largest_size():
     rows = [
         {
+            "name": f"t{kept}",
             "size": size,
-            "streams": {"kept": {"num_tokens": kept}, "removed": {"num_tokens": removed}},
+            "streams": {
+                "kept": {"num_tokens": kept},
+                "removed": {"num_tokens": removed, "unknown": 0.5 if kept == 150 else 0},
+            },
         }
         for size, kept, removed in ((9, 100, 80), (9, 150, 60), (5, 1, 1), (5, 1, 1), (None, 1, 1))
     ]
     text = answer(
         "tokenize.compare", {}, {"golds": {}}, tokenizers=rows, changes=[{"size": 9}, {"size": 5}]
     )
-    assert text.endswith("by +50% with space tokens, and by -25% without them.")
+    assert "by +50% with space tokens, and by -25% without them, but unknown" in text
+    assert text.endswith("counts of t150.")
+
+
+@pytest.mark.parametrize(("steepest", "is_limit"), [(20, False), (30, True)])
+def test_walk_eval_says_if_the_steepest_tested_slope_passes(steepest, is_limit):
+    values = {"fell": 0, "speed": 1, "steepest_up": 10, "steepest_down": steepest}
+    slopes = [{"slope_degrees": -30}, {"slope_degrees": 30}]
+    text = answer("walk.eval", values, {"speed": 1}, slopes=slopes)
+    assert ("no slope above 30 degrees was tested" in text) == is_limit
 
 
 @pytest.mark.parametrize("p_value", [0.01, 0.2])

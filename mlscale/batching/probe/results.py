@@ -268,8 +268,8 @@ def describe_probe_findings(
         )
     else:
         noise = (
-            f"The median gradient noise scale is {format_significant(median, 2)} samples. Much "
-            "smaller batches need more steps, and much larger batches need more samples."
+            f"The median gradient noise scale is {format_significant(median, 2)} samples. It "
+            "predicts that much smaller batches need more steps, and much larger ones more samples."
         )
     findings = {"noise": noise}
     measured = [row for row in segments if row["noise_scale"] is not None]
@@ -281,7 +281,7 @@ def describe_probe_findings(
         ]
         sizes = " and ".join(f"{size:,}" for size in safe_sizes)
         summary = (
-            f"{sizes} did not degrade the test loss"
+            f"{sizes} raised the test loss by at most {MAX_RELATIVE_LOSS_INCREASE:.0%}"
             if safe_sizes
             else "none was shown to preserve the test loss"
         )

@@ -263,7 +263,7 @@ def _describe_latency(
             f": above {format_latency(break_even_us)} {_join_names(names)} would also be faster"
         )
     return [
-        f"Faster than all-reduce at a latency of {format_latency(latency_us)}: {listed}.",
+        f"Predicted to beat all-reduce at a latency of {format_latency(latency_us)}: {listed}.",
         f"{latency_sentence}.",
     ]
 

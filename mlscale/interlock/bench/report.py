@@ -75,7 +75,7 @@ def write_report(run: Run, result: Result) -> None:
 def _make_card(row: StrategyRow) -> MetricCard:
     """Create the card with a strategy's accuracy, or its test loss if there is no accuracy."""
     name = row["strategy"]
-    speed = f"at {format_fixed(row['speedup'])}x the speed of 1F1B"
+    speed = f"at a predicted {format_fixed(row['speedup'])}x the speed of 1F1B"
     if "accuracy" in row:
         return make_mean_card(name, row["accuracy"], ACCURACY_COLUMN, unit=f"accuracy {speed}")
     loss = Column("test loss", "magnitude", 4)

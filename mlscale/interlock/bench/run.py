@@ -141,7 +141,7 @@ def _check_strategies(config: BenchConfig, pipeline: PipelineSetup, run: Run) ->
     if config.micro_batches < config.stages:
         run.note(
             f"1F1B needs at least {config.stages} micro-batches; with {config.micro_batches}, the "
-            "baseline schedule is GPipe, which takes the same time"
+            "baseline schedule is GPipe, which is predicted to take the same time"
         )
 
 

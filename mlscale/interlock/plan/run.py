@@ -89,8 +89,9 @@ def build_plan_table(rows: Sequence[ThroughputRow]) -> SortableTable:
     """Build the table with one row per strategy, stage count and number of micro-batches."""
     return SortableTable(
         caption=(
-            "Time per batch, in units of one stage's forward pass. The 1F1B break-even is the "
-            "number of micro-batches from which a standard 1F1B pipeline is at least as fast."
+            "Predicted time per batch, in units of one stage's forward pass. The 1F1B break-even "
+            "is the number of micro-batches from which a standard 1F1B pipeline is at least as "
+            "fast."
         ),
         columns=(
             Column("stages", "number", 0, short="stages"),

@@ -234,13 +234,11 @@ def describe_baseline_comparison(differences: Sequence[BaselineComparisonRow]) -
     )
     if unbeaten:
         return (
-            "this task cannot discriminate between pretraining methods: the pretrained model "
+            "this run shows no clear benefit of pretraining: the pretrained model "
             f"does not significantly beat {' and '.join(unbeaten)}"
         )
     if any(row.get("is_biased") for row in differences):
         return f"the comparison with the baselines is {BIASED_DIFFERENCE}"
     if any(row["ci95"] is None for row in differences):
         return "too few seeds to determine whether the pretrained model beats its baselines"
-    return (
-        "the pretrained model beats its baselines, so this task can show the effects of pretraining"
-    )
+    return "the pretrained model significantly beats its baselines"

@@ -75,8 +75,8 @@ def run(config: StudyConfig, run: Run) -> Result:
         },
         protocol={
             "hours": (
-                f"rough estimate for one worker at {ASSUMED_FLOPS_PER_S:.0e} FLOP/s; time a small "
-                "grid first"
+                f"rough estimate for one worker at an assumed {ASSUMED_FLOPS_PER_S:.0e} FLOP/s; "
+                "time a small grid first"
             ),
             "flops": (
                 f"matmul FLOPs at {CHARS_PER_TOKEN} characters per token, excluding attention "

@@ -192,7 +192,7 @@ def _initialize_heads(encoder: LoadedEncoder, name: str, run: Run) -> None:
     if encoder.missing:
         run.note(
             f"{name} has no complete masked language modeling head, so its missing weights are "
-            "randomly initialized and the initial loss is high"
+            "randomly initialized, which affects the initial loss"
         )
     if encoder.boundary.has_head:
         run.note("the word-boundary head is not saved with a model, so it is randomly initialized")

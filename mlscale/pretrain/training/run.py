@@ -310,7 +310,7 @@ def _make_validation(
         if unknown_fraction > MAX_UNREPORTED_UNKNOWN_FRACTION:
             run.note(
                 f"{unknown_fraction:.0%} of the masked validation tokens are the unknown token: "
-                "the model's vocabulary does not cover this text, and the loss is misleadingly low"
+                "the vocabulary does not cover this text, so the loss may be misleadingly low"
             )
     if omitted and corpus.held_out:  # otherwise, the corpus has reported the reason
         run.note(

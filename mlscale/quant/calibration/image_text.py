@@ -118,7 +118,7 @@ def load_image_text_examples(
         responses = _read_passages(config, checkpoint, length, len(prompts))
         notes.append(
             f"each image is followed by a passage of {config.text}; text that is unrelated to the "
-            "images understates the vision tower's error"
+            "images can understate the vision tower's error"
         )
     else:
         responses = sample_responses(model, examples, length, seed=config.seed, reporter=reporter)

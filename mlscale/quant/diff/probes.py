@@ -177,7 +177,7 @@ def _get_comparability_notes(
     tokens = [result["protocol"].get("tokens") for result in (first, second)]
     if text_hashes[0] != text_hashes[1] or tokens[0] != tokens[1]:
         notes.append(
-            "the runs used different calibration tokens, which explains part of the change"
+            "the runs used different calibration tokens, which may explain part of the change"
         )
     for side, names in unmatched.items():
         if names:

@@ -98,8 +98,8 @@ def dequantize_state_dict(
         f"{kind} ({100 * size / total:.0f}%)" for kind, size in num_elements.most_common()
     )
     return result, (
-        f"dequantized from compressed-tensors, {summary} of all parameters: requantizing these "
-        "weights causes less error than quantizing the originals"
+        f"dequantized from compressed-tensors, {summary} of all parameters: errors are measured "
+        "against these weights, not the originals"
     )
 
 

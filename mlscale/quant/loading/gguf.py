@@ -129,7 +129,7 @@ def describe_gguf_dequantization(header: GgufHeader) -> str:
     percentage = 100 * quantized[main_type] / sum(header.numel_by_type.values())
     return (
         f"dequantized from {bits}{names[main_type]} in a GGUF file ({percentage:.0f}% of all "
-        "parameters): requantizing these weights causes less error than quantizing the originals"
+        "parameters): errors are measured against these weights, not the originals"
     )
 
 

@@ -38,7 +38,7 @@ def answer_eval(document: Document) -> str:
     num_fallen = round(values["fell"] * num_robots)
     command_m_s = document["protocol"]["speed"]
     walking = _describe_walking(command_m_s, values.get("speed"), num_fallen, num_robots)
-    return join_sentences(walking, _describe_terrain(values) or _describe_slopes(values))
+    return join_sentences(walking, _describe_terrain(values) or _describe_slopes(document))
 
 
 def _describe_walking(
@@ -63,15 +63,21 @@ def _describe_terrain(values: Mapping[str, float]) -> str:
     return f"At the largest step height tested, the success rate is {format_names(rates)}"
 
 
-def _describe_slopes(values: Mapping[str, float]) -> str:
+def _describe_slopes(document: Document) -> str:
+    values = get_metric_values(document)
     if "steepest_up" not in values:
         return ""
     if not values["steepest_up"] and not values["steepest_down"]:
         return "The policy fails the gentlest slope, both uphill and downhill"
-    return (
+    text = (
         f"The policy passes slopes of up to {values['steepest_up']:.3g} degrees uphill and "
         f"{values['steepest_down']:.3g} degrees downhill"
     )
+    slopes = document["tables"].get("slopes", ())
+    limit = max((row["slope_degrees"] for row in slopes), default=None)
+    if limit in (values["steepest_up"], values["steepest_down"]):
+        text += f" (no slope above {limit:.3g} degrees was tested)"
+    return text
 
 
 def answer_watch(document: Document) -> str:

@@ -67,8 +67,8 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     fastest_dtype = resolve_dtype("auto", run.device)
     if config.dtype == "bfloat16" != fastest_dtype:
         run.note(
-            "no native bfloat16 support was detected on this device; emulating it is many times "
-            "slower"
+            "no native bfloat16 support was detected on this device; emulating it can be many "
+            "times slower"
         )
 
     def report(done: int, total: int) -> None:

@@ -264,8 +264,8 @@ def describe_findings(
         is_lower = row["batch_size"] > baseline and interval[1] < 0
         if is_lower and row["generations"] < MIN_USEFUL_GENERATIONS:
             text += (
-                f": the budget allows only {format_count(row['generations'], 'generation')}, and "
-                "solutions improve only between generations"
+                f", possibly because the budget allows only "
+                f"{format_count(row['generations'], 'generation')}"
             )
         findings[f"batches of {row['batch_size']:,}"] = f"{text}."
     if any(row.get("absolute_difference") and not row["difference"] for row in rows):
@@ -276,6 +276,6 @@ def describe_findings(
     if costs and costs.min_efficient_batch_size:
         rounded = float(f"{costs.min_efficient_batch_size:.2g}")
         findings["fixed costs"] = (
-            f"Under 10% of the time above a batch size of about {rounded:,.0f}."
+            f"Under 10% of the time above a batch size of about {rounded:,.0f}, by a linear fit."
         )
     return findings

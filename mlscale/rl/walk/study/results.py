@@ -89,8 +89,7 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
             "samples": config.samples,
             "seeds": config.seeds,
             "tracking": f"with exploration noise, mean of the last {NUM_FINAL_UPDATES} updates",
-            "without_noise": "tracking of a 0.5 m/s command; a robot that falls scores 0, which is "
-            "common after such short training",
+            "without_noise": "tracking of a 0.5 m/s command; a robot that falls scores 0",
             "confidence_interval": INTERVAL_METHOD,
         },
         tables={"splits": rows},

@@ -98,7 +98,7 @@ def test_plan_summary_compares_topologies_with_all_reduce_at_1008_ranks() -> Non
         "A static ring saves no bytes: 204.5 MB per step, 0.099% more than all-reduce.",
         "exp sends more bytes than all-reduce: 1,022 MB, 5 times as much as all-reduce.",
         "onepeer saves half of the bytes: 102.2 MB.",
-        "Faster than all-reduce at a latency of 10 us: onepeer, ring; ring only because of "
+        "Predicted to beat all-reduce at a latency of 10 us: onepeer, ring; ring only because of "
         "latency, not traffic.",
         "All-reduce pays the message latency 2,014 times per step, and gossip once: above 32.53 "
         "us torus would also be faster.",
@@ -111,13 +111,14 @@ def test_plan_summary_at_8_ranks_depends_on_latency() -> None:
         "A static ring saves no bytes: 204.5 MB per step, 14% more than all-reduce.",
         "exp sends more bytes than all-reduce: 306.7 MB, 71% more than all-reduce.",
         "onepeer saves 43% of the bytes at this world size, and half with many ranks: 102.2 MB.",
-        "Faster than all-reduce at a latency of 0 us: onepeer.",
+        "Predicted to beat all-reduce at a latency of 0 us: onepeer.",
         "All-reduce pays the message latency 14 times per step, and gossip once: above 629.1 us "
         "ring would also be faster.",
     ]
     assert get_summary(8, graph=graphs, latency="1ms")[3:] == [
         (
-            "Faster than all-reduce at a latency of 1 ms: onepeer, ring; ring only because of "
+            "Predicted to beat all-reduce at a latency of 1 ms: onepeer, ring; "
+            "ring only because of "
             "latency, not traffic."
         ),
         "All-reduce pays the message latency 14 times per step, and gossip once: above 3.145 ms "
@@ -125,7 +126,7 @@ def test_plan_summary_at_8_ranks_depends_on_latency() -> None:
     ]
     assert get_summary(8, graph=graphs, latency="10ms")[3:] == [
         (
-            "Faster than all-reduce at a latency of 10 ms: all listed topologies; ring and 3 "
+            "Predicted to beat all-reduce at a latency of 10 ms: all listed topologies; ring and 3 "
             "others only because of latency, not traffic."
         ),
         "All-reduce pays the message latency 14 times per step, and gossip once.",

@@ -43,7 +43,7 @@ def test_baseline_differences_are_paired_by_seed() -> None:
 
 @pytest.mark.parametrize(
     ("low", "words"),
-    [(None, "too few seeds"), (-0.1, "cannot discriminate"), (0.1, "beats its baselines")],
+    [(None, "too few seeds"), (-0.1, "no clear benefit"), (0.1, "beats its baselines")],
 )
 def test_baseline_verdict_follows_confidence_intervals(low: float | None, words: str) -> None:
     sure = {"baseline": "random-start", "ci95": (0.2, 0.3)}
@@ -63,7 +63,7 @@ def make_record_with_errors(model: str, seed: int, num_wrong: int) -> dict[str, 
     }
 
 
-@pytest.mark.parametrize(("num_wrong", "words"), [(3, "cannot discriminate"), (20, "beats its")])
+@pytest.mark.parametrize(("num_wrong", "words"), [(3, "no clear benefit"), (20, "beats its")])
 def test_baseline_verdict_requires_significance_over_examples(num_wrong: int, words: str) -> None:
     records = [make_record_with_errors("trained", seed, 2) for seed in range(3)] + [
         make_record_with_errors(MODELS[2], 0, num_wrong)

@@ -93,7 +93,7 @@ def test_boundary_effect_averages_over_tokenizers_before_seeds() -> None:
 def test_boundary_effect_is_omitted_when_baselines_are_not_beaten() -> None:
     (finding,) = make_findings(make_grid_records(0.9), CELLS)
     assert finding["discriminates"] is False
-    assert finding["answer"].startswith("this task cannot discriminate")
+    assert finding["answer"].startswith("this run shows no clear benefit")
     assert finding["answer"].endswith("beat bag-of-words")
     (finding,) = make_findings([], CELLS)
     assert finding["answer"] == "not trained yet"
