@@ -10,11 +10,20 @@ arrow is undirected, unless the file shows otherwise: a leading comment says "di
 directions are listed, the self-weights sum to 1 only if edges are directed, or the edge order is
 one that networkx writes only for directed graphs. In a matrix from NumPy, pandas or networkx, row i
 contains rank i's mixing weights, or 0/1 adjacency entries of an undirected graph.
+
+With a `round` column, or a networkx attribute of that name, the file is a periodic schedule:
+
+    round,source,target
+    0,0,1        steps 0, 2, 4, ...
+    0,2,3
+    1,0,2        steps 1, 3, 5, ...
+    1,1,3
 """
 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import sys
 from dataclasses import dataclass
@@ -23,6 +32,8 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.text_files import detect_text_file, ensure_regular_file
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input
+from mlscale.core.runs.reporter import get_active_reporter
+from mlscale.decentral.graphs.edge_matrix import parse_adjacency_matrix, read_matrix
 from mlscale.decentral.graphs.edge_table import is_edge_table, read_edge_table
 from mlscale.decentral.graphs.edge_text import RawEdge, tokenize_edge_list
 from mlscale.decentral.graphs.links import EdgeSet
@@ -32,13 +43,13 @@ from mlscale.decentral.graphs.mixing import (
     PeriodicGraph,
     check_connected,
 )
-from mlscale.decentral.graphs.weights import apply_metropolis_weights, apply_uniform_weights
+from mlscale.decentral.graphs.weights import apply_weighting_rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from pathlib import Path
 
-    from mlscale.decentral.graphs.edge_text import TokenizedEdgeList, TokenizedLine
+    from mlscale.decentral.graphs.edge_text import TokenizedEdgeList
     from mlscale.decentral.graphs.names import WeightingRuleName
 
 SELF_WEIGHT_TOLERANCE = 0.01
@@ -75,51 +86,59 @@ class Edge:
 def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default") -> PeriodicGraph:
     """Read a topology from an edge list or matrix file.
 
-    If the file has weights, each rank's self-weight is 1 minus their sum. Otherwise undirected
-    graphs default to Metropolis weights, which preserve the mean, and directed graphs default to
-    uniform weights, which do not. An explicit rule replaces weights that are not mixing weights.
+    If the file has weights, each rank's self-weight is 1 minus their sum. Otherwise, see
+    `apply_weighting_rule`. An explicit rule replaces weights that are not mixing weights.
 
     Raises:
-        UserError: The file is unreadable or malformed, or the graph is not strongly connected.
+        UserError: The file is unreadable or malformed, or the graph is not strongly connected
+            over its period.
     """
     track_input(path)
     parsed = _tokenize_file(path)
+    if parsed.unused_columns:
+        names = ", ".join(map(repr, parsed.unused_columns))
+        get_active_reporter().note(
+            f"unused columns in {path}: {names}; the edges of a schedule need a 'round' column"
+        )
     try:
-        edges = parse_edges(parsed, num_ranks)
+        rounds = parse_rounds(parsed, num_ranks)
     except InvalidWeightsError as error:
         if weights == "default":
             error.hint = (
                 f"{error.hint}; or replace all weights with --weights metropolis or uniform"
             )
             raise
-        edges = parse_edges(parsed, num_ranks, ignore_weights=True)
+        rounds = parse_rounds(parsed, num_ranks, ignore_weights=True)
     name = f"file:{path}"
-    has_weight = [edge.weight is not None for edge in edges]
-    if any(has_weight):
+    all_edges = [edge for edges in rounds for edge in edges]
+    if any(edge.weight is not None for edge in all_edges):
         if weights != "default":
             raise UserError(
                 f"--weights {weights} conflicts with the edge weights in {path}",
                 "omit --weights, or remove the weights from the file",
             )
-        mixing = _build_weighted_mixing(edges, num_ranks)
+        matrices = [_build_weighted_mixing(edges, num_ranks) for edges in rounds]
     else:
-        pairs = [pair for edge in edges for pair in edge.links]
-        links = EdgeSet.from_pairs(
-            num_ranks, [receiver for receiver, _ in pairs], [sender for _, sender in pairs]
-        )
-        symmetric = weights == "metropolis" or (weights == "default" and links.is_symmetric)
-        mixing = (
-            apply_metropolis_weights(links, name) if symmetric else apply_uniform_weights(links)
-        )
-    graph = PeriodicGraph(name, (mixing,))
+        matrices = [
+            apply_weighting_rule(_collect_links(edges, num_ranks), weights, name)
+            for edges in rounds
+        ]
+    graph = PeriodicGraph(name, tuple(matrices))
     try:
         check_connected(graph)
     except UserError as error:
-        size = 1 + max((max(edge.first, edge.second) for edge in edges), default=num_ranks)
+        size = 1 + max((max(edge.first, edge.second) for edge in all_edges), default=num_ranks)
         if size < num_ranks:
             error.hint = f"the file has {size} ranks, but the world size is {num_ranks}"
         raise
     return graph
+
+
+def _collect_links(edges: Sequence[Edge], num_ranks: int) -> EdgeSet:
+    pairs = [pair for edge in edges for pair in edge.links]
+    return EdgeSet.from_pairs(
+        num_ranks, [receiver for receiver, _ in pairs], [sender for _, sender in pairs]
+    )
 
 
 def read_num_ranks(path: Path) -> int | None:
@@ -134,7 +153,7 @@ def read_num_ranks(path: Path) -> int | None:
     parsed = _tokenize_file(path)
     num_lines = len(parsed.lines)
     for num_ranks in (num_lines, num_lines - 1):  # without and with a line of labels
-        if _read_matrix(parsed, num_ranks) is not None:
+        if read_matrix(parsed, num_ranks) is not None:
             return num_ranks
     raw_edges = parsed.parse_raw_edges(sys.maxsize)
     ranks = {rank for edge in raw_edges for rank in (edge.first, edge.second)}
@@ -149,120 +168,75 @@ def _tokenize_file(path: Path) -> TokenizedEdgeList:
         return read_edge_table(file) if is_edge_table(text) else tokenize_edge_list(text, name)
 
 
-def _read_matrix(
-    parsed: TokenizedEdgeList, num_ranks: int
-) -> list[tuple[TokenizedLine, list[float]]] | None:
-    """Return each row of a matrix with its line, or None if the file is not a matrix."""
-    rows = None if parsed.columns else _extract_matrix_rows(parsed.lines, num_ranks)
-    if rows is None:
-        return None
-    values = [[_parse_matrix_cell(parsed, line, cell) for cell in cells] for line, cells in rows]
-    if num_ranks <= 3 and len(rows[0][0].cells) == num_ranks:  # unlabeled: may be an edge list
-        transposed = list(map(list, zip(*values, strict=True)))
-        is_binary = all(value in (0, 1) for row in values for value in row)
-        may_be_ranks = all(value % 1 == 0 for row in values for value in row[:2])
-        is_adjacency = num_ranks == 3 and values == transposed and is_binary
-        if may_be_ranks and not is_adjacency:
-            return None
-    return [(line, row) for (line, _), row in zip(rows, values, strict=True)]
-
-
-def parse_adjacency_matrix(
+def parse_rounds(
     parsed: TokenizedEdgeList, num_ranks: int, *, ignore_weights: bool = False
-) -> list[RawEdge] | None:
-    """Interpret a file as a weight or adjacency matrix, and return its edges and self-loops.
-
-    With `ignore_weights`, every nonzero entry counts as 1.
-
-    Returns:
-        None if the file is not a matrix.
-
-    Raises:
-        UserError: A cell is not a number, or a 0/1 matrix is asymmetric and therefore ambiguous.
-    """
-    rows = _read_matrix(parsed, num_ranks)
-    if rows is None:
-        return None
-    values = [[float(value != 0) for value in row] if ignore_weights else row for _, row in rows]
-    is_weighted = any(value not in (0, 1) for row in values for value in row)
-    raw_edges = []
-    for receiver, (line, _) in enumerate(rows):
-        for sender, value in enumerate(values[receiver]):
-            if not is_weighted and value != values[sender][receiver]:
-                raise UserError(
-                    f"{line.where}: the 0/1 matrix is asymmetric between ranks {receiver} and "
-                    f"{sender}, so the edge direction is ambiguous",
-                    f'use an edge list instead, e.g. "{receiver} > {sender}" if rank {receiver} '
-                    "sends",
-                )
-            if value and (is_weighted or sender != receiver):
-                weight = value if is_weighted else None
-                raw_edges.append(RawEdge(line.where, line.line, sender, receiver, None, weight))
-    return raw_edges
-
-
-def _extract_matrix_rows(
-    lines: Sequence[TokenizedLine], num_ranks: int
-) -> list[tuple[TokenizedLine, Sequence[str]]] | None:
-    """Return the rows of a square matrix without labels, or None if the lines are not a matrix."""
-    if num_ranks < 2 or any(
-        line.is_directed is not None or line.attributes is not None for line in lines
-    ):
-        return None
-    labels = [str(rank) for rank in range(num_ranks)]
-    if len(lines) == num_ranks + 1 and list(lines[0].cells[-num_ranks:]) == labels:
-        lines = lines[1:]
-    widths = {len(line.cells) for line in lines}
-    if len(lines) != num_ranks or len(widths) != 1:
-        return None
-    if widths == {num_ranks + 1} and [line.cells[0] for line in lines] == labels:
-        return [(line, line.cells[1:]) for line in lines]
-    return [(line, line.cells) for line in lines] if widths == {num_ranks} else None
-
-
-def _parse_matrix_cell(parsed: TokenizedEdgeList, line: TokenizedLine, cell: str) -> float:
-    try:
-        value = parsed.parse_number(cell)
-    except ValueError:
-        value = None
-    if value is None:
-        raise UserError(
-            f"{line.where}: invalid matrix entry: {cell[:40]!r}",
-            "every matrix cell must be a number",
-        )
-    return value
-
-
-def parse_edges(
-    parsed: TokenizedEdgeList, num_ranks: int, *, ignore_weights: bool = False
-) -> list[Edge]:
-    """Parse and validate the edges of an edge list or matrix, in file order.
+) -> list[list[Edge]]:
+    """Parse and validate the edges of each gossip round, in file order.
 
     Args:
-        parsed: One edge per line, or a matrix.
+        parsed: One edge per line, or a matrix. Without round numbers, it has one round.
         num_ranks: The world size. Ranks are zero-based.
         ignore_weights: Whether to return the edges without weights. A weight of 0 is no edge.
 
     Raises:
         InvalidWeightsError: A weight is invalid, missing or inconsistent with a row sum of 1.
-        UserError: A line is malformed, a rank is out of range, or an edge is duplicated.
+        UserError: A line is malformed, a rank is out of range, an edge is duplicated, or a round
+            is missing.
     """
-    raw_edges = parse_adjacency_matrix(parsed, num_ranks, ignore_weights=ignore_weights)
-    if raw_edges is None:
-        raw_edges = parsed.parse_raw_edges(num_ranks)
-    self_loops = [edge for edge in raw_edges if edge.first == edge.second]
-    raw_edges = [edge for edge in raw_edges if edge.first != edge.second]
-    if ignore_weights or _are_adjacency_flags(raw_edges, num_ranks):
-        self_loops = []
-        raw_edges = [
-            dataclasses.replace(edge, weight=None) for edge in raw_edges if edge.weight != 0
-        ]
-    _check_weights(raw_edges)
-    if parsed.is_directed or _infer_directed(raw_edges, self_loops):
-        raw_edges = _resolve_directions(raw_edges)
-    edges = _validate_edges(raw_edges, num_ranks)
-    _check_self_weights(self_loops, edges, num_ranks)
-    return edges
+    entries = parse_adjacency_matrix(parsed, num_ranks, ignore_weights=ignore_weights)
+    if entries is None:
+        entries = parsed.parse_raw_edges(num_ranks)
+    all_edges = [edge for edge in entries if edge.first != edge.second]
+    drops_weights = ignore_weights or _are_adjacency_flags(all_edges, num_ranks)
+    if not drops_weights:
+        _check_weights(all_edges)
+
+    rounds = []
+    for round_entries in _group_by_round(entries):
+        self_loops = [edge for edge in round_entries if edge.first == edge.second]
+        raw_edges = [edge for edge in round_entries if edge.first != edge.second]
+        if drops_weights:
+            self_loops = []
+            raw_edges = [
+                dataclasses.replace(edge, weight=None) for edge in raw_edges if edge.weight != 0
+            ]
+        rounds.append((raw_edges, self_loops))
+
+    # A file has one convention. In a directed schedule, single rounds can list both directions.
+    is_directed = (
+        parsed.is_directed
+        or all(_lists_both_directions(raw_edges) for raw_edges, _ in rounds)
+        or any(_infer_directed(raw_edges, self_loops) for raw_edges, self_loops in rounds)
+    )
+    edges_by_round = []
+    for raw_edges, self_loops in rounds:
+        edges = _validate_edges(
+            _resolve_directions(raw_edges) if is_directed else raw_edges, num_ranks
+        )
+        _check_self_weights(self_loops, edges, num_ranks)
+        edges_by_round.append(edges)
+    return edges_by_round
+
+
+def _group_by_round(entries: Sequence[RawEdge]) -> list[list[RawEdge]]:
+    """Return the entries of each round, in the order of the rounds' consecutive numbers."""
+    groups: dict[int, list[RawEdge]] = {}
+    for entry in entries:
+        if (entry.round_number is None) != (entries[0].round_number is None):
+            raise UserError(
+                f"{entry.where}: some edges have a round and others do not",
+                "give a round for every edge or for none",
+            )
+        groups.setdefault(entry.round_number or 0, []).append(entry)
+    numbers = sorted(groups)
+    for previous, number in itertools.pairwise(numbers):
+        if number != previous + 1:
+            raise UserError(
+                f"{groups[number][0].where}: round {number} follows round {previous}",
+                "number the rounds consecutively; for a round without communication, list only an "
+                "edge from rank 0 to itself",
+            )
+    return [groups[number] for number in numbers] or [[]]
 
 
 def _are_adjacency_flags(raw_edges: Sequence[RawEdge], num_ranks: int) -> bool:
@@ -290,12 +264,15 @@ def _check_weights(raw_edges: Sequence[RawEdge]) -> None:
             )
 
 
+def _lists_both_directions(raw_edges: Sequence[RawEdge]) -> bool:
+    """Return whether every edge without an explicit direction is also listed in reverse."""
+    pairs = {(edge.first, edge.second) for edge in raw_edges if edge.is_directed is None}
+    return all((second, first) in pairs for first, second in pairs)
+
+
 def _infer_directed(raw_edges: Sequence[RawEdge], self_loops: Sequence[RawEdge]) -> bool:
-    """Infer whether the edges without an explicit direction must be directed."""
+    """Infer from their order or weights that edges without an explicit direction are directed."""
     unmarked = [edge for edge in raw_edges if edge.is_directed is None]
-    pairs = {(edge.first, edge.second) for edge in unmarked}
-    if pairs and all((second, first) in pairs for first, second in pairs):
-        return True
     if unmarked and unmarked[0].is_networkx:
         # networkx lists undirected edges by their first node, and never refers back to it.
         finished_nodes: set[int] = set()

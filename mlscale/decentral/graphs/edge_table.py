@@ -73,10 +73,10 @@ def read_edge_table(file: TextFile) -> TokenizedEdgeList:
             lines.append(TokenizedLine(f"{name}, line {number}", number, text, cells))
         if not any(map(_is_number, cells)) and DIRECTED_HEADER_PATTERN.search(" ".join(row)):
             direction_lines.append(number)
-    columns, lines = _split_header(lines)
+    header, lines = _split_header(lines)
     is_directed = bool(lines and direction_lines) and direction_lines[0] < lines[0].line
     decimal = detect_weight_separator(lines, semicolons=dialect.delimiter == ";")
-    return TokenizedEdgeList(lines, columns, decimal, is_directed)
+    return TokenizedEdgeList(lines, parse_header(header), decimal, is_directed, header)
 
 
 def _is_column_name(cell: str) -> bool:
@@ -98,16 +98,14 @@ def _strip_comment(cells: Sequence[str]) -> Sequence[str]:
     return cells
 
 
-def _split_header(lines: list[TokenizedLine]) -> tuple[dict[str, int], list[TokenizedLine]]:
-    """Return the columns that the header names, if any, and the lines below it or the titles."""
+def _split_header(lines: list[TokenizedLine]) -> tuple[tuple[str, ...], list[TokenizedLine]]:
+    """Return the names in the header, if there is one, and the lines below it or the titles."""
     first_rows = [(line.line, line.cells) for line in lines[:HEADER_SEARCH_ROWS]]
     header = find_header(first_rows, _is_column_name)
     # A line without a word may be a mistyped edge, which must not be skipped as a title.
-    if header and all(map(WORD_PATTERN.search, header.preamble)):
-        columns = parse_header(header.names)
-        if columns:
-            return columns, lines[header.num_rows :]
-    return {}, list(itertools.dropwhile(_is_title, lines))
+    if header and all(map(WORD_PATTERN.search, header.preamble)) and parse_header(header.names):
+        return tuple(header.names), lines[header.num_rows :]
+    return (), list(itertools.dropwhile(_is_title, lines))
 
 
 def _is_title(line: TokenizedLine) -> bool:

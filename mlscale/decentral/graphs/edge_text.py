@@ -35,6 +35,7 @@ HEADER_COLUMN_NAMES = {
     "other": {"target", "to", "receiver", "dst", "destination", "v", "j", "node2", "end"},
     "weight": {"weight", "w", "value"},
     "kind": {"type"},  # Gephi: Directed or Undirected
+    "round": {"round", "rounds", "roundid", "roundindex", "step", "timestep", "iteration", "phase"},
 }
 FIELD_SEPARATORS = " \t,;|"
 MAX_QUOTED_CHARS = 40
@@ -83,6 +84,7 @@ class RawEdge:
         is_directed: Whether the edge is directed from `first` to `second`, or None if unspecified.
         weight: The edge weight, or None.
         is_networkx: Whether the line ends with a networkx attribute dict.
+        round_number: The gossip round in which the edge is used, or None in a static graph.
     """
 
     where: str
@@ -92,6 +94,7 @@ class RawEdge:
     is_directed: bool | None
     weight: float | None
     is_networkx: bool = False
+    round_number: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,12 +106,24 @@ class TokenizedEdgeList:
         columns: The column index of each header field. Empty without a header.
         decimal: The decimal separator.
         is_directed: Whether a leading comment declares the graph as directed.
+        header: The names of all columns. Empty without a header.
     """
 
     lines: list[TokenizedLine]
     columns: dict[str, int]
     decimal: DecimalSeparator
     is_directed: bool
+    header: tuple[str, ...] = ()
+
+    @property
+    def unused_columns(self) -> list[str]:
+        """The names of the columns and networkx attributes that do not affect the graph."""
+        used = self.columns.values()
+        names = [name for index, name in enumerate(self.header) if name and index not in used]
+        for line in self.lines:
+            known = ("weight", _find_round_attribute(line))
+            names += [str(name) for name in line.attributes or () if name not in known]
+        return list(dict.fromkeys(names))
 
     def parse_raw_edges(self, num_ranks: int) -> list[RawEdge]:
         """Parse each line as an edge.
@@ -141,7 +156,24 @@ class TokenizedEdgeList:
             weight = str(line.attributes["weight"])
         value = self._parse_weight(weight, line)
         is_networkx = line.attributes is not None
-        return RawEdge(line.where, line.line, first, second, one_way, value, is_networkx)
+        number = self._parse_round(line)
+        return RawEdge(line.where, line.line, first, second, one_way, value, is_networkx, number)
+
+    def _parse_round(self, line: TokenizedLine) -> int | None:
+        if line.attributes is not None and (name := _find_round_attribute(line)):
+            cell = str(line.attributes[name])
+        elif (index := self.columns.get("round")) is not None:
+            cell = line.cells[index] if index < len(line.cells) else ""
+        else:
+            return None
+        with contextlib.suppress(ValueError):
+            value = parse_number(cell, self.decimal)
+            if value is not None and value >= 0 and value % 1 == 0:
+                return int(value)
+        raise UserError(
+            f"{line.where}: invalid round: {cell[:MAX_QUOTED_CHARS]!r}",
+            "number the rounds 0, 1, 2, ..., and list an edge once for each round that uses it",
+        )
 
     def _parse_rank(self, cell: str, line: TokenizedLine, num_ranks: int) -> int:
         value: float | None = None
@@ -152,8 +184,12 @@ class TokenizedEdgeList:
         if value is None or value % 1 or not cell.isascii():
             raise line.make_error()
         if not 0 <= value < num_ranks:
+            rank_columns = (self.columns.get("one", 0), self.columns.get("other", 1))
             looks_one_based = all(
-                cell.strip("0.") for other_line in self.lines for cell in other_line.cells[:2]
+                other_cell.strip("0.")
+                for other_line in self.lines
+                for index, other_cell in enumerate(other_line.cells)
+                if index in rank_columns
             )
             raise UserError(
                 f"{line.where}: rank {int(value)} is out of range for {num_ranks} ranks",
@@ -190,6 +226,14 @@ class TokenizedEdgeList:
         return parse_number(cell, self.decimal)
 
 
+def _find_round_attribute(line: TokenizedLine) -> str | None:
+    """Return the name of the networkx attribute that numbers an edge's round, if it has one."""
+    for name in line.attributes or ():
+        if normalize_column_name(str(name)) in HEADER_COLUMN_NAMES["round"]:
+            return name
+    return None
+
+
 def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
     """Split an edge list that is not a table into cells, and detect its header.
 
@@ -209,9 +253,8 @@ def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
         _tokenize_line(f"{name}, line {number}", number, content) for number, content in contents
     ]
     columns = parse_header(lines[0].cells) if lines else {}
-    if columns:
-        del lines[0]
-    return TokenizedEdgeList(lines, columns, detect_weight_separator(lines), is_directed)
+    header = lines.pop(0).cells if columns else ()
+    return TokenizedEdgeList(lines, columns, detect_weight_separator(lines), is_directed, header)
 
 
 def detect_weight_separator(
@@ -263,11 +306,24 @@ def clean_cells(cells: Iterable[str]) -> tuple[str, ...]:
 
 
 def parse_header(cells: Iterable[str]) -> dict[str, int]:
-    """Return the column index of each field, or {} if the cells are not a header."""
+    """Return the column index of each field, or {} if the cells are not a header.
+
+    Raises:
+        UserError: The edges are listed by epoch.
+    """
     names = [normalize_column_name(cell) for cell in cells]
     indices = {
         field: next(index for index, name in enumerate(names) if name in aliases)
         for field, aliases in HEADER_COLUMN_NAMES.items()
         if not aliases.isdisjoint(names)
     }
-    return indices if {"one", "other"} <= indices.keys() else {}
+    if not {"one", "other"} <= indices.keys():
+        return {}
+    if "epoch" in names:
+        raise UserError(
+            "an edge list cannot have an 'epoch' column, because its graph repeats in every epoch",
+            "rename it to 'round' for one graph per step, or use FILE.py:FUNCTION as the graph",
+        )
+    if "round" in names:  # e.g. next to a "phase" column, which is then unused
+        indices["round"] = names.index("round")
+    return indices

@@ -160,14 +160,13 @@ def compute_graph_properties(
     """
     rounds = get_period_rounds(graph)
     decay = compute_consensus_decay(graph)
-    rho = decay.norm
-    rho_round = rho ** (1 / len(rounds))
+    rho_round = decay.round_norm
     keeps_mean = all(mixing.is_column_stochastic for mixing in rounds)
     consensus_distance = decay.compute_consensus_distance(1.0)
     return GraphProperties(
         degree=max(int(mixing.degrees.max()) for mixing in rounds),
         sends=count_sends(graph).mean,
-        rho=rho,
+        rho=decay.norm,
         rho_round=rho_round,
         gap=1 - rho_round,
         rounds=decay.exact_rounds or count_rounds_to_consensus(rho_round),

@@ -46,6 +46,10 @@ class ConsensusDecay(Protocol):
     def norm(self) -> float:
         """The contraction factor of one period, ||A_R ... A_1||_2."""
 
+    @property
+    def round_norm(self) -> float:
+        """The geometric mean of that factor over the rounds, which cannot underflow."""
+
     def compute_consensus_distance(self, gamma: float) -> float:
         """Return the steady-state consensus distance under unit noise and variance decay `gamma`.
 
@@ -70,7 +74,19 @@ class EigenmodeDecay:
     @property
     def norm(self) -> float:
         """The contraction factor of one period, ||A_R ... A_1||_2."""
-        return _snap_to_zero(math.sqrt(self.squared_moduli_RK.prod(axis=0).max(initial=0.0)))
+        return self.round_norm ** len(self.squared_moduli_RK)
+
+    @property
+    def round_norm(self) -> float:
+        """The geometric mean of that factor over the rounds, which cannot underflow."""
+        persists_K = ~self._is_removed_RK[-1]
+        squares_RK = self.squared_moduli_RK[:, persists_K] ** (1 / len(self.squared_moduli_RK))
+        return math.sqrt(squares_RK.prod(axis=0).max(initial=0.0))
+
+    @property
+    def _is_removed_RK(self) -> NDArray[np.bool_]:
+        """Whether a round or an earlier one removes a mode, instead of only shrinking it."""
+        return np.logical_or.accumulate(self.squared_moduli_RK < ZERO_NORM_TOLERANCE**2)
 
     def compute_consensus_distance(self, gamma: float) -> float:
         """Compute the steady-state consensus distance as a sum over eigenmodes."""
@@ -91,8 +107,7 @@ class EigenmodeDecay:
     @property
     def exact_rounds(self) -> int | None:
         """The rounds from step 0 to exact consensus, or None if one period does not reach it."""
-        residual_RK = np.sqrt(np.cumprod(self.squared_moduli_RK, axis=0))
-        exact = np.flatnonzero(residual_RK.max(axis=1, initial=0.0) < ZERO_NORM_TOLERANCE)
+        exact = np.flatnonzero(self._is_removed_RK.all(axis=1))
         return int(exact[0]) + 1 if len(exact) else None
 
 
@@ -104,11 +119,13 @@ class MatrixProductDecay:
         steps: The centered matrices of one period.
         period_NN: (N, N) product A_R ... A_1.
         exact_rounds: The rounds from step 0 to exact consensus, or None.
+        round_norm: The geometric mean of the contraction factor over the rounds.
     """
 
     steps: tuple[SparseOperator | DenseOperator, ...]
     period_NN: NDArray[np.float64]
     exact_rounds: int | None
+    round_norm: float
     min_eigenvalue: None = None
 
     @classmethod
@@ -116,19 +133,24 @@ class MatrixProductDecay:
         """Compute the consensus decay from the mixing matrices of one period."""
         steps = tuple(map(_make_operator, rounds))
         residual_NN = _add_centering_matrix(np.zeros((rounds[0].num_ranks,) * 2))
-        exact = None
+        # The product is rescaled in each round. Otherwise, that of a long period would fall below
+        # the rounding error, and look like exact consensus.
+        log_scale = 0.0
         for num_rounds, step in enumerate(steps, start=1):
             residual_NN = step.matmul(residual_NN)
-            if exact is None and np.linalg.norm(residual_NN) < ZERO_NORM_TOLERANCE:
-                exact = num_rounds
-        return cls(steps, residual_NN, exact)
+            residual_NN -= residual_NN.mean(axis=0)
+            scale = float(np.linalg.norm(residual_NN))
+            if scale < ZERO_NORM_TOLERANCE:
+                return cls(steps, np.zeros_like(residual_NN), num_rounds, 0.0)
+            residual_NN /= scale
+            log_scale += math.log(scale)
+        log_norm = log_scale + math.log(np.linalg.norm(residual_NN, 2))
+        return cls(steps, residual_NN * math.exp(log_scale), None, math.exp(log_norm / len(steps)))
 
     @property
     def norm(self) -> float:
         """The contraction factor of one period, ||A_R ... A_1||_2."""
-        if np.linalg.norm(self.period_NN) < ZERO_NORM_TOLERANCE:
-            return 0.0
-        return float(np.linalg.norm(self.period_NN, 2))
+        return self.round_norm ** len(self.steps)
 
     def compute_consensus_distance(self, gamma: float) -> float:
         """Compute the steady-state consensus distance as the trace of the stationary covariance."""
@@ -301,8 +323,3 @@ def _solve_lyapunov(
         added_NN = added_NN + period_NN @ added_NN @ period_NN.T
         period_NN = period_NN @ period_NN
     return np.full_like(added_NN, math.inf)
-
-
-def _snap_to_zero(norm: float) -> float:
-    """Return a norm, or 0 if it is within rounding error of 0."""
-    return norm if norm > ZERO_NORM_TOLERANCE else 0.0

@@ -16,6 +16,22 @@ from mlscale.decentral.graphs.mixing import MixingMatrix
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
+    from mlscale.decentral.graphs.names import WeightingRuleName
+
+
+def apply_weighting_rule(links: EdgeSet, rule: WeightingRuleName, name: str) -> MixingMatrix:
+    """Weight the edges of a custom graph.
+
+    Undirected graphs default to Metropolis weights, which preserve the mean. Directed graphs
+    default to uniform weights, which do so only if all degrees are equal.
+
+    Raises:
+        UserError: Metropolis weights were requested for directed edges.
+    """
+    if rule == "metropolis" or (rule == "default" and links.is_symmetric):
+        return apply_metropolis_weights(links, name)
+    return apply_uniform_weights(links)
+
 
 def apply_uniform_weights(links: EdgeSet) -> MixingMatrix:
     """Build a mixing matrix in which rank i weights itself and each neighbor by 1 / (d_i + 1).
@@ -23,7 +39,7 @@ def apply_uniform_weights(links: EdgeSet) -> MixingMatrix:
     It preserves the mean if all degrees are equal.
     """
     weights_N = 1 / (links.degrees + 1)
-    return _assemble_mixing(links, weights_N[links.receivers_E], weights_N)
+    return assemble_mixing(links, weights_N[links.receivers_E], weights_N)
 
 
 def apply_metropolis_weights(links: EdgeSet, name: str) -> MixingMatrix:
@@ -48,7 +64,7 @@ def apply_metropolis_weights(links: EdgeSet, name: str) -> MixingMatrix:
     neighbor_weights_N = np.bincount(links.receivers_E, weights_E, links.num_ranks).astype(
         np.float64
     )
-    return _assemble_mixing(links, weights_E, 1 - neighbor_weights_N)
+    return assemble_mixing(links, weights_E, 1 - neighbor_weights_N)
 
 
 def make_damped_mixing(mixing: MixingMatrix, damping: float) -> MixingMatrix:
@@ -58,12 +74,12 @@ def make_damped_mixing(mixing: MixingMatrix, damping: float) -> MixingMatrix:
     self_weights_N = np.zeros(mixing.num_ranks)
     self_weights_N[rows_E[~others]] = mixing.weights_E[~others]
     links = EdgeSet(mixing.num_ranks, rows_E[others], mixing.sources_E[others])
-    return _assemble_mixing(
+    return assemble_mixing(
         links, damping * mixing.weights_E[others], 1 - damping + damping * self_weights_N
     )
 
 
-def _assemble_mixing(
+def assemble_mixing(
     links: EdgeSet, weights_E: NDArray[np.float64], self_weights_N: NDArray[np.float64]
 ) -> MixingMatrix:
     """Build a mixing matrix from edge weights and self-weights."""

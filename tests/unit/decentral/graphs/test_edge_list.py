@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.edge_list import Edge, parse_edges
+from mlscale.decentral.graphs.edge_list import Edge, parse_rounds
 from mlscale.decentral.graphs.edge_text import tokenize_edge_list
 from mlscale.decentral.graphs.registry import make_graph
 
@@ -39,7 +39,8 @@ def catch_load_error(
 
 
 def parse_text(text: str, num_ranks: int) -> list[Edge]:
-    return parse_edges(tokenize_edge_list(text, "g.txt"), num_ranks)
+    (edges,) = parse_rounds(tokenize_edge_list(text, "g.txt"), num_ranks)
+    return edges
 
 
 def format_edges(edges: list[Edge]) -> str:
@@ -311,14 +312,14 @@ def edge_lists(draw: st.DrawFn) -> list[Edge]:
 
 @settings(max_examples=60, deadline=None)
 @given(edges=edge_lists(), comment=st.text(st.characters(exclude_categories=["Cc", "Cs"])))
-def test_parse_edges_round_trips_formatted_edges(edges: list[Edge], comment: str) -> None:
+def test_parse_rounds_round_trips_formatted_edges(edges: list[Edge], comment: str) -> None:
     text = format_edges(edges)
     assert parse_text(text, 12) == edges
     assert parse_text(text.replace("\n", f"  # {comment}\n\n"), 12) == edges
 
 
 @given(text=st.text(st.sampled_from("0123 >#.e-\n\tx"), max_size=60))
-def test_parse_edges_parses_or_raises_user_error_on_any_text(text: str) -> None:
+def test_parse_rounds_parses_or_raises_user_error_on_any_text(text: str) -> None:
     try:
         edges = parse_text(text, 4)
     except UserError as caught:
