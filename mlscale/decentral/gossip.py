@@ -25,7 +25,6 @@ from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training.sharding import find_sharding
 from mlscale.decentral.algorithms.base import Algorithm, overrides_hook
-from mlscale.decentral.algorithms.compatibility import check_graph_compatible
 from mlscale.decentral.algorithms.registry import (
     find_algorithm,
     get_algorithm_name,
@@ -42,9 +41,8 @@ from mlscale.decentral.exchange.group import (
     broadcast_model,
     make_mixer,
 )
-from mlscale.decentral.exchange.replicas import resolve_gossip_group, resolve_graph
+from mlscale.decentral.exchange.replicas import resolve_gossip_group
 from mlscale.decentral.exchange.sharded import ShardedFlatModel, check_sharding_supported
-from mlscale.decentral.graphs.topology import TopologySchedule
 from mlscale.decentral.user_loop.checks import (
     check_model_supported,
     check_optimizer_covered,
@@ -57,6 +55,7 @@ from mlscale.decentral.user_loop.gradient_trackers import GradientModificationTr
 from mlscale.decentral.user_loop.join import UnevenInputsJoinable
 from mlscale.decentral.user_loop.state import build_state_dict, restore_state_dict
 from mlscale.decentral.user_loop.stepper import AlgorithmStepper
+from mlscale.decentral.user_loop.topology import LoopTopology
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -66,8 +65,8 @@ if TYPE_CHECKING:
 
     from mlscale.decentral.algorithms.sync_options import SyncDtype
     from mlscale.decentral.exchange.mixer import TrafficStats
-    from mlscale.decentral.graphs.mixing import Graph
     from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
+    from mlscale.decentral.user_loop.topology import GraphChoice
 
 _WRAPPED_MODULES: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 RANK_TIMEOUT_HINT = (
@@ -94,10 +93,16 @@ class Gossip(UnevenInputsJoinable):
         model: The model on its device. All parameters must have the same floating-point dtype.
         optimizer: Any torch optimizer that needs no closure. Learning rate schedulers are
             supported.
-        graph: A topology name for `make_graph`, or a custom `Graph` with one round per step.
+        graph: A topology name for `make_graph`, a custom `Graph` with one round per step, or a
+            function, which may be given as `FILE.py:FUNCTION`. The function takes the number of
+            replicas and any of `step`, `epoch` and `dispersion`, and returns a name, edges or a
+            matrix. It is called up to 1,000 steps in advance, and again from step 0 on resuming.
         algorithm: A built-in name, an `Algorithm` subclass, `FILE.py:CLASS` or `module:CLASS`.
         weights: The weighting rule of the mixing matrix. See `make_graph`.
         form: The form of the mixing matrix. See `make_graph`.
+        steps_per_epoch: The optimizer steps per epoch, for a graph function that takes `epoch`.
+        dispersion_interval: Steps between the gathers of tensor norms, for a graph function that
+            takes `dispersion`. Default: `steps_per_epoch`.
         codec: The compression operator of CHOCO-SGD. Default: top-k.
         inner_steps: Steps between global averages in local, pga and diloco. Default: 16, 16 and 32.
         outer_lr: Learning rate of DiLoCo's outer optimizer. Default: 0.7.
@@ -133,10 +138,12 @@ class Gossip(UnevenInputsJoinable):
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         *,
-        graph: str | Graph = "exp",
+        graph: GraphChoice = "exp",
         algorithm: str | type[Algorithm] = "atc",
         weights: WeightingRuleName = "default",
         form: MixingFormName = "plain",
+        steps_per_epoch: int | None = None,
+        dispersion_interval: int | None = None,
         codec: str | None = None,
         inner_steps: int | None = None,
         outer_lr: float | None = None,
@@ -169,10 +176,16 @@ class Gossip(UnevenInputsJoinable):
         gossip_group = resolve_gossip_group(group, model, sharding)
         rank = dist.get_rank(gossip_group)
         num_ranks = dist.get_world_size(gossip_group)
-        resolved_graph = resolve_graph(graph, num_ranks, weights, form, seed)
-        graph_warnings = check_graph_compatible(self._algorithm_class, resolved_graph)
-        for warning in graph_warnings if rank == 0 else ():
-            warnings.warn(warning, stacklevel=2)
+        topology = LoopTopology(
+            graph,
+            self._algorithm_class,
+            gossip_group,
+            weights=weights,
+            form=form,
+            seed=seed,
+            steps_per_epoch=steps_per_epoch,
+            dispersion_interval=dispersion_interval,
+        )
 
         # Flatten the parameters, and broadcast those of rank 0.
         self.model = model
@@ -180,9 +193,7 @@ class Gossip(UnevenInputsJoinable):
         self._flat = FlatModel(model) if sharding is None else ShardedFlatModel(model, sharding)
         if sharding is not None:  # stochastic rounding must be independent between shards
             seed = derive_seed(seed, "shard", sharding.shard_index)
-        get_mixing = TopologySchedule([(0, resolved_graph)], 1).prepare_mixing(
-            get_mixing_transform(self._algorithm_class)
-        )
+        get_mixing = topology.schedule.prepare_mixing(get_mixing_transform(self._algorithm_class))
         self._mixer = make_mixer(
             self._flat.x.device, rank, num_ranks, get_mixing, seed=seed, group=gossip_group
         )
@@ -190,6 +201,7 @@ class Gossip(UnevenInputsJoinable):
         self.monitor.timeout_hint = RANK_TIMEOUT_HINT
         specs = describe_tensors(get_trainable_parameters(model))
         check_ranks_have_same_tensors(specs, self._flat.x.device, gossip_group)
+        topology.connect(self._mixer, self._flat, sharding)
         if broadcast:
             broadcast_model(model, self._flat.x, gossip_group, sharding)
             self._flat.write_parameters()
@@ -199,6 +211,7 @@ class Gossip(UnevenInputsJoinable):
             model,
             self._flat,
             self._mixer,
+            topology=topology,
             sharding=sharding,
             sync=self._sync,
             settings={
@@ -375,7 +388,8 @@ class Gossip(UnevenInputsJoinable):
         """Restore the result of `state_dict`. Load the model's state first.
 
         Raises:
-            UserError: The state belongs to another algorithm or shard, or a step is in progress.
+            UserError: The state belongs to another algorithm or shard, its graph file or function
+                has changed, or a step is in progress.
         """
         restore_state_dict(self._stepper, state)
 

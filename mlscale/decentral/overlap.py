@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
     from mlscale.decentral.exchange.mixer import ExchangeHandle
-    from mlscale.decentral.graphs.mixing import Graph
     from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
+    from mlscale.decentral.user_loop.topology import GraphChoice
 
 DEFAULT_BUCKET_BYTES = 8_000_000
 OVERLAPPED_ALGORITHM = "atc"
@@ -114,10 +114,12 @@ class OverlappedGossip(Gossip):
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         *,
-        graph: str | Graph = "exp",
+        graph: GraphChoice = "exp",
         algorithm: str = OVERLAPPED_ALGORITHM,
         weights: WeightingRuleName = "default",
         form: MixingFormName = "plain",
+        steps_per_epoch: int | None = None,
+        dispersion_interval: int | None = None,
         seed: int = 0,
         broadcast: bool = True,
         group: ProcessGroup | DeviceMesh | None = None,
@@ -140,6 +142,8 @@ class OverlappedGossip(Gossip):
             algorithm=algorithm,
             weights=weights,
             form=form,
+            steps_per_epoch=steps_per_epoch,
+            dispersion_interval=dispersion_interval,
             seed=seed,
             broadcast=broadcast,
             group=group,
@@ -242,6 +246,8 @@ class OverlappedGossip(Gossip):
         """Send the remaining buckets, and wait for all exchanges."""
         with torch.no_grad():
             self._send_ready()
+            self._stepper.topology.check_ranks_agree()
+            self._stepper.topology.measure_dispersion(self._begin_step().step)
             for part, wait in zip(self._parts, self._waits, strict=True):
                 wait(into=part)
             self._begin_step().step += 1

@@ -7,17 +7,20 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.algorithms.base import overrides_hook
+from mlscale.decentral.algorithms.base import Algorithm, overrides_hook
 from mlscale.decentral.algorithms.choco import ChocoSGD
 from mlscale.decentral.algorithms.d2 import D2
 from mlscale.decentral.algorithms.momentum import DecentLaM
+from mlscale.decentral.algorithms.push_sum import PushSum
 from mlscale.decentral.algorithms.registry import (
     ALGORITHMS,
     AlgorithmChoice,
     find_algorithm,
     get_algorithm_name,
+    get_mixing_transform,
 )
 from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
+from mlscale.decentral.graphs.mixing import is_connected
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -27,6 +30,49 @@ if TYPE_CHECKING:
 D2_MIN_EIGENVALUE = -1 / 3
 EIGENVALUE_TOLERANCE = 1e-9
 NUM_RANDOM_ROUNDS_CHECKED = 64
+
+
+class AlgorithmRequirements:
+    """Applies an algorithm's requirements to the graphs of a function. See `GraphRequirements`.
+
+    As with Ada, the graph of D2 and DecentLaM may change between epochs, and that of CHOCO-SGD
+    never.
+    """
+
+    def __init__(self, algorithm_class: type[Algorithm]) -> None:
+        self._class = algorithm_class
+        self._needs_static_epochs = issubclass(algorithm_class, DecentLaM | D2)
+
+    def check_graph(self, graph: Graph) -> list[str]:
+        """Return warnings, or raise `UserError` if the algorithm cannot use a graph."""
+        # An epoch can be a single step, so a change between epochs can hide a time-varying graph.
+        if self._needs_static_epochs and not is_connected(graph):
+            raise UserError(
+                f"{self._class.__name__} needs a static, connected graph in each epoch, but "
+                f"{graph.name} is not connected",
+                "use --algorithm atc or sgp for a time-varying graph",
+            )
+        return check_graph_compatible(self._class, graph)
+
+    def check_change(self, *, is_within_epoch: bool) -> None:
+        """Raise `UserError` if the graph must not change."""
+        if issubclass(self._class, ChocoSGD):
+            raise UserError(
+                f"{get_algorithm_name(self._class)} requires a static topology, but the graph "
+                "changes",
+                "use a static topology, e.g. exp or ring",
+            )
+        if self._needs_static_epochs and is_within_epoch:
+            raise UserError(
+                f"{self._class.__name__} diverges on a graph that changes within an epoch",
+                "change the graph only between epochs, or use --algorithm atc or sgp",
+            )
+
+    def compute_degree(self, graph: Graph) -> float:
+        """Return the maximum in-degree with the algorithm's weights, averaged over rounds."""
+        transform = get_mixing_transform(self._class)
+        steps = range(graph.period or NUM_RANDOM_ROUNDS_CHECKED)
+        return float(np.mean([transform(graph.at(step)).degrees.max() for step in steps]))
 
 
 def check_schedule_compatible(algorithm: str, graphs: Sequence[Graph]) -> list[str]:
@@ -100,8 +146,10 @@ def check_graph_compatible(choice: AlgorithmChoice, graph: Graph) -> list[str]:
             f"{cls.__name__} diverges on {graph.name}, which is time-varying",
             "use a static topology, e.g. exp_sym, torus or ring, or --algorithm sgp",
         )
-    if len(rounds) == 1:
-        _check_aperiodic(graph, rounds[0])
+    if issubclass(cls, PushSum):
+        _check_every_rank_sends(graph, rounds)
+    if graph.period is not None:
+        _check_aperiodic(graph, rounds)
     if issubclass(cls, ChocoSGD) and len(rounds) > 1:
         raise UserError(
             f"{algorithm} requires a static topology, but {graph.name} is time-varying",
@@ -110,23 +158,45 @@ def check_graph_compatible(choice: AlgorithmChoice, graph: Graph) -> list[str]:
     return _check_d2_eigenvalues(graph, rounds) if issubclass(cls, D2) else []
 
 
-def _check_doubly_stochastic(algorithm: str, graph: Graph, rounds: Iterable[MixingMatrix]) -> None:
-    if all(mixing.is_row_stochastic and mixing.is_column_stochastic for mixing in rounds):
-        return
-    symmetric = all(_is_undirected(mixing) for mixing in rounds)
-    fix = "--weights metropolis" if symmetric else "--algorithm sgp, which supports directed graphs"
-    raise UserError(
-        f"the mixing matrix of {graph.name} is not doubly stochastic, so {algorithm} would "
-        "converge to a biased average",
-        f"use {fix}",
-    )
+def _check_doubly_stochastic(algorithm: str, graph: Graph, rounds: Sequence[MixingMatrix]) -> None:
+    for index, mixing in enumerate(rounds):
+        if mixing.is_row_stochastic and mixing.is_column_stochastic:
+            continue
+        fix = "--algorithm sgp, which supports directed graphs"
+        if all(map(_is_undirected, rounds)):
+            fix = "--weights metropolis"
+        raise UserError(
+            f"the mixing matrix of {_name_round(graph, index)} is not doubly stochastic, so "
+            f"{algorithm} would converge to a biased average",
+            f"use {fix}",
+        )
 
 
-def _check_aperiodic(graph: Graph, mixing: MixingMatrix) -> None:
-    """Reject a mixing matrix without self-weights whose values oscillate instead of converging."""
-    w_NN = mixing.to_dense()
-    if np.diagonal(w_NN).any():
+def _check_every_rank_sends(graph: Graph, rounds: Sequence[MixingMatrix]) -> None:
+    """Reject a round in which a rank neither keeps nor sends its push-sum value."""
+    for index, mixing in enumerate(rounds):
+        counts_N = np.bincount(mixing.sources_E, minlength=graph.num_ranks)
+        if not counts_N.all():
+            raise UserError(
+                f"rank {counts_N.argmin()} has no self-weight and no receiver in "
+                f"{_name_round(graph, index)}, so push-sum would lose its value",
+                "give every rank a positive self-weight",
+            )
+
+
+def _name_round(graph: Graph, index: int) -> str:
+    return graph.name if graph.period == 1 else f"{graph.name} at step {index}"
+
+
+def _check_aperiodic(graph: Graph, rounds: Sequence[MixingMatrix]) -> None:
+    """Reject a graph that lacks self-weights, if its values oscillate instead of converging."""
+    counts = [int((mixing.entry_rows == mixing.sources_E).sum()) for mixing in rounds]
+    # One self-weight makes a connected static graph converge. A schedule is safe with all of them.
+    if min(counts) >= (1 if len(rounds) == 1 else graph.num_ranks):
         return
+    w_NN = rounds[0].to_dense()
+    for mixing in rounds[1:]:
+        w_NN = mixing.to_dense() @ w_NN
     moduli_N = np.abs(np.linalg.eigvals(w_NN))
     if (moduli_N > 1 - EIGENVALUE_TOLERANCE).sum() > 1:
         raise UserError(

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.decentral.exchange.doubling import count_sends_per_rank, find_doubling_plan
+
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
@@ -46,14 +48,33 @@ def count_sends(graph: Graph) -> SendCounts:
 
     For a randomly sampled graph, the first 32 rounds are used.
     """
-    rounds = [graph.at(step) for step in range(graph.period or NUM_RANDOM_ROUNDS_COUNTED)]
-    sent = np.array([compute_out_degrees(mixing) for mixing in rounds])
-    received = np.array([mixing.degrees for mixing in rounds])
-    return SendCounts(
-        mean=float(sent.mean()),
-        maximum=int(sent.max()),
+    return count_schedule_costs(graph, use_doubling=False)[0]
+
+
+def count_schedule_costs(graph: Graph, *, use_doubling: bool) -> tuple[SendCounts, float]:
+    """Return the sends of `count_sends`, and the mean number of sequential latencies per round.
+
+    A round without edges has no latency. With `use_doubling`, rounds use recursive doubling if
+    that saves messages, as they do in training.
+    """
+    sent, received, waits = [], [], []
+    for step in range(graph.period or NUM_RANDOM_ROUNDS_COUNTED):
+        mixing = graph.at(step)
+        if use_doubling and (doubling := find_doubling_plan(mixing)):
+            counts_N = np.full(graph.num_ranks, int(count_sends_per_rank(mixing)))
+            sent.append(counts_N)
+            received.append(counts_N)
+            waits.append(len(doubling.rounds))
+        else:
+            sent.append(compute_out_degrees(mixing))
+            received.append(mixing.degrees)
+            waits.append(1 if sent[-1].any() else 0)
+    sends = SendCounts(
+        mean=float(np.mean(sent)),
+        maximum=int(np.max(sent)),
         busiest=float(np.maximum(sent, received).max(axis=1).mean()),
     )
+    return sends, float(np.mean(waits))
 
 
 def compute_out_degrees(mixing: MixingMatrix) -> NDArray[np.int64]:
@@ -89,7 +110,7 @@ def estimate_gossip_s(
     latency_s: float,
     bandwidth: float,
     ranks_per_nic: int = 1,
-    num_waits: int = 1,
+    num_waits: float = 1,
 ) -> float:
     """Estimate the duration of a gossip round in seconds, alpha + mdS/B, or 0 without traffic.
 
@@ -99,7 +120,8 @@ def estimate_gossip_s(
         latency_s: The message latency alpha.
         bandwidth: The NIC bandwidth B in bytes per second.
         ranks_per_nic: m, the ranks that share a NIC. As a worst case, all neighbors are remote.
-        num_waits: Number of sequential latencies: 1, or the rounds of recursive doubling.
+        num_waits: Number of sequential latencies: 1, or the rounds of recursive doubling. For a
+            schedule, their mean over its rounds.
     """
     if num_sends == 0:
         return 0.0
@@ -113,7 +135,7 @@ def compute_break_even_latency_s(
     *,
     bandwidth: float,
     ranks_per_nic: int = 1,
-    num_waits: int = 1,
+    num_waits: float = 1,
 ) -> float:
     """Return the latency above which gossip is faster than all-reduce, or 0 if it always is.
 
@@ -122,7 +144,7 @@ def compute_break_even_latency_s(
     Args:
         model_bytes: The model size S.
         num_ranks: The world size n, at least 2.
-        num_sends: d, the model copies sent per round, at least 1 on average.
+        num_sends: d, the mean number of model copies sent per round.
         bandwidth: The NIC bandwidth B in bytes per second.
         ranks_per_nic: m, the ranks that share a NIC.
         num_waits: w, the number of sequential latencies, less than 2(n-1).

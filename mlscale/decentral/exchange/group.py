@@ -14,6 +14,7 @@ from torch import Tensor
 from mlscale.core.distributed.tensor_specs import (
     check_ranks_have_same_tensors,
     describe_tensors,
+    gather_integers,
     sort_by_name,
 )
 from mlscale.core.errors import UserError
@@ -137,6 +138,17 @@ def all_reduce_mean(
     with monitor.watch():
         dist.all_reduce(mean, group=group)
     return mean.div_(dist.get_world_size(group))
+
+
+def is_equal_on_all_ranks(
+    value: int, groups: Iterable[dist.ProcessGroup | None], device: torch.device
+) -> bool:
+    """Return whether the ranks of a mesh, given by this rank's groups, have the same number."""
+    is_equal = True
+    for group in groups:  # each group passes on what the earlier ones have found
+        rows = gather_integers([value, is_equal], group, device)
+        is_equal = all(row == [value, True] for row in rows)
+    return is_equal
 
 
 def broadcast_from_source_rank(

@@ -3,7 +3,7 @@
 Tensors are flat: (P,) for the replica of one process, or (N, P) for all replicas of a simulation.
 Each algorithm is therefore written once, and the simulation matches multi-process training.
 
-Shape letters: N replicas; R replicas in this process; P parameters; S values of a message.
+Shape letters: N replicas; R replicas in this process; P parameters; S, K values of a message.
 """
 
 from __future__ import annotations
@@ -91,3 +91,6 @@ class GossipMixer(AllToAll, Protocol):
 
         With `in_place`, the mean overwrites `x`, which saves a copy.
         """
+
+    def gather(self, values: Tensor) -> Tensor:
+        """Send a few values (..., K) to all replicas, and return those of all replicas (N, K)."""

@@ -7,7 +7,7 @@ Receive buffers are reused, sums are computed in place, and messages are sent in
 because fresh memory costs a page fault per 4 KiB. Without this, a one-peer exchange takes 2.4 times
 as long as all-reduce.
 
-Shape letters: N ranks; P parameters; S encoded bytes.
+Shape letters: N ranks; P parameters; S encoded bytes; K gathered values.
 """
 
 from __future__ import annotations
@@ -214,6 +214,14 @@ class ProcessMixer:
         self.traffic.sent_bytes += count_all_reduce_bytes(mean_P.nbytes, self._num_ranks)
         mean_P.div_(self._num_ranks)
         return x_P.copy_(mean_P) if in_place else mean_P.to(x_P.dtype)
+
+    def gather(self, values_K: Tensor) -> Tensor:
+        """All-gather a few values. See `GossipMixer.gather`.
+
+        Raises:
+            MissingRankError: A rank exited or timed out.
+        """
+        return self.start_all_to_all(values_K.repeat(1, self._num_ranks, 1))()[0]
 
     def locate(self, x_P: Tensor, /) -> tuple[Sequence[int], int]:
         """Return this process's rank, and the size of the group."""

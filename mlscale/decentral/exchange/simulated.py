@@ -1,6 +1,6 @@
 """Simulated gossip: all replicas are rows of one matrix.
 
-Shape letters: N replicas; P parameters.
+Shape letters: N replicas; P parameters; K gathered values.
 """
 
 from __future__ import annotations
@@ -78,6 +78,11 @@ class SimulatedMixer:
         self.traffic.sent_bytes += count_all_reduce_bytes(x_NP[0].nbytes, len(x_NP))
         mean_NP = upcast_half(x_NP).mean(dim=0, keepdim=True).to(x_NP.dtype).expand_as(x_NP)
         return x_NP.copy_(mean_NP) if in_place else mean_NP.clone()
+
+    def gather(self, values_NK: Tensor) -> Tensor:
+        """Count the traffic of an all-gather. See `GossipMixer.gather`."""
+        self.traffic.sent_bytes += (len(values_NK) - 1) * values_NK[0].nbytes
+        return values_NK
 
     def locate(self, x_NP: Tensor, /) -> tuple[Sequence[int], int]:
         """Return all ranks, and their number."""

@@ -28,8 +28,8 @@ class GraphsConfig(SeededConfig):
     graph: tuple[str, ...] = opt(
         (),
         help=(
-            "Comma-separated topologies, e.g. ring,lattice-4,file:PATH. Default: one of each "
-            "family."
+            "Comma-separated topologies, e.g. ring,lattice-4,file:PATH,FILE.py:FUNCTION. Default: "
+            "one of each family."
         ),
         metavar="NAMES",
     )

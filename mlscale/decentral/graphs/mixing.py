@@ -5,6 +5,7 @@ Shape letters: N ranks; E nonzero matrix entries.
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 STOCHASTIC_MATRIX_TOLERANCE = 1e-12
 MAX_LISTED_COMPONENTS = 6
 """Maximum number of connected components that an error message lists."""
+NUM_RANDOM_ROUNDS_HASHED = 8
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -197,29 +199,50 @@ class PeriodicGraph:
         return self.rounds[step % len(self.rounds)]
 
 
-def check_connected(graph: Graph) -> None:
-    """Check that a graph is strongly connected over one period.
+def hash_mixing(mixing: MixingMatrix) -> int:
+    """Return a 56-bit digest. Weights count in float32, since machines can differ in rounding."""
+    arrays = mixing.starts, mixing.sources_E, mixing.weights_E.astype(np.float32)
+    return _hash_bytes(b"".join(array.tobytes() for array in arrays))
 
-    Randomly sampled graphs always pass, because every pair of ranks is eventually matched.
 
-    Raises:
-        UserError: The graph has more than one strongly connected component.
+def hash_graph(graph: Graph) -> int:
+    """Return a 56-bit digest of one period, or of the first rounds of a randomly sampled graph."""
+    steps = range(graph.period or NUM_RANDOM_ROUNDS_HASHED)
+    return _hash_bytes(repr([hash_mixing(graph.at(step)) for step in steps]).encode())
+
+
+def _hash_bytes(data: bytes) -> int:
+    return int.from_bytes(hashlib.sha256(data).digest()[:7], "big")
+
+
+def is_connected(graph: Graph) -> bool:
+    """Return whether a graph is strongly connected over one period.
+
+    Randomly sampled graphs always are, because every pair of ranks is eventually matched.
     """
     if graph.period is None:
-        return
+        return True
     receivers, senders = _collect_edges(graph)
-    if _reaches_all(senders, receivers, graph.num_ranks) and _reaches_all(
+    return _reaches_all(senders, receivers, graph.num_ranks) and _reaches_all(
         receivers, senders, graph.num_ranks
-    ):
-        return
-    groups = find_strong_components(graph)
-    shown = format_truncated_list(
-        list(map(format_rank_ranges, groups)), MAX_LISTED_COMPONENTS, "; "
     )
-    raise UserError(
-        f"graph {graph.name!r} is not strongly connected; it has {len(groups)} components: {shown}",
-        "add edges so that every rank has a directed path to every other rank",
-    )
+
+
+def check_connected(graph: Graph) -> None:
+    """Raise `UserError` unless a graph is strongly connected over one period."""
+    if not is_connected(graph):
+        over = "" if graph.period == 1 else f" over its {graph.period:,} rounds"
+        raise UserError(
+            f"graph {graph.name!r} is not strongly connected{over}; it has "
+            f"{describe_components(graph)}",
+            "add edges so that every rank has a directed path to every other rank",
+        )
+
+
+def describe_components(graph: Graph) -> str:
+    """List the strongly connected components, e.g. "2 components: 0-1; 2-3"."""
+    groups = list(map(format_rank_ranges, find_strong_components(graph)))
+    return f"{len(groups)} components: {format_truncated_list(groups, MAX_LISTED_COMPONENTS, '; ')}"
 
 
 def find_strong_components(graph: Graph) -> list[list[int]]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.user_code.trust import is_class_reference
 
 WeightingRuleName = Literal["default", "uniform", "metropolis"]
 MixingFormName = Literal["plain", "lazy", "damped"]
@@ -95,6 +96,7 @@ TOPOLOGY_FAMILIES = (
 FILE_TOPOLOGY_DESCRIPTION = (
     'edge list file with one edge per line: "0 1", "0 1 0.25" or "0 > 1" (directed)'
 )
+FUNCTION_TOPOLOGY_DESCRIPTION = "a function of the number of ranks, step, epoch and dispersion"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,14 @@ class ParsedGraphName:
 def format_available_graphs(extra_names: tuple[str, ...] = ()) -> str:
     """List the built-in topologies and any extra names, for an error hint."""
     patterns = (family.pattern for family in TOPOLOGY_FAMILIES)
-    return "available graphs: " + ", ".join([*patterns, *extra_names, "file:PATH"])
+    return "available graphs: " + ", ".join(
+        [*patterns, *extra_names, "file:PATH", "FILE.py:FUNCTION"]
+    )
+
+
+def is_graph_function(name: str) -> bool:
+    """Return whether a topology name has the form `FILE.py:FUNCTION` or `module:function`."""
+    return not name.startswith("file:") and is_class_reference(name)
 
 
 def parse_graph_name(name: str, extra_names: tuple[str, ...] = ()) -> ParsedGraphName | Path:
@@ -122,8 +131,14 @@ def parse_graph_name(name: str, extra_names: tuple[str, ...] = ()) -> ParsedGrap
     `extra_names` are also listed in the hint for an unknown name.
 
     Raises:
-        UserError: The name is unknown, or its parameter is missing, too small or odd.
+        UserError: The name is unknown or a function's, or its parameter is missing, too small or
+            odd.
     """
+    if is_graph_function(name):
+        raise UserError(
+            f"expected a built-in topology or file:PATH, got the function {name}",
+            "pass a function to Gossip or --graph; inside another function, import and call it",
+        )
     if name.startswith("file:"):
         if name == "file:":
             raise UserError("missing path after 'file:'", "write file:PATH, e.g. file:my_edges.txt")

@@ -72,7 +72,7 @@ def make_graph(
     """
     if num_ranks < 1:
         raise UserError(f"a graph requires at least one rank, got {num_ranks}")
-    damping_factor = _get_damping_factor(form, damping)
+    damping_factor = get_damping_factor(form, damping)
     parsed = parse_graph_name(name)
     if isinstance(parsed, ParsedGraphName):
         if parsed.family.stem == "matching":
@@ -85,7 +85,7 @@ def make_graph(
     return PeriodicGraph(name, tuple(rounds))
 
 
-def _get_damping_factor(form: MixingFormName, damping: float) -> float:
+def get_damping_factor(form: MixingFormName, damping: float) -> float:
     """Return the factor a in (1 - a) I + a W for a mixing matrix form."""
     if form == "plain":
         return 1.0

@@ -9,9 +9,13 @@ from typing import TYPE_CHECKING
 from mlscale.core.errors import UserError
 from mlscale.core.runs.results import Result
 from mlscale.decentral.exchange.costs import count_sends
+from mlscale.decentral.graphs.described import DescribedGraph, build_described_graph
 from mlscale.decentral.graphs.mixing import check_connected
-from mlscale.decentral.graphs.names import FILE_TOPOLOGY_DESCRIPTION, TOPOLOGY_FAMILIES
-from mlscale.decentral.graphs.registry import make_graph
+from mlscale.decentral.graphs.names import (
+    FILE_TOPOLOGY_DESCRIPTION,
+    FUNCTION_TOPOLOGY_DESCRIPTION,
+    TOPOLOGY_FAMILIES,
+)
 from mlscale.decentral.graphs.report import write_report
 from mlscale.decentral.graphs.spectral import (
     ZERO_NORM_TOLERANCE,
@@ -42,15 +46,17 @@ COLUMN_DEFINITIONS = {
 
 def run(config: GraphsConfig, run: Run) -> Result:
     """Compute each topology's properties at each size, and plot it if there is a run directory."""
-    graphs = list(_iter_graphs(config, run))
+    described = list(_iter_graphs(config, run))
+    graphs = [item.graph for item in described]
     rows = []
-    for index, graph in enumerate(graphs):
+    for index, (graph, period, _) in enumerate(described):
         run.reporter.progress(index, len(graphs), f"analyzing {graph.name}, n = {graph.num_ranks}")
-        rows.append(_build_row(graph))
+        rows.append(_build_row(graph, period))
     families = [
         {"graph": family.pattern, "about": family.description} for family in TOPOLOGY_FAMILIES
     ]
     families.append({"graph": "file:PATH", "about": FILE_TOPOLOGY_DESCRIPTION})
+    families.append({"graph": "FILE.py:FUNCTION", "about": FUNCTION_TOPOLOGY_DESCRIPTION})
     tables = {"graphs": rows, "families": families}
     result = Result(study=run.study, protocol=COLUMN_DEFINITIONS, tables=tables)
     if run.path is not None:
@@ -58,12 +64,12 @@ def run(config: GraphsConfig, run: Run) -> Result:
     return result
 
 
-def _iter_graphs(config: GraphsConfig, run: Run) -> Iterator[Graph]:
+def _iter_graphs(config: GraphsConfig, run: Run) -> Iterator[DescribedGraph]:
     """Yield the requested graphs. Unless named explicitly, unsupported sizes are skipped."""
     for num_ranks in config.n:
         for name in config.graph or [family.format_name() for family in TOPOLOGY_FAMILIES]:
             try:
-                graph = make_graph(
+                described = build_described_graph(
                     name,
                     num_ranks,
                     weights=config.weights,
@@ -77,16 +83,18 @@ def _iter_graphs(config: GraphsConfig, run: Run) -> Iterator[Graph]:
                 run.note(f"skipped {name} at n = {num_ranks}: {error.message}")
                 continue
             if name in config.graph:
-                check_connected(graph)
-            yield graph
+                check_connected(described.graph)
+            for note in described.notes:
+                run.note(note)
+            yield described
 
 
-def _build_row(graph: Graph) -> GraphPropertiesRow:
+def _build_row(graph: Graph, period: int | None) -> GraphPropertiesRow:
     props = compute_graph_properties(graph)
     return {
         "n": graph.num_ranks,
         "graph": graph.name,
-        "period": graph.period,
+        "period": period,
         "degree": props.degree,
         "sends": props.sends,
         "rho": props.rho_round,

@@ -79,13 +79,12 @@ class EigenmodeDecay:
     @property
     def round_norm(self) -> float:
         """The geometric mean of that factor over the rounds, which cannot underflow."""
-        persists_K = ~self._is_removed_RK[-1]
+        persists_K = ~self._find_removed_modes()[-1]
         squares_RK = self.squared_moduli_RK[:, persists_K] ** (1 / len(self.squared_moduli_RK))
         return math.sqrt(squares_RK.prod(axis=0).max(initial=0.0))
 
-    @property
-    def _is_removed_RK(self) -> NDArray[np.bool_]:
-        """Whether a round or an earlier one removes a mode, instead of only shrinking it."""
+    def _find_removed_modes(self) -> NDArray[np.bool_]:
+        """Return whether each mode is removed, and not only shrunk, by each round (R, K)."""
         return np.logical_or.accumulate(self.squared_moduli_RK < ZERO_NORM_TOLERANCE**2)
 
     def compute_consensus_distance(self, gamma: float) -> float:
@@ -107,7 +106,7 @@ class EigenmodeDecay:
     @property
     def exact_rounds(self) -> int | None:
         """The rounds from step 0 to exact consensus, or None if one period does not reach it."""
-        exact = np.flatnonzero(self._is_removed_RK.all(axis=1))
+        exact = np.flatnonzero(self._find_removed_modes().all(axis=1))
         return int(exact[0]) + 1 if len(exact) else None
 
 

@@ -13,11 +13,12 @@ from fractions import Fraction
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.decentral.graphs.mixing import MixingMatrix, PeriodicGraph
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
+    from mlscale.decentral.graphs.mixing import Graph
 
 ADA_MIN_NEIGHBORS = 2
 """The degree of a ring. With fewer neighbors, the lattice is disconnected."""
@@ -52,6 +53,12 @@ class TopologySchedule:
         """Return a function from the step to its mixing matrix, with a cached transform applied."""
         cached_transform = functools.lru_cache(maxsize=64)(transform)
         return lambda step: cached_transform(self.at(step))
+
+
+def build_idle_schedule(name: str, num_ranks: int) -> TopologySchedule:
+    """Return a schedule without edges, which replaces a function that the algorithm never needs."""
+    identity = MixingMatrix.from_rows([(rank, 1.0)] for rank in range(num_ranks))
+    return TopologySchedule([(0, PeriodicGraph(name, (identity,)))], 1)
 
 
 def compute_ada_degree(epoch: int, k0: int, gamma: Fraction | str) -> int:

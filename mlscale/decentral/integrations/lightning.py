@@ -25,7 +25,11 @@ from mlscale.decentral.integrations.lightning_checkpoints import (
     capture_rank_state,
     restore_rng,
 )
-from mlscale.decentral.integrations.options import split_options
+from mlscale.decentral.integrations.options import (
+    add_epoch_length,
+    needs_epoch_length,
+    split_options,
+)
 from mlscale.decentral.integrations.replica import (
     NO_REPLICAS_WARNING,
     Replica,
@@ -126,7 +130,8 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
             return
         _check_supported(trainer)
         super().setup(trainer)
-        self._build_replica()
+        if not needs_epoch_length(self._gossip_options):  # it is known in `on_train_start`
+            self._build_replica()
 
     @show_hints()
     def _build_replica(self) -> None:
@@ -134,10 +139,14 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         self._final_state = None
         has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         (optimizer,) = self.optimizers
-        replica = Replica(self.model, optimizer, self._gossip_options, has_scaler=has_scaler)
+        trainer = self._trainer
+        options = add_epoch_length(
+            self._gossip_options, trainer.num_training_batches, trainer.accumulate_grad_batches
+        )
+        replica = Replica(self.model, optimizer, options, has_scaler=has_scaler)
         self._fit_scope.callback(replica.release)
         self._fit_scope.enter_context(override_attribute(self, "_replica", replica))
-        self._limit_signal_broadcasts(self._trainer.fit_loop.epoch_loop)
+        self._limit_signal_broadcasts(trainer.fit_loop.epoch_loop)
         if self._loaded_state is not None:
             replica.load_state_dict(self._loaded_state.pop("replica"))
 
@@ -158,7 +167,8 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
 
     def on_train_start(self) -> None:
         """Restore the random state, which Lightning's checkpoints lack."""
-        if self._replica is None:  # a learning rate finder has already run the loop in this fit()
+        # `setup` has waited for the epoch's length, or a learning rate finder has run the loop.
+        if self._replica is None:
             self._build_replica()
         state, self._loaded_state = self._loaded_state, None
         if state is None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import math
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.decentral.algorithms.registry import find_algorithm
 from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.user_loop.hints import show_hints
+from mlscale.decentral.user_loop.topology import is_function_choice
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -30,6 +32,20 @@ def split_options(keywords: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str
     options = {name: value for name, value in keywords.items() if name in GOSSIP_OPTIONS}
     check_options(options)
     return options, {name: value for name, value in keywords.items() if name not in options}
+
+
+def needs_epoch_length(options: Mapping[str, Any]) -> bool:
+    """Return whether the framework is to supply `steps_per_epoch` for a graph function."""
+    return is_function_choice(options.get("graph")) and options.get("steps_per_epoch") is None
+
+
+def add_epoch_length(
+    options: Mapping[str, Any], num_batches: float, accumulation_steps: int
+) -> Mapping[str, Any]:
+    """Add the default of `steps_per_epoch`. `num_batches` is infinite if the data has no length."""
+    if not needs_epoch_length(options) or not 0 < num_batches < math.inf:
+        return options
+    return {**options, "steps_per_epoch": math.ceil(num_batches / accumulation_steps)}
 
 
 @show_hints()

@@ -10,18 +10,20 @@ The `Trainer` is extended by subclassing, and callbacks run only after it has cl
 
 from __future__ import annotations
 
+import math
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import has_length
 
 from mlscale.core.errors import UserError
 from mlscale.core.training.hf_trainer import check_plain_data_parallel, check_private_methods
 from mlscale.core.training.overrides import override_attribute
 from mlscale.core.trees import map_tensors
-from mlscale.decentral.integrations.options import check_options
+from mlscale.decentral.integrations.options import add_epoch_length, check_options
 from mlscale.decentral.integrations.prepared import (
     load_replica,
     make_gossip_step,
@@ -129,7 +131,12 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
             )
         if PREPARED_FLAG in vars(self.model):  # a later trainer must still add DDP
             delattr(self.model, PREPARED_FLAG)
-        replica = make_replica(self.accelerator, self.model, self.optimizer, self._gossip_options)
+        options = add_epoch_length(
+            self._gossip_options,
+            len(train_dataloader) if has_length(train_dataloader) else math.inf,
+            self.args.gradient_accumulation_steps,
+        )
+        replica = make_replica(self.accelerator, self.model, self.optimizer, options)
         scope.callback(replica.release)
         scope.enter_context(override_attribute(self, "_replica", replica))
         step = make_gossip_step(self.optimizer, replica)

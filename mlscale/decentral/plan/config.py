@@ -12,7 +12,7 @@ from decimal import Decimal
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.config.options import encoding_option
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.names import parse_graph_name
+from mlscale.decentral.graphs.names import is_graph_function, parse_graph_name
 
 NUMBER_REGEX = r"(?P<number>\d+(?:_\d+)*(?:\.\d*)?(?:[eE][+-]?\d{1,2})?)"
 PARAMETER_COUNT_PATTERN = re.compile(NUMBER_REGEX + r"\s*(?P<prefix>[kKMBT]?)")
@@ -181,6 +181,7 @@ def check_world_sizes(n: tuple[int, ...]) -> None:
 def check_graph_names(names: tuple[str, ...]) -> None:
     """Raise `UserError` if a topology name is unknown or duplicated."""
     for name in names:
-        parse_graph_name(name)
+        if not is_graph_function(name):
+            parse_graph_name(name)
     if len(set(names)) != len(names):
         raise UserError(f"duplicate graph names in {','.join(names)}", "list each graph once")

@@ -230,7 +230,10 @@ class TrainConfig(TrainingRecipe):
     holds_out_validation: bool = holds_out_validation_option()
     graph: str = opt(
         "exp",
-        help="Communication topology, e.g. exp, ring, torus, onepeer, lattice-4, ada or file:PATH.",
+        help=(
+            "Communication topology, e.g. exp, ring, torus, onepeer, lattice-4, ada, file:PATH or "
+            "FILE.py:FUNCTION."
+        ),
         section="Gossip",
     )
     weights: WeightingRuleName = mixing_weights_option(section="Gossip")

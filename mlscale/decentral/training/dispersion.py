@@ -10,7 +10,7 @@ dispersion of 0.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -59,6 +59,26 @@ DISPERSION_METRICS = {
     "qcd": quartile_coefficient_of_dispersion,
 }
 """Dispersion metrics by result key."""
+
+
+class Dispersion(NamedTuple):
+    """Each dispersion metric, averaged over the parameter tensors."""
+
+    gini: float
+    cv: float
+    iod: float
+    qcd: float
+
+
+def compute_dispersion(norms_NK: ArrayLike) -> Dispersion:
+    """Compute the dispersion that an epoch's record logs and that a graph function receives."""
+    with np.errstate(invalid="ignore", over="ignore"):  # replicas may be about to diverge
+        return Dispersion(
+            **{
+                name: float(np.mean(metric(norms_NK)))
+                for name, metric in DISPERSION_METRICS.items()
+            }
+        )
 
 
 def _validate_norms(norms_NK: ArrayLike) -> NDArray[np.float64]:

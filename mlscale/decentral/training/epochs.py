@@ -14,6 +14,10 @@ import torch
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.core.tasks.loader import BatchLoader
+from mlscale.decentral.exchange.graph_coordinator import GraphCoordinator
+from mlscale.decentral.exchange.group import is_equal_on_all_ranks
+from mlscale.decentral.exchange.processes import ProcessMixer
+from mlscale.decentral.graphs.function_schedule import FunctionSchedule
 from mlscale.decentral.training.randomness import seed_model_rngs
 
 if TYPE_CHECKING:
@@ -90,6 +94,14 @@ class EpochLoop:
         self._timer = timer
         self._checkpoints = checkpoints
         self._device = str(trainer.replicas.x.device)
+        self._graphs: GraphCoordinator | None = None
+        if isinstance(setup.topology, FunctionSchedule):
+            self._graphs = GraphCoordinator(
+                setup.topology,
+                trainer.algorithm.mixer,
+                self._is_equal_on_all_ranks,
+                may_lose_ranks=setup.config.on_failure == "continue",
+            )
         # The progress within the current epoch.
         self._losses_SN = torch.zeros(setup.steps_per_epoch, len(ranks), device=self._device)
         self._augment_rngs = [torch.Generator() for _ in ranks]
@@ -107,6 +119,8 @@ class EpochLoop:
             return
         tensors, state = checkpoints.load(point)
         self.trainer.load_state_dict(tensors, state)
+        if self._graphs is not None:
+            self._graphs.load_state(state["graph"], self.trainer.step_number)
         if point.step is not None:
             self._load_progress(tensors)
             traffic = self.trainer.algorithm.mixer.traffic
@@ -161,7 +175,7 @@ class EpochLoop:
     def save_epoch(self, trained: TrainedEpoch) -> None:
         """Save the checkpoint of an epoch. The previous epoch must have been logged."""
         if self._checkpoints is not None:
-            tensors, state = self.trainer.state_dict()
+            tensors, state = self._collect_state()
             first_step = trained.epoch * self._setup.steps_per_epoch
             self._checkpoints.remove_steps(keep=range(first_step, self.step_number))
             self._checkpoints.save_epoch(
@@ -192,6 +206,9 @@ class EpochLoop:
                 setup.task.augment_batch(batch, rng)
                 for batch, rng in zip(next(self._batches), self._augment_rngs, strict=True)
             ]
+            if self._graphs is not None:
+                self._graphs.schedule.advance(trainer.step_number)
+                self._graphs.check_ranks_agree()
             lr = setup.get_lr(trainer.step_number)
             output = trainer.step(step_batches, lr, compute_norms=step == num_steps - 1)
             self._losses_SN[step] = output.loss
@@ -199,6 +216,8 @@ class EpochLoop:
         trainer.check_state()
         trainer.algorithm.wait()
         assert output.norms is not None  # noqa: S101 - the last step computes them
+        if self._graphs is not None and self._graphs.needs_norms(trainer.step_number - 1):
+            self._graphs.share_norms(trainer.step_number - 1, output.norms)
         losses = self._losses_SN.mean(dim=0).tolist()
         return TrainedEpoch(epoch, losses, output.norms, time.monotonic() - start_s)
 
@@ -213,7 +232,7 @@ class EpochLoop:
     def _save_step(self, seconds: float) -> None:
         if self._checkpoints is not None:
             self.trainer.check_state()
-            tensors, state = self.trainer.state_dict()
+            tensors, state = self._collect_state()
             tensors |= self._collect_progress()
             traffic = self.trainer.algorithm.mixer.traffic
             progress: dict[str, Any] = {
@@ -223,6 +242,20 @@ class EpochLoop:
             }
             self._checkpoints.save_step(self.step_number, tensors, state | progress)
         self._timer.mark_saved()
+
+    def _is_equal_on_all_ranks(self, value: int) -> bool:
+        mixer = self.trainer.algorithm.mixer
+        if not isinstance(mixer, ProcessMixer):  # simulated replicas share one schedule
+            return True
+        with mixer.monitor.watch():
+            return is_equal_on_all_ranks(value, [mixer.group], self.trainer.replicas.x.device)
+
+    def _collect_state(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the tensors and JSON state that every checkpoint has."""
+        tensors, state = self.trainer.state_dict()
+        if self._graphs is not None:
+            state["graph"] = self._graphs.save_state(self.trainer.step_number)
+        return tensors, state
 
     def _collect_progress(self) -> dict[str, Tensor]:
         """Return the tensors that describe the progress within the epoch."""

@@ -19,8 +19,10 @@ from mlscale.core.tasks.baselines import predicts_next_token
 from mlscale.core.tasks.reference_scores import InitialLoss
 from mlscale.core.tasks.saving import report_saved_model, serialize_model
 from mlscale.decentral.algorithms.compatibility import NUM_RANDOM_ROUNDS_CHECKED
+from mlscale.decentral.graphs.function_schedule import FunctionSchedule
 from mlscale.decentral.training.checkpoints import ReplicaCheckpoints
-from mlscale.decentral.training.dispersion import DISPERSION_METRICS
+from mlscale.decentral.training.dispersion import compute_dispersion
+from mlscale.decentral.training.graph_function import add_logged_dispersions
 from mlscale.decentral.training.mean_model import CheckpointStates, MeanModel
 
 if TYPE_CHECKING:
@@ -154,14 +156,7 @@ class EpochEvaluator:
         scores = [report.score for report in reports if report.score is not None]
         if setup.mean_model_equals_replicas:
             scores = [metrics[key]] * len(setup.get_evaluated_ranks(epoch))
-        # Maximum in-degree of each gossip round.
         steps = setup.steps_per_epoch
-        get_mixing = setup.get_mixing
-        first_step = epoch * steps
-        num_rounds = min(
-            steps, setup.topology.get_epoch_graph(epoch).period or NUM_RANDOM_ROUNDS_CHECKED
-        )
-        degrees = [get_mixing(first_step + k).degrees.max() for k in range(num_rounds)]
         test_scores = {
             **metrics,
             f"local_{key}": float(np.mean(scores)) if scores else None,
@@ -176,7 +171,7 @@ class EpochEvaluator:
             **(test_scores if setup.task.reports_test_scores else {}),
             "disagreement": distance,
             **self._compute_dispersion(norms_NK.astype(np.float64)),
-            "neighbors": float(np.mean(degrees)),
+            **self._describe_graphs(epoch),
             "replicas": len(reports),
             "sent_bytes_per_step": float(np.mean([r.sent_bytes for r in reports])) / steps,
             "waited_s": float(np.mean([report.waited_s for report in reports])),
@@ -239,11 +234,22 @@ class EpochEvaluator:
     def _compute_dispersion(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
         """Compute the dispersion of tensor norms across replicas."""
         with np.errstate(invalid="ignore", over="ignore"):  # replicas may be about to diverge
-            means = {
-                name: float(np.mean(metric(norms_NK)))
-                for name, metric in DISPERSION_METRICS.items()
-            }
-            return means | self.compute_tensor_metrics(norms_NK)
+            return compute_dispersion(norms_NK)._asdict() | self.compute_tensor_metrics(norms_NK)
+
+    def _describe_graphs(self, epoch: int) -> dict[str, Any]:
+        """Return the mean of the rounds' maximum in-degrees, and the name of a function's graph."""
+        topology = self._setup.topology
+        steps = self._setup.steps_per_epoch
+        first_step = epoch * steps
+        if isinstance(topology, FunctionSchedule):
+            add_logged_dispersions(topology, self._run.records)
+            topology.advance(first_step + steps - 1)
+            summary = topology.summaries[epoch]
+            return {"neighbors": summary.degree, "graph_name": summary.name}
+        get_mixing = self._setup.get_mixing
+        period = topology.get_epoch_graph(epoch).period or NUM_RANDOM_ROUNDS_CHECKED
+        degrees = [get_mixing(first_step + k).degrees.max() for k in range(min(steps, period))]
+        return {"neighbors": float(np.mean(degrees))}
 
     @functools.cached_property
     def _accuracy_name(self) -> str:

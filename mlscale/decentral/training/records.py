@@ -12,6 +12,7 @@ RESERVED_KEYS = frozenset(
     | {f"local_{key}{end}" for key in ("accuracy", "test_loss") for end in ("", "_min", "_max")}
     | {"disagreement", "gini", "cv", "iod", "qcd", "neighbors", "replicas", "sent_bytes_per_step"}
     | {"algorithm", "graph", "n", "seed", "grid_lr", "validation_loss", "outcome", "why"}
+    | {"graph_name"}
 )
 """The keys that `decentral train` and `decentral bench` log for any task."""
 

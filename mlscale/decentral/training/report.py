@@ -9,10 +9,17 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.core.report.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.decentral.algorithms.names import uses_graph
+from mlscale.decentral.graphs.names import is_graph_function
 from mlscale.decentral.graphs.plotting import (
     MAX_CIRCLE_LAYOUT_RANKS,
+    MAX_PANELS,
     plot_graph,
     plot_mixing_panels,
+)
+from mlscale.decentral.training.graph_function import (
+    add_logged_dispersions,
+    build_function_schedule,
+    list_logged_stages,
 )
 from mlscale.decentral.training.records import describe_waiting
 from mlscale.decentral.training.setup import build_topology_schedule
@@ -24,7 +31,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
-    from mlscale.decentral.graphs.mixing import Graph
+    from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
     from mlscale.decentral.training.config import TrainConfig
 
 GRAPH_SECTION_TITLE = "Communication graph"
@@ -105,20 +112,11 @@ def build_graph_sections(config: TrainConfig, run: Run, result: Result) -> Seque
     """
     if not uses_graph(config.algorithm, result.protocol):
         return [_build_text_section(f"none: {config.algorithm} averages across all replicas")]
+    plot = _plot_function_graphs if is_graph_function(config.graph) else _plot_schedule
     try:
-        schedule = build_topology_schedule(config).stages
+        svg, subject = plot(config, run)
     except UserError as error:  # e.g. the edge list file was removed during training
         return [_build_text_section(f"{config.graph} cannot be plotted: {error.message}")]
-    first_graph = schedule[0][1]
-    if len(schedule) == 1:
-        svg = plot_graph(first_graph, run)
-        subject = f"The {first_graph.name} topology"
-    else:
-        titles = format_schedule_titles(schedule, config.epochs, len(run.records))
-        # Only Ada has several graphs, and each of them is static.
-        panels = [(title, graph.at(0)) for title, (_, graph) in zip(titles, schedule, strict=True)]
-        svg = plot_mixing_panels(panels, run, SCHEDULE_FIGURE_NAME)
-        subject = f"The {len(schedule)} graphs of the {config.graph} schedule"
     alt = f"{subject} with {config.gpus:,} replica{'s' if config.gpus > 1 else ''}"
     if config.gpus <= MAX_CIRCLE_LAYOUT_RANKS:
         legend = "Lines connect ranks that exchange parameters. Arrows point to the receiver."
@@ -129,6 +127,47 @@ def build_graph_sections(config: TrainConfig, run: Run, result: Result) -> Seque
     return [
         Section(GRAPH_SECTION_TITLE, (FigureBlock(svg=svg, caption=f"{alt}. {legend}", alt=alt),))
     ]
+
+
+def _plot_schedule(config: TrainConfig, run: Run) -> tuple[str, str]:
+    """Plot a built-in topology or a file, and return the SVG and its subject."""
+    schedule = build_topology_schedule(config).stages
+    if len(schedule) == 1:
+        graph = schedule[0][1]
+        return plot_graph(graph, run), f"The {graph.name} topology"
+    titles = format_schedule_titles(schedule, config.epochs, len(run.records))
+    # Only Ada has several graphs, and each of them is static.
+    panels = [(title, graph.at(0)) for title, (_, graph) in zip(titles, schedule, strict=True)]
+    svg = plot_mixing_panels(panels, run, SCHEDULE_FIGURE_NAME)
+    return svg, f"The {len(schedule)} graphs of the {config.graph} schedule"
+
+
+def _plot_function_graphs(config: TrainConfig, run: Run) -> tuple[str, str]:
+    """Plot the first step after each change of a function's graph, or else its first steps."""
+    if not run.records:
+        raise UserError("no epoch was finished")
+    steps_per_epoch = run.records[0]["step"]
+    schedule = build_function_schedule(config, steps_per_epoch)
+    add_logged_dispersions(schedule, run.records)
+    stages = list_logged_stages(run.records)
+    steps = [epoch * steps_per_epoch for epoch, _ in stages[:MAX_PANELS]]
+    subject = f"The graphs of {config.graph} at the start of training and after each change"
+    if len(stages) > MAX_PANELS:
+        subject += f" (the first {MAX_PANELS} of {len(stages)})"
+    if len(stages) == 1:
+        steps = list(range(min(MAX_PANELS, run.records[-1]["step"])))
+        subject = f"The first graphs of {config.graph}"
+    panels: list[tuple[str, MixingMatrix]] = []
+    for step in steps:
+        schedule.advance(step)
+        epoch = step // steps_per_epoch
+        name = run.records[epoch]["graph_name"]
+        if epoch in schedule.summaries and schedule.summaries[epoch].name != name:
+            raise UserError("it now gives other graphs than during training")
+        if not panels or panels[-1][1] is not schedule.at(step) or len(stages) > 1:
+            title = f"{truncate_label(name)}\nepoch {epoch + 1}, step {step + 1:,}"
+            panels.append((title, schedule.at(step)))
+    return plot_mixing_panels(panels, run, SCHEDULE_FIGURE_NAME), subject
 
 
 def format_schedule_titles(

@@ -28,6 +28,7 @@ from mlscale.core.training.precision import check_dtype_supported
 from mlscale.decentral.elastic.engine import ElasticEngine
 from mlscale.decentral.elastic.membership import import_torchft
 from mlscale.decentral.exchange.costs import count_all_reduce_bytes
+from mlscale.decentral.graphs.function_schedule import FunctionSchedule
 from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import train_simulated
@@ -35,13 +36,14 @@ from mlscale.decentral.training.engines.torchrun import (
     join_replica_process_group,
     train_torchrun_replica,
 )
+from mlscale.decentral.training.graph_function import list_logged_stages
 from mlscale.decentral.training.memory import estimate_topology, make_replica_estimator
 from mlscale.decentral.training.observer import EpochEvaluator
 from mlscale.decentral.training.records import list_task_metrics
 from mlscale.decentral.training.setup import build_training_setup, describe_label_skew
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping, Sequence
 
     from torch import nn
 
@@ -255,21 +257,28 @@ def build_result(setup: TrainingSetup, run: Run, status: RunStatus) -> Result:
             for name, unit in (units | custom).items()
             if name in last
         },
-        protocol=build_protocol(setup),
+        protocol=build_protocol(setup, run.records),
         tables={"epochs": run.records},
         status=status,
     )
 
 
-def build_protocol(setup: TrainingSetup) -> dict[str, Any]:
+def build_protocol(
+    setup: TrainingSetup, records: Sequence[Mapping[str, Any]] = ()
+) -> dict[str, Any]:
     """Describe the training conditions for the result's protocol."""
     config = setup.config
+    graphs: dict[str, Any] = {}
+    if isinstance(setup.topology, FunctionSchedule):
+        graphs["graph_function"] = config.graph
+        stages = list_logged_stages(records)
+    else:
+        stages = [(epoch, graph.name) for epoch, graph in setup.topology.stages]
+    graphs["graphs"] = [{"epoch": epoch + 1, "graph": name} for epoch, name in stages]
     return {
         "task": setup.task.name,
         "source": setup.task.source.to_json(),
-        "graphs": [
-            {"epoch": epoch + 1, "graph": graph.name} for epoch, graph in setup.topology.stages
-        ],
+        **graphs,
         **setup.describe_algorithm(),
         "replicas": config.gpus,
         "evaluated_replicas": len(setup.get_evaluated_ranks(config.epochs - 1)),

@@ -30,17 +30,20 @@ from mlscale.decentral.algorithms.registry import (
     get_mixing_transform,
     list_algorithm_options,
 )
+from mlscale.decentral.graphs.function_schedule import FunctionSchedule
 from mlscale.decentral.graphs.mixing import check_connected
-from mlscale.decentral.graphs.names import parse_graph_name
+from mlscale.decentral.graphs.names import is_graph_function, parse_graph_name
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.topology import (
     ADA_GRAPH_NAME,
     TopologySchedule,
     build_ada_schedule,
+    build_idle_schedule,
     get_default_ada_gamma,
     get_default_ada_k0,
 )
 from mlscale.decentral.training.config import DEFAULT_ALPHA, LrScalingRule, TrainConfig
+from mlscale.decentral.training.graph_function import build_function_schedule
 from mlscale.decentral.training.partition import (
     compute_batch_size_and_steps,
     compute_largest_class_fraction,
@@ -78,7 +81,7 @@ class TrainingSetup:
     parts: Sequence[NDArray[np.int64]]
     batch_size: int
     steps_per_epoch: int
-    topology: TopologySchedule
+    topology: TopologySchedule | FunctionSchedule
     warnings: tuple[str, ...]
     load_s: float = 0.0
 
@@ -199,8 +202,7 @@ def build_training_setup(config: TrainConfig, task: TrainingTask | None = None) 
             )
     parts = partition_examples(config, task)
     batch, steps = compute_batch_size_and_steps(parts, config.batch_size)
-    topology = build_topology_schedule(config, steps)
-    warnings = check_schedule_compatible(config.algorithm, [graph for _, graph in topology.stages])
+    topology, warnings = build_checked_schedule(config, steps)
     warnings += _warn_about_unused_options(config, config.epochs * steps)
     if config.on_failure == "continue":
         check_fault_tolerant(config.algorithm)
@@ -261,11 +263,41 @@ def scale_lr(base_lr: float, growth: float, rule: LrScalingRule) -> float:
     return base_lr * {"none": 1.0, "sqrt": math.sqrt(growth), "linear": growth}[rule]
 
 
-def build_topology_schedule(config: TrainConfig, steps_per_epoch: int = 1) -> TopologySchedule:
-    """Build the schedule of communication graphs for a training run.
+def build_checked_schedule(
+    config: TrainConfig, steps_per_epoch: int
+) -> tuple[TopologySchedule | FunctionSchedule, list[str]]:
+    """Build the schedule of any topology, and check it against the algorithm.
+
+    Returns:
+        The schedule, and warnings.
 
     Raises:
-        UserError: The topology is unknown or not strongly connected.
+        UserError: The topology is invalid, or the algorithm does not support it.
+    """
+    if not is_graph_function(config.graph):
+        schedule = build_topology_schedule(config, steps_per_epoch)
+        graphs = [graph for _, graph in schedule.stages]
+        return schedule, check_schedule_compatible(config.algorithm, graphs)
+    _reject_ada_options(config)
+    if not find_algorithm(config.algorithm).uses_graph:
+        warning = f"--graph has no effect: {config.algorithm} averages across all replicas"
+        return build_idle_schedule(config.graph, config.gpus), [warning]
+    function_schedule = build_function_schedule(config, steps_per_epoch)
+    if function_schedule.dispersion_interval and config.on_failure == "continue":
+        raise UserError(
+            f"--on-failure continue does not support {config.graph}, whose dispersion needs all "
+            "replicas",
+            "use --on-failure stop, or remove the function's dispersion parameter",
+        )
+    function_schedule.precheck()
+    return function_schedule, list(function_schedule.warnings)
+
+
+def build_topology_schedule(config: TrainConfig, steps_per_epoch: int = 1) -> TopologySchedule:
+    """Build the schedule of a built-in topology or a file. This never runs the user's code.
+
+    Raises:
+        UserError: The topology is unknown, is a function, or is not strongly connected.
     """
     num_ranks = config.gpus
     num_epochs = config.epochs
@@ -276,11 +308,7 @@ def build_topology_schedule(config: TrainConfig, steps_per_epoch: int = 1) -> To
         graph_names = build_ada_schedule(num_epochs, num_ranks, k0, gamma)
     else:
         parse_graph_name(config.graph, extra_names=(ADA_GRAPH_NAME,))
-        if config.k0 is not None or config.gamma is not None:
-            raise UserError(
-                f"k0 and gamma do not apply to --graph {config.graph}",
-                "use --graph ada, or remove k0 and gamma",
-            )
+        _reject_ada_options(config)
     seed = derive_seed(config.seed, "graph")
     graphs = [
         (epoch, make_graph(name, num_ranks, weights=config.weights, form=config.form, seed=seed))
@@ -289,6 +317,14 @@ def build_topology_schedule(config: TrainConfig, steps_per_epoch: int = 1) -> To
     for _, graph in graphs:
         check_connected(graph)
     return TopologySchedule(graphs, steps_per_epoch)
+
+
+def _reject_ada_options(config: TrainConfig) -> None:
+    if config.k0 is not None or config.gamma is not None:
+        raise UserError(
+            f"k0 and gamma do not apply to --graph {config.graph}",
+            "use --graph ada, or remove k0 and gamma",
+        )
 
 
 def partition_examples(config: TrainConfig, task: TrainingTask) -> list[NDArray[np.int64]]:

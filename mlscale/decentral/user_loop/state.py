@@ -36,6 +36,8 @@ def build_state_dict(stepper: AlgorithmStepper) -> dict[str, Any]:
         state["examples"] = stepper.rounds.num_examples if stepper.rounds else 0.0
     if stepper.sharding is not None:
         state["shard"] = _describe_shard(stepper)
+    if graph := stepper.topology.describe_state(algorithm.step if algorithm else 0):
+        state["graph"] = graph
     return state
 
 
@@ -43,7 +45,8 @@ def restore_state_dict(stepper: AlgorithmStepper, state: Mapping[str, Any]) -> N
     """Rebuild a rank's algorithm from the result of `build_state_dict`.
 
     Raises:
-        UserError: The state belongs to another algorithm, model or shard, or a step has begun.
+        UserError: The state belongs to another algorithm, model or shard, its graph has changed,
+            or a step has begun.
     """
     check_same_settings(stepper, state)
     if stepper.is_in_step:
@@ -51,6 +54,7 @@ def restore_state_dict(stepper: AlgorithmStepper, state: Mapping[str, Any]) -> N
             "cannot load a state while a step is in progress (the forward pass has run)",
             "call load_state_dict() directly after Gossip(...) or after step()",
         )
+    stepper.topology.restore_state(state.get("graph"), int(state["step"]))
     is_custom = stepper.name not in ALGORITHM_NAMES
     loaded_P = (
         stepper.flat.get_current_parameters().clone() if is_custom and state["step"] else None

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from mlscale.decentral.algorithms.sync_options import SyncOptions
     from mlscale.decentral.exchange.flat import FlatModel
     from mlscale.decentral.exchange.processes import ProcessMixer
+    from mlscale.decentral.user_loop.topology import LoopTopology
 
 
 class AlgorithmStepper:
@@ -44,6 +45,7 @@ class AlgorithmStepper:
         model: The model of this replica.
         flat: The flattened parameters of the model.
         mixer: Exchanges tensors with the other replicas.
+        topology: The communication graphs.
         sharding: How FSDP has sharded the model, if it has.
         sync: The options of local and diloco for slow links.
         settings: The other keyword arguments of `make_algorithm`.
@@ -61,6 +63,7 @@ class AlgorithmStepper:
         flat: FlatModel,
         mixer: ProcessMixer,
         *,
+        topology: LoopTopology,
         sharding: Sharding | None,
         sync: SyncOptions,
         settings: Mapping[str, Any],
@@ -70,6 +73,7 @@ class AlgorithmStepper:
         self._model = model
         self.flat = flat
         self._mixer = mixer
+        self.topology = topology
         self.sharding = sharding
         self.sync = sync
         self._settings = settings
@@ -121,6 +125,7 @@ class AlgorithmStepper:
             announce()
         algorithm = self.algorithm or self.build_algorithm()
         if not self.is_in_step:
+            self.topology.advance(algorithm.step)
             self._read_model()
             self._run_early_hook(algorithm, algorithm.before_forward)
             self.is_in_step = True
@@ -155,6 +160,8 @@ class AlgorithmStepper:
     def transform_gradients(self) -> None:
         """Let the algorithm replace the gradients, e.g. with their mean."""
         algorithm = self.begin_step()
+        # Not in `begin_step`, which a forward pass on a single rank can trigger.
+        self.topology.check_ranks_agree()
         if overrides_hook(self._algorithm_class, "transform_gradient"):
             gradients = self.flat.gather_gradients()
             algorithm.transform_gradient(
@@ -174,6 +181,7 @@ class AlgorithmStepper:
         """Mix the updated parameters, and end the step."""
         algorithm = self.begin_step()
         self._read_model()
+        self.topology.measure_dispersion(algorithm.step)
         finish_step(algorithm, self._get_lr(optimizer))
         if self.rounds is not None:
             self.rounds.after_step(samples)

@@ -34,6 +34,7 @@ from mlscale.core.distributed.training import (
 )
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.user_code.trust import is_file_reference, shorten_class_reference
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.training.checkpoints import (
     ReplicaCheckpoints,
@@ -67,7 +68,11 @@ def join_replica_process_group(
     config: TrainConfig, world: TorchrunWorld
 ) -> AbstractContextManager[RankSession]:
     """Return the context in which this process is one replica of a torchrun launch."""
-    graph = f"file:{ANY_PATH}" if config.graph.startswith("file:") else config.graph
+    graph = config.graph
+    if graph.startswith("file:"):
+        graph = f"file:{ANY_PATH}"
+    elif is_file_reference(graph):
+        graph = f"{ANY_PATH}:{shorten_class_reference(graph)}"
     return join_training(
         world,
         "decentral.train",
