@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.method_comparison import summarize_tables
 from mlscale.core.report.numbers import format_count, format_headline
@@ -33,6 +34,7 @@ from mlscale.decentral.training.records import describe_waiting
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+MAX_LISTED_STAGES = 6
 TRAIN_METRIC_LABELS = {
     "local_accuracy": "replica accuracy",
     "test_loss": "test loss",
@@ -52,10 +54,13 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
         return
     labels = TRAIN_METRIC_LABELS | {"accuracy": name_accuracy("accuracy", protocol)}
     yield metrics_table(metrics, labels=labels)
-    graphs = ", ".join(
+    stages = [
         stage["graph"] + (f" from epoch {stage['epoch']}" if stage["epoch"] > 1 else "")
         for stage in protocol["graphs"]
-    )
+    ]
+    graphs = ", ".join(stages)
+    if function := protocol.get("graph_function"):
+        graphs = f"{function} ({format_truncated_list(stages, MAX_LISTED_STAGES)})"
     epochs = len(document["tables"]["epochs"])
     has_graph = uses_graph(protocol["algorithm"], protocol)
     method = f"{protocol['algorithm']} on {graphs}" if has_graph else protocol["algorithm"]

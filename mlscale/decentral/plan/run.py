@@ -11,13 +11,20 @@ from mlscale.decentral.exchange.costs import (
     SendCounts,
     compute_break_even_latency_s,
     count_all_reduce_bytes,
+    count_schedule_costs,
     count_sends,
     estimate_all_reduce_s,
     estimate_gossip_s,
 )
 from mlscale.decentral.exchange.doubling import count_doubling_rounds, count_doubling_sends
+from mlscale.decentral.graphs.described import build_described_graph
 from mlscale.decentral.graphs.edge_list import InvalidWeightsError
-from mlscale.decentral.graphs.names import TOPOLOGY_FAMILIES, ParsedGraphName, parse_graph_name
+from mlscale.decentral.graphs.names import (
+    TOPOLOGY_FAMILIES,
+    ParsedGraphName,
+    is_graph_function,
+    parse_graph_name,
+)
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.plan.outer_sync import build_outer_sync_rows
 from mlscale.decentral.plan.report import write_report
@@ -93,34 +100,60 @@ def build_cost_rows(config: PlanConfig, num_ranks: int, run: Run) -> list[Commun
     ]
     for name in names:
         try:
-            sends = count_topology_sends(name, num_ranks, config.seed)
+            rows += _build_topology_rows(config, num_ranks, name, run)
         except UserError as error:
             if config.graph:
                 raise
             run.note(f"skipped {name} at n = {num_ranks}: {error.message}")
-            continue
-        rows.append(_build_gossip_row(config, num_ranks, name, sends))
-        window = _get_window_size(name, num_ranks)
-        if window is not None and count_doubling_sends(window) < sends.maximum:
-            num_sends = count_doubling_sends(window)
-            doubled = SendCounts(mean=num_sends, maximum=num_sends, busiest=num_sends)
-            waits = count_doubling_rounds(window)
-            rows.append(
-                _build_gossip_row(
-                    config, num_ranks, f"{name} by doubling", doubled, num_waits=waits
-                )
-            )
     return sorted(rows, key=lambda row: (row["ms"], row["bytes"]))
 
 
+def _build_topology_rows(
+    config: PlanConfig, num_ranks: int, name: str, run: Run
+) -> list[CommunicationCostRow]:
+    """Build a topology's row, and another one if recursive doubling saves messages."""
+    if name.startswith("file:") or is_graph_function(name):
+        return _build_custom_rows(config, num_ranks, name, run)
+    sends = count_topology_sends(name, num_ranks, config.seed)
+    rows = [_build_gossip_row(config, num_ranks, name, sends)]
+    window = _get_window_size(name, num_ranks)
+    if window is not None and count_doubling_sends(window) < sends.maximum:
+        num_sends = count_doubling_sends(window)
+        doubled = SendCounts(mean=num_sends, maximum=num_sends, busiest=num_sends)
+        waits = count_doubling_rounds(window)
+        rows.append(
+            _build_gossip_row(config, num_ranks, f"{name} by doubling", doubled, num_waits=waits)
+        )
+    return rows
+
+
+def _build_custom_rows(
+    config: PlanConfig, num_ranks: int, name: str, run: Run
+) -> list[CommunicationCostRow]:
+    """Build the rows of a file or a function, which can be idle or use doubling in some rounds."""
+    try:
+        graph, _, notes = build_described_graph(name, num_ranks, seed=config.seed)
+    except InvalidWeightsError:  # traffic depends only on the edges
+        if is_graph_function(name):
+            raise
+        graph, _, notes = build_described_graph(name, num_ranks, weights="uniform")
+    for note in notes:
+        run.note(note)
+    sends, waits = count_schedule_costs(graph, use_doubling=False)
+    rows = [_build_gossip_row(config, num_ranks, name, sends, num_waits=waits)]
+    doubled, waits = count_schedule_costs(graph, use_doubling=True)
+    if doubled.mean < sends.mean:
+        rows.append(
+            _build_gossip_row(config, num_ranks, f"{name} by doubling", doubled, num_waits=waits)
+        )
+    return rows
+
+
 def count_topology_sends(name: str, num_ranks: int, seed: int) -> SendCounts:
-    """Count the model copies that each rank sends per round in a named topology."""
+    """Count the model copies that each rank sends per round in a built-in topology."""
     if name == "complete":  # closed form: 1,000 ranks would need a million matrix entries
         return SendCounts(mean=num_ranks - 1, maximum=num_ranks - 1, busiest=num_ranks - 1)
-    try:
-        return count_sends(make_graph(name, num_ranks, seed=seed))
-    except InvalidWeightsError:  # traffic depends only on the edges
-        return count_sends(make_graph(name, num_ranks, weights="uniform"))
+    return count_sends(make_graph(name, num_ranks, seed=seed))
 
 
 def _get_window_size(name: str, num_ranks: int) -> int | None:
@@ -132,7 +165,7 @@ def _get_window_size(name: str, num_ranks: int) -> int | None:
 
 
 def _build_gossip_row(
-    config: PlanConfig, num_ranks: int, name: str, sends: SendCounts, *, num_waits: int = 1
+    config: PlanConfig, num_ranks: int, name: str, sends: SendCounts, *, num_waits: float = 1
 ) -> CommunicationCostRow:
     size = config.model_bytes
     network: dict[str, Any] = {
