@@ -9,9 +9,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.algorithms.compatibility import (
-    check_graph_compatible,
-)
 from mlscale.decentral.algorithms.registry import (
     find_algorithm,
     list_algorithm_options,
@@ -19,7 +16,7 @@ from mlscale.decentral.algorithms.registry import (
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
-from mlscale.decentral.training.setup import build_topology_schedule, build_training_setup
+from mlscale.decentral.training.setup import build_checked_schedule, build_training_setup
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -148,13 +145,14 @@ def build_bench_cells(
 def _check_cell(
     config: BenchConfig, task: TrainingTask, model: nn.Module, cell: BenchCell, run: Run
 ) -> None:
+    length = compute_training_length(config, task, cell.n)
     training = config.training(
-        cell.algorithm, cell.graph, cell.n, seed=config.seed, epochs=config.epochs
+        cell.algorithm, cell.graph, cell.n, seed=config.seed, epochs=length.epochs
     )
     check_optimizer(training, task, model)
-    for _, graph in build_topology_schedule(training).stages:
-        for warning in check_graph_compatible(cell.algorithm, graph):
-            run.note(warning)
+    _, warnings = build_checked_schedule(training, length.steps_per_epoch)
+    for warning in warnings:
+        run.note(warning)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
