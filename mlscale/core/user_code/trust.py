@@ -24,6 +24,8 @@ CODE_REFERENCE_FIELDS = ("agent", "env", "model_factory", "task")
 """Config fields that import a module if their value has the form `module:name`."""
 CLASS_REFERENCE_FIELDS = ("algorithm", "algorithms", "controller", "controllers")
 """Config fields whose values, or list items, may be `FILE.py:CLASS` or `module:CLASS`."""
+GRAPH_FIELDS = ("graph", "graphs")
+"""Config fields whose values, or list items, may name a function, unlike `file:edges`."""
 
 
 def is_class_reference(value: str) -> bool:
@@ -71,10 +73,11 @@ def _iter_code_references(settings: Mapping[str, Any]) -> Iterator[tuple[str, st
         value = settings.get(name)
         if isinstance(value, str) and ":" in value:
             yield name, value
-    for name in CLASS_REFERENCE_FIELDS:
+    for name in (*CLASS_REFERENCE_FIELDS, *GRAPH_FIELDS):
         value = settings.get(name)
         for item in value if isinstance(value, list | tuple) else [value]:
-            if isinstance(item, str) and is_class_reference(item):
+            is_graph_file = name in GRAPH_FIELDS and str(item).startswith("file:")
+            if isinstance(item, str) and is_class_reference(item) and not is_graph_file:
                 yield name, item
 
 

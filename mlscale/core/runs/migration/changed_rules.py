@@ -8,7 +8,9 @@ of the next release: if the current one has been released, increment it.
 from __future__ import annotations
 
 import contextlib
+import gzip
 import json
+import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -28,6 +30,10 @@ RULE_SETTINGS = {
 }
 """The settings that selected rules up to 0.5.0, with the values that selected today's."""
 FINETUNING_STUDIES = ("pretrain.finetune", "pretrain.study")
+ROUND_COLUMN_PATTERN = re.compile(
+    rb"^[^#%\n]*\b(rounds?|round.?(id|index)|(time.?)?step|iteration|phase)\b", re.I | re.M
+)
+GRAPH_HEADER_BYTES = 2**16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,6 +111,20 @@ def _has_only_text_files(run: EarlierRun) -> bool:
     files = [entry.name for entry in run.manifest.inputs if entry.kind == "file"]
     corpus_files = [name for name in files if not name.endswith(("tokenizer.json", ".model"))]
     return bool(corpus_files) and all(name.endswith(".txt") for name in corpus_files)
+
+
+def _merged_graph_rounds(run: EarlierRun) -> bool:
+    """Return whether a run's edge list has a column that now makes it a schedule."""
+    graph = str(run.config.get("graph"))
+    if not graph.startswith("file:"):
+        return False
+    path = Path(graph.removeprefix("file:"))
+    open_file: Callable[..., Any] = gzip.open if path.suffix == ".gz" else open
+    with contextlib.suppress(OSError, EOFError, ValueError):  # Resuming reports a missing file.
+        if path.is_file():
+            with open_file(path, "rb") as file:
+                return ROUND_COLUMN_PATTERN.search(file.read(GRAPH_HEADER_BYTES)) is not None
+    return False
 
 
 def _has_towers(task: Any) -> bool:
@@ -216,6 +236,13 @@ CHANGED_RULES = (
         studies=TASK_STUDIES,
         applies=lambda run: any(mark in str(run.config.get("task")) for mark in (":", ".py")),
         confirmed_by=_has_adapter_without_task_type,
+    ),
+    ChangedRule(
+        name="graph rounds",
+        change="an edge list with a round column is a schedule, and not one merged graph",
+        version=2,
+        studies=("decentral.train",),
+        applies=_merged_graph_rounds,
     ),
     ChangedRule(
         name="ImageNet crops",
