@@ -20,9 +20,17 @@ import framework_features
 from forked_ranks import run_on_ranks
 from framework_runs import RUNNERS, STEPS_PER_EPOCH, Case, run_plain
 
+
+def choose_graph(n: int, epoch: int, dispersion: Any) -> list[tuple[int, int, float]]:
+    """Return a ring whose weight shows any error in the epoch or the dispersion."""
+    weight = 0.1 + 0.1 * epoch + (0 if dispersion is None else min(dispersion.cv, 0.2))
+    return [(rank, (rank + 1) % n, weight) for rank in range(n)]
+
+
 DILOCO = {"algorithm": "diloco", "inner_steps": 3}
 OPTIONS = {
     "atc": {"algorithm": "atc", "graph": "exp"},
+    "function": {"graph": choose_graph},
     "diloco": DILOCO,
     "overlap": DILOCO | {"inner_steps": 5, "sync_dtype": "int8", "overlap_sync": True},
 }
@@ -40,9 +48,16 @@ def measure_difference(state: dict[str, Any], reference: dict[str, Any]) -> floa
     return max(float((tensor - reference[name]).abs().max()) for name, tensor in state.items())
 
 
+def add_steps_per_epoch(case: Case) -> Case:
+    """Add the option that a graph function needs in a loop that the user writes."""
+    if not callable(case.options.get("graph")):
+        return case
+    return replace(case, options=case.options | {"steps_per_epoch": STEPS_PER_EPOCH})
+
+
 def compare_with_plain(framework: str, case: Case) -> dict[str, Any]:
     outcome = RUNNERS[framework](case)
-    plain = run_plain(case, framework, outcome.batches)
+    plain = run_plain(add_steps_per_epoch(case), framework, outcome.batches)
     result = {
         "difference": measure_difference(outcome.final, plain.final),
         "eval_losses": outcome.eval_losses,
@@ -99,6 +114,8 @@ def run_check(framework: str, num_ranks: int, check: str) -> Any:
     case = Case(options, Path(check).absolute(), interval=STEPS_PER_EPOCH)
     for word in words[1:]:
         case = replace(case, **SETTINGS.get(word, {"variant": word}))
+    if framework == "accelerate":
+        case = add_steps_per_epoch(case)
     if kind == "resume":
         return compare_with_resumed(framework, num_ranks, case)
     if kind == "ddp":

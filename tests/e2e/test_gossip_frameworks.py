@@ -53,7 +53,7 @@ def run_check(tmp_path_factory):
 @pytest.mark.parametrize(
     ("framework", "num_ranks", "check"),
     list_cases(["plain-atc", "plain-diloco"], num_ranks=(2, 4))
-    + list_cases(["plain-awc", "plain-tracking", "plain-overlap"])
+    + list_cases(["plain-awc", "plain-tracking", "plain-overlap", "plain-function"])
     + list_cases(["plain-diloco-fp16", "plain-diloco-bf16-recompute"]),
 )
 def test_integration_matches_plain_gossip_loop(run_check, framework, num_ranks, check):
@@ -84,7 +84,7 @@ def test_all_reduce_matches_ddp_of_framework(run_check, framework, num_ranks, ch
     ("framework", "num_ranks", "check"),
     list_cases(["resume-diloco", "resume-atc"], num_ranks=(2, 4))
     + list_cases(["resume-overlap-mid_epoch", "resume-diloco-mid_epoch-fp16"])
-    + list_cases(["resume-diloco-second_epoch"])
+    + list_cases(["resume-diloco-second_epoch", "resume-function-second_epoch"])
     + list_cases(
         [
             "resume-diloco-after_validation",
