@@ -163,4 +163,4 @@ def check_all():
 if __name__ == "__main__":
     import torch._dynamo  # optimizers import it, which the ranks then need not repeat
 
-    print(json.dumps(run_on_ranks(4, check_all)))
+    json.dump(run_on_ranks(4, check_all), sys.stdout)

@@ -30,7 +30,7 @@ MODEL_BYTES = 4 * 8
 def example(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     path = tmp_path / "g.py"
-    path.write_text(EXAMPLE.read_text().replace("num_epochs: int = 30", "num_epochs=3"))
+    path.write_text(EXAMPLE.read_text().replace("num_epochs: int = 30", "num_epochs=4"))
     return path
 
 
@@ -40,11 +40,11 @@ def read_run(path):
 
 @pytest.mark.nightly
 def test_ada_as_a_function_equals_the_built_in_one_on_four_processes(example, tmp_path):
-    config = TrainConfig(graph="ada", gpus=4, epochs=3, batch_size=64)
+    config = TrainConfig(graph="ada", gpus=4, epochs=4, batch_size=64)
     expected, expected_weights = train(config, tmp_path / "built-in")
     records, weights = train(replace(config, graph="g.py:ada"), tmp_path / "function")
     torch.testing.assert_close(weights, expected_weights, rtol=0, atol=0)
-    assert [record.pop("graph_name") for record in records] == ["complete", "complete", "complete"]
+    assert [record.pop("graph_name") for record in records] == [*["complete"] * 3, "lattice-2"]
     assert records == expected
 
 
@@ -112,13 +112,13 @@ def test_adaptive_example_under_torchrun_matches_simulation(example, tmp_path, r
 @pytest.mark.nightly
 def test_bench_trains_a_function_like_the_built_in_graph_and_notices_a_change(example, run_cli):
     options = ["decentral", "bench", "--graphs", "ada,g.py:ada", "--n", "4", "--seeds", "1"]
-    options += ["--epochs", "3", "--out", "bench", "--json"]
+    options += ["--epochs", "4", "--out", "bench", "--json"]
     completed = run_cli(*options)
     assert completed.returncode == 0, completed.stderr
     rows = {row["graph"]: row for row in json.loads(completed.stdout)["tables"]["cells"]}
     for key in ("test_loss", "neighbors", "sent_bytes_per_step"):
         assert rows["g.py:ada"][key] == rows["ada"][key]
-    example.write_text(example.read_text().replace("num_epochs=3", "num_epochs=9"))
+    example.write_text(example.read_text().replace("num_epochs=4", "num_epochs=9"))
     changed = run_cli(*options)
     assert changed.returncode == 2
     assert "g.py" in changed.stderr

@@ -8,7 +8,7 @@ import torch
 from decentral_cases import train
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.migration import EarlierRules
+from mlscale.core.runs.migration.resuming import EarlierRules
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.user_code.trust import check_config_file_trust, check_run_trust
