@@ -18,7 +18,7 @@ from mlscale.core.runs.checkpoints import list_checkpoint_steps
 from mlscale.core.runs.metrics_log import read_records
 from mlscale.decentral.training.config import TrainConfig
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, needs_posix("fork")]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "methods" / "adaptive_graph.py"
 ADAPTIVE = ["decentral", "train", "--graph", "g.py:adaptive", "--gpus", "4", "--epochs", "8"]
@@ -38,7 +38,6 @@ def read_run(path):
     return remove_times(read_records(path / "metrics.jsonl")), load_file(path / "model.safetensors")
 
 
-@pytest.mark.nightly
 def test_ada_as_a_function_equals_the_built_in_one_on_four_processes(example, tmp_path):
     config = TrainConfig(graph="ada", gpus=4, epochs=4, batch_size=64)
     expected, expected_weights = train(config, tmp_path / "built-in")
@@ -48,7 +47,7 @@ def test_ada_as_a_function_equals_the_built_in_one_on_four_processes(example, tm
     assert records == expected
 
 
-@pytest.mark.parametrize("engine", ["processes", nightly("simulate")])
+@pytest.mark.parametrize("engine", [nightly("processes"), "simulate"])
 def test_adaptive_example_matches_simulation_and_resumes_after_kill(
     engine, example, tmp_path, run_cli
 ):
@@ -70,7 +69,7 @@ def test_adaptive_example_matches_simulation_and_resumes_after_kill(
     (tmp_path / "often.json").write_text('{"checkpoint_every_s": 0}')
     process = start_mlscale(*options, "--config", "often.json", "--out", "run", cwd=tmp_path)
     wait_until(lambda: set(steps).intersection(*map(list_checkpoint_steps, directories)), process)
-    process.send_signal(getattr(signal, "SIGKILL", signal.SIGTERM))
+    process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
 
     source = example.read_text()
@@ -124,52 +123,54 @@ def test_bench_trains_a_function_like_the_built_in_graph_and_notices_a_change(ex
     assert "g.py" in changed.stderr
 
 
-@needs_posix("fork")
-class TestGossip:
-    @pytest.fixture(scope="class")
-    def ranks(self, tmp_path_factory):
-        script = Path(__file__).with_name("graph_function_ranks.py")
-        completed = run_python(script, cwd=tmp_path_factory.mktemp("ranks"))
-        assert completed.returncode == 0, completed.stderr
-        return json.loads(completed.stdout)
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    script = Path(__file__).with_name("graph_function_ranks.py")
+    completed = run_python(script, cwd=tmp_path_factory.mktemp("ranks"))
+    assert completed.returncode == 0, completed.stderr
+    return json.loads(completed.stdout)
 
-    def test_all_ranks_receive_the_dispersion_of_the_last_interval(self, ranks):
-        steps, epochs, dispersions = zip(*ranks[0]["calls"], strict=True)
-        assert steps[:7] == (0, 1, 2, 3, 4, 5, 6)
-        assert epochs[:7] == (0, 0, 0, 1, 1, 1, 2)
-        assert dispersions[:2] == (None, None)
-        assert dispersions[2] == dispersions[3] != dispersions[4] == dispersions[5]
-        for result in ranks:
-            assert result["calls"] == ranks[0]["calls"]
-            assert result["uneven"] == ranks[0]["uneven"]
-            for key in ("first_dispersion", "sharded"):
-                actual, expected = result[key]
-                assert actual == pytest.approx(expected, rel=1e-4)
 
-    def test_norms_are_sent_only_if_the_function_takes_the_dispersion(self, ranks):
-        for result in ranks:
-            assert result["sent_bytes"] == 7 * 2 * MODEL_BYTES + 3 * 3 * 2 * 4
-            assert result["plain_bytes"] == 4 * 2 * MODEL_BYTES
-        (warning,) = ranks[0]["warnings"]
-        assert "dispersion_interval has no effect" in warning
+def test_gossip_ranks_receive_the_dispersion_of_the_last_interval(ranks):
+    steps, epochs, dispersions = zip(*ranks[0]["calls"], strict=True)
+    assert steps[:7] == (0, 1, 2, 3, 4, 5, 6)
+    assert epochs[:7] == (0, 0, 0, 1, 1, 1, 2)
+    assert dispersions[:2] == (None, None)
+    assert dispersions[2] == dispersions[3] != dispersions[4] == dispersions[5]
+    for result in ranks:
+        assert result["calls"] == ranks[0]["calls"]
+        assert result["uneven"] == ranks[0]["uneven"]
+        for key in ("first_dispersion", "sharded"):
+            actual, expected = result[key]
+            assert actual == pytest.approx(expected, rel=1e-4)
 
-    def test_resumed_and_overlapped_runs_equal_the_plain_one(self, ranks):
-        for result in ranks:
-            assert result["resumed"] == [result["whole"]] * 3
-            assert result["overlapped"] == result["whole"]
-            assert result["file"][0] == result["file"][1]
 
-    @pytest.mark.parametrize(
-        ("case", "message"),
-        [
-            ("changed", "other graphs for the 5 steps"),
-            ("changed_file", "g.csv has changed"),
-            ("other_files", "differs between the ranks"),
-            ("diverging", "different graphs within the first 4 steps"),
-            ("no_epochs", "length of an epoch is unknown"),
-            ("no_interval", "no interval"),
-        ],
-    )
-    def test_all_ranks_raise_the_same_error(self, ranks, case, message):
-        for result in ranks:
-            assert message in result[case]
+def test_gossip_sends_norms_only_if_the_function_takes_the_dispersion(ranks):
+    for result in ranks:
+        assert result["sent_bytes"] == 7 * 2 * MODEL_BYTES + 3 * 3 * 2 * 4
+        assert result["plain_bytes"] == 4 * 2 * MODEL_BYTES
+    (warning,) = ranks[0]["warnings"]
+    assert "dispersion_interval has no effect" in warning
+
+
+def test_resumed_and_overlapped_gossip_equal_the_plain_one(ranks):
+    for result in ranks:
+        assert result["resumed"] == [result["whole"]] * 3
+        assert result["overlapped"] == result["whole"]
+        assert result["file"][0] == result["file"][1]
+
+
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("changed", "other graphs for the 5 steps"),
+        ("changed_file", "g.csv has changed"),
+        ("other_files", "differs between the ranks"),
+        ("diverging", "different graphs within the first 4 steps"),
+        ("no_epochs", "length of an epoch is unknown"),
+        ("no_interval", "no interval"),
+    ],
+)
+def test_gossip_ranks_raise_the_same_error(ranks, case, message):
+    for result in ranks:
+        assert message in result[case]
