@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import weakref
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,11 +21,12 @@ import torch
 from mlscale.core.errors import UserError
 from mlscale.core.training.sharding import find_fsdp_modules
 from mlscale.core.training.tensor_ops import get_version
+from mlscale.decentral.exchange.buckets import assign_buckets
 from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.user_loop.gradient_trackers import StaleGradientTracker
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from torch import nn
     from torch.distributed import ProcessGroup
@@ -39,41 +39,6 @@ if TYPE_CHECKING:
 
 DEFAULT_BUCKET_BYTES = 8_000_000
 OVERLAPPED_ALGORITHM = "atc"
-
-
-@dataclass(frozen=True, slots=True)
-class ParameterBucket:
-    """Adjacent parameter tensors that are stepped and sent together.
-
-    Attributes:
-        tensors: Their indices in the layout.
-        part: Their slice of the flat tensor.
-    """
-
-    tensors: range
-    part: slice
-
-
-def assign_buckets(sizes: Sequence[int], max_elements: int) -> list[ParameterBucket]:
-    """Group parameter tensors into buckets, from the last tensor to the first.
-
-    Args:
-        sizes: The number of elements of each tensor, in flat order.
-        max_elements: Maximum number of elements per bucket. A larger tensor gets its own bucket.
-    """
-    buckets = []
-    end = len(sizes)
-    last = sum(sizes)
-    bucket_size = 0
-    for index in reversed(range(len(sizes))):
-        bucket_size += sizes[index]
-        next_size = sizes[index - 1] if index else max_elements
-        if bucket_size + next_size > max_elements:
-            buckets.append(ParameterBucket(range(index, end), slice(last - bucket_size, last)))
-            end = index
-            last = last - bucket_size
-            bucket_size = 0
-    return buckets
 
 
 class OverlappedGossip(Gossip):

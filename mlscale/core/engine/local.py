@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.engine.attempts import JobAttempts, create_job_attempts, get_poll_interval_s
 from mlscale.core.engine.process import WorkerProcess, prepare_fork_server, wait_for_handles
+from mlscale.core.engine.standby import start_job
 from mlscale.core.resources.devices import list_job_devices
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ class LocalEngine:
         attempts.start_attempt(self._select_devices(running))
         prepare_fork_server([work.partition(":")[0], *self.preload], self.threads_per_worker)
         try:
-            running.append(WorkerProcess(work, attempts, self.threads_per_worker))
+            running.append(start_job(work, attempts, self.threads_per_worker))
         except (OSError, EOFError) as error:  # Out of memory or handles, or no fork server.
             time.sleep(
                 get_poll_interval_s(self.heartbeat_timeout_s)

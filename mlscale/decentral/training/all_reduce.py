@@ -18,8 +18,8 @@ import torch.distributed as dist
 
 from mlscale.core.errors import WorkFailed
 from mlscale.decentral.algorithms.dsgd import AllReduce
+from mlscale.decentral.exchange.buckets import assign_buckets
 from mlscale.decentral.exchange.costs import count_all_reduce_bytes
-from mlscale.decentral.overlap import assign_buckets
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.distributed.launch import MISSING_NCCL
+from mlscale.core.engine.standby import discard_standby_workers
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.resources.devices import (
     activate_device,
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
+    from mlscale.core.resources.size_checks import Estimator
     from mlscale.core.runs.results import RunStatus
     from mlscale.core.runs.run import Run
     from mlscale.decentral.training.config import TrainConfig
@@ -74,8 +76,10 @@ def run(config: TrainConfig, run: Run) -> Result:
         KeyboardInterrupt: Ctrl-C or a termination signal. The current step was saved.
     """
     set_torch_threads()
-    check_sizes(config, estimate_topology)
     with contextlib.ExitStack() as stack:
+        stack.callback(discard_standby_workers)
+        _check_sizes(config, estimate_topology)
+
         # Replicas run either on this machine or in one torchrun process each.
         world = torchrun_world()
         session = None
@@ -92,7 +96,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             setup = build_training_setup(config)
             observer = None
             if world is None or world.rank == 0:
-                check_sizes(config, make_replica_estimator(setup, run.device))
+                _check_sizes(config, make_replica_estimator(setup, run.device))
                 observer = EpochEvaluator(setup, run, build_checked_model(setup, run.device))
                 report_task(run, setup.task)
                 observer.measure_initial_loss()
@@ -119,6 +123,16 @@ def run(config: TrainConfig, run: Run) -> Result:
             raise
 
     return _add_membership(_finish(setup, run, observer), elastic)
+
+
+def _check_sizes(config: TrainConfig, estimate: Estimator[TrainConfig]) -> None:
+    """Check the sizes. The estimate includes the replicas' processes, which may already run."""
+    try:
+        check_sizes(config, estimate)
+    except UserError:
+        if not discard_standby_workers():
+            raise
+        check_sizes(config, estimate)
 
 
 def _finish(setup: TrainingSetup, run: Run, observer: EpochEvaluator | None) -> Result:

@@ -11,7 +11,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.overlap import OverlappedGossip, ParameterBucket, assign_buckets
+from mlscale.decentral.exchange.buckets import ParameterBucket, assign_buckets
+from mlscale.decentral.overlap import OverlappedGossip
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
