@@ -86,7 +86,8 @@ def prepare_workers(modules: Sequence[str], num_threads: int, num_workers: int) 
     num_fitting = int(MAX_MEMORY_FRACTION * get_available_memory() / WORKER_BYTES)
     with contextlib.suppress(OSError):  # The engine tries again, and reports the error.
         for _ in range(min(num_workers, num_fitting, MAX_WORKERS_PER_CPU * count_usable_cpus())):
-            _idle_workers.append(StandbyWorker(modules, num_threads))
+            worker = StandbyWorker(modules, num_threads)
+            _idle_workers.append(worker)
 
 
 def start_job(work: str, attempts: JobAttempts, num_threads: int) -> process.WorkerProcess:

@@ -2,9 +2,10 @@
 
 import multiprocessing
 import os
+import time
 
 import pytest
-from runner import run_python, wait_until
+from runner import POLL_INTERVAL_S, TIMEOUT_S, run_python
 
 from mlscale.core.engine import process, standby
 from mlscale.core.engine.jobs import Job, JobRecorded
@@ -49,7 +50,10 @@ def run_jobs(count):
 
 def test_jobs_run_on_the_standby_workers_that_fit_in_memory(list_importers, tmp_path, monkeypatch):
     standby.prepare_workers(["missing_module", "early_work"], 1, 1000)
-    wait_until(lambda: len(list_importers()) == 2)
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while len(list_importers()) < 2:
+        assert time.monotonic() < deadline_s
+        time.sleep(POLL_INTERVAL_S)
     early = list_importers()
     monkeypatch.setenv("LATE", "yes")
     monkeypatch.chdir(tmp_path)
