@@ -96,7 +96,6 @@ TOPOLOGY_FAMILIES = (
 FILE_TOPOLOGY_DESCRIPTION = (
     'edge list file with one edge per line: "0 1", "0 1 0.25" or "0 > 1" (directed)'
 )
-FUNCTION_TOPOLOGY_DESCRIPTION = "a function of the number of ranks, step, epoch and dispersion"
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,11 +11,7 @@ from mlscale.core.runs.results import Result
 from mlscale.decentral.exchange.costs import count_sends
 from mlscale.decentral.graphs.described import DescribedGraph, build_described_graph
 from mlscale.decentral.graphs.mixing import check_connected
-from mlscale.decentral.graphs.names import (
-    FILE_TOPOLOGY_DESCRIPTION,
-    FUNCTION_TOPOLOGY_DESCRIPTION,
-    TOPOLOGY_FAMILIES,
-)
+from mlscale.decentral.graphs.names import FILE_TOPOLOGY_DESCRIPTION, TOPOLOGY_FAMILIES
 from mlscale.decentral.graphs.report import write_report
 from mlscale.decentral.graphs.spectral import (
     ZERO_NORM_TOLERANCE,
@@ -56,7 +52,6 @@ def run(config: GraphsConfig, run: Run) -> Result:
         {"graph": family.pattern, "about": family.description} for family in TOPOLOGY_FAMILIES
     ]
     families.append({"graph": "file:PATH", "about": FILE_TOPOLOGY_DESCRIPTION})
-    families.append({"graph": "FILE.py:FUNCTION", "about": FUNCTION_TOPOLOGY_DESCRIPTION})
     tables = {"graphs": rows, "families": families}
     result = Result(study=run.study, protocol=COLUMN_DEFINITIONS, tables=tables)
     if run.path is not None:

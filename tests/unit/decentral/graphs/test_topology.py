@@ -209,7 +209,7 @@ def test_unknown_graph_error_hint_lists_ada_topology() -> None:
             build_topology_schedule(TrainConfig(graph=name, gpus=4, epochs=2), 3)
         assert raised.value.hint is not None
         assert raised.value.hint.startswith(f"{near}available graphs: complete, ring, ")
-        assert raised.value.hint.endswith(", matching, ada, file:PATH")
+        assert raised.value.hint.endswith(", matching, ada, file:PATH, FILE.py:FUNCTION")
 
 
 def test_topology_schedule_rejects_disconnected_graph(tmp_path: Path) -> None:
