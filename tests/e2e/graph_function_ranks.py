@@ -146,6 +146,9 @@ def check_all():
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
+        path = Path(f"slots-{dist.get_rank()}.csv")
+        path.write_text("slot,source,target\n0,0,1\n1,1,2\n2,2,3\n")
+        build(f"file:{path}")
         plain = train(build(lambda n: "ring", dispersion_interval=2), range(4))
     return {
         **check_adaptive(),

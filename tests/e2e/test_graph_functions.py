@@ -149,8 +149,12 @@ def test_gossip_sends_norms_only_if_the_function_takes_the_dispersion(ranks):
     for result in ranks:
         assert result["sent_bytes"] == 7 * 2 * MODEL_BYTES + 3 * 3 * 2 * 4
         assert result["plain_bytes"] == 4 * 2 * MODEL_BYTES
-    (warning,) = ranks[0]["warnings"]
-    assert "dispersion_interval has no effect" in warning
+
+
+def test_gossip_warns_about_unused_columns_and_options(ranks):
+    column, option = ranks[0]["warnings"]
+    assert "'slot'" in column
+    assert "dispersion_interval has no effect" in option
 
 
 def test_resumed_and_overlapped_gossip_equal_the_plain_one(ranks):

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.reporter import SilentReporter, use_reporter
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.algorithms.compatibility import AlgorithmRequirements, check_graph_compatible
 from mlscale.decentral.exchange.graph_coordinator import GraphCoordinator
@@ -43,6 +44,17 @@ def is_function_choice(graph: object) -> bool:
     if isinstance(graph, str):
         return is_graph_function(graph)
     return callable(graph) and not hasattr(graph, "num_ranks")
+
+
+class _NoteCollector(SilentReporter):
+    """Keeps the notes about a graph file, which a script has no command to print."""
+
+    def __init__(self) -> None:
+        self.notes: list[str] = []
+
+    def note(self, text: str) -> None:
+        """Keep a note."""
+        self.notes.append(text)
 
 
 class LoopTopology:
@@ -85,8 +97,9 @@ class LoopTopology:
         self.schedule: TopologySchedule | FunctionSchedule
         choice: Any = graph
         if not is_function_choice(graph):
-            resolved = resolve_graph(choice, num_ranks, weights, form, seed)
-            messages = check_graph_compatible(algorithm_class, resolved)
+            with use_reporter(collector := _NoteCollector()):
+                resolved = resolve_graph(choice, num_ranks, weights, form, seed)
+            messages = [*collector.notes, *check_graph_compatible(algorithm_class, resolved)]
             self.schedule = TopologySchedule([(0, resolved)], 1)
             if isinstance(graph, str) and graph.startswith("file:"):
                 self._name = f"file:{PurePath(graph.removeprefix('file:')).name}"
