@@ -15,7 +15,6 @@ from mlscale.core.gates.declarations import (
 )
 from mlscale.core.report.panels import Panel
 from mlscale.core.runs.files import RunPolicy
-from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.user_code.trust import shorten_class_reference
 from mlscale.decentral.bench.config import BENCH_PRESETS, BenchConfig, ReportConfig
 from mlscale.decentral.graphs.config import GraphsConfig
@@ -26,16 +25,14 @@ from mlscale.decentral.training.config import (
     TrainConfig,
     get_bench_defaults,
     get_train_defaults,
-    list_preloaded_modules,
 )
 
 
-def _start_fork_server(config: TrainConfig) -> None:
-    """Let the replicas' fork server import torch in parallel with this process."""
-    from mlscale.core.engine.process import prepare_fork_server
+def _prepare_replica_processes(config: TrainConfig) -> None:
+    """Let the replicas import torch in parallel with this process."""
+    from mlscale.decentral.training.startup import prepare_replica_processes
 
-    if config.engine == "processes" and torchrun_world() is None and not config.elastic:
-        prepare_fork_server(list_preloaded_modules(config), num_threads=1)
+    prepare_replica_processes(config)
 
 
 def _select_variant(invocation: Invocation[GraphsConfig]) -> Invocation[GraphsConfig]:
@@ -97,7 +94,7 @@ DECENTRAL_TRAIN_COMMAND = Command(
     presets=TRAIN_PRESETS,
     defaults=get_train_defaults,
     label=lambda config: f"{shorten_class_reference(config.algorithm)}-{config.graph}",
-    prepare=_start_fork_server,
+    prepare=_prepare_replica_processes,
     distributed=True,
     report=TrainingReport(
         panels=(
