@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.batching.config import FIXED_BATCH_NAME_PREFIX
 from mlscale.batching.probe.results import MAX_RELATIVE_LOSS_INCREASE, BranchVerdict
 from mlscale.batching.study.rows import (
     BASELINE_VERDICT,
-    FIXED_BATCH_NAME_PREFIX,
 )
 from mlscale.core.report.answers import (
     Difference,
@@ -28,6 +28,7 @@ from mlscale.core.report.numbers import (
     format_magnitude,
     format_significant,
 )
+from mlscale.core.statistics.comparison import REFERENCE_VERDICT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -98,13 +99,15 @@ def _describe_branches(rows: Sequence[BatchSizeBranchRow]) -> str:
 
 
 def answer_study(document: Document) -> str:
-    """Compare the controllers with the best fixed batch size, and say which method saves steps."""
+    """Compare the controllers with the reference method, and say which method saves steps."""
     config = document["config"]
     rows = {row["method"]: row for row in document["tables"]["methods"]}
     methods = [f"{FIXED_BATCH_NAME_PREFIX}{size}" for size in config["fixed_batch_sizes"]]
     methods += config["controllers"]
     incomplete = [
-        name for name in methods if name not in rows or len(rows[name]["seeds"]) < config["seeds"]
+        rows[method]["name"] if method in rows else method
+        for method in methods
+        if method not in rows or len(rows[method]["seeds"]) < config["seeds"]
     ]
     return join_sentences(
         _describe_losses(rows) + describe_exclusions(incomplete),
@@ -113,21 +116,28 @@ def answer_study(document: Document) -> str:
 
 
 def _describe_losses(rows: Mapping[str, MethodSummaryRow]) -> str:
-    differences = [
-        Difference.from_summary(name, reduction).negate()
-        for name, row in rows.items()
+    differences = {
+        method: Difference.from_summary(row["name"], reduction).negate()
+        for method, row in rows.items()
         if (reduction := row.get("difference"))
-    ]
+    }
     if not differences:
-        return describe_means("test loss", {name: row["test_loss"] for name, row in rows.items()})
-    (best,) = (name for name, row in rows.items() if row["verdict"] == BASELINE_VERDICT)
-    size = best.removeprefix(FIXED_BATCH_NAME_PREFIX)
-    loss = format_magnitude(rows[best]["test_loss"]["mean"])
+        return describe_means("test loss", {row["name"]: row["test_loss"] for row in rows.values()})
+    (reference,) = (
+        row for row in rows.values() if row["verdict"] in (BASELINE_VERDICT, REFERENCE_VERDICT)
+    )
+    loss = format_magnitude(reference["test_loss"]["mean"])
+    if reference["method"].startswith(FIXED_BATCH_NAME_PREFIX):
+        size = reference["method"].removeprefix(FIXED_BATCH_NAME_PREFIX)
+        baseline = f"{loss} at a fixed batch size of {size}"
+    else:
+        baseline = f"{loss} for {reference['name']}"
     controllers = [
-        item for item in differences if not item.name.startswith(FIXED_BATCH_NAME_PREFIX)
+        difference
+        for method, difference in differences.items()
+        if not method.startswith(FIXED_BATCH_NAME_PREFIX)
     ]
-    baseline = f"{loss} at a fixed batch size of {size}"
-    return describe_differences("test loss", baseline, controllers or differences)
+    return describe_differences("test loss", baseline, controllers or list(differences.values()))
 
 
 def _describe_steps(
@@ -136,9 +146,10 @@ def _describe_steps(
     if choice is None or len(rows) == 1:
         return ""
     methods = "methods" if is_complete else "stable methods"
+    chosen = rows[choice["method"]]
     text = (
         f"Of the {methods} within {100 * choice['margin']:g}% of the lowest validation loss, "
-        f"{choice['method']} takes the fewest steps ({rows[choice['method']]['steps']:,.0f})"
+        f"{chosen['name']} takes the fewest steps ({chosen['steps']:,.0f})"
     )
     if choice["method"] != choice["best"] and choice["noninferiority"] != "non-inferior":
         text += ", but a larger increase in loss is not ruled out"

@@ -11,7 +11,16 @@ from mlscale.core.config.options import checkpoint_interval_option, device_optio
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
-from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
+from mlscale.core.sweeps.names import find_method, name_methods
+from mlscale.core.sweeps.options import (
+    check_versus,
+    list_recorded_methods,
+    list_unused_options,
+    lrs_option,
+    names_option,
+    tuning_seeds_option,
+    versus_option,
+)
 from mlscale.core.tasks.options import (
     TaskOptions,
     continue_from_option,
@@ -22,13 +31,14 @@ from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboa
 from mlscale.core.training.options import warmup_option, weight_decay_option
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
 LrRule = Literal["none", "root", "linear", "adascale"]
 
 DEFAULT_MAX_BATCH_SIZE = 1024
 DEFAULT_FIXED_BATCH_SIZES = (16, 64, 256)
 DEFAULT_SIMIGRAD_TARGET = 0.1
+FIXED_BATCH_NAME_PREFIX = "fixed "
 
 
 def _simigrad_target_option() -> Any:
@@ -210,6 +220,7 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
         DEFAULT_FIXED_BATCH_SIZES,
         help="Comma-separated fixed batch sizes to use as baselines.",
         metavar="N,N",
+        may_change=True,
         ge=1,
         section="Batch size",
     )
@@ -220,8 +231,17 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
             "module:CLASS. Each starts at the smallest fixed batch size."
         ),
         metavar="NAME,NAME",
+        may_change=True,
         section="Batch size",
     )
+    versus: str | None = versus_option(
+        help=(
+            "Controller or fixed batch size with which the others are compared. Default: the "
+            "fixed batch size with the lowest validation loss."
+        ),
+        section="Batch size",
+    )
+    names: tuple[str, ...] = names_option(section="Batch size")
     simigrad_target: float = _simigrad_target_option()
     lrs: tuple[float, ...] = lrs_option((0.02, 0.05, 0.15))
     tuning_seeds: int | None = tuning_seeds_option()
@@ -258,6 +278,28 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
                 )
         if len(set(self.controllers)) != len(self.controllers):
             raise UserError(f"--controllers contains duplicates: {','.join(self.controllers)}")
+        check_versus(self.reference_method or self.versus, self.method_names)
+
+    @property
+    def method_names(self) -> dict[str, str]:
+        """The name of each method in tables: the fixed batch sizes, then the controllers."""
+        fixed = [f"{FIXED_BATCH_NAME_PREFIX}{size}" for size in self.fixed_batch_sizes]
+        return name_methods([*fixed, *self.controllers], self.names)
+
+    @property
+    def reference_method(self) -> str | None:
+        """The method that `--versus` names, if any. A number stands for that fixed batch size."""
+        if self.versus is None:
+            return None
+        prefix = FIXED_BATCH_NAME_PREFIX if self.versus.isdigit() else ""
+        return find_method(prefix + self.versus, self.method_names)
+
+    def list_changeable_options(
+        self, stored: Mapping[str, Any], records: Sequence[Mapping[str, Any]]
+    ) -> set[str]:
+        """See `GrowingConfig`. Every record names its learning rate, wherever that came from."""
+        methods = list_recorded_methods(stored, records, option="controllers", field="method")
+        return {"use_task_lr", *list_unused_options({"simigrad_target": ["simigrad"]}, methods)}
 
 
 def make_tiny_train_config() -> TrainConfig:

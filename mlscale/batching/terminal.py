@@ -70,12 +70,12 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     tables = document["tables"]
     if rows := tables.get("methods"):
         yield from summarize_tables(
-            build_methods_table(rows),
+            build_methods_table(rows, document["protocol"]),
             build_custom_metrics_table(rows),
             build_nearest_fixed_table(rows),
         )
         yield from summarize_findings(tables["findings"])
         if (choice := tables["recommendation"]) != {}:  # empty if it was not determined
-            yield to_plain_text(f"recommendation: {describe_recommendation(choice)}")
+            yield to_plain_text(f"recommendation: {describe_recommendation(choice, rows)}")
             if choice and "command" in choice:
                 yield StyledText(choice["command"], wrap=False)

@@ -146,6 +146,7 @@ DECENTRAL_BENCH_COMMAND = Command(
     examples=(
         "mlscale decentral bench --graphs ring,exp --n 8 --seeds 3",
         "mlscale decentral bench --graphs ring,ada --algorithms atc,diloco --lrs 0.03,0.1,0.3",
+        "mlscale decentral bench --graphs ring,exp --algorithms atc,sgp --versus atc",
     ),
     config_type=BenchConfig,
     run="mlscale.decentral.bench.run:run",

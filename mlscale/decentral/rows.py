@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypedDict, cast
-
-from mlscale.core.user_code.trust import shorten_class_reference
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, cast
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -53,14 +51,28 @@ class CommunicationCostRow(TypedDict):
     overlapped_ms: float | None
 
 
+NO_GRAPH = "none"
+"""The `graph` of a method without a topology. It is not null, since pandas drops null groups."""
+
+
 class BenchCellKeys(TypedDict):
-    """The keys that identify a benchmark configuration in a result row."""
+    """The keys that identify a benchmark configuration in a result row.
+
+    Attributes:
+        algorithm_name: The algorithm's name in tables and figures.
+        label: The name of the topology, or else of the algorithm, followed by the variant.
+        versus_algorithm: The algorithm of the configuration that paired differences refer to.
+        versus_graph: The topology of that configuration.
+    """
 
     algorithm: str
-    graph: str | None
+    graph: str
     n: int
     variant: str
+    algorithm_name: str
     label: str
+    versus_algorithm: str
+    versus_graph: str
 
 
 class BenchCellRow(BenchCellKeys):
@@ -70,7 +82,8 @@ class BenchCellRow(BenchCellKeys):
         seeds: The seeds that finished training. Without any, all metrics are None.
         lr: The base learning rate, if `--lrs` selected it.
         curves: The axes "epoch", "step" and "sent_bytes", and a `MeanCurve` per plotted metric.
-        difference: The accuracy minus that of all-reduce, paired by seed. For a task without
+        accuracy_name: "accuracy", or "next-token accuracy" for a causal language model.
+        difference: The accuracy minus that of the reference, paired by seed. For a task without
             accuracy, it is the difference in test loss.
         loss_difference: The same difference in test loss, for every task.
         local_test_loss: The replicas' mean test loss, for a task without accuracy.
@@ -80,6 +93,7 @@ class BenchCellRow(BenchCellKeys):
     seeds: list[int]
     diverged: list[int]
     unfinished: list[int]
+    accuracy_name: str
     accuracy: SeedSummary | None
     local_accuracy: SeedSummary | None
     test_loss: SeedSummary | None
@@ -116,7 +130,7 @@ class TargetRow(BenchCellKeys):
         num_ending_above: Number of seeds whose final loss is above the target.
         is_reached_at_once: Whether every seed is there at its first evaluation.
         bytes: Bytes sent per replica.
-        steps_ratio: Geometric mean of the ratio to all-reduce, paired by seed.
+        steps_ratio: Geometric mean of the ratio to the reference, paired by seed.
         bytes_ratio: The same for the bytes.
     """
 
@@ -137,6 +151,7 @@ class CorrelationRow(TypedDict):
     variant: str
     n: int
     algorithm: str
+    algorithm_name: str
     metric: str
     graphs: int
     seeds: list[int]
@@ -166,13 +181,30 @@ def get_metric_summary(row: BenchCellRow, metric: str) -> SeedSummary:
     return cast("SeedSummary", get_row_value(row, metric))
 
 
+def has_graph(row: BenchCellKeys) -> bool:
+    """Return whether a row's algorithm uses a topology."""
+    return row["graph"] != NO_GRAPH
+
+
+def get_plain_label(row: BenchCellKeys) -> str:
+    """Return a row's label without its variant."""
+    return row["label"].removesuffix(f", {row['variant']}")
+
+
 def format_method_name(row: BenchCellKeys, rows: Sequence[BenchCellKeys]) -> str:
     """Return a row's label, with its algorithm if the rows have several that use a graph."""
-    algorithm = shorten_class_reference(row["algorithm"])
-    others = {other["algorithm"] for other in rows} - {row["algorithm"]}
-    if algorithm in map(shorten_class_reference, others):
-        algorithm = row["algorithm"]
-    if row["graph"] is None:
-        return row["label"].replace(row["algorithm"], algorithm)
-    is_ambiguous = any(other["graph"] and other["algorithm"] != row["algorithm"] for other in rows)
-    return f"{algorithm} {row['label']}" if is_ambiguous else row["label"]
+    algorithms = {other["algorithm"] for other in rows if has_graph(other)}
+    is_ambiguous = has_graph(row) and len(algorithms) > 1
+    return f"{row['algorithm_name']} {row['label']}" if is_ambiguous else row["label"]
+
+
+BenchRowT = TypeVar("BenchRowT", bound=BenchCellKeys)
+
+
+def find_reference_row(row: BenchRowT, rows: Sequence[BenchRowT]) -> BenchRowT | None:
+    """Return the other row that a row's paired differences refer to, if there is one."""
+    wanted = row["versus_algorithm"], row["versus_graph"], row["n"], row["variant"]
+    for other in rows:
+        if (other["algorithm"], other["graph"], other["n"], other["variant"]) == wanted:
+            return None if other is row else other
+    return None

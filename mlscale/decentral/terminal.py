@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import format_truncated_list
@@ -16,7 +15,6 @@ from mlscale.core.report.summary import (
     plain_table,
     short_table,
 )
-from mlscale.core.user_code.trust import shorten_class_reference
 from mlscale.decentral.algorithms.names import uses_graph
 from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
@@ -29,10 +27,13 @@ from mlscale.decentral.bench.tables import (
 )
 from mlscale.decentral.graphs.report import build_properties_table
 from mlscale.decentral.plan.report import build_cost_table, build_outer_sync_table
+from mlscale.decentral.rows import NO_GRAPH, get_plain_label
 from mlscale.decentral.training.records import describe_waiting
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from mlscale.decentral.rows import BenchCellKeys
 
 MAX_LISTED_STAGES = 6
 TRAIN_METRIC_LABELS = {
@@ -91,32 +92,27 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
     tables = document["tables"]
     rows = tables.get("cells", [])
     quality = choose_quality_metric(rows)
-    names = _shorten_algorithm_names({row["algorithm"] for row in rows})
+    versus = document["protocol"].get("versus", "")  # An interrupted run has no protocol.
     for variant, num_ranks in dict.fromkeys((row["variant"], row["n"]) for row in rows):
         size_rows = [row for row in rows if (row["variant"], row["n"]) == (variant, num_ranks)]
         has_multiple_algorithms = (
             len({row["algorithm"] for row in size_rows} - {BASELINE_ALGORITHM}) > 1
         )
         labeled = [
-            row
-            | {
-                "label": _format_row_label(
-                    row, names[row["algorithm"]], with_algorithm=has_multiple_algorithms
-                )
-            }
+            row | {"label": _format_row_label(row, with_algorithm=has_multiple_algorithms)}
             for row in size_rows
         ]
         yield f"n = {num_ranks}" + (f", {variant}" if variant else "")
         yield from summarize_tables(
-            build_loss_table(labeled),
-            build_quality_table(labeled, quality),
+            build_loss_table(labeled, versus),
+            build_quality_table(labeled, quality, versus),
             build_metrics_table(labeled),
             build_traffic_table(labeled),
         )
         yield ""
         for entry in tables.get("verdict", []):
             if (entry["variant"], entry["n"]) == (variant, num_ranks):
-                prefix = f"{names[entry['algorithm']]}: " if has_multiple_algorithms else ""
+                prefix = f"{entry['algorithm_name']}: " if has_multiple_algorithms else ""
                 for sentence in entry["sentences"].values():
                     yield f"{prefix}{sentence}"
         for entry in tables.get("target_verdict", []):
@@ -126,24 +122,16 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
     if rows:
         yield from _summarize_label_skew(document["protocol"])
         yield "degree: maximum number of replicas that one receives from in a step"
-        yield f"vs. all-reduce: {quality.difference_unit}, paired by seed; CIs are over seeds"
+        yield f"vs. {versus}: {quality.difference_unit}, paired by seed; CIs are over seeds"
         yield "consensus dist.: mean squared distance of the replicas from their average"
         yield "Gini: dispersion of tensor norms across replicas"
         yield "MB/step: data sent per replica; x all-reduce: relative to all-reduce"
 
 
-def _shorten_algorithm_names(algorithms: set[str]) -> dict[str, str]:
-    """Omit the files of custom classes, unless that would make two names equal."""
-    names = {algorithm: shorten_class_reference(algorithm) for algorithm in algorithms}
-    counts = Counter(names.values())
-    return {full: short if counts[short] == 1 else full for full, short in names.items()}
-
-
-def _format_row_label(row: dict[str, Any], algorithm: str, *, with_algorithm: bool) -> str:
+def _format_row_label(row: BenchCellKeys, *, with_algorithm: bool) -> str:
     """Return a row's label without the variant, which the table heading already shows."""
-    prefix = f"{algorithm} " if with_algorithm and row["graph"] else ""
-    label = str(row["label"]).replace(row["algorithm"], algorithm)
-    return prefix + label.removesuffix(f", {row['variant']}")
+    prefix = f"{row['algorithm_name']} " if with_algorithm and row["graph"] != NO_GRAPH else ""
+    return prefix + get_plain_label(row)
 
 
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:

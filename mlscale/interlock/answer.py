@@ -14,6 +14,7 @@ from mlscale.core.report.answers import (
     format_names,
     format_points,
     join_sentences,
+    name_accuracy,
 )
 from mlscale.core.report.numbers import format_count, format_fixed, format_percent
 from mlscale.core.sweeps.baselines import TRAIN_LONGER_ADVICE
@@ -55,14 +56,13 @@ def answer_bench(document: Document) -> str:
         for name, row in rows.items()
         if row.get("difference")
     ]
-    baseline = "end-to-end training"
+    baseline = f"{protocol.get('versus', BASELINE_STRATEGY)} training"
     if "accuracy_margin" in protocol:
-        limit = f"a {100 * protocol['accuracy_margin']:g}-point accuracy margin"
-        comparison = describe_differences(
-            "accuracy", baseline, differences, format_points, " points"
-        )
+        accuracy = name_accuracy("accuracy", protocol)
+        limit = f"a {100 * protocol['accuracy_margin']:g}-point {accuracy} margin"
+        comparison = describe_differences(accuracy, baseline, differences, format_points, " points")
         means = describe_means(
-            "accuracy", {name: row["accuracy"] for name, row in rows.items()}, format_percent
+            accuracy, {name: row["accuracy"] for name, row in rows.items()}, format_percent
         )
     else:
         limit = f"a {100 * protocol['loss_margin']:g}% test loss margin"
@@ -79,7 +79,7 @@ def answer_bench(document: Document) -> str:
 
 
 def _describe_speedup(rows: Iterable[StrategyRow], limit: str) -> str:
-    faster = [row for row in rows if row["speedup"] > 1 and row["noninferiority"]]
+    faster = [row for row in rows if row["speedup"] > 1 and row.get("noninferiority")]
     if not faster:
         return "None of the trained strategies is predicted to be faster than 1F1B"
     safe = [row for row in faster if row["noninferiority"] == "non-inferior"]

@@ -11,7 +11,7 @@ from mlscale.core.config.options import checkpoint_interval_option, device_optio
 from mlscale.core.engine.config import SweepSettings, heartbeat_timeout_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
-from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
+from mlscale.core.sweeps.options import check_versus, lrs_option, tuning_seeds_option, versus_option
 from mlscale.core.system.torchrun import get_torchrun_world_size
 from mlscale.core.tasks.options import (
     TaskOptions,
@@ -30,7 +30,7 @@ from mlscale.interlock.strategies import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
 TiedEmbeddingsMode = Literal["auto", "tie", "untie"]
 
@@ -264,6 +264,14 @@ class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
             "training, and A@W trains with a local loss weight of W."
         ),
         metavar="NAME,NAME",
+        may_change=True,
+        section="Comparison",
+    )
+    versus: str | None = versus_option(
+        help=(
+            "Strategy with which the others are compared. The recommendation always refers to "
+            "end-to-end training, which is also the default."
+        ),
         section="Comparison",
     )
     local_loss_weight: float | None = opt(
@@ -338,6 +346,14 @@ class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
             raise UserError("--strategies must include end-to-end and must not contain duplicates")
         for strategy in self.strategies:
             self.training(strategy, self.lrs[0], self.seed, self.micro_batches)
+        check_versus(self.versus, self.strategies)
+
+    def list_changeable_options(
+        self, stored: Mapping[str, Any], records: Sequence[Mapping[str, Any]]
+    ) -> set[str]:
+        """See `GrowingConfig`. Every record names its learning rate, wherever that came from."""
+        del stored, records
+        return {"use_task_lr"}
 
     def training(self, strategy: str, lr: float, seed: int, micro_batches: int = 1) -> TrainConfig:
         """Build the configuration of one single-process run. Accuracy is engine-independent."""

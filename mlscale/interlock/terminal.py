@@ -37,12 +37,14 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
         build_metrics_table,
         build_strategies_table,
         build_time_table,
+        build_versus_table,
     )
 
     tables = document["tables"]
     if rows := tables.get("strategies"):
         yield from summarize_tables(
-            build_strategies_table(rows),
+            build_strategies_table(rows, document["protocol"]),
+            build_versus_table(rows, document["protocol"]),
             build_time_table(rows),
             build_metrics_table(rows),
             build_costs_table(tables["costs"]),

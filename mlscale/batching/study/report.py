@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
+from mlscale.batching.config import FIXED_BATCH_NAME_PREFIX
 from mlscale.batching.study.results import make_study_loss_column
-from mlscale.batching.study.rows import FIXED_BATCH_NAME_PREFIX
+from mlscale.batching.study.rows import BASELINE_VERDICT
 from mlscale.batching.study.tradeoff import describe_recommendation
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.blocks import CodeSnippet, Column, KeyValueList, Section, SortableTable
 from mlscale.core.report.figures import add_legend
 from mlscale.core.report.method_comparison import (
@@ -16,6 +18,7 @@ from mlscale.core.report.method_comparison import (
     SEEDS_FIELD,
     build_figure_block,
     make_mean_card,
+    name_accuracy_column,
     plot_mean_with_ci,
     write_comparison_report,
 )
@@ -24,7 +27,7 @@ from mlscale.core.report.tables import Field, build_table, make_interval_field
 from mlscale.core.sweeps.report import plot_mean_curve, use_compact_ticks
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from matplotlib.figure import Figure
 
@@ -46,7 +49,7 @@ AXIS_LABELS = {
 }
 LOG_AXIS_LOSS_RATIO = 100
 """Ratio of the highest to the lowest test loss from which losses are plotted on a log scale."""
-METHOD_FIELD: Field = (Column("method", short="method"), "method")
+METHOD_FIELD: Field = (Column("method", short="method"), "name")
 
 
 def write_report(run: Run, result: Result, loss_unit: str) -> None:
@@ -72,31 +75,34 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         alt="Test loss and batch size during training",
     )
     nearest = build_nearest_fixed_table(rows)
+    methods = build_methods_table(rows, result.protocol)
     write_comparison_report(
         run,
         result,
         title=f"Adaptive and fixed batch sizes on {result.protocol['task']}",
         cards=[
             make_mean_card(
-                row["method"], row["test_loss"], loss, unit=loss_label, lower_is_better=True
+                row["name"], row["test_loss"], loss, unit=loss_label, lower_is_better=True
             )
             for row in rows
         ],
         findings=[
-            _build_recommendation_section(tables["recommendation"]),
+            _build_recommendation_section(tables["recommendation"], rows),
             Section("Findings", (KeyValueList(tables["findings"]),)),
         ],
         evidence=[
             Section("Loss against optimizer steps", (tradeoff, nearest), "nearest_fixed"),
             Section("Training curves", (curves,)),
-            Section("Loss and cost by method", (build_methods_table(rows),), "methods"),
+            Section("Loss and cost by method", (methods,), "methods"),
             Section("Custom test metrics", (build_custom_metrics_table(rows),), "metrics"),
         ],
     )
 
 
-def _build_recommendation_section(choice: Recommendation | None) -> Section:
-    summary = KeyValueList({"method": describe_recommendation(choice)})
+def _build_recommendation_section(
+    choice: Recommendation | None, rows: Sequence[MethodSummaryRow]
+) -> Section:
+    summary = KeyValueList({"method": describe_recommendation(choice, rows)})
     if choice is None:
         return Section("Recommendation", (summary,))
     caption = "Run this command from the directory in which you started the study."
@@ -115,7 +121,7 @@ def plot_tradeoff(figure: Figure, rows: Sequence[MethodSummaryRow], loss_label: 
     )
     axes.plot([steps for steps, _ in fixed], [loss for _, loss in fixed], color="gray", linewidth=1)
     handles = [
-        plot_mean_with_ci(axes, series, row["method"], row["steps"], row["test_loss"])
+        plot_mean_with_ci(axes, series, row["name"], row["steps"], row["test_loss"])
         for series, row in enumerate(rows)
     ]
     axes.set(xscale="log", xlabel=AXIS_LABELS["steps"], ylabel=f"final {loss_label}")
@@ -128,7 +134,7 @@ def plot_training_curves(figure: Figure, rows: Sequence[MethodSummaryRow], loss_
     losses = [loss for row in rows for loss in row["curve"]["test_loss"]]
     for axes, (x, y) in zip(figure.subplots(1, len(PANEL_AXES)), PANEL_AXES, strict=True):
         lines = [
-            plot_mean_curve(axes, series, row["method"], row["curve"][x], row["curve"][y])
+            plot_mean_curve(axes, series, row["name"], row["curve"][x], row["curve"][y])
             for series, row in enumerate(rows)
         ]
         axes.set(xlabel=AXIS_LABELS[x], ylabel=AXIS_LABELS.get(y, loss_label))
@@ -143,11 +149,14 @@ def plot_training_curves(figure: Figure, rows: Sequence[MethodSummaryRow], loss_
     add_legend(figure, lines)
 
 
-def build_methods_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
+def build_methods_table(
+    rows: Sequence[MethodSummaryRow], protocol: Mapping[str, Any]
+) -> SortableTable:
     """Build the table with one row per fixed batch size or controller."""
     loss = make_study_loss_column(rows)
-    accuracy: list[Field] = [(ACCURACY_COLUMN, "accuracy")] if "accuracy" in rows[0] else []
-    is_wide = bool(accuracy) and loss.kind == "magnitude"
+    column = name_accuracy_column(ACCURACY_COLUMN, name_accuracy("accuracy", protocol))
+    accuracy: list[Field] = [(column, "accuracy")] if "accuracy" in rows[0] else []
+    is_wide = bool(accuracy) and (loss.kind == "magnitude" or column != ACCURACY_COLUMN)
     return build_table(
         "Each method at its best learning rate. The target is the final loss of the best fixed "
         "batch size plus the tolerance; cells are empty if it was never reached. Times are "
@@ -168,7 +177,7 @@ def build_methods_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
             (Column("steps to target", "number", 0, short="to target"), "steps_to_quality"),
             (Column("samples to target", "number", 0), "samples_to_quality"),
             (
-                Column("loss vs. best fixed"),
+                Column(f"loss vs. {protocol.get('versus', BASELINE_VERDICT)}"),
                 lambda row: row.get("verdict", "") or None,
             ),
             *map(_make_time_field, rows[0]["rounds"]),
@@ -187,10 +196,14 @@ def build_nearest_fixed_table(rows: Sequence[MethodSummaryRow]) -> SortableTable
     return build_table(
         "Each controller compared with the fixed batch size that takes the most similar number "
         "of steps. The reduction in final test loss is paired by seed, with its 95% CI.",
-        [{**row, **nearest} for row in rows if (nearest := row.get("nearest_fixed"))],
         [
-            (Column("controller", short="controller"), "method"),
-            (Column("nearest fixed batch size", short="nearest"), "method"),
+            {**nearest, "controller": row["name"]}
+            for row in rows
+            if (nearest := row.get("nearest_fixed"))
+        ],
+        [
+            (Column("controller", short="controller"), "controller"),
+            (Column("nearest fixed batch size", short="nearest"), "name"),
             (Column("ratio of steps", "number", 2, short="steps (x)"), "steps_ratio"),
             (
                 Column("loss reduction", short="loss reduction [95% CI]"),
@@ -207,7 +220,7 @@ def build_custom_metrics_table(rows: Sequence[MethodSummaryRow]) -> SortableTabl
     return build_table(
         "Final test metrics as means over seeds, at the learning rates above.",
         [
-            {"method": row["method"], "metric": name, "summary": row["metrics"][name]}
+            {"name": row["name"], "metric": name, "summary": row["metrics"][name]}
             for name in rows[0].get("metrics", {})
             for row in rows
         ],

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.batching.config import FIXED_BATCH_NAME_PREFIX
 from mlscale.batching.study.rows import (
     BASELINE_VERDICT,
-    FIXED_BATCH_NAME_PREFIX,
 )
 from mlscale.batching.study.tradeoff import (
     compare_losses,
@@ -19,8 +19,12 @@ from mlscale.batching.training.metrics import TaskMetrics, make_loss_column
 from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS
 from mlscale.core.report.numbers import format_fixed
 from mlscale.core.runs.results import Result
-from mlscale.core.statistics.comparison import INTERVAL_METHOD, summarize_values
-from mlscale.core.sweeps.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
+from mlscale.core.statistics.comparison import INTERVAL_METHOD, REFERENCE_VERDICT, summarize_values
+from mlscale.core.sweeps.lr_tuning import (
+    describe_lr_selection,
+    select_reported_records,
+    warn_if_lr_at_edge,
+)
 from mlscale.core.sweeps.seed_sweep import (
     SeedSweep,
     get_seeds,
@@ -47,14 +51,20 @@ SINGLE_WORKER_CAVEAT = (
 
 def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
     """Define the sweep over learning rates and methods (fixed batch sizes, then controllers)."""
-    methods = [
-        *(f"{FIXED_BATCH_NAME_PREFIX}{batch}" for batch in config.fixed_batch_sizes),
-        *config.controllers,
-    ]
+
+    def format_key(method: str, lr: float, seed: int, first_batch_size: int | None = None) -> str:
+        if method.startswith(FIXED_BATCH_NAME_PREFIX):
+            return f"{method}, lr {lr:g}/{seed}"
+        # Adding a smaller fixed batch size changes where the controllers start.
+        return (
+            f"{method} from {first_batch_size or min(config.fixed_batch_sizes)}, lr {lr:g}/{seed}"
+        )
+
     return SeedSweep(
-        axes={"lr": config.lrs, "method": methods},
+        axes={"lr": config.lrs, "method": list(config.method_names)},
         seeds=get_seeds(config),
-        format_key="{method}, lr {lr:g}/{seed}".format,
+        format_key=format_key,
+        extra_key_fields=("first_batch_size",),
     )
 
 
@@ -63,33 +73,40 @@ def compare_methods(
 ) -> Result:
     """Compare fixed batch sizes and controllers over the completed runs in `run.records`."""
     sweep = make_batch_size_sweep(config)
+    records = select_reported_records(sweep, run.records, config.tuning_seeds)
+    names = config.method_names
     rows = []
-    for method in sweep.axes["method"]:
+    for method, name in names.items():
         row = select_best_lr(
-            _build_row(method, lr, runs, metrics)
+            _build_row(method, name, lr, runs, metrics)
             for lr in config.lrs
-            if (runs := sweep.group_by_seed(run.records, is_job_complete, method=method, lr=lr))
+            if (runs := sweep.group_by_seed(records, is_job_complete, method=method, lr=lr))
         )
         if row is None:
             continue
         rows.append(row)
         if len(row["seeds"]) < config.seeds:
             run.note(
-                f"{method}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
+                f"{name}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
                 "excluding diverged seeds biases its mean"
             )
-    warn_if_lr_at_edge(run, {row["method"]: row["lr"] for row in rows}, config.lrs)
+    warn_if_lr_at_edge(run, {row["name"]: row["lr"] for row in rows}, config.lrs)
     fixed_rows = [row for row in rows if row["method"].startswith(FIXED_BATCH_NAME_PREFIX)]
+    baseline = select_best_lr(fixed_rows)  # The best batch size follows the same rule.
+    versus = {}
+    if config.reference_method is None:
+        _add_differences(rows, baseline, BASELINE_VERDICT)
+    else:
+        versus["versus"] = names[config.reference_method]
+        reference = next((row for row in rows if row["method"] == config.reference_method), None)
+        _add_differences(rows, reference, REFERENCE_VERDICT)
     findings: dict[str, str] = {}
-    if fixed_rows:
-        baseline = min(
-            fixed_rows, key=lambda row: (-len(row["seeds"]), row["validation_loss"]["mean"])
-        )
-        _add_baseline_comparison(rows, baseline, config.loss_margin)
+    if baseline is not None:
+        _add_costs_to_target(rows, baseline, config.loss_margin)
         for row in rows:
             if row not in fixed_rows:
                 row["nearest_fixed"] = compare_with_nearest_fixed(row, fixed_rows)
-        findings = describe_controller_findings(rows, baseline)
+        findings = describe_controller_findings(rows, baseline, versus.get("versus"))
     return Result(
         study=run.study,
         metrics={
@@ -106,6 +123,7 @@ def compare_methods(
             "quality": "final loss of the best fixed batch size "
             f"plus {100 * config.loss_margin:g}%",
             "confidence_interval": INTERVAL_METHOD,
+            **versus,
         },
         tables={
             "methods": rows,
@@ -126,7 +144,7 @@ def _make_metrics(row: MethodSummaryRow, loss_unit: str) -> dict[str, Metric]:
 
 
 def _build_row(
-    method: str, lr: float, runs: RecordsBySeed, metrics: TaskMetrics
+    method: str, name: str, lr: float, runs: RecordsBySeed, metrics: TaskMetrics
 ) -> MethodSummaryRow:
     seeds = sorted(runs)
     curves = [runs[seed][:-1] for seed in seeds]
@@ -134,6 +152,7 @@ def _build_row(
     final_points = [curve[-1] for curve in curves]
     row: MethodSummaryRow = {
         "method": method,
+        "name": name,
         "lr": lr,
         "seeds": seeds,
         "validation_loss": summarize_values(end["validation_loss"] for end in outcomes),
@@ -175,19 +194,26 @@ def _average_curves(curves: list[list[dict[str, Any]]]) -> TrainingCurve:
     }
 
 
-def _add_baseline_comparison(
+def _add_differences(
+    rows: Sequence[MethodSummaryRow], reference: MethodSummaryRow | None, label: str
+) -> None:
+    """Add each row's paired loss reduction and verdict. The reference's own verdict is `label`."""
+    for row in rows:
+        if row is reference:
+            row["difference"] = None
+            row["verdict"] = label
+        elif reference is not None:
+            row["difference"], row["verdict"] = compare_losses(row, reference)
+
+
+def _add_costs_to_target(
     rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow, tolerance: float
 ) -> None:
-    """Add each row's paired loss difference, cost to reach the target loss and projected times."""
+    """Add each row's cost to reach the target loss, and its projected times."""
     baseline_loss = baseline["test_loss"]["mean"]
     target_loss = baseline_loss * (1 + tolerance if baseline_loss >= 0 else 1 - tolerance)
     micro_batch_s = float(np.median([row["each_s"] for row in rows]))
     for row in rows:
-        if row is baseline:
-            row["difference"] = None
-            row["verdict"] = BASELINE_VERDICT
-        else:
-            row["difference"], row["verdict"] = compare_losses(row, baseline)
         curve = row["curve"]
         reached = [index for index, loss in enumerate(curve["test_loss"]) if loss <= target_loss]
         row["samples_to_quality"] = curve["step"][reached[0]] if reached else None
@@ -204,11 +230,14 @@ def make_study_loss_column(rows: Sequence[MethodSummaryRow]) -> Column:
 
 
 def describe_controller_findings(
-    rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow
+    rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow, versus: str | None = None
 ) -> dict[str, str]:
-    """Describe each controller's cost and final loss relative to the best fixed batch size."""
+    """Describe each controller's cost and final loss relative to the best fixed batch size.
+
+    `versus` is the name of the method with which the losses were compared instead, if any.
+    """
     loss = make_study_loss_column(rows).show(baseline["test_loss"]["mean"])
-    findings = {BASELINE_VERDICT: f"{baseline['method']}, test loss {loss}"}
+    findings = {BASELINE_VERDICT: f"{baseline['name']}, test loss {loss}"}
     baseline_steps = baseline["steps_to_quality"]
     baseline_samples = baseline["samples_to_quality"]
     for row in rows:
@@ -224,5 +253,8 @@ def describe_controller_findings(
                 f"{format_fixed(samples / baseline_samples)}x the samples of the best fixed batch "
                 "size"
             )
-        findings[row["method"]] = f"{cost}; final loss: {row['verdict']}"
+        if row.get("verdict", REFERENCE_VERDICT) != REFERENCE_VERDICT:
+            comparison = f"final loss vs. {versus}" if versus else "final loss"
+            cost += f"; {comparison}: {row['verdict']}"
+        findings[row["name"]] = cost
     return {**findings, "workers": SINGLE_WORKER_CAVEAT}

@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
 
 
-FIXED_BATCH_NAME_PREFIX = "fixed "
 BASELINE_VERDICT = "best fixed"
 
 
@@ -30,6 +29,7 @@ class NearestFixedComparison(TypedDict):
     """
 
     method: str
+    name: str
     steps_ratio: float
     difference: MeanDifference | None
     verdict: str
@@ -38,11 +38,14 @@ class NearestFixedComparison(TypedDict):
 class MethodSummaryRow(LearningRateRow):
     """A row of the `methods` table: a fixed batch size or controller at its best learning rate.
 
-    `metrics` holds the user's metrics, if the task has any. The other optional fields are present
-    if any fixed batch size completed, and `nearest_fixed` only for controllers.
+    `name` is the method's name in tables and figures. `metrics` holds the user's metrics, if the
+    task has any. `difference` and `verdict` are present if the reference method completed. The
+    other optional fields are present if any fixed batch size did, and `nearest_fixed` only for
+    controllers.
     """
 
     method: str
+    name: str
     steps: float
     mean_batch: float
     rounds: dict[str, float]

@@ -12,14 +12,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from mlscale.batching.config import DEFAULT_FIXED_BATCH_SIZES, TrainConfig
+from mlscale.batching.config import DEFAULT_FIXED_BATCH_SIZES, FIXED_BATCH_NAME_PREFIX, TrainConfig
 from mlscale.batching.memory import make_training_estimator
 from mlscale.batching.study.report import write_report
 from mlscale.batching.study.results import (
     compare_methods,
     make_batch_size_sweep,
 )
-from mlscale.batching.study.rows import FIXED_BATCH_NAME_PREFIX
 from mlscale.batching.training.batch_sizes import count_training_samples, fit_batch_sizes
 from mlscale.batching.training.metrics import TaskMetrics
 from mlscale.batching.training.run import prepare_task
@@ -40,7 +39,7 @@ from mlscale.core.sweeps.models import ModelSelection
 from mlscale.core.sweeps.seed_sweep import run_sweep
 from mlscale.core.system.files import to_json
 from mlscale.core.system.shell import format_shell_command
-from mlscale.core.tasks.baselines import compute_trivial_baseline
+from mlscale.core.tasks.baselines import compute_trivial_baseline, describe_accuracy
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import serialize_model
 
@@ -80,6 +79,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     methods = {name: _configure_method(config, name, task, run) for name in sweep.axes["method"]}
     num_samples = count_training_samples(config, task)
     baseline = compute_trivial_baseline(task)
+    accuracy = describe_accuracy(task)
     del task  # each job loads its own
     grid = sweep.make_grid(TRAINING_JOB_FUNCTION, sweep.make_jobs(partial(_make_payload, methods)))
     models = ModelSelection(config.save_models, method_fields=("method",))
@@ -88,7 +88,8 @@ def run(config: StudyConfig, run: Run) -> Result:
     )
     outcome = run_tuned_sweep(run, sweep, grid, run_jobs, num_tuning_seeds=config.tuning_seeds)
     result = compare_methods(config, run, metrics, status=outcome.status)
-    rows = {row["method"]: row for row in result.tables["methods"]}
+    result = replace(result, protocol={**result.protocol, **accuracy})
+    rows = {row["name"]: row for row in result.tables["methods"]}
     result = compare_with_baseline(run, result, baseline, rows)
     if run.path is not None and (choice := result.tables["recommendation"]):
         settings = replace(
@@ -147,7 +148,12 @@ def run_training_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
     """Train one model and yield the test evaluations that are not yet logged; see `Work`."""
     set_torch_threads()
     config = from_dict(TrainConfig, payload["settings"], where="job settings")
-    job_fields: Record = {"method": payload["name"], "lr": config.lr, "seed": config.seed}
+    job_fields: Record = {
+        "method": payload["name"],
+        "lr": config.lr,
+        "seed": config.seed,
+        "first_batch_size": config.batch_size,
+    }
     task = load_task(config)
     yield None
     logged_keys = ("step", "steps", "batch", *task.metric_names)

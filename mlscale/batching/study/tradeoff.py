@@ -45,6 +45,7 @@ def compare_with_nearest_fixed(
     difference, verdict = compare_losses(row, nearest)
     return {
         "method": nearest["method"],
+        "name": nearest["name"],
         "steps_ratio": row["steps"] / nearest["steps"],
         "difference": difference,
         "verdict": verdict,
@@ -88,11 +89,12 @@ def recommend_method(
     }
 
 
-def describe_recommendation(choice: Recommendation | None) -> str:
-    """Return the recommendation as a sentence."""
+def describe_recommendation(choice: Recommendation | None, rows: Sequence[MethodSummaryRow]) -> str:
+    """Return the recommendation as a sentence, with the names of `rows`."""
     if choice is None:
         return "none, because no method completed every seed; try lower --lrs"
-    method = f"{choice['method']} at learning rate {choice['lr']:g}"
+    names = {row["method"]: row["name"] for row in rows}
+    method = f"{names[choice['method']]} at learning rate {choice['lr']:g}"
     margin = f"{100 * choice['margin']:g}%"
     if choice["method"] == choice["best"]:
         return (
@@ -102,7 +104,7 @@ def describe_recommendation(choice: Recommendation | None) -> str:
     is_confirmed = choice["noninferiority"] == "non-inferior"
     evidence = "rules out" if is_confirmed else "does not rule out"
     return (
-        f"{method}. Its validation loss is within {margin} of the best ({choice['best']}), with "
-        f"{choice['steps_ratio']:.0%} of the steps. The 95% CI of the test loss {evidence} a "
+        f"{method}. Its validation loss is within {margin} of the best ({names[choice['best']]}), "
+        f"with {choice['steps_ratio']:.0%} of the steps. The 95% CI of the test loss {evidence} a "
         "larger increase."
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from mlscale.core.report.answers import NEXT_TOKEN_ACCURACY
 from mlscale.core.report.blocks import (
     Column,
     FigureBlock,
@@ -37,6 +38,18 @@ if TYPE_CHECKING:
 ACCURACY_COLUMN = Column("accuracy (%)", "percent", 1, short="acc. %")
 LEARNING_RATE_FIELD: Field = (Column("learning rate", "magnitude", 2, short="lr"), "lr")
 SEEDS_FIELD: Field = (Column("seeds", "number", 0), lambda row: len(row["seeds"]))
+
+
+def name_accuracy_column(column: Column, accuracy: str) -> Column:
+    """Rename an accuracy column, given what `name_accuracy` calls the metric."""
+    if accuracy != NEXT_TOKEN_ACCURACY:
+        return column
+    return replace(
+        column,
+        name=column.name.replace("accuracy", accuracy),
+        help=column.help.replace("accuracy", accuracy),
+        short=column.short and "next-token\nacc. %",  # on one line, tables exceed 80 columns
+    )
 
 
 def write_comparison_report(

@@ -25,6 +25,7 @@ from mlscale.core.runs.files import (
     list_user_entries,
     to_names,
 )
+from mlscale.core.runs.growth import GrowingConfig
 from mlscale.core.runs.manifest import RunManifest, read_manifest, verify_inputs
 from mlscale.core.runs.metrics_log import RUN_LOCK_FILE, check_not_active
 from mlscale.core.runs.migration.resuming import EarlierRules
@@ -292,6 +293,9 @@ def _check_same_run(path: Path, study: str, config: DataclassInstance) -> None:
             "choose another directory with --out DIR, or replace it with --overwrite",
         )
     changed = find_changed_fields(config, earlier.config)
+    if changed and isinstance(config, GrowingConfig):
+        changeable = config.list_changeable_options(earlier.config, earlier.read_records())
+        changed = [name for name in changed if name.partition(".")[0] not in changeable]
     if changed:
         hint = (
             "choose another directory with --out DIR, replace it with --overwrite, or "

@@ -15,6 +15,7 @@ Return values are plain data for the tables of a result.
 
 from __future__ import annotations
 
+import math
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict, TypeVar, cast
 
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
 INTERVAL_METHOD = "95% t-interval over seeds; differences are paired by seed"
+REFERENCE_VERDICT = "reference"
+"""Stands in place of a verdict for the method with which the others are compared."""
 BIASED_DIFFERENCE = "inconclusive, because more seeds of one side diverged"
 
 
@@ -37,17 +40,15 @@ class Verdict(StrEnum):
     BETTER = "better"
     WORSE = "worse"
     NOT_SIGNIFICANT = "not significant"
+    EQUAL = "equal on every seed"
+    CONSTANT = "constant difference"
+    NOT_FINITE = "not finite"
     TOO_FEW_SEEDS = "too few seeds"
     BIASED = "inconclusive"
 
 
-VERDICT_BY_SIGN = {
-    1: Verdict.BETTER,
-    -1: Verdict.WORSE,
-    0: Verdict.NOT_SIGNIFICANT,
-    None: Verdict.TOO_FEW_SEEDS,
-}
-"""The verdict for each value of `get_interval_sign`, for a metric where higher is better."""
+VERDICT_BY_SIGN = {1: Verdict.BETTER, -1: Verdict.WORSE, 0: Verdict.NOT_SIGNIFICANT}
+"""The verdict for each sign of `get_interval_sign`, for a metric where higher is better."""
 
 
 class SeedSummary(TypedDict):
@@ -156,10 +157,23 @@ def withhold_biased_interval(
 
 def get_verdict(difference: Mapping[str, Any] | None, *, higher_is_better: bool = True) -> Verdict:
     """Return the verdict on the first method of a `MeanDifference`."""
-    if difference is not None and difference.get("is_biased"):
+    if difference is None:
+        return Verdict.TOO_FEW_SEEDS
+    if difference.get("is_biased"):
         return Verdict.BIASED
-    sign = get_interval_sign(difference["ci95"] if difference else None)
-    return VERDICT_BY_SIGN[sign if sign is None or higher_is_better else -sign]
+    sign = get_interval_sign(difference["ci95"])
+    if sign is None:
+        return explain_missing_interval(difference["values"])
+    return VERDICT_BY_SIGN[sign if higher_is_better else -sign]
+
+
+def explain_missing_interval(differences: Sequence[float | None]) -> Verdict:
+    """Return why per-seed differences have no interval. None is a stored non-finite value."""
+    if len(differences) < 2:
+        return Verdict.TOO_FEW_SEEDS
+    if not all(value is not None and math.isfinite(value) for value in differences):
+        return Verdict.NOT_FINITE
+    return Verdict.CONSTANT if any(differences) else Verdict.EQUAL
 
 
 def compute_combined_interval(

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.errors import format_truncated_list
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.numbers import format_magnitude, format_percent
 from mlscale.core.runs.reporter import WarningNote
 
@@ -155,7 +156,7 @@ def compare_with_baseline(
         weak = warn_if_not_better(
             run,
             means,
-            metric="accuracy",
+            metric=name_accuracy("accuracy", result.protocol),
             baseline=(baseline.name, baseline.accuracy),
             margin=MIN_RELATIVE_GAIN * (1 - baseline.accuracy),
             format_value=format_percent,
@@ -169,7 +170,8 @@ def compare_with_baseline(
             baseline=(baseline.name, baseline.test_loss),
             higher_is_better=False,
         )
-    protocol = {**result.protocol, "trivial_baseline": baseline.describe()}
+    description = name_accuracy(baseline.describe(), result.protocol)
+    protocol = {**result.protocol, "trivial_baseline": description}
     if len(weak) == len(means) > 1:
         protocol["beats_trivial_baseline"] = False
     return replace(result, protocol=protocol)

@@ -7,7 +7,7 @@ result through the object that `run_grid` returns, which raises if a job failed.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -61,6 +61,9 @@ class JobGrid:
         cleanup: Removes a job's temporary files once it has finished.
         job_label: Plural noun for the jobs in messages.
         reports_finished_jobs: Whether to note that some jobs are finished, as on resume.
+        is_tuning: Whether the jobs only select learning rates, so that another grid follows.
+        unreported_keys: Keys of the other jobs that the sweep's settings cover, e.g. those at a
+            learning rate that was not selected.
     """
 
     work: str
@@ -70,6 +73,8 @@ class JobGrid:
     cleanup: Callable[[Job], None] = remove_checkpoints
     job_label: str = "training runs"
     reports_finished_jobs: bool = True
+    is_tuning: bool = False
+    unreported_keys: Collection[str] = ()
 
     def group_records(self, run: Run) -> dict[str, list[Record]]:
         """Group a run's records by job key, ignoring records of jobs outside the grid.
@@ -89,6 +94,18 @@ class JobGrid:
             if key in records_by_key:
                 records_by_key[key].append(record)
         return records_by_key
+
+    def select_records(self, run: Run) -> list[Record]:
+        """Return the records of the grid's jobs, in the order of the jobs.
+
+        A result that is built from them depends neither on the order in which the jobs ran, nor on
+        what earlier settings have left in the log.
+        """
+        return [record for records in self.group_records(run).values() for record in records]
+
+    def list_recorded_keys(self, run: Run) -> list[str]:
+        """Return the keys of all jobs in a run's log, ordered by their first record."""
+        return list(dict.fromkeys(map(self.get_job_key, run.records)))
 
 
 @dataclass(frozen=True, slots=True)

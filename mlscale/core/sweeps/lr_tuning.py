@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import statistics
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.sweeps.seed_sweep import LR_SELECTION_METHOD, is_job_complete
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from mlscale.core.runs.run import Run
     from mlscale.core.sweeps.grid import GridOutcome, JobGrid
@@ -29,7 +29,7 @@ def run_tuned_sweep(
 ) -> GridOutcome:
     """Try every learning rate on the first seeds, then run the other seeds at the best rates.
 
-    `select_best_lr` then selects these rates too, because they have the most completed seeds.
+    Summarize the records of `select_reported_records` afterward.
 
     Args:
         run: Has the records of the training runs.
@@ -38,45 +38,64 @@ def run_tuned_sweep(
         run_jobs: Runs the unfinished jobs of a grid.
         num_tuning_seeds: Number of seeds that try every learning rate. None runs the whole grid.
     """
-    if num_tuning_seeds is None or num_tuning_seeds >= len(sweep.seeds):
+    if num_tuning_seeds is None:
         return run_jobs(grid)
-    (method_axis,) = sweep.axes.keys() - {LR_AXIS}
-    methods = sweep.axes[method_axis]
-    lrs = sweep.axes[LR_AXIS]
     tuning = replace(sweep, seeds=sweep.seeds[:num_tuning_seeds])
-
-    def get_keys(method: str, lr: float, seeds: range) -> set[str]:
-        return {sweep.get_key({method_axis: method, LR_AXIS: lr, "seed": seed}) for seed in seeds}
-
-    keys = {key for method in methods for lr in lrs for key in get_keys(method, lr, tuning.seeds)}
-    if not keys <= _find_finished_jobs(run, grid):
-        outcome = run_jobs(_select_jobs(run, grid, keys))
+    tuning_grid = _select_jobs(grid, {job.key for job in tuning.make_jobs(dict)})
+    records = tuning_grid.group_records(run)
+    if not all(grid.is_done(job, records[job.key]) for job in tuning_grid.jobs):
+        outcome = run_jobs(replace(tuning_grid, is_tuning=True))
         if outcome.failures:
             return outcome
         grid = replace(grid, reports_finished_jobs=False)
-    for method in methods:
-        if (lr := _find_best_lr(run, tuning, {method_axis: method})) is not None:
-            keys |= get_keys(method, lr, sweep.seeds)
-    return run_jobs(_select_jobs(run, grid, keys))
+    return run_jobs(_select_jobs(grid, _list_reported_keys(sweep, run.records, num_tuning_seeds)))
 
 
-def _find_finished_jobs(run: Run, grid: JobGrid) -> set[str]:
-    records = grid.group_records(run)
-    return {job.key for job in grid.jobs if grid.is_done(job, records[job.key])}
+def select_reported_records(
+    sweep: SeedSweep, records: Iterable[dict[str, Any]], num_tuning_seeds: int | None
+) -> list[dict[str, Any]]:
+    """Return the records of a sweep, and with tuning seeds only those at the selected rates.
+
+    A rate that won before the grid was extended has every seed too, but must not compete on them.
+    """
+    selected = sweep.select_records(records)
+    if num_tuning_seeds is None:
+        return selected
+    keys = _list_reported_keys(sweep, selected, num_tuning_seeds)
+    return [record for record in selected if sweep.get_key(record) in keys]
 
 
-def _select_jobs(run: Run, grid: JobGrid, keys: Collection[str]) -> JobGrid:
-    """Restrict a grid to the given jobs and the finished ones, whose saved models it manages."""
-    selected = {*keys, *_find_finished_jobs(run, grid)}
-    return replace(grid, jobs=[job for job in grid.jobs if job.key in selected])
+def _select_jobs(grid: JobGrid, keys: Collection[str]) -> JobGrid:
+    return replace(
+        grid,
+        jobs=[job for job in grid.jobs if job.key in keys],
+        unreported_keys={job.key for job in grid.jobs if job.key not in keys},
+    )
 
 
-def _find_best_lr(run: Run, sweep: SeedSweep, method: Mapping[str, str]) -> float | None:
+def _list_reported_keys(
+    sweep: SeedSweep, records: Iterable[dict[str, Any]], num_tuning_seeds: int
+) -> set[str]:
+    """Return the keys of every method's jobs at the rate that is best on the tuning seeds."""
+    (method_axis,) = sweep.axes.keys() - {LR_AXIS}
+    tuning = replace(sweep, seeds=sweep.seeds[:num_tuning_seeds])
+    tuning_records = tuning.select_records(records)
+    return {
+        sweep.get_key({method_axis: method, LR_AXIS: lr, "seed": seed})
+        for method in sweep.axes[method_axis]
+        if (lr := _find_best_lr(tuning, tuning_records, {method_axis: method})) is not None
+        for seed in sweep.seeds
+    }
+
+
+def _find_best_lr(
+    sweep: SeedSweep, records: Sequence[dict[str, Any]], method: Mapping[str, str]
+) -> float | None:
     """Apply the rule of `select_best_lr` to a method's records. None if every run diverged."""
     costs: dict[float, tuple[int, float]] = {}
     for lr in sweep.axes[LR_AXIS]:
-        runs = sweep.group_by_seed(run.records, is_job_complete, **method, lr=lr)
-        losses = [records[-1]["validation_loss"] for records in runs.values()]
+        runs = sweep.group_by_seed(records, is_job_complete, **method, lr=lr)
+        losses = [run_records[-1]["validation_loss"] for run_records in runs.values()]
         if losses:
             costs[lr] = -len(losses), statistics.fmean(losses)
     return min(costs, key=costs.__getitem__, default=None)

@@ -2,6 +2,10 @@
 
 Every job returns its model before it logs its outcome. Which models to keep follows from the logged
 records alone, so the order in which jobs finish and any interruptions make no difference.
+
+With "best", a model is deleted only if the sweep's settings cover its job and a model that replaces
+it is saved. The models of methods, rates and seeds that the settings omit stay. Adding methods,
+rates or seeds can only replace a selected model with a new one, so it never needs a deleted one.
 """
 
 from __future__ import annotations
@@ -16,12 +20,13 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.engine.config import SaveModels
 from mlscale.core.engine.job_files import check_file_name, check_inside_run
-from mlscale.core.errors import MlscaleError
+from mlscale.core.errors import MlscaleError, format_truncated_list
 from mlscale.core.runs.files import list_outputs
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.seeding import derive_seed
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from mlscale.core.engine.jobs import Job, Record
     from mlscale.core.runs.run import Run
@@ -29,6 +34,7 @@ if TYPE_CHECKING:
 
 MODELS_DIR = "models"
 MAX_DIR_NAME_LENGTH = 80
+MAX_LISTED_MODELS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +81,6 @@ class SweepModels:
         if run.path is None or selection.mode == "none":
             return
         check_inside_run(run.path, MODELS_DIR)
-        self._dirs = make_model_dir_names([job.key for job in grid.jobs])
         for name in sorted(list_outputs(run.path)):  # Adopt the models of a resumed run.
             with contextlib.suppress(MlscaleError):  # A run directory can come from anywhere.
                 check_file_name(name)
@@ -83,38 +88,72 @@ class SweepModels:
                 is_model = name.startswith(f"{MODELS_DIR}/") and (run.path / name).is_file()
                 if is_model and name not in run.artifacts:
                     run.artifacts.append(name)
+        recorded = grid.list_recorded_keys(run)
+        keys = list(dict.fromkeys([*recorded, *(job.key for job in grid.jobs)]))
+        self._dirs = make_model_dir_names(keys)
+        # A key's name depends on the others, which may have changed since its model was saved.
+        assigned = set(self._dirs.values())
+        for key in recorded:
+            for name in (_make_unique_slug(key), _make_slug(key)):
+                directory = f"{MODELS_DIR}/{name}"
+                is_free = directory == self._dirs[key] or directory not in assigned
+                if is_free and self._list_files(directory):
+                    self._dirs[key] = directory
+                    assigned.add(directory)
+                    break
 
     def add_model_dir(self, job: Job) -> Job:
         """Return the job with `model_dir` in its payload: where to save its model, or None."""
         return replace(job, payload={**job.payload, "model_dir": self._dirs.get(job.key)})
 
-    def prune(self) -> dict[str, str]:
-        """Delete the finished jobs' models that are not selected. Return the rest, by job key."""
-        saved = {
-            key: records for key, records in self._get_finished().items() if self._list_files(key)
-        }
-        selected = self._select(saved)
-        for key in saved.keys() - set(selected):
+    def prune(self) -> None:
+        """Delete the models that a saved model of the same method replaces."""
+        if self._selection.mode != "best" or not self._dirs:
+            return
+        finished = self._get_finished()
+        selected = self._select({key: finished[key] for key in finished if self._has_model(key)})
+        methods = {self._get_method(finished[key][-1]) for key in selected}
+        replaced = set(finished)
+        if not self._grid.is_tuning:
+            replaced.update(
+                key
+                for record in self._run.records
+                if "outcome" in record
+                and self._get_method(record) in methods
+                and (key := self._grid.get_job_key(record)) in self._grid.unreported_keys
+            )
+        for key in replaced.difference(selected):
             self._delete(key)
-        return {key: self._dirs[key] for key in selected}
 
     def finish(self) -> None:
-        """Prune the models, and add notes on the saved and missing ones."""
-        kept = self.prune()
-        if kept:
-            is_best = self._selection.mode == "best"
+        """Prune the models, and add notes on the saved, missing and excluded ones."""
+        self.prune()
+        if self._grid.is_tuning or not self._dirs:
+            return
+        is_best = self._selection.mode == "best"
+        finished = self._get_finished()
+        selected = self._select(finished) if is_best else list(finished)
+        if any(map(self._has_model, selected)):
             runs = "the best training run of each method" if is_best else "each training run"
             self._run.note(f"saved the final model of {runs} in {MODELS_DIR}/")
-        if missing := [key for key in self._select(self._get_finished()) if key not in kept]:
+        if missing := [key for key in selected if not self._has_model(key)]:
+            listed = format_truncated_list(missing, MAX_LISTED_MODELS, "; ")
             self._run.note(
-                f"{len(missing)} training run(s) that finished earlier have no saved model, "
-                f"e.g. {missing[0]}; use --overwrite to train them again"
+                WarningNote(
+                    f"{MODELS_DIR}/ lacks {len(missing)} of the selected models, because they were "
+                    f"deleted earlier ({listed}); to train them again, use another --out DIR"
+                )
             )
+        known = set(selected) if is_best else {*selected, *self._grid.unreported_keys}
+        others = [
+            self._dirs[key] for key in self._dirs if key not in known and self._has_model(key)
+        ]
+        if others:
+            listed = format_truncated_list(others, MAX_LISTED_MODELS)
+            self._run.note(f"kept the models that earlier settings selected: {listed}")
 
     def _get_finished(self) -> dict[str, list[Record]]:
         """Return the records of the jobs that trained to the end, in the grid's order."""
-        if not self._dirs:
-            return {}
         records = self._grid.group_records(self._run)
         return {
             job.key: records[job.key]
@@ -123,22 +162,28 @@ class SweepModels:
             and records[job.key][-1].get("outcome") != "diverged"
         }
 
-    def _select(self, candidates: dict[str, list[Record]]) -> list[str]:
-        if self._selection.mode == "all":
-            return list(candidates)
+    def _get_method(self, record: Record) -> tuple[object, ...]:
+        """Identify a record's method. While rates are being tuned, any of them may still win."""
+        lr = ("lr",) if self._grid.is_tuning else ()
+        return tuple(record[name] for name in (*self._selection.method_fields, *lr))
+
+    def _select(self, candidates: Mapping[str, list[Record]]) -> list[str]:
+        """Return the key of each method's best job."""
         best: dict[tuple[object, ...], str] = {}
         for key in sorted(candidates, key=lambda k: self._selection.compute_cost(candidates[k])):
-            method = tuple(candidates[key][-1][name] for name in self._selection.method_fields)
-            best.setdefault(method, key)
+            best.setdefault(self._get_method(candidates[key][-1]), key)
         return [key for key in candidates if key in best.values()]
 
-    def _list_files(self, key: str) -> list[str]:
-        return [name for name in self._run.artifacts if name.startswith(f"{self._dirs[key]}/")]
+    def _has_model(self, key: str) -> bool:
+        return bool(self._list_files(self._dirs[key]))
+
+    def _list_files(self, directory: str) -> list[str]:
+        return [name for name in self._run.artifacts if name.startswith(f"{directory}/")]
 
     def _delete(self, key: str) -> None:
         """Delete a job's files and the directories that this leaves empty."""
         assert self._run.path is not None  # noqa: S101 - otherwise no job has a directory
-        for name in self._list_files(key):
+        for name in self._list_files(self._dirs[key]):
             (self._run.path / name).unlink(missing_ok=True)
             self._run.artifacts.remove(name)
             for directory in PurePosixPath(name).parents[:-1]:
@@ -148,9 +193,17 @@ class SweepModels:
 
 def make_model_dir_names(keys: Sequence[str]) -> dict[str, str]:
     """Map job keys to distinct directories, e.g. "local, seed 0" to "models/local-seed-0"."""
-    slugs = {key: re.sub(r"[^A-Za-z0-9._]+", "-", key).strip("-.") for key in keys}
+    slugs = {key: _make_slug(key) for key in keys}
     counts = Counter(slug.casefold() for slug in slugs.values())
     for key, slug in slugs.items():
         if counts[slug.casefold()] > 1 or not 0 < len(slug) <= MAX_DIR_NAME_LENGTH:
-            slugs[key] = f"{slug[-MAX_DIR_NAME_LENGTH:]}-{derive_seed(0, key):08x}".lstrip("-.")
+            slugs[key] = _make_unique_slug(key)
     return {key: f"{MODELS_DIR}/{slug}" for key, slug in slugs.items()}
+
+
+def _make_slug(key: str) -> str:
+    return re.sub(r"[^A-Za-z0-9._]+", "-", key).strip("-.")
+
+
+def _make_unique_slug(key: str) -> str:
+    return f"{_make_slug(key)[-MAX_DIR_NAME_LENGTH:]}-{derive_seed(0, key):08x}".lstrip("-.")

@@ -4,6 +4,12 @@
 grid and groups its records by seed. The other functions select a learning rate and compare results
 under the interval policy of `mlscale.core.statistics.comparison`. See `outcomes` for diverged and
 unfinished seeds, and `report` for plots and table columns.
+
+A sweep grows when it is repeated with more methods, rates or seeds, and must then have the result
+of running them all at once. Two rules ensure that:
+
+- A job's key names everything that its result depends on and that may change between repetitions.
+- A study summarizes only the records of `select_records`, never the whole log.
 """
 
 from __future__ import annotations
@@ -14,6 +20,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, Protocol, TypedDict, TypeVar
 
 from mlscale.core.engine.jobs import Job, JobFinished, Record
+from mlscale.core.errors import format_truncated_list
+from mlscale.core.runs.growth import remove_outdated_exports
 from mlscale.core.runs.results import Metric
 from mlscale.core.statistics.comparison import (
     MeanDifference,
@@ -36,6 +44,7 @@ if TYPE_CHECKING:
 RecordsBySeed = dict[int, list[dict[str, Any]]]
 """The logged records of one combination of settings, by seed in ascending order."""
 
+MAX_LISTED_JOBS = 2
 LR_SELECTION_METHOD = "learning rate with the lowest mean final validation loss"
 
 
@@ -67,6 +76,7 @@ class SeedSweep:
             compare all settings on its first seeds.
         format_key: Builds a job key from the axis values and `seed`, passed as keywords. Job keys
             appear in notes and may name directories, so they must stay stable across versions.
+        extra_key_fields: Other fields that `format_key` receives if a record has them.
         is_done: Returns whether a job with the given records needs no more work.
         job_label: Plural noun for the jobs in messages.
     """
@@ -74,12 +84,22 @@ class SeedSweep:
     axes: Mapping[str, Sequence[Any]]
     seeds: range
     format_key: Callable[..., str]
+    extra_key_fields: tuple[str, ...] = ()
     is_done: Callable[[Job, Sequence[Record]], bool] = has_outcome_record
     job_label: str = "training runs"
 
     def get_key(self, record: Mapping[str, Any]) -> str:
         """Return the key of the job that logged a record; raise KeyError if a field is missing."""
-        return self.format_key(**{name: record[name] for name in ("seed", *self.axes)})
+        extra = [name for name in self.extra_key_fields if name in record]
+        return self.format_key(**{name: record[name] for name in ("seed", *self.axes, *extra)})
+
+    def select_records(self, records: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return the records of the sweep's jobs, in job order. See `JobGrid.select_records`."""
+        by_key: dict[str, list[dict[str, Any]]] = {job.key: [] for job in self.make_jobs(dict)}
+        for record in records:
+            if (key := self.get_key(record)) in by_key:
+                by_key[key].append(record)
+        return [record for job_records in by_key.values() for record in job_records]
 
     def make_jobs(self, make_payload: Callable[..., Mapping[str, Any]]) -> list[Job]:
         """Create one job per seed and combination of settings.
@@ -150,6 +170,9 @@ def run_sweep(
         begin: Called once before the first new record is logged (see `run_grid`).
     """
     progress = progress_type(run, grid, unit, job_size)
+    if not grid.is_tuning:
+        _note_excluded_jobs(run, grid)
+        run.clean_up(lambda: remove_outdated_exports(run))
     if models is None:
         return run_grid(run, grid, engine, take=progress.take, begin=begin)
     saved = SweepModels(run, grid, models)
@@ -163,6 +186,16 @@ def run_sweep(
     outcome = run_grid(run, replace(grid, jobs=jobs), engine, take=take, begin=begin)
     saved.finish()
     return outcome
+
+
+def _note_excluded_jobs(run: Run, grid: JobGrid) -> None:
+    """Name the logged jobs that the settings omit, since a list replaces the earlier one."""
+    covered = {*(job.key for job in grid.jobs), *grid.unreported_keys}
+    if keys := [key for key in grid.list_recorded_keys(run) if key not in covered]:
+        run.note(
+            f"these settings exclude {len(keys)} of the stored {grid.job_label}, which can be "
+            f"included again later: {format_truncated_list(keys, MAX_LISTED_JOBS, '; ')}"
+        )
 
 
 def is_job_complete(records: Sequence[Mapping[str, Any]]) -> bool:

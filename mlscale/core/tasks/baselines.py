@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from mlscale.core.report.answers import NEXT_TOKEN_ACCURACY
 from mlscale.core.sweeps.baselines import (
     TrivialBaseline,
     score_bigram_table,
@@ -75,6 +76,12 @@ def predicts_next_token(task: TrainingTask) -> bool:
     batch = task.get_batch(indices, split="test")
     bigrams_N2 = _get_bigrams(batch, layout) if isinstance(batch.targets, Tensor) else None
     return bigrams_N2 is not None and len(bigrams_N2) > 0
+
+
+def describe_accuracy(task: TrainingTask) -> dict[str, str]:
+    """Return the protocol entry that marks an accuracy as that of next tokens, if it is."""
+    is_builtin = task.has_accuracy and "accuracy" not in task.metrics
+    return {"accuracy": NEXT_TOKEN_ACCURACY} if is_builtin and predicts_next_token(task) else {}
 
 
 def _iter_batches(task: TrainingTask, split: Split) -> Iterator[Batch]:

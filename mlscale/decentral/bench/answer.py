@@ -12,9 +12,14 @@ from mlscale.core.report.answers import (
     format_points,
     join_sentences,
 )
-from mlscale.core.report.numbers import format_count, format_magnitude, format_percent
-from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.core.report.numbers import (
+    format_count,
+    format_magnitude,
+    format_percent,
+    get_scaled_mean,
+)
 from mlscale.decentral.bench.quality import choose_ranking_metric
+from mlscale.decentral.rows import find_reference_row, get_plain_label, has_graph
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -25,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def answer_bench(document: Document) -> str:
-    """Compare quality and traffic with all-reduce, at the largest world size that allows it."""
+    """Compare quality and traffic with the reference, at the largest world size that allows it."""
     cells: list[BenchCellRow] = document["tables"]["cells"]
     trained = [row for row in cells if row["seeds"]]
     if not trained:
@@ -38,19 +43,20 @@ def answer_bench(document: Document) -> str:
         for row in cells
         if row["diverged"] or row["unfinished"]
     )
-    quality = _describe_quality(rows, num_ranks, choose_ranking_metric(cells))
-    return join_sentences(quality + exclusions, _describe_traffic(rows))
+    versus = document["protocol"]["versus"]
+    quality = _describe_quality(rows, num_ranks, choose_ranking_metric(cells), versus)
+    return join_sentences(quality + exclusions, _describe_traffic(rows, versus))
 
 
 def _format_name(row: BenchCellRow, cells: Sequence[BenchCellRow]) -> str:
-    name = row["label"].removesuffix(f", {row['variant']}")
-    if row["graph"] and len({cell["algorithm"] for cell in cells if cell["graph"]}) > 1:
-        name = f"{row['algorithm']} on {name}"
+    name = get_plain_label(row)
+    if has_graph(row) and len({cell["algorithm"] for cell in cells if has_graph(cell)}) > 1:
+        name = f"{row['algorithm_name']} on {name}"
     return f"{name} [{row['variant']}]" if row["variant"] else name
 
 
 def _describe_quality(
-    rows: Mapping[str, BenchCellRow], num_ranks: int, quality: QualityMetric
+    rows: Mapping[str, BenchCellRow], num_ranks: int, quality: QualityMetric, versus: str
 ) -> str:
     replicas = format_count(num_ranks, "replica")
     differences = [
@@ -62,31 +68,23 @@ def _describe_quality(
         summaries = {name: row[quality.key] for name, row in rows.items()}
         show = format_percent if quality.is_accuracy else format_magnitude
         return describe_means(f"{num_ranks:,}-replica {quality.label}", summaries, show)
-    baseline = f"all-reduce on {replicas}"
+    baseline = f"{versus} on {replicas}"
     if quality.is_accuracy:
         return describe_differences(quality.label, baseline, differences, format_points, " points")
     return describe_differences(quality.label, baseline, differences)
 
 
-def _describe_traffic(rows: Mapping[str, BenchCellRow]) -> str:
-    sent = {
-        name: summary["mean"]
-        for name, row in rows.items()
-        if (summary := row["sent_bytes_per_step"])
-    }
-    references = {
-        row["variant"]: sent.get(name)
-        for name, row in rows.items()
-        if row["algorithm"] == BASELINE_ALGORITHM
-    }
-    ratios = {
-        name: num_bytes / reference
-        for name, num_bytes in sent.items()
-        if rows[name]["difference"] and (reference := references.get(rows[name]["variant"]))
-    }
+def _describe_traffic(rows: Mapping[str, BenchCellRow], versus: str) -> str:
+    ratios = {}
+    for name, row in rows.items():
+        reference = find_reference_row(row, list(rows.values()))
+        if row["difference"] and reference is not None:
+            sent, other = (get_scaled_mean(x["sent_bytes_per_step"]) for x in (row, reference))
+            if sent is not None and other:
+                ratios[name] = sent / other
     if not ratios:
         return ""
     ordered = sorted(ratios, key=lambda name: ratios[name])
     low, high = (format_magnitude(ratios[name], 2) for name in (ordered[0], ordered[-1]))
     factor = low if low == high else f"from {low} ({ordered[0]}) to {high} ({ordered[-1]})"
-    return f"A replica sends {factor} times as much as with all-reduce"
+    return f"A replica sends {factor} times as much as with {versus}"

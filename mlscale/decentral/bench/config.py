@@ -15,10 +15,16 @@ from mlscale.core.config.options import encoding_option, report_option, seeds_op
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
-from mlscale.core.sweeps.options import lrs_option
+from mlscale.core.sweeps.options import (
+    list_recorded_methods,
+    list_unused_options,
+    lrs_option,
+    names_option,
+    versus_option,
+)
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.user_code.trust import is_class_reference
-from mlscale.decentral.algorithms.names import check_algorithm_name
+from mlscale.decentral.algorithms.names import OPTION_DEFAULTS, check_algorithm_name
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.options import (
     evaluated_replicas_option,
@@ -34,10 +40,11 @@ from mlscale.decentral.training.config import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
 ADA_GRAPH_NAME = "ada"
 BASELINE_ALGORITHM = "allreduce"
+BASELINE_NAME = "all-reduce"
 TUNING_SEED_OFFSET = 1_000_000
 MAX_BENCH_REPLICAS = 1024
 """Size limit, because a simulation keeps all replicas in memory."""
@@ -49,8 +56,19 @@ ALGORITHMS_OR_GRAPHS_BY_OPTION = {
     "inner_steps": {"local", "pga", "diloco"},
     "outer_lr": {"diloco"},
     "outer_momentum": {"diloco"},
+    "codec": {"choco"},
 }
 """The topologies or algorithms that use each specific option. Other runs keep its default."""
+VERSUS_HELP = (
+    "Reference of the paired differences: an algorithm (on the same graph), a graph (with the same "
+    "algorithm) or ALGORITHM/GRAPH. Default: all-reduce."
+)
+
+
+def may_use_option(name: str, algorithm: str, graph: str | None) -> bool:
+    """Return whether a method may use one of `ALGORITHMS_OR_GRAPHS_BY_OPTION`."""
+    is_passed_to_class = is_class_reference(algorithm) and name in OPTION_DEFAULTS
+    return is_passed_to_class or bool(ALGORITHMS_OR_GRAPHS_BY_OPTION[name] & {algorithm, graph})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +81,7 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         help="Comma-separated communication topologies to compare.",
         section="Comparison",
         metavar="NAMES",
+        may_change=True,
     )
     n: tuple[int, ...] = opt(
         (8,),
@@ -71,6 +90,7 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         ge=2,
         le=MAX_BENCH_REPLICAS,
         metavar="N[,N]",
+        may_change=True,
     )
     algorithms: tuple[str, ...] = opt(
         ("atc",),
@@ -80,7 +100,10 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         ),
         section="Comparison",
         metavar="NAMES",
+        may_change=True,
     )
+    versus: str | None = versus_option(help=VERSUS_HELP, section="Comparison")
+    names: tuple[str, ...] = names_option(section="Comparison")
     seeds: int = seeds_option(5, per="configuration", section="Comparison")
     epochs: int = opt(
         20,
@@ -158,6 +181,19 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         """The maximum number of replicas to evaluate, stored as `judged`."""
         return self.judged
 
+    def list_changeable_options(
+        self, stored: Mapping[str, Any], records: Sequence[Mapping[str, Any]]
+    ) -> set[str]:
+        """See `GrowingConfig`. Every record names its learning rate, wherever that came from."""
+        algorithms = list_recorded_methods(stored, records, option="algorithms", field="algorithm")
+        graphs = list_recorded_methods(stored, records, option="graphs", field="graph")
+        unused = list_unused_options(ALGORITHMS_OR_GRAPHS_BY_OPTION, algorithms | graphs)
+        if any(is_class_reference(str(algorithm)) for algorithm in algorithms):
+            unused.difference_update(OPTION_DEFAULTS)  # A custom class may take any of them.
+        else:
+            unused.add("explicit_options")
+        return {"lr", "use_task_lr", *unused}
+
     def get_tuning_seeds(self) -> range:
         """Return the seeds that select the learning rates. Raising `seeds` does not change them."""
         is_high = self.seed >= 2 * TUNING_SEED_OFFSET  # this keeps them within the valid range
@@ -175,10 +211,11 @@ class BenchConfig(TrainingRecipe, SweepSettings):
             field.name: getattr(self, field.name) for field in dataclasses.fields(TrainingRecipe)
         }
         defaults = {field.name: field.default for field in dataclasses.fields(TrainingRecipe)}
-        for name, users in ALGORITHMS_OR_GRAPHS_BY_OPTION.items():
-            is_passed_to_class = is_class_reference(algorithm) and ADA_GRAPH_NAME not in users
-            if not users & {algorithm, graph} and not is_passed_to_class:
+        for name in ALGORITHMS_OR_GRAPHS_BY_OPTION:
+            if not may_use_option(name, algorithm, graph):
                 shared[name] = defaults[name]
+        if not is_class_reference(algorithm):
+            shared["explicit_options"] = ()
         overrides: dict[str, Any] = {
             "algorithm": algorithm,
             "graph": graph or "complete",
@@ -267,6 +304,8 @@ class ReportConfig(SeededConfig):
         argument=True,
         metavar="RUN...",
     )
+    versus: str | None = versus_option(help=VERSUS_HELP)
+    names: tuple[str, ...] = names_option()
     encoding: str | None = encoding_option()
 
     def __post_init__(self) -> None:

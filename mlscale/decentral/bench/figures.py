@@ -58,7 +58,7 @@ def plot_quality_vs_metric(
     # Label each panel, and add the all-reduce baseline with its confidence band.
     for axes, _, (variant, n, _) in _iter_panels(figure, rows):
         axes.set_xlabel(title)
-        axes.set_ylabel(f"Test {quality.label.removeprefix('test ')} of the mean model")
+        axes.set_ylabel(f"{quality.axis_label} of the mean model")
         if quality.is_accuracy:
             axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))
         if metric == "neighbors":
@@ -131,7 +131,8 @@ def _plot_panels(
         unused.set_visible(False)
     labels = list(dict.fromkeys(row["label"] for _, group_rows in all_groups for row in group_rows))
     handles: dict[str, Any] = {}
-    for axes, group_rows, (variant, n, algorithm) in _iter_panels(figure, rows):
+    for axes, group_rows, (variant, n, _) in _iter_panels(figure, rows):
+        algorithm = group_rows[0]["algorithm_name"]
         axes.set_title(", ".join(filter(None, (f"n = {n}", algorithm, variant))))
         for row in group_rows:
             if all(get_row_value(row, name) is not None for name in required_metrics):

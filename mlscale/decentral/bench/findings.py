@@ -21,7 +21,7 @@ from mlscale.core.statistics.comparison import (
     get_interval_sign,
     get_verdict,
 )
-from mlscale.decentral.bench.config import ADA_GRAPH_NAME, BASELINE_ALGORITHM
+from mlscale.decentral.bench.config import ADA_GRAPH_NAME, BASELINE_ALGORITHM, BASELINE_NAME
 from mlscale.decentral.bench.quality import choose_ranking_metric
 from mlscale.decentral.bench.summary import (
     MIN_GRAPHS_FOR_CORRELATION,
@@ -32,6 +32,7 @@ from mlscale.decentral.bench.summary import (
 from mlscale.decentral.rows import (
     BenchCellRow,
     CorrelationRow,
+    find_reference_row,
     get_metric_summary,
     get_row_value,
 )
@@ -41,14 +42,14 @@ if TYPE_CHECKING:
 
     from mlscale.decentral.bench.quality import QualityMetric
 
-NO_DIFFERENCE = "equal on every seed"
-CONSTANT_DIFFERENCE = "the same difference on every seed"
-
 
 def build_findings(
-    rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
+    rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow], versus: str = BASELINE_NAME
 ) -> list[dict[str, Any]]:
-    """Summarize each group of compared topologies in a sentence or two per topic."""
+    """Summarize each group of compared topologies in a sentence or two per topic.
+
+    `versus` is the name of the reference of the rows' paired differences.
+    """
     findings = []
     quality = choose_ranking_metric(rows)
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
@@ -62,38 +63,50 @@ def build_findings(
         sentences = {
             "connections": _describe_degree_effect(group_rows, rhos.get("neighbors"), quality),
             "dispersion": _describe_dispersion_effect(group_rows, rhos.get("gini"), quality),
-            "all-reduce": _describe_baseline_differences(group_rows, quality),
+            _name_topic(versus): _describe_differences(group_rows, quality, versus),
             ADA_GRAPH_NAME: _describe_ada(group_rows, baseline, quality),
             "diverged": _describe_divergence(rows, variant, n, algorithm, quality),
         }
         nonempty = {topic: sentence for topic, sentence in sentences.items() if sentence}
-        findings.append({**names, "sentences": nonempty})
+        findings.append(_make_finding(group_rows[0], nonempty))
     described = {(entry["variant"], entry["n"], entry["algorithm"]) for entry in findings}
     for row in rows:
-        variant, n, algorithm = key = row["variant"], row["n"], row["algorithm"]
+        key = row["variant"], row["n"], row["algorithm"]
         has_others = any(
             (other["variant"], other["n"]) == key[:2] and other is not row for other in rows
         )
-        if key in described or (algorithm == BASELINE_ALGORITHM and has_others):
+        is_implied = row["algorithm"] == BASELINE_ALGORITHM and has_others and not row["difference"]
+        if key in described or is_implied:
             continue
         described.add(key)
-        if nonempty := _describe_method(row, rows, quality):
-            findings.append(
-                {"variant": variant, "n": n, "algorithm": algorithm, "sentences": nonempty}
-            )
+        if nonempty := _describe_method(row, rows, quality, versus):
+            findings.append(_make_finding(row, nonempty))
     return findings
 
 
+def _make_finding(row: BenchCellRow, sentences: dict[str, str]) -> dict[str, Any]:
+    names = ("variant", "n", "algorithm", "algorithm_name")
+    return {**{name: get_row_value(row, name) for name in names}, "sentences": sentences}
+
+
+def _name_topic(versus: str) -> str:
+    """Return the topic of the differences. A bare name could equal another topic, such as ada."""
+    return versus if versus == BASELINE_NAME else f"vs. {versus}"
+
+
 def _describe_method(
-    row: BenchCellRow, rows: Sequence[BenchCellRow], quality: QualityMetric
+    row: BenchCellRow, rows: Sequence[BenchCellRow], quality: QualityMetric, versus: str
 ) -> dict[str, str]:
     """Describe an algorithm that uses no topology, or that has not finished on any."""
-    sentences = {"all-reduce": _describe_baseline_differences([row], quality)}
-    baseline = find_baseline_row(row["variant"], row["n"], rows)
-    if sentences["all-reduce"] and baseline is not None:
-        sent, reference = (get_metric_summary(x, "sent_bytes_per_step") for x in (row, baseline))
-        ratio = format_significant(sent["mean"] / reference["mean"], 2)
-        sentences["traffic"] = f"{row['label']} sends {ratio} times the bytes of all-reduce."
+    differences = _describe_differences([row], quality, versus)
+    sentences = {_name_topic(versus): differences}
+    if differences and (reference := find_reference_row(row, rows)):
+        sent, other = (
+            get_metric_summary(x, "sent_bytes_per_step")["mean"] for x in (row, reference)
+        )
+        if other:
+            ratio = format_significant(sent / other, 2)
+            sentences["traffic"] = f"{row['label']} sends {ratio} times the bytes of {versus}."
     elif summary := row[quality.key]:
         show = format_percent if quality.is_accuracy else format_magnitude
         value = format_mean_with_ci(summary, show)
@@ -119,14 +132,6 @@ def _explain_missing_interval(rho: CorrelationRow, quantities: str) -> str:
     if len(rho["seeds"]) > 1:
         return f"Every seed gives the same correlation of {quantities}"
     return f"Too few seeds to test whether {quantities} are correlated"
-
-
-def _get_outcome(difference: MeanDifference, quality: QualityMetric) -> str:
-    """Return the verdict on a difference. Several seeds have no interval only if they agree."""
-    verdict = get_verdict(difference, higher_is_better=quality.is_accuracy)
-    if verdict != Verdict.TOO_FEW_SEEDS or len(difference["values"]) < 2:
-        return verdict
-    return CONSTANT_DIFFERENCE if any(difference["values"]) else NO_DIFFERENCE
 
 
 def _describe_degree_effect(
@@ -181,8 +186,8 @@ def _describe_dispersion_effect(
     return f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: Gini {_format_correlation(rho)}."
 
 
-def _describe_baseline_differences(
-    group_rows: Sequence[BenchCellRow], quality: QualityMetric
+def _describe_differences(
+    group_rows: Sequence[BenchCellRow], quality: QualityMetric, versus: str
 ) -> str:
     compared = [
         (row["label"], difference)
@@ -193,20 +198,21 @@ def _describe_baseline_differences(
         return ""
     parts = []
     for verdict, heading in (
-        (Verdict.WORSE, "Worse than all-reduce"),
-        (Verdict.BETTER, "Better than all-reduce"),
-        (Verdict.NOT_SIGNIFICANT, "No significant difference from all-reduce"),
-        (NO_DIFFERENCE, "Equal to all-reduce on every seed"),
-        (CONSTANT_DIFFERENCE, f"Compared with all-reduce ({CONSTANT_DIFFERENCE})"),
-        (Verdict.TOO_FEW_SEEDS, "Compared with all-reduce (too few seeds for a CI)"),
-        (Verdict.BIASED, f"Compared with all-reduce ({BIASED_DIFFERENCE})"),
+        (Verdict.WORSE, f"Worse than {versus}"),
+        (Verdict.BETTER, f"Better than {versus}"),
+        (Verdict.NOT_SIGNIFICANT, f"No significant difference from {versus}"),
+        (Verdict.EQUAL, f"Equal to {versus} on every seed"),
+        (Verdict.CONSTANT, f"Compared with {versus} (the same difference on every seed)"),
+        (Verdict.NOT_FINITE, f"Compared with {versus} (not finite)"),
+        (Verdict.TOO_FEW_SEEDS, f"Compared with {versus} (too few seeds for a CI)"),
+        (Verdict.BIASED, f"Compared with {versus} ({BIASED_DIFFERENCE})"),
     ):
         entries = [
             label
-            if verdict == NO_DIFFERENCE
+            if verdict == Verdict.EQUAL
             else f"{label} {quality.format_difference(difference)}"
             for label, difference in compared
-            if _get_outcome(difference, quality) == verdict
+            if get_verdict(difference, higher_is_better=quality.is_accuracy) == verdict
         ]
         if entries:
             parts.append(f"{heading}: {'; '.join(entries)}.")
@@ -227,7 +233,7 @@ def _describe_ada(
         return ""
     num_bytes = get_metric_summary(ada, "sent_bytes_per_step")["mean"]
     parts = []
-    if baseline is not None and (difference := _get_difference(ada, quality)):
+    if baseline is not None and (difference := compute_quality_difference(ada, baseline, quality)):
         traffic_ratio = num_bytes / get_metric_summary(baseline, "sent_bytes_per_step")["mean"]
         parts.append(
             f"Ada vs. all-reduce: {quality.format_difference(difference)} with "
@@ -245,7 +251,7 @@ def _describe_ada(
             parts.append(
                 f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
                 f"{nearest_ratio:.2f} times as much): "
-                f"{_get_outcome(gap, quality)}, "
+                f"{get_verdict(gap, higher_is_better=quality.is_accuracy)}, "
                 f"{quality.format_difference(gap)}."
             )
     return " ".join(parts)

@@ -10,7 +10,8 @@ from mlscale.core.report.numbers import format_compact, format_percent_tick
 from mlscale.core.report.panels import format_metric_title
 from mlscale.core.sweeps.report import plot_mean_curve
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
-from mlscale.decentral.rows import format_method_name
+from mlscale.decentral.bench.quality import choose_quality_metric
+from mlscale.decentral.rows import format_method_name, has_graph
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -47,7 +48,9 @@ def plot_learning_curves(
 ) -> None:
     """Plot each metric against each cost, with one line and 95% band for each trained row."""
     # In this order, a topology has the same style as in the other figures.
-    rows = sorted(rows, key=lambda row: (not row["graph"], row["algorithm"] == BASELINE_ALGORITHM))
+    rows = sorted(
+        rows, key=lambda row: (not has_graph(row), row["algorithm"] == BASELINE_ALGORITHM)
+    )
     metrics = list_plotted_metrics(rows)
     grid = figure.subplots(len(metrics), 2, squeeze=False, sharex="col", sharey="row")
     handles: list[Any] = []
@@ -57,6 +60,10 @@ def plot_learning_curves(
             if metric == "test_loss" and target_loss is not None:
                 axes.axhline(target_loss, color=TEXT_COLOR, linewidth=0.7)
         means = [y for row in rows for y in _get_curves(row)[metric]["mean"]]
+        is_accuracy = metric == "accuracy"
+        panels[0].set_ylabel(
+            choose_quality_metric(rows).axis_label if is_accuracy else format_metric_title(metric)
+        )
         _format_metric_axis(panels[0], metric, [y for y in means if math.isfinite(y)])
     for cost, axes in zip(COST_LABELS, grid[-1], strict=True):
         _format_cost_axis(axes, cost, [_get_curves(row)[cost][-1] for row in rows])
@@ -87,7 +94,6 @@ def _plot_row(axes: Axes, rows: Sequence[BenchCellRow], index: int, cost: str, m
 
 def _format_metric_axis(axes: Axes, metric: str, means: Sequence[float]) -> None:
     """Fit the axis to the means, because the band of a few seeds can be many times as wide."""
-    axes.set_ylabel("Test accuracy" if metric == "accuracy" else format_metric_title(metric))
     low, high = min(means, default=0.0), max(means, default=0.0)
     if metric == "accuracy":
         axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))

@@ -5,7 +5,7 @@ This module does not import NumPy, so that stored results display quickly.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.report.numbers import (
@@ -39,6 +39,11 @@ class QualityMetric:
         """Whether values are fractions, of which higher is better. Otherwise lower is better."""
         return self.key == "accuracy"
 
+    @property
+    def axis_label(self) -> str:
+        """Its name on the axis of a figure."""
+        return ("test accuracy" if self.label == "accuracy" else self.label).capitalize()
+
     def format_difference(self, difference: Mapping[str, Any]) -> str:
         """Format a paired difference with its CI and unit."""
         if self.is_accuracy:
@@ -56,7 +61,9 @@ LANGUAGE_MODEL_METRICS = frozenset({"perplexity", "bits_per_byte"})
 def choose_quality_metric(rows: Sequence[BenchCellRow]) -> QualityMetric:
     """Return the accuracy, unless a trained configuration has none, as in regression."""
     lacks_accuracy = any(row["seeds"] and row["accuracy"] is None for row in rows)
-    return TEST_LOSS if lacks_accuracy else ACCURACY
+    if lacks_accuracy:
+        return TEST_LOSS
+    return replace(ACCURACY, label=rows[0]["accuracy_name"]) if rows else ACCURACY
 
 
 def choose_ranking_metric(rows: Sequence[BenchCellRow]) -> QualityMetric:

@@ -42,6 +42,7 @@ from mlscale.decentral.bench.tables import (
     build_tuning_table,
     get_metric_label,
 )
+from mlscale.decentral.rows import get_plain_label
 from mlscale.decentral.training.setup import build_topology_schedule
 
 if TYPE_CHECKING:
@@ -61,9 +62,10 @@ def write_report(
     tables = result.tables
     rows: Sequence[BenchCellRow] = tables["cells"]
     quality = choose_quality_metric(rows)
-    used = {row["graph"] for row in rows}
-    graphs = select_graphs_to_plot([config for config in plotted_configs if config.graph in used])
-    comparison = (build_quality_table(rows, quality), build_traffic_table(rows))
+    versus = result.protocol["versus"]
+    names = {row["graph"]: get_plain_label(row) for row in rows}
+    graphs = select_graphs_to_plot([item for item in plotted_configs if item.graph in names], names)
+    comparison = (build_quality_table(rows, quality, versus), build_traffic_table(rows))
     write_comparison_report(
         run,
         result,
@@ -75,8 +77,8 @@ def write_report(
         ],
         evidence=[
             Section("Learning curves", _build_learning_curves(run, rows, tables["targets"])),
-            Section("Test loss", (build_loss_table(rows),)),
-            _build_target_section(tables),
+            Section("Test loss", (build_loss_table(rows, versus),)),
+            _build_target_section(tables, versus),
             *_build_figure_sections(run, rows),
             Section(f"{quality.label.capitalize()} and cost by topology", comparison, "cells"),
             Section("Task metrics", (build_metrics_table(rows),)),
@@ -91,7 +93,7 @@ def write_report(
 
 def _describe_group(entry: Mapping[str, Any]) -> str:
     variant = f", {entry['variant']}" if entry["variant"] else ""
-    return f"at n = {entry['n']} with {entry['algorithm']}{variant}"
+    return f"at n = {entry['n']} with {entry['algorithm_name']}{variant}"
 
 
 def _build_learning_curves(
@@ -120,12 +122,12 @@ def _build_learning_curves(
     return tuple(blocks)
 
 
-def _build_target_section(tables: Mapping[str, Any]) -> Section:
+def _build_target_section(tables: Mapping[str, Any], versus: str) -> Section:
     sentences = {
         ", ".join(filter(None, (f"n = {entry['n']}", entry["variant"]))): entry["sentence"]
         for entry in tables["target_verdict"]
     }
-    blocks = (KeyValueList(sentences), build_target_table(tables["targets"]))
+    blocks = (KeyValueList(sentences), build_target_table(tables["targets"], versus))
     return Section("Steps and bytes to a target", blocks, "cost_to_target")
 
 
@@ -205,7 +207,7 @@ def _build_cards(
     correlation_cards = (
         make_mean_card(
             f"{get_metric_label(row['metric'])} vs. {quality.label}, n = {row['n']}, "
-            f"{row['algorithm']}",
+            f"{row['algorithm_name']}",
             row,
             CORRELATION_COLUMN,
             n=f"{row['graphs']} graphs, {format_count(len(row['seeds']), 'seed')}",
@@ -217,7 +219,9 @@ def _build_cards(
     return (*baselines, *correlation_cards)
 
 
-def select_graphs_to_plot(training_runs: Sequence[TrainConfig]) -> dict[str, Graph]:
+def select_graphs_to_plot(
+    training_runs: Sequence[TrainConfig], names: Mapping[str, str]
+) -> dict[str, Graph]:
     """Return the graphs of the smallest world size by title, with Ada's first and last graph."""
     min_replicas = min((training.gpus for training in training_runs), default=0)
     graphs: dict[str, Graph] = {}
@@ -227,7 +231,7 @@ def select_graphs_to_plot(training_runs: Sequence[TrainConfig]) -> dict[str, Gra
                 stages = build_topology_schedule(training).stages
                 for epoch, graph in (stages[0], stages[-1])[: len(stages)]:
                     when = f", epoch {epoch + 1}" if len(stages) > 1 else ""
-                    graphs.setdefault(f"{training.graph}{when}", graph)
+                    graphs.setdefault(f"{names[training.graph]}{when}", graph)
     return graphs
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.report.answers import NEXT_TOKEN_ACCURACY
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
 )
+from mlscale.decentral.bench.comparison import DEFAULT_COMPARISON
 from mlscale.decentral.bench.findings import build_findings
 from mlscale.decentral.bench.quality import choose_quality_metric, choose_ranking_metric
 from mlscale.decentral.bench.summary import (
@@ -17,7 +19,7 @@ from mlscale.decentral.bench.summary import (
     compute_correlations,
 )
 from mlscale.decentral.bench.targets import build_target_rows, describe_targets
-from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
+from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS, BenchCell
 from mlscale.decentral.bench.tuning import describe_tuning
 from mlscale.decentral.rows import (
     TuningRow,
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.runs.results import RunStatus
+    from mlscale.decentral.bench.comparison import Comparison
     from mlscale.decentral.bench.config import BenchConfig
     from mlscale.decentral.bench.training_runs import TrainingLength, TrainingRun
 
@@ -43,7 +46,7 @@ METRIC_DEFINITIONS = {
         "spread of each parameter tensor's norm across replicas, before gossip in an epoch's "
         "last step, averaged over tensors and epochs"
     ),
-    "difference": "relative to all-reduce with the same seed, initial weights and batches",
+    "difference": "relative to `versus`, with the same seed, initial weights and batches",
     "correlation": "Spearman rank correlation across topologies per seed, averaged over seeds",
     "confidence_interval": INTERVAL_METHOD,
 }
@@ -58,6 +61,7 @@ def build_bench_result(
     scales: Sequence[TrainingLength],
     status: RunStatus,
     tuning: Sequence[TuningRow] = (),
+    comparison: Comparison = DEFAULT_COMPARISON,
 ) -> Result:
     """Build the benchmark's result from its training runs."""
     protocol = {
@@ -78,6 +82,7 @@ def build_bench_result(
         status=status,
         scales=[dataclasses.asdict(scale) | {"examples": scale.examples} for scale in scales],
         tuning=tuning,
+        comparison=comparison,
         target_loss=config.target_loss,
     )
 
@@ -90,22 +95,25 @@ def compare_training_runs(
     status: RunStatus = "complete",
     scales: Sequence[Mapping[str, Any]] = (),
     tuning: Sequence[TuningRow] = (),
+    comparison: Comparison = DEFAULT_COMPARISON,
     target_loss: float | None = None,
 ) -> Result:
     """Compare training runs: one row per configuration, rank correlations and findings."""
-    rows = build_bench_cell_rows(training_runs)
+    rows = build_bench_cell_rows(training_runs, comparison)
     correlated = compute_correlations(rows)
-    key = choose_quality_metric(rows).key
+    quality = choose_quality_metric(rows)
+    key = quality.key
     ranking = choose_ranking_metric(rows)
-    targets = build_target_rows(training_runs, target_loss)
+    targets = build_target_rows(training_runs, target_loss, comparison)
     metrics = {}
     for row in rows:
         names = (key, f"local_{key}", *HEADLINE_METRICS, ranking.key)
         summaries = {name: get_row_value(row, name) for name in names} | row["task_metrics"]
+        prefix = f"{row['algorithm']}/{BenchCell.from_record(row).label}/n{row['n']}"
         for name, summary in summaries.items():
             if summary is not None:
                 unit = BENCH_METRIC_UNITS.get(name, "mean model")
-                metrics[f"{row['algorithm']}/{row['label']}/n{row['n']}/{name}"] = Metric(
+                metrics[f"{prefix}/{name}"] = Metric(
                     summary["mean"],
                     unit,
                     len(row["seeds"]),
@@ -117,19 +125,22 @@ def compare_training_runs(
         metrics=metrics,
         protocol={
             **protocol,
-            key: QUALITY_DEFINITIONS[key],
+            key: quality.label
+            if quality.label == NEXT_TOKEN_ACCURACY
+            else QUALITY_DEFINITIONS[key],
             **METRIC_DEFINITIONS,
+            "versus": comparison.versus,
             "compared_by": ranking.label,
         },
         tables={
             "cells": rows,
             "correlations": correlated,
-            "tensors": build_tensor_dispersion_rows(training_runs),
-            "verdict": build_findings(rows, compute_correlations(rows, ranking)),
+            "tensors": build_tensor_dispersion_rows(training_runs, comparison),
+            "verdict": build_findings(rows, compute_correlations(rows, ranking), comparison.versus),
             "scales": list(scales),
             "lr_tuning": list(tuning),
             "targets": targets,
-            "target_verdict": describe_targets(targets),
+            "target_verdict": describe_targets(targets, comparison.versus),
         },
         status=status,
     )

@@ -9,6 +9,8 @@ protocol is unpublished, so mlscale defines its own.
 
 from __future__ import annotations
 
+import functools
+import itertools
 import re
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.resources.size_checks import fit_sweep, override
 from mlscale.core.runs.results import Result
 from mlscale.core.seeding import derive_seed
@@ -24,14 +27,17 @@ from mlscale.core.sweeps.baselines import compare_with_baseline
 from mlscale.core.sweeps.grid import JobGrid
 from mlscale.core.sweeps.lr_tuning import warn_if_lr_at_edge
 from mlscale.core.sweeps.models import ModelSelection
+from mlscale.core.sweeps.names import name_methods
 from mlscale.core.sweeps.seed_sweep import get_seeds, run_sweep
-from mlscale.core.tasks.baselines import compute_trivial_baseline
+from mlscale.core.tasks.baselines import compute_trivial_baseline, describe_accuracy
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
+from mlscale.decentral.bench.comparison import make_comparison
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM, BenchConfig
 from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import build_bench_result
 from mlscale.decentral.bench.training_runs import (
+    BenchCell,
     build_bench_cells,
     compute_training_length,
 )
@@ -54,7 +60,8 @@ if TYPE_CHECKING:
     from mlscale.core.runs.run import Run
     from mlscale.core.sweeps.grid import GridOutcome
     from mlscale.core.tasks.base import TrainingTask
-    from mlscale.decentral.bench.training_runs import BenchCell, TrainingLength
+    from mlscale.decentral.bench.comparison import Comparison
+    from mlscale.decentral.bench.training_runs import TrainingLength
 
 WORKER_ENTRY_POINT = "mlscale.decentral.bench.job:train_job"
 PRELOADED_MODULES = ("torch._dynamo",)
@@ -63,7 +70,6 @@ UNFINISHED_RUNS_DIR = "unfinished"
 """The directory for the checkpoints of training runs in progress."""
 MEMORY_MARGIN = 2
 """The assumed ratio of a job's peak memory to its lower bound."""
-JOB_KEY_FIELDS = ("algorithm", "graph", "n", "seed")
 
 
 def run(config: BenchConfig, run: Run) -> Result:
@@ -73,6 +79,8 @@ def run(config: BenchConfig, run: Run) -> Result:
         UserError: The task, topologies and algorithms are incompatible.
         WorkFailed: A training run failed. `partial` contains the result of the others.
     """
+    algorithms = (name for name in config.algorithms if name != BASELINE_ALGORITHM)
+    names = name_methods([*algorithms, *config.graphs], config.names)
     task = load_task(config)
     config = apply_task_lr(config, task)
     report_task(run, task)
@@ -81,6 +89,10 @@ def run(config: BenchConfig, run: Run) -> Result:
     scales = {n: compute_training_length(config, task, n) for n in config.n}
     model = task.make_skeleton(config.seed)
     cells = build_bench_cells(config, task, model, run)
+    comparison = replace(
+        make_comparison(cells, names, config.versus, run.note),
+        accuracy_name=name_accuracy("accuracy", describe_accuracy(task)),
+    )
     engine = make_bench_engine(config, task, len(cells), run)
     baseline = compute_trivial_baseline(task)
     partitioned = [
@@ -98,15 +110,12 @@ def run(config: BenchConfig, run: Run) -> Result:
     directory = (
         None if run.path is None or config.engine == "ray" else run.path / UNFINISHED_RUNS_DIR
     )
-    lrs = _tune_learning_rates(config, run, engine, cells, scales, directory)
-    jobs = make_jobs(config, cells, scales, directory, lrs=lrs)
-    models = ModelSelection(config.save_models, method_fields=("algorithm", "graph", "n"))
-    ended = _run_jobs(run, engine, jobs, models)
+    ended = _train_cells(config, run, engine, cells, comparison, scales, directory)
     if directory is not None:
         with suppress(OSError):  # failed runs keep their checkpoints
             directory.rmdir()
 
-    # Compare each topology with all-reduce, paired by seed.
+    # Compare each configuration with the reference, paired by seed.
     training_runs = collect_reported_runs(run.records, config)
     result = build_bench_result(
         run.study,
@@ -114,10 +123,13 @@ def run(config: BenchConfig, run: Run) -> Result:
         config,
         scales=list(scales.values()),
         status=ended.status,
-        tuning=build_tuning_rows(run.records, config),
+        tuning=build_tuning_rows(run.records, config, comparison),
+        comparison=comparison,
     )
     result = replace(result, protocol={**result.protocol, **label_skew})
-    rows = {_format_cell_name(row): row for row in result.tables["cells"]}
+    rows = {
+        comparison.format_cell(BenchCell.from_record(row)): row for row in result.tables["cells"]
+    }
     result = compare_with_baseline(run, result, baseline, rows)
     if config.report and run.path is not None:
         plotted_configs = config.drawn(scales[min(config.n)].epochs)
@@ -125,52 +137,47 @@ def run(config: BenchConfig, run: Run) -> Result:
     return ended.raise_on_failure(result)
 
 
-def _run_jobs(
-    run: Run, engine: JobEngine, jobs: Sequence[Job], models: ModelSelection | None
-) -> GridOutcome:
-    """Run the reported training runs, or without `models`, those that select the rates."""
-    grid = JobGrid(
-        work=WORKER_ENTRY_POINT,
-        jobs=jobs,
-        get_job_key=_format_job_key,
-        job_label="training runs" if models else "tuning runs",
-    )
-    epochs = {job.key: int(job.payload["training"]["epochs"]) for job in jobs}
-    return run_sweep(run, grid, engine, unit="epoch", job_size=epochs, models=models)
-
-
-def _tune_learning_rates(
+def _train_cells(
     config: BenchConfig,
     run: Run,
     engine: JobEngine,
     cells: Sequence[BenchCell],
+    comparison: Comparison,
     scales: Mapping[int, TrainingLength],
     directory: Path | None,
-) -> dict[BenchCell, float]:
-    """Return each method's rate from `--lrs`, or nothing without that option.
+) -> GridOutcome:
+    """Select each configuration's rate from `--lrs`, if needed, and train the reported seeds.
 
     Raises:
         WorkFailed: A tuning run failed, other than by diverging.
     """
     if config.lrs and config.lr != BenchConfig().lr:
         run.note(f"--lrs replaces the learning rate of {config.lr:g}")
-    if not (seeds := config.get_tuning_seeds()):
-        return {cell: lr for cell in cells for lr in config.lrs}
-    jobs = [
-        job
-        for lr in config.lrs
-        for job in make_jobs(
-            config, cells, scales, directory, lrs=dict.fromkeys(cells, lr), seeds=seeds
-        )
-    ]
-    ended = _run_jobs(run, engine, jobs, None)
-    ended.raise_on_failure(Result(study=run.study, status=ended.status))
-    lrs = select_lrs(run.records, config)
-    named = {
-        _format_cell_name({**cell._asdict(), "label": cell.label}): lrs[cell] for cell in cells
+    rates = config.lrs or (config.lr,)
+    make = functools.partial(make_jobs, config, cells, scales, directory)
+
+    def get_job_key(record: Mapping[str, Any]) -> str:
+        return _format_job_key({GRID_LR_KEY: config.lr, **record})
+
+    def run_jobs(jobs: Sequence[Job], models: ModelSelection | None, **options: Any) -> GridOutcome:
+        grid = JobGrid(work=WORKER_ENTRY_POINT, jobs=jobs, get_job_key=get_job_key, **options)
+        epochs = {job.key: int(job.payload["training"]["epochs"]) for job in jobs}
+        return run_sweep(run, grid, engine, unit="epoch", job_size=epochs, models=models)
+
+    lrs = dict.fromkeys(cells, rates[0])
+    if seeds := config.get_tuning_seeds():
+        jobs = [job for lr in rates for job in make(lrs=dict.fromkeys(cells, lr), seeds=seeds)]
+        ended = run_jobs(jobs, None, job_label="tuning runs", is_tuning=True)
+        ended.raise_on_failure(Result(study=run.study, status=ended.status))
+        lrs = select_lrs(run.records, config)
+        warn_if_lr_at_edge(run, {comparison.format_cell(cell): lrs[cell] for cell in cells}, rates)
+    jobs = make(lrs=lrs)
+    covered_keys = {
+        _format_job_key(_identify_job(cell, lr, seed))
+        for cell, lr, seed in itertools.product(cells, rates, (*get_seeds(config), *seeds))
     }
-    warn_if_lr_at_edge(run, named, config.lrs)
-    return lrs
+    models = ModelSelection(config.save_models, method_fields=("algorithm", "graph", "n"))
+    return run_jobs(jobs, models, unreported_keys=covered_keys.difference(job.key for job in jobs))
 
 
 def make_bench_engine(
@@ -223,35 +230,35 @@ def make_jobs(
     jobs = []
     for seed in seeds or get_seeds(config):
         for cell in cells:
-            names: Record = dict(
-                zip(JOB_KEY_FIELDS, (cell.algorithm, cell.graph, cell.n, seed), strict=True)
-            )
+            lr = lrs[cell] if lrs else config.lr
+            names = _identify_job(cell, lr, seed)
             training = config.training(
                 cell.algorithm, cell.graph, cell.n, seed=seed, epochs=scales[cell.n].epochs
             )
-            if lrs:
-                names[GRID_LR_KEY] = lrs[cell]
-                training = replace(training, lr=lrs[cell])
             key = _format_job_key(names)
             job_dir = (
                 None
                 if directory is None
                 else str((directory / _make_directory_name(key)).absolute())
             )
-            payload = {"cell": names, "training": to_dict(training), "folder": job_dir}
+            payload = {
+                "cell": names,
+                "training": to_dict(replace(training, lr=lr)),
+                "folder": job_dir,
+            }
             jobs.append(Job(key, payload))
     return jobs
 
 
+def _identify_job(cell: BenchCell, lr: float, seed: int) -> Record:
+    """Return the fields that start a job's records. With the rate, `--lrs` can reuse any job."""
+    return {**cell.to_record(), "seed": seed, GRID_LR_KEY: lr}
+
+
 def _format_job_key(names: Mapping[str, Any]) -> str:
-    graph = f" on {names['graph']}" if names["graph"] else ""
-    lr = f", lr {names[GRID_LR_KEY]!r}" if GRID_LR_KEY in names else ""
-    return f"{names['algorithm']}{graph}, n = {names['n']}{lr}, seed {names['seed']}"
-
-
-def _format_cell_name(row: Mapping[str, Any]) -> str:
-    algorithm = f"{row['algorithm']} on " if row["graph"] else ""
-    return f"{algorithm}{row['label']} at n = {row['n']}"
+    cell = BenchCell.from_record(names)
+    graph = f" on {cell.graph}" if cell.graph else ""
+    return f"{cell.algorithm}{graph}, n = {cell.n}, lr {names[GRID_LR_KEY]!r}, seed {names['seed']}"
 
 
 def _make_directory_name(key: str) -> str:

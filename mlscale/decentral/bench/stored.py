@@ -8,15 +8,21 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.errors import UserError
+from mlscale.core.report.answers import NEXT_TOKEN_ACCURACY, name_accuracy
 from mlscale.core.runs.migration.documents import fill_selection_losses
 from mlscale.core.runs.stored import read_run
-from mlscale.core.user_code.trust import format_resume_command
+from mlscale.core.sweeps.names import FILE_PREFIX, name_methods
+from mlscale.core.user_code.trust import format_resume_command, is_class_reference
 from mlscale.decentral.algorithms.names import uses_graph
-from mlscale.decentral.bench.config import BenchConfig
+from mlscale.decentral.bench.combining import combine_training_runs, list_option_values
+from mlscale.decentral.bench.comparison import list_methods, make_comparison
+from mlscale.decentral.bench.config import (
+    BenchConfig,
+)
 from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import compare_training_runs
 from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
-from mlscale.decentral.bench.tuning import collect_reported_runs
+from mlscale.decentral.bench.tuning import GRID_LR_KEY, collect_reported_runs
 from mlscale.decentral.training.config import TrainConfig, TrainingRecipe
 
 if TYPE_CHECKING:
@@ -48,31 +54,50 @@ class LoadedRun:
         settings: The task and optimizer options, which distinguish runs.
         training_runs: The training runs that it contains.
         plotted_configs: The configurations whose topologies are plotted.
+        accuracy_name: What the task's accuracy is called.
+        is_benchmark: Whether it is a run of `decentral bench`.
+        lrs: The learning rates that a benchmark has tried, if it was given `--lrs`.
+        names: The names that a benchmark's `--names` has assigned.
     """
 
     path: Path
     settings: dict[str, Any]
     training_runs: list[TrainingRun]
     plotted_configs: list[TrainConfig]
+    accuracy_name: str
+    is_benchmark: bool = False
+    lrs: tuple[float, ...] = ()
+    names: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 def run(config: ReportConfig, run: Run) -> Result:
     """Load the runs and write a report that compares all of their training runs.
 
-    Options that differ between the runs are added to the row labels.
+    Options that differ between the runs are added to the row labels. The records of all training
+    runs are copied to the log.
 
     Raises:
-        UserError: A run is not from `bench` or `train`, has no epochs, or duplicates another.
+        UserError: A run is not from `bench` or `train`, has no epochs, or contradicts another.
     """
     stored = [load_decentral_run(path, run) for path in config.runs]
-    training_runs = _label_variants(stored)
+    training_runs = combine_training_runs(stored, run)
+    cells = list(dict.fromkeys(training.cell for training in training_runs))
+    names = _name_methods(list_methods(cells), stored, config.names)
+    comparison = make_comparison(cells, names, config.versus, run.note)
+    if all(loaded.accuracy_name == NEXT_TOKEN_ACCURACY for loaded in stored):
+        comparison = dataclasses.replace(comparison, accuracy_name=NEXT_TOKEN_ACCURACY)
     result = compare_training_runs(
-        run.study,
-        training_runs,
-        protocol=_build_protocol(stored),
+        run.study, training_runs, protocol=_build_protocol(stored), comparison=comparison
     )
+    _log_training_runs(training_runs, run)
     if run.path is not None:
-        plotted_configs = [training for loaded in stored for training in loaded.plotted_configs]
+        plotted_configs = [
+            training
+            for loaded in stored
+            for training in loaded.plotted_configs
+            # Plotting a function's graph would run code that a stored run names.
+            if training.graph.startswith(FILE_PREFIX) or not is_class_reference(training.graph)
+        ]
         tasks = " and ".join(
             dict.fromkeys(
                 str(loaded.settings["model"] or loaded.settings["task"]) for loaded in stored
@@ -105,13 +130,25 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     where = str(path / "config.json")
     settings = dict(stored.config)
     rules = {"earlier_rules": ", ".join(stored.result.get("earlier_rules", ())) or None}
-    if settings.get("use_task_lr") and (lr := stored.result.get("protocol", {}).get("lr")):
+    lr = stored.result.get("protocol", {}).get("lr")
+    if settings.get("use_task_lr") and lr:
         settings["lr"] = lr  # the task's optimizer replaced the default
+    accuracy_name = name_accuracy("accuracy", stored.result.get("protocol") or {})
     if stored.study == BENCH_STUDY:
         bench = from_dict(BenchConfig, settings, where=where)
-        training_runs = collect_reported_runs(fill_selection_losses(records), bench)
+        if bench.use_task_lr and not lr:  # Without a result, only the records name the rate.
+            bench = dataclasses.replace(bench, lr=records[-1].get(GRID_LR_KEY, bench.lr))
+        methods = [*bench.algorithms, *bench.graphs]
+        assigned = name_methods(methods, bench.names).items() - name_methods(methods).items()
         return LoadedRun(
-            path, _get_compared_options(bench) | rules, training_runs, bench.drawn(bench.epochs)
+            path,
+            _get_compared_options(bench) | rules,
+            collect_reported_runs(fill_selection_losses(records), bench),
+            bench.drawn(bench.epochs),
+            accuracy_name,
+            is_benchmark=True,
+            lrs=bench.lrs,
+            names=dict(assigned),
         )
     config = from_dict(TrainConfig, settings, where=where)
     has_graph = uses_graph(config.algorithm, stored.result.get("protocol") or {})
@@ -119,9 +156,8 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     cell = BenchCell(config.algorithm, graph, config.gpus)
     # An unfinished run is compared at its last epoch, as the note above says.
     training = TrainingRun(cell=cell, seed=config.seed, epochs=records, outcome="trained")
-    return LoadedRun(
-        path, _get_compared_options(config) | rules, [training], [config] if graph else []
-    )
+    options = _get_compared_options(config) | rules
+    return LoadedRun(path, options, [training], [config] if graph else [], accuracy_name)
 
 
 def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
@@ -138,38 +174,39 @@ def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
     }
 
 
-def _label_variants(stored: Sequence[LoadedRun]) -> list[TrainingRun]:
-    """Return all training runs, labeled with the options in which their runs differ."""
-    differing = [
-        name
-        for name in stored[0].settings
-        if any(loaded.settings[name] != stored[0].settings[name] for loaded in stored)
-    ]
-    paths: dict[tuple[BenchCell, int], Path] = {}
-    training_runs = []
+def _name_methods(
+    methods: Sequence[str], stored: Sequence[LoadedRun], assignments: Sequence[str]
+) -> dict[str, str]:
+    """Name the methods as `--names` says, or else as the first benchmark that has named them."""
+    defaults = name_methods(methods)
+    names = name_methods(methods, assignments)
     for loaded in stored:
-        variant = ", ".join(f"{name} {loaded.settings[name]}" for name in differing)
-        for training in loaded.training_runs:
-            cell = training.cell._replace(variant=variant)
-            key = cell, training.seed
-            if key in paths:
-                raise UserError(
-                    f"{paths[key]} and {loaded.path} both contain {cell.algorithm} on "
-                    f"{cell.label}, "
-                    f"n = {cell.n}, seed {training.seed}",
-                    "pass only one of them",
-                )
-            paths[key] = loaded.path
-            training_runs.append(dataclasses.replace(training, cell=cell))
-    return training_runs
+        for method, name in loaded.names.items():
+            if method in names and names[method] == defaults[method] and name not in names.values():
+                names[method] = name
+    return names
+
+
+def _log_training_runs(training_runs: Sequence[TrainingRun], run: Run) -> None:
+    """Log the records by seed and epoch, as a benchmark does."""
+    run.rewind(0)  # An interrupted report has logged some of them.
+    for training in training_runs:
+        keys = {
+            **training.cell.to_record(),
+            "variant": training.cell.variant,
+            "seed": training.seed,
+        }
+        for record in training.epochs:
+            run.log(keys | {name: value for name, value in record.items() if name not in keys})
+        if training.outcome != "unfinished":
+            run.log({**keys, "outcome": training.outcome})
 
 
 def _build_protocol(stored: Sequence[LoadedRun]) -> dict[str, Any]:
     """Return the options that all runs share, and the run directories."""
-    first = stored[0].settings
-    shared = {
-        name: value
-        for name, value in first.items()
-        if value is not None and all(loaded.settings[name] == value for loaded in stored)
-    }
+    shared = {}
+    for name, first in stored[0].settings.items():
+        value, *others = list_option_values(stored, name) or [first]
+        if value is not None and not others:
+            shared[name] = value
     return {**shared, "runs": ", ".join(loaded.path.as_posix() for loaded in stored)}

@@ -18,10 +18,18 @@ from mlscale.core.statistics.comparison import (
     summarize_seeds,
     withhold_biased_interval,
 )
+from mlscale.decentral.bench.comparison import DEFAULT_COMPARISON
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.quality import TEST_LOSS, choose_quality_metric
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
-from mlscale.decentral.rows import BenchCellRow, CorrelationRow, TensorDispersionRow, get_row_value
+from mlscale.decentral.rows import (
+    BenchCellRow,
+    CorrelationRow,
+    TensorDispersionRow,
+    find_reference_row,
+    get_row_value,
+    has_graph,
+)
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 from mlscale.decentral.training.records import list_task_metrics
 
@@ -29,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.statistics.comparison import MeanDifference
+    from mlscale.decentral.bench.comparison import Comparison
     from mlscale.decentral.bench.quality import QualityMetric
     from mlscale.decentral.bench.training_runs import TrainingRun
 
@@ -40,7 +49,9 @@ MIN_GRAPHS_FOR_CORRELATION = 3
 """With two topologies, the rank correlation is always +1 or -1 and carries no information."""
 
 
-def build_bench_cell_rows(training_runs: Sequence[TrainingRun]) -> list[BenchCellRow]:
+def build_bench_cell_rows(
+    training_runs: Sequence[TrainingRun], comparison: Comparison = DEFAULT_COMPARISON
+) -> list[BenchCellRow]:
     """Build one row per configuration, with its seeds, metrics, CIs and curves.
 
     Diverged and unfinished runs are listed but excluded from the means.
@@ -51,11 +62,11 @@ def build_bench_cell_rows(training_runs: Sequence[TrainingRun]) -> list[BenchCel
         trained = [item for item in cell_runs if item.outcome == "trained" and item.epochs]
         trained.sort(key=lambda training: training.seed)
         row: dict[str, Any] = {
-            **cell._asdict(),
-            "label": cell.label,
+            **comparison.make_row_keys(cell),
             "seeds": [training.seed for training in trained],
             "diverged": sorted(item.seed for item in cell_runs if item.outcome == "diverged"),
             "unfinished": sorted(item.seed for item in cell_runs if item.outcome == "unfinished"),
+            "accuracy_name": comparison.accuracy_name,
         }
         run_metrics = [training.compute_metrics() for training in trained]
         for name in BENCH_METRIC_UNITS:
@@ -66,17 +77,16 @@ def build_bench_cell_rows(training_runs: Sequence[TrainingRun]) -> list[BenchCel
         }
         if cell.graph is None:
             row["neighbors"] = None  # global averaging has no degree
-        first_records = (training.epochs[0] for training in cell_runs if training.epochs)
-        row["lr"] = next((record.get("grid_lr") for record in first_records), None)
+        lrs = {training.lr for training in cell_runs}  # Combined runs may each have selected one.
+        row["lr"] = lrs.pop() if len(lrs) == 1 else None
         row["curves"] = _average_curves(trained)
         rows.append(cast("BenchCellRow", row))
     quality = choose_quality_metric(rows)
     for cell_row in rows:
-        baseline = find_baseline_row(cell_row["variant"], cell_row["n"], rows)
         cell_row["difference"] = cell_row["loss_difference"] = None
-        if baseline is not None and cell_row is not baseline:
-            cell_row["difference"] = compute_quality_difference(cell_row, baseline, quality)
-            cell_row["loss_difference"] = compute_quality_difference(cell_row, baseline, TEST_LOSS)
+        if reference := find_reference_row(cell_row, rows):
+            cell_row["difference"] = compute_quality_difference(cell_row, reference, quality)
+            cell_row["loss_difference"] = compute_quality_difference(cell_row, reference, TEST_LOSS)
     return rows
 
 
@@ -100,7 +110,7 @@ def group_comparable_rows(
     """Group the topology rows that are compared with each other, by variant, n and algorithm."""
     grouped: dict[tuple[str, int, str], list[BenchCellRow]] = {}
     for row in rows:
-        if row["graph"] is not None and row["seeds"]:
+        if has_graph(row) and row["seeds"]:
             key = row["variant"], row["n"], row["algorithm"]
             grouped.setdefault(key, []).append(row)
     return list(grouped.items())
@@ -142,14 +152,22 @@ def compute_correlations(
             defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
             rho = summarize_correlations(list(defined.values()))
             if rho is not None:
-                names = {"variant": variant, "n": n, "algorithm": algorithm, "metric": name}
+                names = {
+                    "variant": variant,
+                    "n": n,
+                    "algorithm": algorithm,
+                    "algorithm_name": group_rows[0]["algorithm_name"],
+                    "metric": name,
+                }
                 tied = [seed for seed, entry in rho_by_seed.items() if entry is None]
                 counts = {"graphs": len(group_rows), "seeds": list(defined), "tied_seeds": tied}
                 results.append(cast("CorrelationRow", {**names, **counts, **rho}))
     return results
 
 
-def build_tensor_dispersion_rows(training_runs: Sequence[TrainingRun]) -> list[TensorDispersionRow]:
+def build_tensor_dispersion_rows(
+    training_runs: Sequence[TrainingRun], comparison: Comparison = DEFAULT_COMPARISON
+) -> list[TensorDispersionRow]:
     """Return each tensor's dispersion per configuration, averaged over epochs and seeds."""
     rows = []
     for cell in dict.fromkeys(training.cell for training in training_runs):
@@ -164,7 +182,7 @@ def build_tensor_dispersion_rows(training_runs: Sequence[TrainingRun]) -> list[T
                 metric: float(np.mean([item[tensor][metric] for item in dispersions]))
                 for metric in DISPERSION_METRICS
             }
-            row = {**cell._asdict(), "label": cell.label, "tensor": tensor, **means}
+            row = {**comparison.make_row_keys(cell), "tensor": tensor, **means}
             rows.append(cast("TensorDispersionRow", row))
     return rows
 

@@ -5,6 +5,7 @@ This module does not import NumPy, so that stored results display quickly.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, SortableTable
@@ -12,11 +13,12 @@ from mlscale.core.report.method_comparison import (
     LEARNING_RATE_FIELD,
     SEEDS_FIELD,
     build_task_metrics_table,
+    name_accuracy_column,
 )
 from mlscale.core.report.numbers import format_summary_interval, get_scaled_mean
 from mlscale.core.report.tables import Field, build_table, make_interval_field
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
-from mlscale.decentral.bench.quality import choose_quality_metric, choose_ranking_metric
+from mlscale.decentral.bench.quality import TEST_LOSS, choose_quality_metric, choose_ranking_metric
 from mlscale.decentral.rows import (
     BenchCellRow,
     CorrelationRow,
@@ -36,18 +38,18 @@ DISPERSION_KEYS = ("gini", "cv", "iod", "qcd")
 ROW_ID_FIELDS: list[Field] = [
     (Column("graph", short="graph"), "label"),
     (Column("n", "number", 0), "n"),
-    (Column("algorithm"), "algorithm"),
+    (Column("algorithm"), "algorithm_name"),
 ]
 """The fields that identify a row."""
 QUALITY_COLUMNS = {
     "accuracy": (
         Column("accuracy (%)", "percent", 2, "Test accuracy of the mean model", "acc. %"),
-        Column("vs. all-reduce", "percent", 2, short="vs. all-reduce"),
+        Column("difference", "percent", 2),
         Column("replica accuracy (%)", "percent", 2, "Mean accuracy of individual replicas"),
     ),
     "test_loss": (
         Column("test loss", "magnitude", 4, "Test loss of the mean model", "loss"),
-        Column("vs. all-reduce", "magnitude", 3, short="vs. all-reduce"),
+        Column("difference", "magnitude", 3),
         Column("replica test loss", "magnitude", 4, "Mean test loss of individual replicas"),
     ),
 }
@@ -63,9 +65,20 @@ METRIC_LABELS = {
 }
 
 
-def build_quality_table(rows: Sequence[BenchCellRow], quality: QualityMetric) -> SortableTable:
-    """Build the table of the mean models' quality and its differences from all-reduce."""
+def _make_quality_columns(quality: QualityMetric, versus: str) -> tuple[Column, Column, Column]:
     value, difference, replicas = QUALITY_COLUMNS[quality.key]
+    return (
+        name_accuracy_column(value, quality.label),
+        replace(difference, name=f"vs. {versus}", short=f"vs. {versus}"),
+        name_accuracy_column(replicas, quality.label),
+    )
+
+
+def build_quality_table(
+    rows: Sequence[BenchCellRow], quality: QualityMetric, versus: str
+) -> SortableTable:
+    """Build the table of the mean models' quality and its differences from the method `versus`."""
+    value, difference, replicas = _make_quality_columns(quality, versus)
 
     def make_count_field(key: str) -> Field:
         return Column(key, "number", 0, short=key), lambda row: len(row[key])
@@ -74,7 +87,7 @@ def build_quality_table(rows: Sequence[BenchCellRow], quality: QualityMetric) ->
         name for name in ("diverged", "unfinished") if any(get_row_value(row, name) for row in rows)
     ]
     return build_table(
-        f"Means over seeds. Differences from all-reduce are in {quality.difference_unit}, paired "
+        f"Means over seeds. Differences from {versus} are in {quality.difference_unit}, paired "
         "by seed.",
         rows,
         [
@@ -95,10 +108,10 @@ def build_quality_table(rows: Sequence[BenchCellRow], quality: QualityMetric) ->
     )
 
 
-def build_loss_table(rows: Sequence[BenchCellRow]) -> SortableTable:
+def build_loss_table(rows: Sequence[BenchCellRow], versus: str) -> SortableTable:
     """Build the test loss table of a language model benchmark. It is empty for other tasks."""
-    value, difference, _ = QUALITY_COLUMNS["test_loss"]
-    is_added = choose_ranking_metric(rows) is not choose_quality_metric(rows)
+    value, difference, _ = _make_quality_columns(TEST_LOSS, versus)
+    is_added = choose_ranking_metric(rows) != choose_quality_metric(rows)
     return build_table(
         "Test loss, by which language models are compared. Differences are paired by seed.",
         [row for row in rows if is_added and "loss_difference" in row],
@@ -112,12 +125,12 @@ def build_loss_table(rows: Sequence[BenchCellRow]) -> SortableTable:
     )
 
 
-def build_target_table(rows: Sequence[TargetRow]) -> SortableTable:
+def build_target_table(rows: Sequence[TargetRow], versus: str) -> SortableTable:
     """Build the table of the steps and bytes needed to reach the target loss."""
     ratio = Column("ratio", "number", 2)
     return build_table(
         "Cost of first reaching the target, interpolated between epochs. It is given only if all "
-        "seeds reach the target. Ratios to all-reduce are paired by seed.",
+        f"seeds reach the target. Ratios to {versus} are paired by seed.",
         rows,
         [
             *ROW_ID_FIELDS,
@@ -130,9 +143,9 @@ def build_target_table(rows: Sequence[TargetRow]) -> SortableTable:
                 lambda row: get_scaled_mean(row["bytes"], 1e-6),
             ),
             (Column("MB, 95% CI"), lambda row: format_summary_interval(row["bytes"], 3, 1e-6)),
-            (Column("steps / all-reduce", "number", 2), "steps_ratio"),
+            (Column(f"steps / {versus}", "number", 2), "steps_ratio"),
             make_interval_field(ratio, "steps_ratio", "step ratio, 95% CI"),
-            (Column("bytes / all-reduce", "number", 2), "bytes_ratio"),
+            (Column(f"bytes / {versus}", "number", 2), "bytes_ratio"),
             make_interval_field(ratio, "bytes_ratio", "byte ratio, 95% CI"),
         ],
     )
@@ -210,7 +223,7 @@ def build_correlations_table(
         [
             (Column("metric"), format_metric),
             (Column("n", "number", 0), "n"),
-            (Column("algorithm"), "algorithm"),
+            (Column("algorithm"), "algorithm_name"),
             (CORRELATION_COLUMN, "mean"),
             (Column("95% CI"), format_summary_interval),
             (Column("graphs", "number", 0), "graphs"),

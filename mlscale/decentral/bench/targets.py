@@ -14,19 +14,23 @@ from mlscale.core.statistics.comparison import (
     summarize_seeds,
 )
 from mlscale.core.sweeps.targets import find_cost_to_loss
-from mlscale.decentral.bench.config import BASELINE_ALGORITHM
-from mlscale.decentral.rows import format_method_name
+from mlscale.decentral.bench.comparison import DEFAULT_COMPARISON
+from mlscale.decentral.bench.config import BASELINE_NAME
+from mlscale.decentral.rows import find_reference_row, format_method_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.statistics.comparison import SeedSummary
+    from mlscale.decentral.bench.comparison import Comparison
     from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
-    from mlscale.decentral.rows import TargetRow
+    from mlscale.decentral.rows import BenchCellKeys, TargetRow
 
 
 def build_target_rows(
-    training_runs: Sequence[TrainingRun], target_loss: float | None
+    training_runs: Sequence[TrainingRun],
+    target_loss: float | None,
+    comparison: Comparison = DEFAULT_COMPARISON,
 ) -> list[TargetRow]:
     """Return the cost of reaching the target for each configuration.
 
@@ -48,13 +52,13 @@ def build_target_rows(
             curves = (_list_losses(item, "step") for runs in cells.values() for item in runs)
             target = max(min(loss for _, loss in curve) for curve in curves)
         group_rows = [
-            _build_row(cell, runs, diverged[cell], target) for cell, runs in cells.items()
+            _build_row(comparison.make_row_keys(cell), runs, diverged[cell], target)
+            for cell, runs in cells.items()
         ]
-        baseline = next((row for row in group_rows if row["algorithm"] == BASELINE_ALGORITHM), None)
         for row in group_rows:
-            if baseline is not None and row is not baseline:
-                row["steps_ratio"] = _compute_ratio(row, baseline, "steps")
-                row["bytes_ratio"] = _compute_ratio(row, baseline, "bytes")
+            if reference := find_reference_row(row, group_rows):
+                row["steps_ratio"] = _compute_ratio(row, reference, "steps")
+                row["bytes_ratio"] = _compute_ratio(row, reference, "bytes")
         rows += group_rows
     return rows
 
@@ -67,13 +71,12 @@ def _list_losses(training: TrainingRun, cost: str) -> list[tuple[float, float]]:
 
 
 def _build_row(
-    cell: BenchCell, runs: Sequence[TrainingRun], diverged: Sequence[int], target: float
+    keys: BenchCellKeys, runs: Sequence[TrainingRun], diverged: Sequence[int], target: float
 ) -> TargetRow:
     steps = [find_cost_to_loss(_list_losses(item, "step"), target) for item in runs]
     sent = [find_cost_to_loss(_list_losses(item, "sent_bytes"), target) for item in runs]
     row = {
-        **cell._asdict(),
-        "label": cell.label,
+        **keys,
         "target_loss": target,
         "seeds": sorted([*(training.seed for training in runs), *diverged]),
         "num_reached": sum(value is not None for value in steps),
@@ -94,9 +97,9 @@ def _summarize_costs(values: Sequence[float | None]) -> SeedSummary | None:
     return summary
 
 
-def _compute_ratio(row: Any, baseline: Any, cost: str) -> SeedSummary | None:
+def _compute_ratio(row: Any, reference: Any, cost: str) -> SeedSummary | None:
     """Return the geometric mean of the ratios by seed, with the t-interval of their logarithms."""
-    costs = [index_by_seed(item["seeds"], item[cost]) for item in (row, baseline)]
+    costs = [index_by_seed(item["seeds"], item[cost]) for item in (row, reference)]
     if not all(value > 0 for by_seed in costs for value in by_seed.values()):
         return None
     first, second = ({seed: math.log(x) for seed, x in by_seed.items()} for by_seed in costs)
@@ -110,7 +113,9 @@ def _compute_ratio(row: Any, baseline: Any, cost: str) -> SeedSummary | None:
     }
 
 
-def describe_targets(rows: Sequence[TargetRow]) -> list[dict[str, Any]]:
+def describe_targets(
+    rows: Sequence[TargetRow], versus: str = BASELINE_NAME
+) -> list[dict[str, Any]]:
     """Summarize the costs of reaching the target, in one entry per variant and world size."""
     entries = []
     for variant, n in dict.fromkeys((row["variant"], row["n"]) for row in rows):
@@ -119,6 +124,8 @@ def describe_targets(rows: Sequence[TargetRow]) -> list[dict[str, Any]]:
         sentence = (
             f"To reach a test loss of {format_magnitude(group_rows[0]['target_loss'])}: {costs}."
         )
+        if versus != BASELINE_NAME and any(row["steps_ratio"] for row in group_rows):
+            sentence += f" The ratios refer to {versus}."
         relapsed = [
             row
             for row in group_rows

@@ -13,7 +13,8 @@ from mlscale.decentral.algorithms.registry import (
     find_algorithm,
     list_algorithm_options,
 )
-from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM, BASELINE_NAME
+from mlscale.decentral.rows import NO_GRAPH
 from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 from mlscale.decentral.training.setup import build_checked_schedule, build_training_setup
@@ -63,12 +64,25 @@ class BenchCell(NamedTuple):
     n: int
     variant: str = ""
 
+    @classmethod
+    def from_record(cls, record: Mapping[str, Any]) -> BenchCell:
+        """Return the configuration of a record or a result row."""
+        graph = None if record["graph"] == NO_GRAPH else record["graph"]
+        return cls(record["algorithm"], graph, record["n"], record.get("variant", ""))
+
+    def to_record(self) -> dict[str, Any]:
+        """Return the fields that identify the configuration in a benchmark's records."""
+        return {"algorithm": self.algorithm, "graph": self.graph or NO_GRAPH, "n": self.n}
+
     @property
     def label(self) -> str:
-        """The label in tables and figures, within a group of the same algorithm and n."""
-        name = (
-            "all-reduce" if self.algorithm == BASELINE_ALGORITHM else self.graph or self.algorithm
-        )
+        """The label in metric names, within a group of the same algorithm and n."""
+        return self.format_label({})
+
+    def format_label(self, names: Mapping[str, str]) -> str:
+        """Return the label with the name that `names` gives the topology or algorithm."""
+        method = self.graph or self.algorithm
+        name = BASELINE_NAME if self.algorithm == BASELINE_ALGORITHM else names.get(method, method)
         return f"{name}, {self.variant}" if self.variant else name
 
 
@@ -162,12 +176,14 @@ class TrainingRun:
     Attributes:
         epochs: One record per epoch, in order.
         outcome: "trained", "diverged" or "unfinished".
+        lr: The base learning rate, if `--lrs` selected it.
     """
 
     cell: BenchCell
     seed: int
     epochs: Sequence[Mapping[str, Any]]
     outcome: str
+    lr: float | None = None
 
     def compute_metrics(self) -> dict[str, float | None]:
         """Return the run's summary metrics, with the keys of `BENCH_METRIC_UNITS`."""
@@ -204,13 +220,13 @@ def collect_training_runs(
 ) -> list[TrainingRun]:
     """Group a benchmark's records, in any order, into training runs.
 
-    With `config`, runs follow its order of world sizes, algorithms and topologies. Otherwise they
-    are ordered by their first record.
+    With `config`, only the configurations that it lists are returned, in its order of world sizes,
+    algorithms and topologies. Otherwise the runs are ordered by their first record.
     """
     epochs: dict[tuple[BenchCell, int], dict[int, Mapping[str, Any]]] = {}
     outcomes: dict[tuple[BenchCell, int], str] = {}
     for record in records:
-        key = BenchCell(record["algorithm"], record["graph"], record["n"]), record["seed"]
+        key = BenchCell.from_record(record), record["seed"]
         by_epoch = epochs.setdefault(key, {})
         if "epoch" in record:
             by_epoch[record["epoch"]] = record
@@ -226,10 +242,19 @@ def collect_training_runs(
         for (cell, seed), by_epoch in epochs.items()
     ]
     if config is not None:
+        training_runs = [item for item in training_runs if _is_listed(item.cell, config)]
         training_runs.sort(
             key=lambda training: (*_get_sort_key(training.cell, config), training.seed)
         )
     return training_runs
+
+
+def _is_listed(cell: BenchCell, config: BenchConfig) -> bool:
+    return (
+        cell.n in config.n
+        and cell.algorithm in (BASELINE_ALGORITHM, *config.algorithms)
+        and cell.graph in (None, *config.graphs)
+    )
 
 
 def _get_sort_key(cell: BenchCell, config: BenchConfig) -> tuple[int, int, int]:

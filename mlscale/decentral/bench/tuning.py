@@ -5,16 +5,19 @@ The choice follows from the logged records alone, so a resumed run and `decentra
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.statistics.comparison import summarize_seeds
-from mlscale.core.sweeps.seed_sweep import select_best_lr
+from mlscale.core.sweeps.seed_sweep import get_seeds, select_best_lr
+from mlscale.decentral.bench.comparison import DEFAULT_COMPARISON
 from mlscale.decentral.bench.training_runs import BenchCell, collect_training_runs
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.sweeps.seed_sweep import LearningRateRow
+    from mlscale.decentral.bench.comparison import Comparison
     from mlscale.decentral.bench.config import BenchConfig
     from mlscale.decentral.bench.training_runs import TrainingRun
     from mlscale.decentral.rows import TuningRow
@@ -25,7 +28,9 @@ GRID_LR_KEY = "grid_lr"
 """The key of a record's base learning rate. Its "lr" is the scheduled rate of the last step."""
 
 
-def build_tuning_rows(records: Records, config: BenchConfig) -> list[TuningRow]:
+def build_tuning_rows(
+    records: Records, config: BenchConfig, comparison: Comparison = DEFAULT_COMPARISON
+) -> list[TuningRow]:
     """Return the final validation loss of each method at each rate, over the tuning seeds."""
     seeds = config.get_tuning_seeds()
     rows: dict[BenchCell, list[TuningRow]] = {}
@@ -36,8 +41,7 @@ def build_tuning_rows(records: Records, config: BenchConfig) -> list[TuningRow]:
             cell_runs = [training for training in training_runs if training.cell == cell]
             trained = [training for training in cell_runs if training.outcome == "trained"]
             row = {
-                **cell._asdict(),
-                "label": cell.label,
+                **comparison.make_row_keys(cell),
                 "lr": lr,
                 "seeds": [training.seed for training in trained],
                 "diverged": [item.seed for item in cell_runs if item.outcome == "diverged"],
@@ -57,24 +61,26 @@ def build_tuning_rows(records: Records, config: BenchConfig) -> list[TuningRow]:
 def select_lrs(records: Records, config: BenchConfig) -> dict[BenchCell, float]:
     """Return each tuned method's best rate, or its smallest one if it diverged at all of them."""
     return {
-        BenchCell(row["algorithm"], row["graph"], row["n"]): row["lr"]
+        BenchCell.from_record(row): row["lr"]
         for row in build_tuning_rows(records, config)
         if row["is_selected"]
     }
 
 
 def collect_reported_runs(records: Records, config: BenchConfig) -> list[TrainingRun]:
-    """Return the training runs on the reported seeds, at the selected learning rates."""
+    """Return the listed methods' training runs on the reported seeds, at the selected rates."""
     selected = select_lrs(records, config)
-    default_lr = min(config.lrs, default=None)
-    seeds = range(config.seed, config.seed + config.seeds)
+    default_lr = min(config.lrs, default=config.lr)
+    seeds = get_seeds(config)
 
     def is_reported(record: Mapping[str, Any]) -> bool:
-        cell = BenchCell(record["algorithm"], record["graph"], record["n"])
-        is_selected = record.get(GRID_LR_KEY) == selected.get(cell, default_lr)
-        return is_selected and (record["seed"] in seeds or not config.lrs)
+        lr = selected.get(BenchCell.from_record(record), default_lr)
+        return record["seed"] in seeds and record.get(GRID_LR_KEY, config.lr) == lr
 
-    return collect_training_runs(filter(is_reported, records), config)
+    training_runs = collect_training_runs(filter(is_reported, records), config)
+    if not config.lrs:
+        return training_runs
+    return [replace(item, lr=selected.get(item.cell, default_lr)) for item in training_runs]
 
 
 def describe_tuning(config: BenchConfig) -> str:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.report.blocks import Column, KeyValueList, MetricCard, Section, SortableTable
 from mlscale.core.report.figures import add_legend
 from mlscale.core.report.method_comparison import (
@@ -13,6 +14,7 @@ from mlscale.core.report.method_comparison import (
     build_figure_block,
     build_task_metrics_table,
     make_mean_card,
+    name_accuracy_column,
     plot_mean_with_ci,
     write_comparison_report,
 )
@@ -20,13 +22,16 @@ from mlscale.core.report.numbers import (
     format_fixed,
     format_magnitude,
     format_mean_with_ci,
+    format_percentage_points,
     format_significant,
 )
 from mlscale.core.report.tables import Field, build_table, make_interval_field
+from mlscale.core.statistics.comparison import REFERENCE_VERDICT
 from mlscale.core.sweeps.report import plot_mean_curve
+from mlscale.interlock.bench.results import BASELINE_STRATEGY
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from matplotlib.figure import Figure
 
@@ -45,26 +50,29 @@ def write_report(run: Run, result: Result) -> None:
     tables = result.tables
     protocol = result.protocol
     rows = tables["strategies"]
-    metric = "Accuracy" if "accuracy" in rows[0] else "Test loss"
+    accuracy = name_accuracy("accuracy", protocol)
+    metric = accuracy.capitalize() if "accuracy" in rows[0] else "Test loss"
     block = build_figure_block(
         run,
         "quality_vs_speedup",
-        lambda figure: plot_strategies(figure, rows),
+        lambda figure: plot_strategies(figure, rows, accuracy),
         caption=f"Left: final {metric.lower()} with 95% t-intervals over seeds, against the "
         "predicted speedup. Right: test loss, averaged over seeds.",
         alt=f"{metric} vs. speedup, and test loss per epoch",
     )
     findings = KeyValueList({"summary": tables["answer"], **tables["findings"]})
+    strategies = build_strategies_table(rows, protocol)
     costs = build_costs_table(tables["costs"])
     title = f"Interlocking backpropagation with {protocol['stages']} stages on {protocol['task']}"
     write_comparison_report(
         run,
         result,
         title=title,
-        cards=map(_make_card, rows),
+        cards=[_make_card(row, accuracy) for row in rows],
         findings=[Section("Is it worth leaving 1F1B?", (findings,))],
         evidence=[
-            Section(f"{metric} and speedup", (block, build_strategies_table(rows)), "strategies"),
+            Section(f"{metric} and speedup", (block, strategies), "strategies"),
+            Section("Paired differences", (build_versus_table(rows, protocol),), "differences"),
             Section("Time to the target loss", (build_time_table(rows),), "time_to_target"),
             Section("Custom metrics", (build_metrics_table(rows),), "metrics"),
             Section("Activation memory and communication", (costs,), "memory_and_messages"),
@@ -72,19 +80,19 @@ def write_report(run: Run, result: Result) -> None:
     )
 
 
-def _make_card(row: StrategyRow) -> MetricCard:
+def _make_card(row: StrategyRow, accuracy: str) -> MetricCard:
     """Create the card with a strategy's accuracy, or its test loss if there is no accuracy."""
     name = row["strategy"]
     speed = f"at a predicted {format_fixed(row['speedup'])}x the speed of 1F1B"
     if "accuracy" in row:
-        return make_mean_card(name, row["accuracy"], ACCURACY_COLUMN, unit=f"accuracy {speed}")
+        return make_mean_card(name, row["accuracy"], ACCURACY_COLUMN, unit=f"{accuracy} {speed}")
     loss = Column("test loss", "magnitude", 4)
     return make_mean_card(
         name, row["test_loss"], loss, unit=f"test loss {speed}", lower_is_better=True
     )
 
 
-def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
+def plot_strategies(figure: Figure, rows: Sequence[StrategyRow], accuracy: str) -> None:
     """Plot the headline metric against predicted speedup, and test loss against epochs."""
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
@@ -98,7 +106,8 @@ def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
         epochs = row.get("epochs") or range(1, len(row["curve"]) + 1)
         handles.append(plot_mean_curve(right, series, row["strategy"], epochs, row["curve"]))
     left.set(
-        xlabel="predicted speedup over 1F1B", ylabel="accuracy (%)" if has_accuracy else "test loss"
+        xlabel="predicted speedup over 1F1B",
+        ylabel=f"{accuracy} (%)" if has_accuracy else "test loss",
     )
     right.set(xlabel="epoch", ylabel="test loss")
     right.xaxis.set_major_locator(MaxNLocator(5, integer=True, min_n_ticks=1))
@@ -112,11 +121,15 @@ def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
     add_legend(figure, handles)
 
 
-def build_strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
+def build_strategies_table(
+    rows: Sequence[StrategyRow], protocol: Mapping[str, Any]
+) -> SortableTable:
     """Build the table of test metrics and predicted speedup, with one row per strategy."""
     has_accuracy = "accuracy" in rows[0]
     loss = Column("test loss", "number" if has_accuracy else "magnitude", 3, short="loss")
-    column, key = (ACCURACY_COLUMN, "accuracy") if has_accuracy else (loss, "test_loss")
+    metric = name_accuracy("accuracy", protocol) if has_accuracy else "test loss"
+    accuracy = name_accuracy_column(ACCURACY_COLUMN, metric)
+    column, key = (accuracy, "accuracy") if has_accuracy else (loss, "test_loss")
     fields: list[Field] = [STRATEGY_FIELD, LEARNING_RATE_FIELD, SEEDS_FIELD]
     fields += [(column, key), make_interval_field(column, key)]
     if has_accuracy:
@@ -124,7 +137,11 @@ def build_strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
     fields += [
         (
             Column("vs. end-to-end", short="verdict"),
-            lambda row: row.get("noninferiority") or row.get("verdict", ""),
+            lambda row: (
+                REFERENCE_VERDICT
+                if row["strategy"] == BASELINE_STRATEGY
+                else row.get("noninferiority") or ""
+            ),
         ),
         (Column("speedup over 1F1B", "number", 2, short="speedup"), "speedup"),
     ]
@@ -132,10 +149,31 @@ def build_strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
         rms_help = "largest final RMS of a stage's output, over all seeds"
         fields.append((Column("activation RMS", "magnitude", help=rms_help), "activation_rms"))
     caption = (
-        f"Each strategy at its best learning rate. The {key.replace('_', ' ')} is compared with "
+        f"Each strategy at its best learning rate. The {metric} is compared with "
         "end-to-end training, paired by seed. The suffix @W is a local loss weight of W."
     )
     return build_table(caption, rows, fields)
+
+
+def build_versus_table(rows: Sequence[StrategyRow], protocol: Mapping[str, Any]) -> SortableTable:
+    """Build the table of differences from the strategy of `--versus`. It is empty without one."""
+    show: Callable[[float], str]
+    if "accuracy" in rows[0]:
+        name = f"{name_accuracy('accuracy', protocol)} gain (points)"
+        show = format_percentage_points
+    else:
+        name = "test loss reduction"
+        show = format_magnitude
+    versus = f"vs. {protocol.get('versus')}"
+    return build_table(
+        "Means with 95% t-intervals, paired by seed.",
+        [row for row in rows if "versus" in protocol and row.get("difference")],
+        [
+            STRATEGY_FIELD,
+            (Column(name, short=name), lambda row: format_mean_with_ci(row["difference"], show)),
+            (Column(versus, short=versus), "verdict"),
+        ],
+    )
 
 
 def build_time_table(rows: Sequence[StrategyRow]) -> SortableTable:

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, NotRequired
+from typing import TYPE_CHECKING, NotRequired
 
-from mlscale.core.report.numbers import (
-    format_fixed,
-    format_magnitude,
-    format_mean_with_ci,
-    format_percentage_points,
-)
+from mlscale.core.report.answers import name_accuracy
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
+    REFERENCE_VERDICT,
     MeanDifference,
     SeedSummary,
     assess_noninferiority,
@@ -21,7 +17,11 @@ from mlscale.core.statistics.comparison import (
     summarize_values,
 )
 from mlscale.core.sweeps.baselines import TRAIN_LONGER_ADVICE
-from mlscale.core.sweeps.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
+from mlscale.core.sweeps.lr_tuning import (
+    describe_lr_selection,
+    select_reported_records,
+    warn_if_lr_at_edge,
+)
 from mlscale.core.sweeps.seed_sweep import (
     LearningRateRow,
     SeedSweep,
@@ -33,6 +33,11 @@ from mlscale.core.sweeps.seed_sweep import (
     select_best_lr,
 )
 from mlscale.core.sweeps.targets import find_cost_to_loss
+from mlscale.interlock.bench.recommendation import (
+    StrategyAssessment,
+    describe_strategy,
+    recommend_strategy,
+)
 from mlscale.interlock.bench.target_loss import predict_time
 from mlscale.interlock.strategies import parse_method
 
@@ -51,7 +56,6 @@ LOCAL_STRATEGY = "local"
 DEFAULT_TARGET_LOSS = (
     "each seed's final loss with local or end-to-end training, whichever is higher"
 )
-BASELINE_VERDICT = "reference"
 MIN_LOSS_CHANGE = 0.001
 """Fraction by which training must move the test loss. Not every task has a trivial baseline."""
 ACCURACY_UNIT = "fraction of test targets"
@@ -66,7 +70,7 @@ class StrategyRow(LearningRateRow):
     task's custom metrics, and `activation_rms` is the largest final RMS of a stage's output.
     `time_to_target` is the predicted time to the target loss, relative to a complete 1F1B run. It
     is None unless every seed reaches the target. `loss_vs_local` is the reduction in test loss
-    relative to local training.
+    relative to local training. With `--versus`, `difference` and `verdict` refer to that strategy.
     """
 
     strategy: str
@@ -82,14 +86,6 @@ class StrategyRow(LearningRateRow):
     difference: NotRequired[MeanDifference | None]
     verdict: NotRequired[str]
     noninferiority: NotRequired[str | None]
-
-
-class StrategyAssessment(NamedTuple):
-    """A strategy's predicted speedup over 1F1B and its non-inferiority verdict."""
-
-    strategy: str
-    speedup: float
-    noninferiority: str | None
 
 
 def make_sweep(config: BenchConfig) -> SeedSweep:
@@ -108,6 +104,7 @@ def compare_strategies_with_1f1b(
     *,
     status: RunStatus,
     has_accuracy: bool = True,
+    accuracy_protocol: Mapping[str, str] | None = None,
     metric_names: Sequence[str] = (),
     loss_unit: str = "nats",
     trivial: TrivialBaseline | None = None,
@@ -121,34 +118,14 @@ def compare_strategies_with_1f1b(
         costs: The result of `measure_costs`.
         status: The status of the sweep.
         has_accuracy: Whether the task reports accuracy. Otherwise the test loss is compared.
+        accuracy_protocol: The result of `describe_accuracy`.
         metric_names: Names of the task's custom metrics.
         loss_unit: The unit of the test loss.
         trivial: The task's trivial baseline, which a model must beat to count as trained.
         num_test_examples: The size of the test set.
     """
-    sweep = make_sweep(config)
-    rows: dict[str, StrategyRow] = {}
-    for name in config.strategies:
-        best = select_best_lr(
-            _build_row(name, lr, runs, config, metric_names)
-            for lr in config.lrs
-            if (runs := sweep.group_by_seed(run.records, is_job_complete, strategy=name, lr=lr))
-        )
-        if best is not None:
-            best["speedup"] = predict_speedup(name, config)
-            rows[name] = best
-            if best.get("activation_blowup"):
-                run.note(_describe_blowup(best, config))
-        num_completed = len(best["seeds"]) if best else 0
-        if num_completed < config.seeds:
-            run.note(f"{name}: only {num_completed} of {config.seeds} seeds completed")
-    warn_if_lr_at_edge(run, {name: row["lr"] for name, row in rows.items()}, config.lrs)
-    for name, row in rows.items():
-        runs = sweep.group_by_seed(run.records, is_job_complete, strategy=name, lr=row["lr"])
-        row["time_to_target"] = _summarize_time_to_target(name, runs, rows, config)
-        if name != LOCAL_STRATEGY and (local := rows.get(LOCAL_STRATEGY)):
-            losses = (SeedValues(entry["seeds"], entry["test_loss"]) for entry in (row, local))
-            row["loss_vs_local"] = compare_paired(*losses, higher_is_better=False).difference
+    accuracy = name_accuracy("accuracy", accuracy_protocol or {})
+    rows = _build_rows(config, run, metric_names)
     margin = config.accuracy_margin if has_accuracy else config.loss_margin
     findings: dict[str, str] = {}
     recommendation = "unknown: end-to-end training did not complete"
@@ -157,7 +134,9 @@ def compare_strategies_with_1f1b(
             _add_baseline_comparison(row, baseline, margin)
         untrained = _withhold_verdicts(rows, trivial, num_test_examples)
         findings = {
-            name: _describe_strategy(row) for name, row in rows.items() if row is not baseline
+            name: describe_strategy(row, accuracy)
+            for name, row in rows.items()
+            if row is not baseline
         }
         assessments = [
             StrategyAssessment(name, row["speedup"], row["noninferiority"])
@@ -172,9 +151,16 @@ def compare_strategies_with_1f1b(
         recommendation = (
             f"unknown: end-to-end training {untrained}; {TRAIN_LONGER_ADVICE}"
             if untrained
-            else recommend_strategy(assessments, margin, has_accuracy=has_accuracy)
+            else recommend_strategy(
+                assessments, margin, has_accuracy=has_accuracy, accuracy=accuracy
+            )
         )
-    difference = "accuracy difference" if has_accuracy else "relative test loss reduction"
+    versus = {}
+    if config.versus not in (None, BASELINE_STRATEGY):
+        versus["versus"] = config.versus
+        for row in rows.values():
+            _add_difference(row, rows.get(config.versus or ""))
+    difference = f"{accuracy} difference" if has_accuracy else "relative test loss reduction"
     return Result(
         study=run.study,
         metrics={
@@ -198,6 +184,8 @@ def compare_strategies_with_1f1b(
             "accuracy_margin" if has_accuracy else "loss_margin": margin,
             "non-inferior": f"the interval of the {difference} from end-to-end training "
             "lies above minus the margin, and both strategies learned and completed every seed",
+            **(accuracy_protocol or {}),
+            **versus,
         },
         tables={
             "strategies": list(rows.values()),
@@ -207,6 +195,37 @@ def compare_strategies_with_1f1b(
         },
         status=status,
     )
+
+
+def _build_rows(
+    config: BenchConfig, run: Run, metric_names: Sequence[str]
+) -> dict[str, StrategyRow]:
+    """Return a row for each strategy that has completed, at its best learning rate."""
+    sweep = make_sweep(config)
+    records = select_reported_records(sweep, run.records, config.tuning_seeds)
+    rows: dict[str, StrategyRow] = {}
+    for name in config.strategies:
+        best = select_best_lr(
+            _build_row(name, lr, runs, config, metric_names)
+            for lr in config.lrs
+            if (runs := sweep.group_by_seed(records, is_job_complete, strategy=name, lr=lr))
+        )
+        if best is not None:
+            best["speedup"] = predict_speedup(name, config)
+            rows[name] = best
+            if best.get("activation_blowup"):
+                run.note(_describe_blowup(best, config))
+        num_completed = len(best["seeds"]) if best else 0
+        if num_completed < config.seeds:
+            run.note(f"{name}: only {num_completed} of {config.seeds} seeds completed")
+    warn_if_lr_at_edge(run, {name: row["lr"] for name, row in rows.items()}, config.lrs)
+    for name, row in rows.items():
+        runs = sweep.group_by_seed(records, is_job_complete, strategy=name, lr=row["lr"])
+        row["time_to_target"] = _summarize_time_to_target(name, runs, rows, config)
+        if name != LOCAL_STRATEGY and (local := rows.get(LOCAL_STRATEGY)):
+            losses = (SeedValues(entry["seeds"], entry["test_loss"]) for entry in (row, local))
+            row["loss_vs_local"] = compare_paired(*losses, higher_is_better=False).difference
+    return rows
 
 
 def _withhold_verdicts(
@@ -313,84 +332,33 @@ def predict_speedup(strategy: str, config: BenchConfig) -> float:
     return 1 / predict_time(strategy, config, config.epochs)
 
 
+def _add_difference(row: StrategyRow, reference: StrategyRow | None) -> None:
+    """Set a row's paired difference and verdict. `reference` is None if it has not completed."""
+    if row is reference or reference is None:
+        row["difference"] = None
+        row["verdict"] = REFERENCE_VERDICT if reference else ""
+        return
+    values = (
+        SeedValues(entry["seeds"], entry.get("accuracy", entry["test_loss"]))
+        for entry in (row, reference)
+    )
+    row["difference"], row["verdict"] = compare_paired(*values, higher_is_better="accuracy" in row)
+
+
 def _add_baseline_comparison(row: StrategyRow, baseline: StrategyRow, margin: float) -> None:
     """Add the paired difference from end-to-end training and its verdicts to a row.
 
     For a task without accuracy, `margin` is a fraction of the baseline's mean test loss.
     """
+    _add_difference(row, baseline)
     if row is baseline:
-        row["difference"] = None
-        row["verdict"] = BASELINE_VERDICT
         row["noninferiority"] = None
         return
-    has_accuracy = "accuracy" in row
-    candidate, reference = (
-        SeedValues(entry["seeds"], entry.get("accuracy", entry["test_loss"]))
-        for entry in (row, baseline)
-    )
-    paired, verdict = compare_paired(candidate, reference, higher_is_better=has_accuracy)
-    if not has_accuracy:
+    paired = row["difference"]
+    if "accuracy" not in row:
         margin *= abs(baseline["test_loss"]["mean"])
     noninferiority = assess_noninferiority(paired["ci95"] if paired else None, margin)
     # Diverged seeds are excluded from the interval, which would then favor the survivors.
     if noninferiority == "non-inferior" and (row["missing_seeds"] or baseline["missing_seeds"]):
         noninferiority = "inconclusive"
-    row["difference"] = paired
-    row["verdict"] = verdict
     row["noninferiority"] = noninferiority
-
-
-def recommend_strategy(
-    assessments: list[StrategyAssessment], margin: float, *, has_accuracy: bool = True
-) -> str:
-    """Return a sentence on whether any faster strategy is non-inferior to 1F1B.
-
-    `margin` is the largest acceptable accuracy loss, as a fraction. For a task without accuracy,
-    it is the largest acceptable relative increase in test loss.
-    """
-    faster = sorted(
-        (entry for entry in assessments if entry.speedup > 1 and entry.noninferiority),
-        key=lambda entry: -entry.speedup,
-    )
-    if not faster:
-        return "no: no strategy compared is faster than 1F1B in this configuration"
-    limit = f"the {100 * margin:g}{'-point' if has_accuracy else '%'} margin"
-    cost = "an accuracy loss" if has_accuracy else "a test loss increase"
-    for entry in faster:
-        if entry.noninferiority == "non-inferior":
-            return (
-                f"yes, for {entry.strategy}: {format_fixed(entry.speedup)} times as fast "
-                "(predicted), "
-                f"and {cost} beyond {limit} is ruled out"
-            )
-    undecided = [entry.strategy for entry in faster if entry.noninferiority == "inconclusive"]
-    if undecided:
-        return (
-            f"inconclusive: {cost} beyond {limit} is neither shown nor ruled out for "
-            f"{', '.join(undecided)}"
-        )
-    if not has_accuracy:
-        return f"only at a higher test loss: every faster strategy exceeds {limit}"
-    return f"only at a loss of accuracy: every faster strategy loses more than {limit}"
-
-
-def _describe_strategy(row: StrategyRow) -> str:
-    """Describe a strategy's speed and accuracy relative to 1F1B."""
-    if row["difference"] is None:
-        return "no completed seed in common with end-to-end training"
-    if "accuracy" in row:
-        change = format_mean_with_ci(row["difference"], format_percentage_points, " points")
-        quality = f"accuracy {change}, {row['noninferiority']}"
-    else:
-        reduction = row["difference"]["mean"]
-        ci95 = row["difference"]["ci95"]
-        increase = {"mean": -reduction, "ci95": ci95 and (-ci95[1], -ci95[0])}
-        change = format_mean_with_ci(increase, _format_signed)
-        quality = f"test loss {change}, {row['noninferiority']}"
-    if row["speedup"] <= 1:
-        return f"no faster than 1F1B (speedup {format_fixed(row['speedup'])}); {quality}"
-    return f"{format_fixed(row['speedup'])} times as fast as 1F1B; {quality}"
-
-
-def _format_signed(value: float) -> str:
-    return f"{'+' if value > 0 else ''}{format_magnitude(value, 2)}"

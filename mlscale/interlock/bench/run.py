@@ -25,7 +25,7 @@ from mlscale.core.sweeps.baselines import compare_with_baseline
 from mlscale.core.sweeps.lr_tuning import run_tuned_sweep
 from mlscale.core.sweeps.models import ModelSelection
 from mlscale.core.sweeps.seed_sweep import run_sweep
-from mlscale.core.tasks.baselines import compute_trivial_baseline
+from mlscale.core.tasks.baselines import compute_trivial_baseline, describe_accuracy
 from mlscale.core.tasks.evaluation import check_test_metrics
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
@@ -108,6 +108,7 @@ def run(config: BenchConfig, run: Run) -> Result:
         measure_costs(config, pipeline),
         status=outcome.status,
         has_accuracy=task.has_accuracy,
+        accuracy_protocol=describe_accuracy(task),
         metric_names=[name for name in task.metrics if name != "accuracy"],
         loss_unit=task.loss_unit,
         trivial=baseline,

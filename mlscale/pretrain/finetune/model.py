@@ -17,6 +17,7 @@ from torch import nn
 from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.tokenizer_files import save_transformers_tokenizer
 from mlscale.core.runs.files import list_outputs
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.seeding import derive_seed
 from mlscale.core.system.files import translate_write_errors
 from mlscale.core.system.hub_kernels import disable_hub_kernels
@@ -202,6 +203,13 @@ def select_best_model(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[s
         outputs = sorted(list_outputs(run.path))  # including those of an earlier process
         run.add_artifacts(name for name in outputs if name.startswith(f"{MODEL_DIR_NAME}/"))
         return _read_finetune_metadata(target)
+    if previous is not None and outcomes:
+        run.note(
+            WarningNote(
+                f"{MODEL_DIR_NAME}/ still has the model of seed {previous['seed']}, which --seeds "
+                "now excludes; to train the others again, use another --out DIR"
+            )
+        )
     return None
 
 

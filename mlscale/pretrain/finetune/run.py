@@ -96,7 +96,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     if checkpoint_dir is not None and not outcome.failures:
         remove_if_only_run_files(checkpoint_dir)
     # Compare the models and save the best one.
-    records = collect_final_records(task, run.records, run.note)
+    records = collect_final_records(task, grid.select_records(run), run.note)
     result = build_finetune_result(
         run, config, task, trained, status=outcome.status, records=records
     )

@@ -211,19 +211,21 @@ def _describe_effects(
     return "; ".join(parts)
 
 
-def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Result:
-    """Summarize the study's records and write the HTML report."""
+def build_study_result(
+    run: Run, setup: StudySetup, job_records: Sequence[Mapping[str, Any]], *, status: RunStatus
+) -> Result:
+    """Summarize the records of the study's jobs, and write the HTML report."""
     tasks = {task.name: task for task in setup.tasks.values()}
-    records = [record for record in run.records if "task" not in record]
+    records = [record for record in job_records if "task" not in record]
     task_scores = {}
     for name, task in tasks.items():
-        task_records = [record for record in run.records if record.get("task") == name]
+        task_records = [record for record in job_records if record.get("task") == name]
         final_records = collect_final_records(task, task_records, run.note)
         task_scores[name] = TaskScores(task, final_records, GRID_CELL_KEYS)
         records += final_records
     headlines = {name: task.primary_metric for name, task in tasks.items()}
     rows = build_task_rows(records, setup.cells, headlines, task_scores)
-    pretrained = build_pretraining_rows(run.records, setup.cells)
+    pretrained = build_pretraining_rows(job_records, setup.cells)
     note_diverged_runs(run, sum(record.get("outcome") == "diverged" for record in records))
     corpus = next(iter(setup.texts.values()))
     protocol: dict[str, Any] = {

@@ -104,7 +104,8 @@ def run(config: StudyConfig, run: Run) -> Result:
         job_size={job.key: count_job_chars(job) for job in jobs},
         begin=lambda: record_dtype(dtype, run),
     )
-    return outcome.raise_on_failure(build_study_result(run, setup, status=outcome.status))
+    result = build_study_result(run, setup, grid.select_records(run), status=outcome.status)
+    return outcome.raise_on_failure(result)
 
 
 def _estimate_job(config: StudyConfig, device: str) -> list[Allocation]:

@@ -40,6 +40,7 @@ class RecipeConfig(SeededConfig, JobSettings):
         help="Comma-separated weight decay values to compare. The first is the control.",
         ge=0,
         metavar="NUMBERS",
+        may_change=True,
         section="Recipes",
     )
     max_grad_norms: tuple[float, ...] = opt(
@@ -50,6 +51,7 @@ class RecipeConfig(SeededConfig, JobSettings):
         ),
         ge=0,
         metavar="NUMBERS",
+        may_change=True,
         section="Recipes",
     )
     dropouts: tuple[float, ...] = opt(
@@ -58,12 +60,14 @@ class RecipeConfig(SeededConfig, JobSettings):
         ge=0,
         le=0.95,
         metavar="NUMBERS",
+        may_change=True,
         section="Recipes",
     )
     dtypes: tuple[DtypeName, ...] = opt(
         ("bfloat16", "float32", "float16"),
         help="Comma-separated training dtypes to compare. The first is the control.",
         metavar="NAMES",
+        may_change=True,
         section="Recipes",
     )
     grid: Literal["axes", "full"] = opt(
@@ -72,6 +76,7 @@ class RecipeConfig(SeededConfig, JobSettings):
             "Sweep design: axes varies one factor at a time, as in the paper; full trains every "
             "combination."
         ),
+        may_change=True,
         section="Recipes",
     )
     seeds: int = seeds_option(3, per="recipe", section="Recipes")

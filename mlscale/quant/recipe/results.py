@@ -75,6 +75,7 @@ METRIC_DEFINITIONS = {
 def build_result(
     run: Run,
     config: RecipeConfig,
+    records: Sequence[Mapping[str, Any]],
     *,
     source: DataSource,
     epochs: float,
@@ -84,14 +85,15 @@ def build_result(
     """Build the result of a recipe sweep and write its report.
 
     Args:
-        run: Provides the log records and receives the report.
+        run: Receives the report.
         config: Sweep config.
+        records: The log records of the sweep's jobs.
         source: Provenance of the training text.
         epochs: Number of epochs per training run.
         baseline: The validation loss of a bigram table.
         status: "failed" if some training runs are missing.
     """
-    rows = build_condition_rows(run.records, config)
+    rows = build_condition_rows(records, config)
     effect_rows = compute_factor_effects(rows)
     correlation_rows = compute_error_correlations(rows)
     protocol: dict[str, Any] = {

@@ -85,6 +85,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
     result = build_result(
         run,
         config,
+        grid.select_records(run),
         source=source,
         epochs=epochs,
         baseline=score_bigram_baseline(tokens, config, vocab_size),

@@ -8,7 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.numbers import format_count, format_fixed, format_mean_with_ci
-from mlscale.core.statistics.comparison import BIASED_DIFFERENCE, get_interval_sign
+from mlscale.core.statistics.comparison import (
+    BIASED_DIFFERENCE,
+    Verdict,
+    explain_missing_interval,
+    get_interval_sign,
+)
 from mlscale.quant.recipe.conditions import FACTOR_NAMES, format_factor_level
 from mlscale.quant.recipe.quantities import METRIC_SPECS, OUTLIER_METRICS
 
@@ -22,12 +27,7 @@ DEGRADATION_THRESHOLD = 0.01
 """Relative increase in validation loss that counts as degradation."""
 SCHEME_LABELS = {"w8a8": "W8A8", "w4": "W4"}
 """Name of each scheme in the summary, and its key in the stored "verdict" table."""
-DIRECTION_BY_SIGN = {
-    1: "higher",
-    -1: "lower",
-    0: "no significant difference",
-    None: "too few seeds for a confidence interval",
-}
+DIRECTION_BY_SIGN = {1: "higher", -1: "lower", 0: "no significant difference"}
 
 
 def summarize_findings(
@@ -92,10 +92,15 @@ def _is_below_threshold(change: SeedSummary | None) -> bool:
     return bool(change and change["ci95"] and change["ci95"][1] < DEGRADATION_THRESHOLD)
 
 
-def _describe_direction(effect: MeanDifference, ci95: Sequence[float] | None) -> str:
-    return (
-        BIASED_DIFFERENCE if effect.get("is_biased") else DIRECTION_BY_SIGN[get_interval_sign(ci95)]
-    )
+def _describe_direction(effect: MeanDifference, no_effect: float = 0.0) -> str:
+    """Describe a difference, or with `no_effect` at 1, a ratio."""
+    if effect.get("is_biased"):
+        return BIASED_DIFFERENCE
+    sign = get_interval_sign(effect["ci95"] and [bound - no_effect for bound in effect["ci95"]])
+    if sign is not None:
+        return DIRECTION_BY_SIGN[sign]
+    reason = explain_missing_interval([value - no_effect for value in effect["values"]])
+    return f"{reason} for a confidence interval" if reason == Verdict.TOO_FEW_SEEDS else reason
 
 
 def _describe_effect(row: EffectRow) -> str:
@@ -105,7 +110,7 @@ def _describe_effect(row: EffectRow) -> str:
         metric = f"{scheme}_kl"
         effect = row[metric]
         if effect is not None:
-            direction = _describe_direction(effect, effect["ci95"])
+            direction = _describe_direction(effect)
             parts.append(f"{name} {direction}, {format_estimate(effect, metric)}")
     if not parts:
         return ""
@@ -130,8 +135,7 @@ def _describe_outlier_effects(effect_rows: Sequence[EffectRow]) -> str:
     parts = []
     for row in effect_rows:
         if (ratio := row.get("max_abs_ratio")) is not None:
-            ci95 = ratio["ci95"] and [bound - 1 for bound in ratio["ci95"]]
-            direction = _describe_direction(ratio, ci95)
+            direction = _describe_direction(ratio, no_effect=1.0)
             parts.append(f"{_format_comparison(row)}: {direction}, {format_mean_with_ci(ratio)}")
     return f"Ratio of the largest activations for {'; '.join(parts)}." if parts else ""
 

@@ -103,7 +103,7 @@ def answer_explore(document: Document) -> str:
 
 
 def answer_study(document: Document) -> str:
-    """Compare each agent's final return and successes with those of the first agent."""
+    """Compare each agent's final return and successes with those of the reference agent."""
     config = document["config"]
     rows = {row["agent"]: row for row in document["tables"]["agents"]}
     exclusions = describe_exclusions(
@@ -122,7 +122,7 @@ def answer_study(document: Document) -> str:
 
 def _describe_metric(document: Document, key: str, title: str) -> str:
     summaries = {row["agent"]: row[key] for row in document["tables"]["agents"]}
-    first = next(iter(summaries), "")
+    first = document["protocol"].get("versus") or next(iter(summaries), "")
     differences = [
         Difference(row["second"], row["difference"], row["ci95"], len(row["seeds"])).negate()
         for row in document["tables"]["differences"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.config.options import report_option, seeds_option
@@ -16,6 +16,12 @@ from mlscale.core.engine.config import (
     workers_option,
 )
 from mlscale.core.errors import UserError
+from mlscale.core.sweeps.options import (
+    check_versus,
+    list_recorded_methods,
+    list_unused_options,
+    versus_option,
+)
 from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
 from mlscale.rl.dqn.hyperparameters import ExploreConfig as ExploreConfig
 from mlscale.rl.dqn.hyperparameters import LearnConfig as LearnConfig
@@ -25,7 +31,12 @@ from mlscale.rl.dqn.hyperparameters import RndConfig as RndConfig
 from mlscale.rl.dqn.hyperparameters import RolloutConfig as RolloutConfig
 from mlscale.rl.dqn.hyperparameters import WeightInitName as WeightInitName
 
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
 AgentName = Literal["dqn", "dqn_mbe", "dqn_rnd"]
+AGENTS_BY_OPTION = {"mbe": ("dqn_mbe",), "rnd": ("dqn_rnd",)}
+"""The agents that use each specific group of settings."""
 PolicyName = Literal["random", "mbe", "oracle"]
 DEFAULT_POLICIES: tuple[PolicyName, ...] = ("random", "mbe", "oracle")
 
@@ -119,7 +130,10 @@ class StudyConfig(AgentConfig):
     """Config of `mlscale rl study`."""
 
     agents: tuple[AgentName, ...] = opt(
-        ("dqn", "dqn_mbe", "dqn_rnd"), help="Comma-separated agents to compare."
+        ("dqn", "dqn_mbe", "dqn_rnd"), help="Comma-separated agents to compare.", may_change=True
+    )
+    versus: AgentName | None = versus_option(
+        help="Agent with which the others are compared. Default: the first one.", metavar="AGENT"
     )
     seeds: int = seeds_option(10, per="agent")
     engine: EngineName = engine_option()
@@ -145,6 +159,14 @@ class StudyConfig(AgentConfig):
                 "--agents must list at least one agent without duplicates, got "
                 f"{','.join(self.agents)!r}"
             )
+        check_versus(self.versus, self.agents)
+
+    def list_changeable_options(
+        self, stored: Mapping[str, Any], records: Sequence[Mapping[str, Any]]
+    ) -> set[str]:
+        """See `GrowingConfig`."""
+        agents = list_recorded_methods(stored, records, option="agents", field="agent")
+        return list_unused_options(AGENTS_BY_OPTION, agents)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -194,10 +216,11 @@ class ExplorationConfig(EnvConfig):
             "Comma-separated exploration policies to compare. The default omits oracle on "
             "environments other than MountainCar-v0."
         ),
+        may_change=True,
     )
     max_episode_steps: int | None = _max_episode_steps_option()
     episodes: int = opt(50, help="Number of episodes per policy and seed.", ge=1)
-    seeds: int = seeds_option(3, per="policy", may_change=False)
+    seeds: int = seeds_option(3, per="policy")
     mbe: MbeConfig = opt(
         MbeConfig(), help="Model-based exploration settings of the mbe and oracle policies."
     )

@@ -83,8 +83,10 @@ def run(config: ExplorationConfig, run: Run) -> Result:
                     **run_exploration_policy(config, policy, seed, report_progress, cap),
                 }
             )
-    note_capped_episodes(run, sum(record.get("capped", 0) for record in run.records), cap)
-    return _build_result(config, policies, info, run)
+    by_pair = {(record["policy"], record["seed"]): record for record in run.records}
+    records = [by_pair[pair] for pair in pairs]  # without those that earlier settings have left
+    note_capped_episodes(run, sum(record.get("capped", 0) for record in records), cap)
+    return _build_result(config, policies, info, run, records)
 
 
 def select_policies(config: ExplorationConfig, info: EnvInfo, run: Run) -> tuple[str, ...]:
@@ -208,25 +210,29 @@ def _make_policy(
 
 
 def _build_result(
-    config: ExplorationConfig, policies: Sequence[str], info: EnvInfo, run: Run
+    config: ExplorationConfig,
+    policies: Sequence[str],
+    info: EnvInfo,
+    run: Run,
+    records: Sequence[dict[str, Any]],
 ) -> Result:
     rows: list[dict[str, Any]] = [
         {
             "policy": policy,
             **{
-                name: [record[name] for record in run.records if record["policy"] == policy]
+                name: [record[name] for record in records if record["policy"] == policy]
                 for name in ("seed", "goals", "first_goal", "cells")
             },
         }
         for policy in policies
     ]
-    is_known = any(record["goals"] is not None for record in run.records)
+    is_known = any(record["goals"] is not None for record in records)
     if is_known:  # an environment may report is_success only when it is true
         for row in rows:
             row["goals"] = [goals or 0 for goals in row["goals"]]
     else:
         note_unknown_success(run)
-    is_discrete = all(record.get("is_discrete") for record in run.records)
+    is_discrete = all(record.get("is_discrete") for record in records)
     return Result(
         study=run.study,
         metrics={
@@ -241,7 +247,7 @@ def _build_result(
             "episodes": config.episodes,
             "success": info.success.describe(is_known=is_known),
             "coverage": "observations" if is_discrete else "cells",
-            **describe_densities(run.records),
+            **describe_densities(records),
         },
         tables={"policies": rows},
     )

@@ -14,6 +14,7 @@ from mlscale.core.report.answers import (
     join_sentences,
 )
 from mlscale.core.report.numbers import format_count, format_fixed, format_magnitude, format_percent
+from mlscale.core.statistics.comparison import REFERENCE_VERDICT
 from mlscale.rl.walk.metrics import TERRAIN_TITLES
 from mlscale.rl.walk.study.results import BASELINE_VERDICT
 
@@ -88,7 +89,7 @@ def answer_watch(document: Document) -> str:
 
 
 def answer_study(document: Document) -> str:
-    """Compare each number of parallel environments with the one that has the highest mean."""
+    """Compare each number of parallel environments with `--versus`, or else with the best one."""
     config = document["config"]
     rows = {row["num_envs"]: row for row in document["tables"]["splits"]}
     names = {count: format_count(count, "environment") for count in config["num_envs"]}
@@ -99,13 +100,16 @@ def answer_study(document: Document) -> str:
     )
     metric = "tracking reward"
     differences = [
-        Difference.from_summary(names[count], row["against_best"])
+        Difference.from_summary(names[count], difference)
         for count, row in rows.items()
-        if row["against_best"]
+        if (difference := row.get("difference", row["against_best"]))
     ]
     if not differences:
         rewards = {names[count]: row["exploring"] for count, row in rows.items()}
         return join_sentences(describe_means(metric, rewards) + exclusions)
-    (best,) = (row for row in rows.values() if row["verdict"] == BASELINE_VERDICT)
-    baseline = f"{format_magnitude(best['exploring']['mean'])} for {names[best['num_envs']]}"
+    (reference,) = (
+        row for row in rows.values() if row["verdict"] in (BASELINE_VERDICT, REFERENCE_VERDICT)
+    )
+    reward = format_magnitude(reference["exploring"]["mean"])
+    baseline = f"{reward} for {names[reference['num_envs']]}"
     return join_sentences(describe_differences(metric, baseline, differences) + exclusions)

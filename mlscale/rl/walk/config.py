@@ -12,6 +12,7 @@ from mlscale.core.config.options import checkpoint_interval_option, device_optio
 from mlscale.core.engine.config import EngineName, engine_option, workers_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
+from mlscale.core.sweeps.options import check_versus, versus_option
 from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
 from mlscale.rl.walk.hyperparameters import MAX_STEP_HEIGHT_M as MAX_STEP_HEIGHT_M
 from mlscale.rl.walk.hyperparameters import TREAD_DEPTH_RANGE_M as TREAD_DEPTH_RANGE_M
@@ -287,6 +288,11 @@ class StudyConfig(SeededConfig):
         (128, 512, 2_048, 6_144),
         help="Comma-separated numbers of parallel environments to compare.",
         ge=1,
+        may_change=True,
+    )
+    versus: int | None = versus_option(
+        help="Number of environments with which the others are compared. Default: the best one.",
+        metavar="N",
     )
     samples: int = opt(
         1_241_088, help="Control steps per training run, summed over all environments.", ge=1
@@ -304,6 +310,7 @@ class StudyConfig(SeededConfig):
         validate_fields(self)
         if len(set(self.num_envs)) != len(self.num_envs) or not self.num_envs:
             raise UserError("--num-envs requires at least one value, without duplicates")
+        check_versus(self.versus, self.num_envs)
         uneven = [num for num in self.num_envs if self.batch_size % num]
         if uneven:
             divisible = self.batch_size - self.batch_size % uneven[0] or uneven[0]

@@ -88,7 +88,7 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
 
     rows = document["tables"].get("splits")
     if rows:
-        yield short_table(build_env_counts_table(rows))
+        yield short_table(build_env_counts_table(rows, document["protocol"].get("versus")))
 
 
 def _summarize_metrics(document: Document) -> Iterator[SummaryBlock]:

@@ -27,7 +27,10 @@ def correct_result(study: str, document: dict[str, Any]) -> dict[str, Any]:
 
 
 def correct_record(study: str, record: Mapping[str, Any]) -> dict[str, Any]:
-    """Mark a tokenizer's round trip as not measured if it was derived from the settings."""
+    """Return a record without its misleading values."""
+    if study == "decentral.bench" and record.get("graph", "") is None:  # pandas drops null groups
+        return {**record, "graph": "none"}
+    # The round trip was derived from the settings, and not measured.
     if study == "tokenize.train" and "lossless" in record and "lost" not in record:
         return {**record, "lossless": None, "lost": ""}
     return dict(record)

@@ -23,6 +23,25 @@ Results of 0.2.0 lack that field, and hashed all of a large corpus instead of th
 def _fill_batch_study(document: Document) -> None:
     # None would mean that no method completed every seed.
     document["tables"].setdefault("recommendation", {})
+    for row in document["tables"].get("methods", ()):
+        row.setdefault("name", row["method"])
+        if nearest := row.get("nearest_fixed"):
+            nearest.setdefault("name", nearest["method"])
+
+
+def _fill_decentral_bench(document: Document) -> None:
+    tables = document["tables"]
+    document["protocol"].setdefault("versus", "all-reduce")
+    for name in ("cells", "lr_tuning", "targets", "tensors"):
+        for row in tables.get(name, ()):
+            row["graph"] = row["graph"] or "none"
+            row.setdefault("versus_algorithm", "allreduce")
+            row.setdefault("versus_graph", "none")
+    for name in ("cells", "lr_tuning", "targets", "tensors", "correlations", "verdict"):
+        for row in tables.get(name, ()):
+            row.setdefault("algorithm_name", row["algorithm"])
+    for row in tables.get("cells", ()):
+        row.setdefault("accuracy_name", "accuracy")
 
 
 def _fill_interlock_train(document: Document) -> None:
@@ -62,6 +81,8 @@ def _fill_pretrain_study(document: Document) -> None:
 
 _FILLERS: dict[str, Callable[[Document], None]] = {
     "batch.study": _fill_batch_study,
+    "decentral.bench": _fill_decentral_bench,
+    "decentral.report": _fill_decentral_bench,
     "interlock.train": _fill_interlock_train,
     "interlock.bench": _fill_interlock_bench,
     "quant.probe": _fill_probe,

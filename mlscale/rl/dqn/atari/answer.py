@@ -44,7 +44,7 @@ def answer_watch(document: Document) -> str:
 
 
 def answer_study(document: Document) -> str:
-    """Compare each agent with the first one, or else with random play."""
+    """Compare each agent with the reference agent, or else with random play."""
     tables = document["tables"]
     protocol = document["protocol"]
     rows: list[GameReturnRow] = tables["games"]
@@ -55,7 +55,7 @@ def answer_study(document: Document) -> str:
         for row in rows
         if len(row["seeds"]) < protocol["seeds"]
     )
-    baseline = protocol["agents"][0]
+    baseline = protocol.get("versus") or protocol["agents"][0]
     differences = [
         Difference.from_summary(_format_name(row["first"], row["game"]), row)
         for row in tables["differences"]

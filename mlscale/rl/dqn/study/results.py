@@ -91,8 +91,9 @@ def compare_agents(
     config: StudyConfig, run: Run, success: SuccessCriterion, *, status: RunStatus
 ) -> Result:
     """Compare the agents over the completed training runs in `run.records`."""
+    records = make_sweep(config).select_records(run.records)
     # An environment may report is_success only when it is true, so one outcome makes all known.
-    is_known = any(record.get("success") is not None for record in run.records)
+    is_known = any(record.get("success") is not None for record in records)
     rows = [
         _build_row(agent, episodes, config.steps, is_success_known=is_known)
         for agent in config.agents
@@ -101,7 +102,7 @@ def compare_agents(
     if rows and not is_known:
         note_unknown_success(run)
     finished = sorted(
-        (record for record in run.records if "trained_steps" in record),
+        (record for record in records if "trained_steps" in record),
         key=operator.itemgetter("agent", "seed"),
     )
     for record in finished:
@@ -123,10 +124,13 @@ def compare_agents(
             "returns": "training episodes, including exploratory actions",
             "confidence_interval": INTERVAL_METHOD,
             **describe_densities(finished),
+            **({"versus": config.versus} if config.versus else {}),
         },
         tables={
             "agents": rows,
-            "differences": _compute_differences(rows),
+            "differences": _compute_differences(
+                sorted(rows, key=lambda row: row["agent"] != config.versus)
+            ),
             "grid": make_step_grid(config.steps).tolist(),
         },
         status=status,

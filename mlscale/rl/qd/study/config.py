@@ -10,6 +10,7 @@ from mlscale.core.config import SeededConfig, opt, to_dict
 from mlscale.core.config.options import checkpoint_interval_option, report_option, seeds_option
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
+from mlscale.core.sweeps.options import check_versus, versus_option
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.qd.run_config import RUN_PRESETS, RunConfig, check_batch_size, select_default_preset
 from mlscale.rl.qd.search_config import SearchSettings
@@ -33,6 +34,11 @@ class StudyConfig(JobSettings, SearchSettings, TaskSettings, SeededConfig):
         metavar="N,N",
         help="Comma-separated batch sizes (solutions per generation) to compare.",
         ge=1,
+        may_change=True,
+    )
+    versus: int | None = versus_option(
+        help="Batch size with which the others are compared. Default: 256, or else the smallest.",
+        metavar="N",
     )
     seeds: int = seeds_option(10, per="batch size")
     evaluations: int = opt(8 * 131_072, help="Number of solutions to evaluate in each run.", ge=1)
@@ -51,6 +57,7 @@ class StudyConfig(JobSettings, SearchSettings, TaskSettings, SeededConfig):
         if len(set(self.batch_sizes)) < max(2, len(self.batch_sizes)):
             raise UserError("--batch-sizes requires at least two sizes, without duplicates")
         check_batch_size("--batch-sizes", max(self.batch_sizes), self.evaluations)
+        check_versus(self.versus, self.batch_sizes)
         self.check_search_settings(min(self.batch_sizes))
         self.check_task_settings()
 

@@ -101,7 +101,7 @@ def compare_batch_sizes(
     status: RunStatus,
 ) -> Result:
     """Compare the batch sizes over the completed searches in `run.records`."""
-    baseline = (
+    baseline = config.versus or (
         BASELINE_BATCH_SIZE
         if BASELINE_BATCH_SIZE in config.batch_sizes
         else min(config.batch_sizes)
@@ -109,7 +109,7 @@ def compare_batch_sizes(
     sweep = make_sweep(config)
     final_records = [
         record
-        for record in run.records
+        for record in sweep.select_records(run.records)
         if "outcome" in record and record["step"] == config.evaluations
     ]
     runs = {

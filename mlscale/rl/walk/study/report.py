@@ -60,7 +60,7 @@ def write_report(run: Run, result: Result) -> None:
     sections = (
         Section(
             "Number of environments vs. rollout length",
-            (block, build_env_counts_table(rows)),
+            (block, build_env_counts_table(rows, result.protocol.get("versus"))),
             export_name="robots_or_steps",
         ),
         Section("Protocol", (KeyValueList.from_values(result.protocol),)),
@@ -92,8 +92,9 @@ def plot_tracking_rewards(figure: Figure, rows: Sequence[EnvCountRow]) -> None:
     add_legend(figure, handles)
 
 
-def build_env_counts_table(rows: Sequence[EnvCountRow]) -> SortableTable:
+def build_env_counts_table(rows: Sequence[EnvCountRow], versus: int | None = None) -> SortableTable:
     """Build the table with one row per number of parallel environments."""
+    comparison = f"vs. {versus or 'best'}"
     return SortableTable(
         caption=(
             "Every row has the same batch size. The fall rate is the fraction of robots that "
@@ -104,7 +105,7 @@ def build_env_counts_table(rows: Sequence[EnvCountRow]) -> SortableTable:
             Column("rollout length", "number", 0, short="steps"),
             Column("seeds", "number", 0, short="seeds"),
             *make_estimate_columns("tracking", 3),
-            Column("vs. best", short="vs. best"),
+            Column(comparison, short=comparison),
             Column("tracking (deterministic)", "number", 3),
             Column("fall rate (%)", "percent", 1, short="falls %"),
             Column("CPU time (s)", "number", 0),

@@ -1,4 +1,4 @@
-"""Results of `mlscale walk study`: each number of environments compared with the best one."""
+"""Results of `mlscale walk study`: each number of environments compared with a reference."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NotRequired, TypedDict
 import numpy as np
 
 from mlscale.core.runs.results import Result
-from mlscale.core.statistics.comparison import INTERVAL_METHOD, summarize_values
+from mlscale.core.statistics.comparison import INTERVAL_METHOD, REFERENCE_VERDICT, summarize_values
 from mlscale.core.sweeps.seed_sweep import (
     SeedSweep,
     SeedValues,
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import RunStatus
     from mlscale.core.runs.run import Run
     from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
-    from mlscale.core.sweeps.seed_sweep import RecordsBySeed
+    from mlscale.core.sweeps.seed_sweep import PairedComparison, RecordsBySeed
     from mlscale.rl.walk.config import StudyConfig
 
 NUM_FINAL_UPDATES = 5
@@ -33,7 +33,8 @@ class EnvCountRow(TypedDict):
     """A row of the `splits` table: one division of the batch into environments and steps.
 
     `exploring` is the tracking reward at the end of training, with exploration noise.
-    `final_tracking` and `fell` are measured with deterministic actions.
+    `final_tracking` and `fell` are measured with deterministic actions. `verdict` refers to the
+    best row, or with `--versus`, to `difference`, which compares with that row.
     """
 
     num_envs: int
@@ -45,6 +46,7 @@ class EnvCountRow(TypedDict):
     exploring: SeedSummary
     curve: dict[str, list[float]]
     against_best: NotRequired[MeanDifference | None]
+    difference: NotRequired[MeanDifference | None]
     verdict: NotRequired[str]
 
 
@@ -72,10 +74,15 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
                 row["against_best"] = None
                 row["verdict"] = BASELINE_VERDICT
             else:
-                row["against_best"], row["verdict"] = compare_paired(
-                    SeedValues(row["seeds"], row["exploring"]),
-                    SeedValues(best["seeds"], best["exploring"]),
-                )
+                row["against_best"], row["verdict"] = _compare_tracking(row, best)
+    if config.versus is not None:
+        reference = next((row for row in rows if row["num_envs"] == config.versus), None)
+        for row in rows:
+            if row is reference or reference is None:
+                row["difference"] = None
+                row["verdict"] = REFERENCE_VERDICT if reference else ""
+            else:
+                row["difference"], row["verdict"] = _compare_tracking(row, reference)
     return Result(
         study=run.study,
         metrics={
@@ -91,9 +98,16 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
             "tracking": f"with exploration noise, mean of the last {NUM_FINAL_UPDATES} updates",
             "without_noise": "tracking of a 0.5 m/s command; a robot that falls scores 0",
             "confidence_interval": INTERVAL_METHOD,
+            **({"versus": config.versus} if config.versus else {}),
         },
         tables={"splits": rows},
         status=status,
+    )
+
+
+def _compare_tracking(row: EnvCountRow, reference: EnvCountRow) -> PairedComparison:
+    return compare_paired(
+        *(SeedValues(item["seeds"], item["exploring"]) for item in (row, reference))
     )
 
 

@@ -12,14 +12,20 @@ from mlscale.core.config import opt
 from mlscale.core.config.options import seeds_option
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
+from mlscale.core.sweeps.options import (
+    check_versus,
+    list_recorded_methods,
+    list_unused_options,
+    versus_option,
+)
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.dqn.atari.config import ATARI_LEARNER_CONFIG, AtariAgentConfig, AtariTrainConfig
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
-from mlscale.rl.dqn.config import AgentName
+from mlscale.rl.dqn.config import AGENTS_BY_OPTION, AgentName
 from mlscale.rl.dqn.hyperparameters import LearnerConfig
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +37,12 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
         metavar="GAMES",
         may_change=True,
     )
-    agents: tuple[AgentName, ...] = opt(("dqn_mbe",), help="Comma-separated agents to train.")
+    agents: tuple[AgentName, ...] = opt(
+        ("dqn_mbe",), help="Comma-separated agents to train.", may_change=True
+    )
+    versus: AgentName | None = versus_option(
+        help="Agent with which the others are compared. Default: the first one.", metavar="AGENT"
+    )
     seeds: int = seeds_option(3, per="agent and game")
     compare_with: Path | None = opt(
         None,
@@ -55,10 +66,18 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
                 "--agents must list at least one agent without duplicates, got "
                 f"{','.join(self.agents)!r}"
             )
+        check_versus(self.versus, self.agents)
+
+    def list_changeable_options(
+        self, stored: Mapping[str, Any], records: Sequence[Mapping[str, Any]]
+    ) -> set[str]:
+        """See `GrowingConfig`."""
+        agents = list_recorded_methods(stored, records, option="agents", field="agent")
+        return list_unused_options(AGENTS_BY_OPTION, agents)
 
     def get_run_name(self, agent: str, game: str, seed: int) -> str:
         """Return the name of a training run, which is also its directory name."""
-        return f"{game}-s{seed}" if len(self.agents) == 1 else f"{game}-{agent}-s{seed}"
+        return f"{game}-s{seed}" if self.agents == (agent,) else f"{game}-{agent}-s{seed}"
 
     def make_train_config(self, agent: AgentName, game: str, seed: int) -> AtariTrainConfig:
         """Return the `mlscale atari train` config of one of the study's training runs."""

@@ -131,10 +131,11 @@ def compare_agents(
             "conditions": config.protocol,
             "returns": "game score of training episodes, including exploratory actions",
             "confidence_interval": INTERVAL_METHOD,
+            **({"versus": config.versus} if config.versus else {}),
         },
         tables={
             "games": rows,
-            "differences": _compute_differences(rows),
+            "differences": _compute_differences(rows, config.versus),
             "curve_frames": [FRAME_SKIP * step for step in steps],
             "compare_with": list(references),
         },
@@ -186,12 +187,19 @@ def summarize_curves(curves_RK: ArrayLike) -> CurveWithIntervals:
     return {"mean": curve["mean"], "ci95": list(band)}
 
 
-def _compute_differences(rows: Sequence[GameReturnRow]) -> list[AgentDifferenceRow]:
-    """Compute each agent's final return minus that of each earlier agent, paired by seed."""
+def _compute_differences(
+    rows: Sequence[GameReturnRow], versus: str | None
+) -> list[AgentDifferenceRow]:
+    """Compute each agent's final return minus that of each earlier agent, paired by seed.
+
+    The agent `versus` counts as the first one.
+    """
     differences: list[AgentDifferenceRow] = []
     for second, first in itertools.combinations(rows, 2):
         if first["game"] != second["game"]:
             continue
+        if first["agent"] == versus:
+            first, second = second, first
         paired, verdict = compare_paired(
             SeedValues(first["seeds"], first["final_return"]),
             SeedValues(second["seeds"], second["final_return"]),

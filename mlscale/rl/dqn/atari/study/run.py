@@ -6,6 +6,7 @@ Each training run is a job with its own subdirectory, which `mlscale atari eval`
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,8 +16,10 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, JobProgressed, JobWorkspace
 from mlscale.core.errors import UserError
 from mlscale.core.resources.size_checks import fit_sweep
+from mlscale.core.runs.stored import read_run
 from mlscale.core.sweeps.grid import GridProgress, JobGrid
 from mlscale.core.sweeps.seed_sweep import run_sweep
+from mlscale.core.system.files import rename_path, translate_write_errors
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.memory import estimate_training
 from mlscale.rl.dqn.atari.study.job import count_training_frames
@@ -68,6 +71,7 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
     _check_frame_budget(
         config, max(map(get_trained_frames, grid.group_records(run).values()), default=0), run
     )
+    rename_training_runs(config, run.path, run)
     num_frames = jobs[0].payload["frames"]
     outcome = run_sweep(
         run, grid, engine, unit="frames", job_size=num_frames, progress_type=StudyProgress
@@ -113,6 +117,35 @@ def make_jobs(config: AtariStudyConfig, games: Sequence[str], study_dir: Path) -
         )
         for job in make_sweep(config, games).make_jobs(make_payload)
     ]
+
+
+def rename_training_runs(config: AtariStudyConfig, study_dir: Path, run: Run) -> None:
+    """Give the stored training runs the directory names that they have with the present agents.
+
+    A name omits the agent if the study has only that one. Each rename is atomic and follows from
+    the training run's own config, so a repetition completes an interrupted call.
+
+    Raises:
+        UserError: Another directory has the new name.
+    """
+    renames: dict[Path, Path] = {}
+    for directory in sorted(study_dir.glob("*-s*[0-9]")):
+        with contextlib.suppress(UserError, KeyError):  # not a training run
+            stored = read_run(directory).config
+            agent, game, seed = stored["agent"], stored["game"], stored["seed"]
+            name = config.get_run_name(agent, game, seed)
+            if directory.name in {f"{game}-s{seed}", f"{game}-{agent}-s{seed}"} - {name}:
+                renames[directory] = study_dir / name
+    for target in renames.values():
+        if target.exists() and target not in renames:
+            raise UserError(f"cannot rename a training run to {target}, which exists", "move it")
+    # The short names are vacated first, because another agent may take them.
+    for directory in sorted(renames, key=lambda path: len(path.name)):
+        with translate_write_errors(directory):
+            rename_path(directory, renames[directory])
+    if renames:
+        old, new = next(iter(renames.items()))
+        run.note(f"renamed the training runs to match --agents, e.g. {old.name} to {new.name}")
 
 
 def _check_frame_budget(config: AtariStudyConfig, trained: int, run: Run) -> None:
