@@ -212,7 +212,7 @@ def run_ada(experiment: Experiment) -> None:
     rows = {(row["n"], row["graph"]): row for row in result.tables["targets"]}
     for cost in ("steps", "bytes"):
         for (n, graph), row in rows.items():
-            if graph in (None, "ada"):
+            if graph in ("none", "ada"):
                 continue
             log_ratios = compute_log_ratios(
                 get_values(row, cost), get_values(rows.get((n, "ada")), cost)

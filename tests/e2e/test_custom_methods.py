@@ -92,7 +92,7 @@ def test_decentral_report_does_not_import_custom_algorithm(run_cli, source):
     assert_success(run_cli(*TINY_DECENTRAL, *options))
     source.unlink()
     result = json.loads(assert_success(run_cli("decentral", "report", "run", "--json")))
-    assert [row["graph"] for row in result["tables"]["cells"]] == [None]
+    assert [row["graph"] for row in result["tables"]["cells"]] == ["none"]
 
 
 @pytest.mark.nightly

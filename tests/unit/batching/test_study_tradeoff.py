@@ -23,6 +23,7 @@ def make_row(name, steps, losses):
     seeds, summary = list(range(len(losses))), summarize_values(losses)
     return {
         "method": name,
+        "name": name,
         "lr": 0.1,
         "steps": steps,
         "seeds": seeds,
@@ -58,7 +59,7 @@ def test_nearest_fixed_size_is_chosen_by_ratio_of_steps():
 def test_recommendation_has_fewest_steps_within_margin_among_stable_methods(margin, method, phrase):
     choice = recommend_method(ROWS, margin, num_seeds=3)
     assert choice["method"] == method
-    assert phrase in describe_recommendation(choice)
+    assert phrase in describe_recommendation(choice, ROWS)
     assert recommend_method(ROWS, margin, num_seeds=4) is None
 
 

@@ -116,7 +116,8 @@ def test_accuracy_margin_affects_noninferiority_but_not_significance() -> None:
 
 def test_summarize_bench_separates_tables_with_blank_lines() -> None:
     cost = {"strategy": "local", "speedup": 1.5, "activation_bytes": [1, 2], "hop_bytes": [3]}
-    blocks = summarize_bench({"tables": compute_tables({"local": CLOSE}) | {"costs": [cost]}})
+    tables = compute_tables({"local": CLOSE}) | {"costs": [cost]}
+    blocks = summarize_bench({"tables": tables, "protocol": {}})
     layout = ["table" if isinstance(block, TextTable) else block for block in blocks]
     assert layout[:5] == ["table", "", "table", "", "table"]
 

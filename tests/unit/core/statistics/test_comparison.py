@@ -5,11 +5,11 @@ import pytest
 from scipy import stats
 
 from mlscale.core.statistics.comparison import (
-    Verdict,
     assess_noninferiority,
     compute_combined_interval,
     compute_paired_difference,
     get_interval_sign,
+    get_verdict,
     index_by_seed,
     spearman_correlation,
     summarize_seed_curves,
@@ -176,5 +176,19 @@ def test_spearman_is_none_with_nan() -> None:
     assert spearman_correlation([1, 2, 3], [1, float("nan"), 2]) is None
 
 
-def test_verdict_values_are_the_displayed_words() -> None:
-    assert list(Verdict) == ["better", "worse", "not significant", "too few seeds", "inconclusive"]
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ([1.0], "too few seeds"),
+        ([2.0], "too few seeds"),
+        ([1.0] * 5, "equal on every seed"),
+        ([3.0] * 3, "constant difference"),
+        ([float("inf"), 2.0], "not finite"),
+        ([0.0, 2.0], "not significant"),
+        ([3.0, 3.1, 3.2], "better"),
+        ([0.0, 0.1, 0.2], "worse"),
+    ],
+)
+def test_get_verdict_says_why_there_is_no_interval(values: list[float], expected: str) -> None:
+    difference = compute_paired_difference(dict(enumerate(values)), dict.fromkeys(range(5), 1.0))
+    assert get_verdict(difference) == expected

@@ -92,7 +92,7 @@ def test_overwrite_removes_models_but_not_user_files(tmp_path):
 
 def test_sweep_notes_finished_jobs_without_model(tmp_path):
     run_with(tmp_path, "none")
-    assert "2 training run(s) that finished earlier have no" in run_with(tmp_path)["notes"][-1]
+    assert "WARNING: models/ lacks 2 of the selected" in run_with(tmp_path)["notes"][-1]
 
 
 def test_model_dir_names_are_distinct_and_safe():

@@ -142,6 +142,7 @@ def test_interrupted_bench_job_yields_only_missing_epochs(tmp_path: Path) -> Non
         "graph": "ring",
         "n": 4,
         "seed": 0,
+        "grid_lr": 0.05,
         "outcome": "trained",
     }
     assert (complete[0]["local_accuracy"], complete[1]["local_accuracy"] is None) == (None, False)
@@ -297,7 +298,9 @@ def test_bench_compares_regression_by_test_loss_and_saves_best_models(
     model = task.make_model(0).eval()
     model.load_state_dict(load_file(weights))
     records = read_run(weights.parents[2]).read_records()
-    losses = [r["validation_loss"] for r in records if r["graph"] and "validation_loss" in r]
+    losses = [
+        r["validation_loss"] for r in records if r["graph"] == "ring" and "validation_loss" in r
+    ]
     assert evaluate(make_validation_task(task), [model])[0]["test_loss"] == pytest.approx(
         min(losses)
     )
