@@ -44,8 +44,7 @@ TEXT = "\n\n".join(
 INPUTS = {
     "idea.py": METHODS,
     "tuned.json": '{"tuning_seeds": 1}',
-    "rollout.json": '{"rollout": {"num_steps": 16}}',
-    "encoder.json": '{"vocab_size": 100, "batch_chars": 2000, "num_validations": 1}',
+    "encoder.json": '{"vocab_size": 130, "batch_chars": 2000, "num_validations": 1}',
     "texts/text.txt": TEXT,
     "labels.csv": "text,label\n" + "".join(f"{WORDS[i % 2]} {i},{i % 2}\n" for i in range(60)),
 }
@@ -76,7 +75,7 @@ CASES = {
     "decentral": BENCH,
     "batch": Growth(
         f"{BATCH} --config tuned.json",
-        "--fixed-batch-sizes 32 --controllers seesaw --seeds 2 --lrs 0.001,0.003",
+        "--fixed-batch-sizes 16 --controllers seesaw --seeds 2 --lrs 0.001,0.003",
         "--fixed-batch-sizes 32,16 --controllers idea.py:Steady,seesaw --seeds 3"
         " --lrs 0.001,0.003,0.1",
         ("Steady", "Steady"),
@@ -104,7 +103,7 @@ NIGHTLY_CASES = {
     "batch-full-grid": Growth(
         f"{BATCH} --fixed-batch-sizes 16",
         "--controllers seesaw --seeds 1 --lrs 0.001,0.003",
-        "--controllers simigrad,seesaw --simigrad-target 0.3 --seeds 2 --lrs 0.001,0.003,0.1",
+        "--controllers simigrad,seesaw --seeds 2 --lrs 0.001,0.003,0.1",
         ("seesaw", "seesaw"),
     ),
     "interlock": Growth(
@@ -198,7 +197,9 @@ def read_models(run):
         *(nightly(case, id=name) for name, case in NIGHTLY_CASES.items()),
     ],
 )
-def test_grown_sweep_equals_sweep_at_once(case, run_sweep, trained):
+def test_grown_sweep_equals_sweep_at_once(case, run_sweep, trained, monkeypatch):
+    if case.command.startswith("walk"):
+        monkeypatch.setattr("mlscale.rl.walk.study.run.NUM_EVAL_ENVS", 2)
     small = run_sweep(case.command, case.small, out="grown")
     grown = run_sweep(case.command, case.large, out="grown")
     assert len(set(trained)) == len(trained)
@@ -219,12 +220,35 @@ def test_grown_sweep_equals_sweep_at_once(case, run_sweep, trained):
         assert compared["metrics"] == grown["metrics"]
 
     # The smaller settings give their earlier result, whatever else the directory has.
-    options = re.findall(r"--(?:inner-steps|simigrad-target) \S+", case.large)
+    options = re.findall(r"--inner-steps \S+", case.large)
     assert get_outcome(run_sweep(case.command, case.small, *options, out="grown")) == get_outcome(
         small
     )
     assert not trained
     assert read_models("grown") == read_models("once")
+
+
+@pytest.mark.nightly
+def test_smaller_fixed_batch_size_restarts_only_the_controllers(run_sweep, trained):
+    command = f"{BATCH} --controllers seesaw --seeds 1 --fixed-batch-sizes"
+    run_sweep(command, "32", out="grown")
+    trained.clear()
+    grown = run_sweep(command, "16,32", out="grown")
+    assert trained == ["fixed 16, lr 0.05/0", "seesaw from 16, lr 0.05/0"]
+    assert get_outcome(grown) == get_outcome(run_sweep(command, "16,32", out="once"))
+    assert "\nseesaw,fixed " in Path("grown/tables/nearest_fixed.csv").read_text()
+
+
+@pytest.mark.nightly
+def test_atari_study_keeps_the_runs_of_a_replaced_agent_apart(run_sweep, trained):
+    for agents in ("dqn", "dqn_mbe", "dqn"):
+        run_sweep(ATARI, "--seeds 1 --agents", agents, out="run")
+    assert len(trained) == 2
+    agents = {
+        file.parent.name: json.loads(file.read_text())["agent"]
+        for file in Path("run").glob("*/config.json")
+    }
+    assert agents == {"breakout-s0": "dqn", "breakout-dqn_mbe-s0": "dqn_mbe"}
 
 
 @pytest.mark.nightly
@@ -267,7 +291,9 @@ def test_bench_that_is_killed_while_growing_resumes(tmp_path, run_sweep):
     [
         "decentral bench --graphs ring --n 2",
         nightly("batch study --fixed-batch-sizes 16 --controllers seesaw --lrs 0.01"),
-        nightly("interlock bench --stages 2 --strategies local,end-to-end --lrs 0.01"),
+        nightly(
+            "interlock bench --stages 2 --strategies local,end-to-end --lrs 0.01 --batch-size 16"
+        ),
     ],
 )
 def test_sweep_of_language_model_says_next_token_accuracy(command, run_sweep, run_cli):

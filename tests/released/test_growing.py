@@ -1,0 +1,58 @@
+"""The sweeps of the previous release take more methods, unless a changed rule invalidates them."""
+
+import tarfile
+from pathlib import Path
+
+import pytest
+from commands import COMMANDS, get_arguments, run
+from matrix import nightly
+
+from mlscale.cli.main import run_command
+from mlscale.core.runs.stored import read_run
+
+pytestmark = pytest.mark.slow
+
+COMMIT = list(COMMANDS)[-1]
+
+
+def extend(name: str, old: str, new: str, folder: Path):
+    """Extract the stored runs, and return the command of one of them with a longer list."""
+    with tarfile.open(Path(__file__).parent / COMMIT / "runs.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    (command,) = (command for command in COMMANDS[COMMIT] if command.out == name)
+    assert old in command.arguments
+    return command._replace(arguments=command.arguments.replace(old, new))
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("qd-study", "32,64", "32,64,128"),
+        nightly("agents-study", "dqn,dqn_mbe", "dqn,dqn_mbe,dqn_rnd"),
+        nightly("recipe", "--dropouts 0,0.1", "--dropouts 0,0.1,0.2"),
+        nightly("atari-study", "--agents dqn", "--agents dqn,dqn_mbe"),
+    ],
+)
+def test_stored_sweep_trains_only_the_added_method(name, old, new, tmp_path):
+    command = extend(name, old, new, tmp_path)
+    before = read_run(tmp_path / name)
+    earlier_records = before.read_records()
+    grown = run(command, tmp_path)
+    values = [metric["value"] for metric in grown["metrics"].values()]
+    assert len(values) > len(before.result["metrics"])
+    assert all(
+        pytest.approx(metric["value"]) in values for metric in before.result["metrics"].values()
+    )
+    records = read_run(tmp_path / name).read_records()
+    assert records[: len(earlier_records)] == earlier_records
+    added = new.rpartition(",")[2]
+    assert all(added in map(str, record.values()) for record in records[len(earlier_records) :])
+
+
+def test_stored_bench_without_validation_data_does_not_grow(tmp_path, monkeypatch, capsys):
+    command = extend("bench", "--graphs ring", "--graphs ring,exp", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    before = read_run(Path("bench")).result
+    assert run_command(get_arguments(command)) == 2
+    assert "learning rate selection" in capsys.readouterr().err
+    assert read_run(Path("bench")).result == before
