@@ -256,7 +256,7 @@ def test_grown_finetuning_equals_finetuning_at_once(run_sweep, trained):
     run_sweep(
         "pretrain run --preset tiny --config encoder.json --corpus texts/text.txt", out="base"
     )
-    command = "pretrain finetune base --task labels.csv --epochs 1 --dtype float32"
+    command = "pretrain finetune base --task labels.csv --epochs 1"
     small = run_sweep(command, "--seeds 1 --baselines bag-of-words", out="grown")
     grown = run_sweep(command, "--seeds 3", out="grown")
     assert len(set(trained)) == len(trained)
