@@ -88,6 +88,7 @@ nav:
           - docs/reference/api.md
           - docs/reference/ci.md
           - docs/reference/trackers.md
+          - docs/reference/sweeps.md
           - docs/reference/statistics.md
       - Models and data:
           - docs/reference/custom_tasks.md
