@@ -12,7 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
-from mlscale.decentral.bench.config import ALGORITHMS_OR_GRAPHS_BY_OPTION, may_use_option
+from mlscale.decentral.bench.config import (
+    ALGORITHMS_OR_GRAPHS_BY_OPTION,
+    CLASS_OPTIONS_KEY,
+    may_use_option,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,8 +34,11 @@ def list_option_values(stored: Sequence[LoadedRun], name: str) -> list[Any]:
     values = []
     for loaded in stored:
         is_used = name not in ALGORITHMS_OR_GRAPHS_BY_OPTION or any(
-            may_use_option(name, training.cell.algorithm, training.cell.graph)
+            may_use_option(
+                name, training.cell.algorithm, training.cell.graph, record.get(CLASS_OPTIONS_KEY)
+            )
             for training in loaded.training_runs
+            for record in training.epochs[:1]
         )
         if is_used and loaded.settings[name] not in values:
             values.append(loaded.settings[name])

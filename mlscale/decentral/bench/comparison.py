@@ -103,11 +103,11 @@ def make_comparison(
         versus_graph=graphs.pop() if len(graphs) == 1 else None,
     )
     rows = {cell: comparison.make_row_keys(cell) for cell in cells}
-    present = {(row["algorithm"], row["graph"], row["n"]) for row in rows.values()}
+    present = {(row["algorithm"], row["graph"], row["n"], row["variant"]) for row in rows.values()}
     unpaired = [
         comparison.format_cell(cell)
         for cell, row in rows.items()
-        if (row["versus_algorithm"], row["versus_graph"], cell.n) not in present
+        if (row["versus_algorithm"], row["versus_graph"], cell.n, cell.variant) not in present
     ]
     if unpaired:
         remedy = "; --versus ALGORITHM/GRAPH selects a single one" if len(matches) > 1 else ""

@@ -6,6 +6,7 @@ Standard library only: `--help` imports this.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -17,7 +18,6 @@ from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.sweeps.options import (
     list_recorded_methods,
-    list_unused_options,
     lrs_option,
     names_option,
     versus_option,
@@ -59,16 +59,28 @@ ALGORITHMS_OR_GRAPHS_BY_OPTION = {
     "codec": {"choco"},
 }
 """The topologies or algorithms that use each specific option. Other runs keep its default."""
+CLASS_OPTIONS_KEY = "class_options"
+"""The record key of the options that a custom algorithm takes, for code that cannot import it."""
 VERSUS_HELP = (
     "Reference of the paired differences: an algorithm (on the same graph), a graph (with the same "
     "algorithm) or ALGORITHM/GRAPH. Default: all-reduce."
 )
 
 
-def may_use_option(name: str, algorithm: str, graph: str | None) -> bool:
-    """Return whether a method may use one of `ALGORITHMS_OR_GRAPHS_BY_OPTION`."""
-    is_passed_to_class = is_class_reference(algorithm) and name in OPTION_DEFAULTS
-    return is_passed_to_class or bool(ALGORITHMS_OR_GRAPHS_BY_OPTION[name] & {algorithm, graph})
+def may_use_option(
+    name: str, algorithm: str, graph: str | None, class_options: str | None = None
+) -> bool:
+    """Return whether a method may use one of `ALGORITHMS_OR_GRAPHS_BY_OPTION`.
+
+    Args:
+        name: The option.
+        algorithm: The method's algorithm.
+        graph: Its topology.
+        class_options: The value of `CLASS_OPTIONS_KEY`. Default: a custom class may take any.
+    """
+    if is_class_reference(algorithm) and name in OPTION_DEFAULTS:
+        return class_options is None or name in class_options.split(",")
+    return not {algorithm, graph}.isdisjoint(ALGORITHMS_OR_GRAPHS_BY_OPTION.get(name, ()))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,12 +197,20 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         self, stored: Mapping[str, Any], records: Sequence[Mapping[str, Any]]
     ) -> set[str]:
         """See `GrowingConfig`. Every record names its learning rate, wherever that came from."""
+        class_options = {
+            record.get("algorithm"): record.get(CLASS_OPTIONS_KEY) for record in records
+        }
         algorithms = list_recorded_methods(stored, records, option="algorithms", field="algorithm")
         graphs = list_recorded_methods(stored, records, option="graphs", field="graph")
-        unused = list_unused_options(ALGORITHMS_OR_GRAPHS_BY_OPTION, algorithms | graphs)
-        if any(is_class_reference(str(algorithm)) for algorithm in algorithms):
-            unused.difference_update(OPTION_DEFAULTS)  # A custom class may take any of them.
-        else:
+        unused = {
+            name
+            for name in ALGORITHMS_OR_GRAPHS_BY_OPTION
+            if not any(
+                may_use_option(name, str(algorithm), graph, class_options.get(algorithm))
+                for algorithm, graph in itertools.product(algorithms, graphs)
+            )
+        }
+        if unused >= set(self.explicit_options) ^ set(stored.get("explicit_options", ())):
             unused.add("explicit_options")
         return {"lr", "use_task_lr", *unused}
 
@@ -201,21 +221,32 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         return range(first, first + (self.tuning_seeds if len(self.lrs) > 1 else 0))
 
     def training(
-        self, algorithm: str, graph: str | None, n: int, *, seed: int, epochs: int
+        self,
+        algorithm: str,
+        graph: str | None,
+        n: int,
+        *,
+        seed: int,
+        epochs: int,
+        class_options: str | None = None,
     ) -> TrainConfig:
         """Build the configuration of one training run with `n` replicas.
 
-        `graph` is None for an algorithm that uses no topology.
+        `graph` is None for an algorithm that uses no topology. Options that the method does not use
+        keep their defaults; see `may_use_option`.
         """
         shared: dict[str, Any] = {
             field.name: getattr(self, field.name) for field in dataclasses.fields(TrainingRecipe)
         }
         defaults = {field.name: field.default for field in dataclasses.fields(TrainingRecipe)}
         for name in ALGORITHMS_OR_GRAPHS_BY_OPTION:
-            if not may_use_option(name, algorithm, graph):
+            if not may_use_option(name, algorithm, graph, class_options):
                 shared[name] = defaults[name]
-        if not is_class_reference(algorithm):
-            shared["explicit_options"] = ()
+        shared["explicit_options"] = tuple(
+            name
+            for name in self.explicit_options
+            if may_use_option(name, algorithm, graph, class_options)
+        )
         overrides: dict[str, Any] = {
             "algorithm": algorithm,
             "graph": graph or "complete",

@@ -32,8 +32,10 @@ from mlscale.core.sweeps.seed_sweep import get_seeds, run_sweep
 from mlscale.core.tasks.baselines import compute_trivial_baseline, describe_accuracy
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
+from mlscale.core.user_code.trust import is_class_reference
+from mlscale.decentral.algorithms.registry import find_algorithm, list_algorithm_options
 from mlscale.decentral.bench.comparison import make_comparison
-from mlscale.decentral.bench.config import BASELINE_ALGORITHM, BenchConfig
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM, CLASS_OPTIONS_KEY, BenchConfig
 from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import build_bench_result
 from mlscale.decentral.bench.training_runs import (
@@ -232,8 +234,17 @@ def make_jobs(
         for cell in cells:
             lr = lrs[cell] if lrs else config.lr
             names = _identify_job(cell, lr, seed)
+            class_options = None
+            if is_class_reference(cell.algorithm):
+                class_options = ",".join(list_algorithm_options(find_algorithm(cell.algorithm)))
+                names[CLASS_OPTIONS_KEY] = class_options
             training = config.training(
-                cell.algorithm, cell.graph, cell.n, seed=seed, epochs=scales[cell.n].epochs
+                cell.algorithm,
+                cell.graph,
+                cell.n,
+                seed=seed,
+                epochs=scales[cell.n].epochs,
+                class_options=class_options,
             )
             key = _format_job_key(names)
             job_dir = (

@@ -83,7 +83,7 @@ def write_bench(path, *, lr=0.05, offset=0.0, is_finished=True, **settings):
     for cell, accuracy in ACCURACIES.items():
         if cell.algorithm in ("allreduce", *config.algorithms) and cell.graph != "exp":
             for seed in range(config.seeds):
-                keys = cell.to_record() | {"seed": seed, "grid_lr": lr}
+                keys = cell.to_record() | {"seed": seed, "grid_lr": lr, "class_options": ""}
                 for record in make_epochs(accuracy + offset + seed / 100)[: 1 + is_finished]:
                     run.log(keys | record)
                 if is_finished:
@@ -119,6 +119,15 @@ def test_report_counts_shared_cells_once_and_logs_every_seed(tmp_path):
         for row in result.tables["cells"]
         for seed, value in zip(row["seeds"], row["accuracy"]["values"], strict=True)
     )
+
+
+@pytest.mark.parametrize(("algorithm", "num_variants"), [(ECHO, 1), ("diloco", 2)])
+def test_report_distinguishes_by_an_option_only_where_it_is_used(tmp_path, algorithm, num_variants):
+    result, _ = combine(
+        write_bench(tmp_path / "a", algorithms=(algorithm,)),
+        write_bench(tmp_path / "b", algorithms=("diloco",), inner_steps=5),
+    )
+    assert len({row["variant"] for row in result.tables["cells"]}) == num_variants
 
 
 def test_report_rejects_shared_cells_with_different_results(tmp_path):
