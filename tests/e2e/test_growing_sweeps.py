@@ -207,6 +207,7 @@ def test_grown_sweep_equals_sweep_at_once(case, run_sweep, trained, monkeypatch)
     assert get_outcome(grown) == get_outcome(once)
     assert list_files("grown") == list_files("once")
     assert read_models("grown") == read_models("once")
+    assert "class_options" not in json.dumps(grown)
     if "--lrs" in case.small:  # The last rate wins.
         rows = next(iter(grown["tables"].values()))
         assert {row["lr"] for row in rows} == {grown["config"]["lrs"][-1]}

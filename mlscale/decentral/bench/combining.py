@@ -14,7 +14,6 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.decentral.bench.config import (
     ALGORITHMS_OR_GRAPHS_BY_OPTION,
-    CLASS_OPTIONS_KEY,
     may_use_option,
 )
 
@@ -34,11 +33,8 @@ def list_option_values(stored: Sequence[LoadedRun], name: str) -> list[Any]:
     values = []
     for loaded in stored:
         is_used = name not in ALGORITHMS_OR_GRAPHS_BY_OPTION or any(
-            may_use_option(
-                name, training.cell.algorithm, training.cell.graph, record.get(CLASS_OPTIONS_KEY)
-            )
-            for training in loaded.training_runs
-            for record in training.epochs[:1]
+            may_use_option(name, item.cell.algorithm, item.cell.graph, item.class_options)
+            for item in loaded.training_runs
         )
         if is_used and loaded.settings[name] not in values:
             values.append(loaded.settings[name])

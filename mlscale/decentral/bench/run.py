@@ -236,7 +236,9 @@ def make_jobs(
             names = _identify_job(cell, lr, seed)
             class_options = None
             if is_class_reference(cell.algorithm):
-                class_options = ",".join(list_algorithm_options(find_algorithm(cell.algorithm)))
+                class_options = ",".join(
+                    sorted(list_algorithm_options(find_algorithm(cell.algorithm)))
+                )
                 names[CLASS_OPTIONS_KEY] = class_options
             training = config.training(
                 cell.algorithm,

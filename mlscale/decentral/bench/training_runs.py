@@ -13,7 +13,7 @@ from mlscale.decentral.algorithms.registry import (
     find_algorithm,
     list_algorithm_options,
 )
-from mlscale.decentral.bench.config import BASELINE_ALGORITHM, BASELINE_NAME
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM, BASELINE_NAME, CLASS_OPTIONS_KEY
 from mlscale.decentral.rows import NO_GRAPH
 from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
@@ -177,6 +177,7 @@ class TrainingRun:
         epochs: One record per epoch, in order.
         outcome: "trained", "diverged" or "unfinished".
         lr: The base learning rate, if `--lrs` selected it.
+        class_options: The options that a custom algorithm takes, if they were recorded.
     """
 
     cell: BenchCell
@@ -184,6 +185,7 @@ class TrainingRun:
     epochs: Sequence[Mapping[str, Any]]
     outcome: str
     lr: float | None = None
+    class_options: str | None = None
 
     def compute_metrics(self) -> dict[str, float | None]:
         """Return the run's summary metrics, with the keys of `BENCH_METRIC_UNITS`."""
@@ -225,7 +227,10 @@ def collect_training_runs(
     """
     epochs: dict[tuple[BenchCell, int], dict[int, Mapping[str, Any]]] = {}
     outcomes: dict[tuple[BenchCell, int], str] = {}
-    for record in records:
+    class_options: dict[str, str | None] = {}
+    for logged in records:
+        record = dict(logged)  # Any unknown key of an epoch would count as a task metric.
+        class_options[record["algorithm"]] = record.pop(CLASS_OPTIONS_KEY, None)
         key = BenchCell.from_record(record), record["seed"]
         by_epoch = epochs.setdefault(key, {})
         if "epoch" in record:
@@ -238,6 +243,7 @@ def collect_training_runs(
             seed=seed,
             epochs=[by_epoch[epoch] for epoch in sorted(by_epoch)],
             outcome=outcomes.get((cell, seed), "unfinished"),
+            class_options=class_options[cell.algorithm],
         )
         for (cell, seed), by_epoch in epochs.items()
     ]
