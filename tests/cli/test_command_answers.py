@@ -123,11 +123,11 @@ def test_rl_study_reverses_the_stored_difference():
         ("final_return", "a", "b", SEEDS, -3, [-4, -2]),
     )
     config = {"agents": ["a", "b"], "seeds": 2, "steps": 50}
-    assert answer("rl.study", config=config, agents=agents, differences=differences) == (
+    assert answer("rl.study", {}, {}, config=config, agents=agents, differences=differences) == (
         "Compared with 1 for a, the final return is significantly higher for b (+3.0, 95% CI +2.0 "
         "to +4.0). No agent succeeded within 50 steps."
     )
-    assert answer("rl.study", config=config, agents=[], differences=[]).startswith("No run")
+    assert answer("rl.study", {}, {}, config=config, agents=[], differences=[]).startswith("No run")
 
 
 def test_atari_study_compares_with_first_agent_or_random_play():
@@ -186,12 +186,17 @@ def test_batch_probe_prefers_branches_to_the_forecast():
 
 def test_batch_study_turns_a_loss_reduction_into_a_change():
     rows = make_rows(
-        "method seeds test_loss steps verdict difference",
-        ("fixed 8", SEEDS, summary(2), 90, "best fixed", None),
-        ("cabs", SEEDS, summary(2.03), 40, "worse", summary(-0.03, 0.02)),
+        "method name seeds test_loss steps verdict difference",
+        ("fixed 8", "fixed 8", SEEDS, summary(2), 90, "best fixed", None),
+        ("my.py:cabs", "cabs", SEEDS, summary(2.03), 40, "worse", summary(-0.03, 0.02)),
     )
-    config = {"fixed_batch_sizes": [8], "controllers": ["cabs"], "seeds": 2}
-    choice = {"method": "cabs", "best": "fixed 8", "margin": 0.02, "noninferiority": "inconclusive"}
+    config = {"fixed_batch_sizes": [8], "controllers": ["my.py:cabs"], "seeds": 2}
+    choice = {
+        "method": "my.py:cabs",
+        "best": "fixed 8",
+        "margin": 0.02,
+        "noninferiority": "inconclusive",
+    }
     text = answer("batch.study", config=config, methods=rows, recommendation=choice)
     assert "significantly higher for cabs (+0.030," in text
     assert text.endswith("fewest steps (40), but a larger increase in loss is not ruled out.")
@@ -247,8 +252,12 @@ def test_interlock_plan_divides_the_periods(stages, strategy):
 def make_cell(graph, **overrides):
     return {
         "label": graph or "all-reduce",
-        "graph": graph,
+        "graph": graph or "none",
         "algorithm": "dsgd" if graph else "allreduce",
+        "algorithm_name": "dsgd" if graph else "allreduce",
+        "versus_algorithm": "allreduce",
+        "versus_graph": "none",
+        "accuracy_name": "accuracy",
         "variant": "",
         "n": 4,
         "seeds": SEEDS,
@@ -276,7 +285,10 @@ def make_cell(graph, **overrides):
 )
 def test_decentral_bench_compares_with_all_reduce(overrides, expected):
     assert expected in answer(
-        "decentral.bench", cells=[make_cell(None), make_cell("ring", **overrides)]
+        "decentral.bench",
+        {},
+        {"versus": "all-reduce"},
+        cells=[make_cell(None), make_cell("ring", **overrides)],
     )
 
 

@@ -164,7 +164,7 @@ def test_findings_report_direction_and_size_of_effects(rows: list[dict[str, Any]
     assert "Weight decay 0.001 vs. weight decay 0.1 (2 pairs)" in findings["weight decay"]
     assert "validation loss 0.0000 (no" in findings["weight decay"]
     assert "W8A8 higher, 3,000.000 [" in findings["weight decay"]
-    assert "W4 too few seeds for a confidence interval, 0.00 (no" in findings["gradient clipping"]
+    assert "W4 equal on every seed, 0.00 (no" in findings["gradient clipping"]
     assert "by 1% or more in 4 of 4" in findings["W8A8"]
     assert "dropout" not in findings  # not varied
     assert "crest factor 0.93" in findings["predictors"]
