@@ -20,7 +20,10 @@ def test_walk_study_table_fits_80_columns() -> None:
         "verdict": "not significant",
     }
     stream = io.StringIO()
-    print_summary(summarize_study({"tables": {"splits": [row]}}), Console(file=stream, width=80))
+    print_summary(
+        summarize_study({"protocol": {}, "tables": {"splits": [row]}}),
+        Console(file=stream, width=80),
+    )
     title, line = stream.getvalue().splitlines()
     assert " ".join(title.split()) == ("envs steps seeds tracking 95% CI low high vs. best falls %")
     assert " ".join(line.split()) == "16,384 24 3 0.973 0.950 0.996 not significant 0.4"
