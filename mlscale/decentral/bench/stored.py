@@ -11,8 +11,8 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.answers import NEXT_TOKEN_ACCURACY, name_accuracy
 from mlscale.core.runs.migration.documents import fill_selection_losses
 from mlscale.core.runs.stored import read_run
-from mlscale.core.sweeps.names import FILE_PREFIX, name_methods
-from mlscale.core.user_code.trust import format_resume_command, is_class_reference
+from mlscale.core.sweeps.names import name_methods
+from mlscale.core.user_code.trust import format_resume_command
 from mlscale.decentral.algorithms.names import uses_graph
 from mlscale.decentral.bench.combining import combine_training_runs, list_option_values
 from mlscale.decentral.bench.comparison import list_methods, make_comparison
@@ -23,6 +23,7 @@ from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import compare_training_runs
 from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
 from mlscale.decentral.bench.tuning import GRID_LR_KEY, collect_reported_runs
+from mlscale.decentral.graphs.names import is_graph_function
 from mlscale.decentral.training.config import TrainConfig, TrainingRecipe
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def run(config: ReportConfig, run: Run) -> Result:
             for loaded in stored
             for training in loaded.plotted_configs
             # Plotting a function's graph would run code that a stored run names.
-            if training.graph.startswith(FILE_PREFIX) or not is_class_reference(training.graph)
+            if not is_graph_function(training.graph)
         ]
         tasks = " and ".join(
             dict.fromkeys(

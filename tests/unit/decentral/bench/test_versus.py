@@ -158,3 +158,14 @@ def test_option_may_change_until_a_method_has_used_it(tmp_path):
     reopen(algorithms=(ECHO,), inner_steps=5, codec="sign")
     with pytest.raises(UserError, match=r"different settings: codec$"):
         reopen(algorithms=(ECHO,), inner_steps=5)
+
+
+def test_report_names_a_graph_function_without_importing_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "graphs.py").write_text("open('imported', 'w').close()")
+    monkeypatch.setitem(ACCURACIES, BenchCell("atc", "graphs.py:pairs", 4), 0.7)
+    config = ReportConfig(runs=(write_bench(tmp_path / "a", graphs=("graphs.py:pairs",)),))
+    run = open_run("decentral.report", config, out=tmp_path / "report")
+    document = run.finish(stored.run(config, run))
+    assert [row["label"] for row in document["tables"]["cells"]] == ["all-reduce", "pairs"]
+    assert not (tmp_path / "imported").exists()
