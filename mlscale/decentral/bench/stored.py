@@ -23,7 +23,6 @@ from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import compare_training_runs
 from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
 from mlscale.decentral.bench.tuning import GRID_LR_KEY, collect_reported_runs
-from mlscale.decentral.graphs.names import is_graph_function
 from mlscale.decentral.training.config import TrainConfig, TrainingRecipe
 
 if TYPE_CHECKING:
@@ -92,13 +91,7 @@ def run(config: ReportConfig, run: Run) -> Result:
     )
     _log_training_runs(training_runs, run)
     if run.path is not None:
-        plotted_configs = [
-            training
-            for loaded in stored
-            for training in loaded.plotted_configs
-            # Plotting a function's graph would run code that a stored run names.
-            if not is_graph_function(training.graph)
-        ]
+        plotted_configs = [training for loaded in stored for training in loaded.plotted_configs]
         tasks = " and ".join(
             dict.fromkeys(
                 str(loaded.settings["model"] or loaded.settings["task"]) for loaded in stored

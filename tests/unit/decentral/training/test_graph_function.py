@@ -71,7 +71,7 @@ def test_dispersion_is_rejected_if_ranks_may_be_lost():
 def test_function_is_not_imported_without_need():
     Path("g.py").write_text("open('imported', 'w').close()")
     config = replace(CONFIG, graph="g.py:graph")
-    assert select_graphs_to_plot([config]) == {}  # `decentral report` reads anyone's runs
+    assert select_graphs_to_plot([config], {}) == {}  # `decentral report` reads any run
     (warning,) = build_training_setup(replace(config, algorithm="allreduce")).warnings
     assert "--graph has no effect" in warning
     assert not Path("imported").exists()
