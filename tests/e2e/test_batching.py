@@ -56,7 +56,7 @@ def test_batch_commands_run_tiny_presets_and_write_reports(tmp_path: Path) -> No
     for name, word in (
         ("train", "noise scale"),
         ("probe", "Branched training runs"),
-        ("study", "one worker"),
+        ("study", "--micro-batch-size"),
     ):
         assert word in (tmp_path / name / "report.html").read_text("utf-8")
 

@@ -16,6 +16,7 @@ from mlscale.batching.study.tradeoff import (
     recommend_method,
 )
 from mlscale.batching.training.metrics import TaskMetrics, make_loss_column
+from mlscale.batching.training.projection import describe_projection
 from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS
 from mlscale.core.report.numbers import format_fixed
 from mlscale.core.runs.results import Result
@@ -42,11 +43,6 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import Metric, RunStatus
     from mlscale.core.runs.run import Run
     from mlscale.core.sweeps.seed_sweep import RecordsBySeed
-
-SINGLE_WORKER_CAVEAT = (
-    "A larger batch saves no time on one worker, because its micro-batches run sequentially. Fewer "
-    "steps pay off with many workers; the projected times exclude communication."
-)
 
 
 def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
@@ -107,6 +103,7 @@ def compare_methods(
             if row not in fixed_rows:
                 row["nearest_fixed"] = compare_with_nearest_fixed(row, fixed_rows)
         findings = describe_controller_findings(rows, baseline, versus.get("versus"))
+        findings["workers"] = describe_projection(config.micro_batch_size)
     return Result(
         study=run.study,
         metrics={
@@ -257,4 +254,4 @@ def describe_controller_findings(
             comparison = f"final loss vs. {versus}" if versus else "final loss"
             cost += f"; {comparison}: {row['verdict']}"
         findings[row["name"]] = cost
-    return {**findings, "workers": SINGLE_WORKER_CAVEAT}
+    return findings

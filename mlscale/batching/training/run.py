@@ -9,6 +9,7 @@ from mlscale.batching.config import TrainingRecipe
 from mlscale.batching.memory import make_training_estimator
 from mlscale.batching.training.batch_sizes import count_training_samples, fit_batch_sizes
 from mlscale.batching.training.metrics import TaskMetrics
+from mlscale.batching.training.projection import describe_projection
 from mlscale.batching.training.trainer import (
     PROJECTED_WORKER_COUNTS,
     AdaptiveBatchTrainer,
@@ -120,8 +121,8 @@ def build_train_result(
         "data": task.source.name,
         "learning_rate": config.lr,
         "projected_time": (
-            "sequential micro-batches per worker times the measured mean time per micro-batch, "
-            "ignoring communication; larger batches save no time on one worker"
+            "sequential micro-batches per worker times the measured mean time per micro-batch. "
+            + describe_projection(config.micro_batch_size)
         ),
     }
     return Result(study=run.study, metrics=metrics, protocol=protocol, status=status)
