@@ -40,7 +40,7 @@ def recommend_strategy(
         key=lambda entry: -entry.speedup,
     )
     if not faster:
-        return "no: no strategy compared is faster than 1F1B in this configuration"
+        return "no: no strategy compared is predicted to be faster than 1F1B in this configuration"
     limit = f"the {100 * margin:g}{'-point' if has_accuracy else '%'} margin"
     article = "an" if accuracy == "accuracy" else "a"
     cost = f"{article} {accuracy} loss" if has_accuracy else "a test loss increase"
@@ -76,8 +76,8 @@ def describe_strategy(row: StrategyRow, accuracy: str) -> str:
         change = format_mean_with_ci(increase, _format_signed)
         quality = f"test loss {change}, {row['noninferiority']}"
     if row["speedup"] <= 1:
-        return f"no faster than 1F1B (speedup {format_fixed(row['speedup'])}); {quality}"
-    return f"{format_fixed(row['speedup'])} times as fast as 1F1B; {quality}"
+        return f"no faster than 1F1B (predicted speedup {format_fixed(row['speedup'])}); {quality}"
+    return f"{format_fixed(row['speedup'])} times as fast as 1F1B (predicted); {quality}"
 
 
 def _format_signed(value: float) -> str:

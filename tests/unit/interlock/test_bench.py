@@ -95,7 +95,7 @@ def compute_tables(accuracies: dict[str, tuple[float, ...]], margin: float = 0.0
         ({"local": NOISY, "pairwise": CLOSE}, "yes, for pairwise: 1.22 times"),
         ({"local": WORSE, "pairwise": NOISY}, "inconclusive"),
         ({"local": WORSE, "pairwise": WORSE}, "only at a loss"),
-        ({"3-wise": CLOSE}, "no: no strategy compared is faster"),
+        ({"3-wise": CLOSE}, "no: no strategy compared is predicted to be faster"),
         ({"local": BASELINE_ACCURACIES}, "inconclusive"),  # three ties are no evidence
         ({"local": CLOSE[:2]}, "inconclusive"),  # one seed diverged
         ({"local": ()}, "inconclusive"),  # all seeds diverged
