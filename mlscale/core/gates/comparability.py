@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 NUM_SHOWN_HASH_CHARS = 12
 LOGGING_SETTINGS = ("log_to", "tensorboard")
+DATA_CONDITIONS = ("data", "corpus")
+"""Labels of the conditions that identify the training and the test data together."""
 
 
 def find_mismatches(
@@ -21,10 +23,13 @@ def find_mismatches(
 ) -> list[str]:
     """Describe each condition that differs between two results of one command."""
     mismatches = []
+    has_same_test_set = _has_same_test_set(document, baseline)
     for label, sources in metric_set.conditions.items():
+        if label in DATA_CONDITIONS and has_same_test_set:
+            continue
         for source in sources if isinstance(sources, tuple) else (sources,):
-            value = _read(source, document)
-            baseline_value = _read(source, baseline)
+            value = read_condition(source, document)
+            baseline_value = read_condition(source, baseline)
             if value is not None and baseline_value is not None:
                 break
         if value != baseline_value:
@@ -37,13 +42,30 @@ def find_mismatches(
     return mismatches
 
 
+def _has_same_test_set(document: Mapping[str, Any], baseline: Mapping[str, Any]) -> bool:
+    """Return whether the training data is irrelevant, because the test examples decide.
+
+    `digest` hashes the examples as the model reads them, and `files` hashes `--test-data`, which
+    also holds for another tokenizer. The examples of a custom task, which have a `checksum`, are
+    left to `_compare_test_sets`.
+    """
+    own, other = (
+        {key: read_path(result, f"test_set.{key}") for key in ("digest", "files", "checksum")}
+        for result in (document, baseline)
+    )
+    if own["checksum"] is not None and other["checksum"] is not None:
+        return True
+    return any(own[key] and own[key] == other[key] for key in ("digest", "files"))
+
+
 def _compare_test_sets(document: Mapping[str, Any], baseline: Mapping[str, Any]) -> str:
     """Describe how the test examples differ, if both results record them and they do."""
     own = document.get("test_set")
     other = baseline.get("test_set")
     if not (own and other and isinstance(own, Mapping) and isinstance(other, Mapping)):
         return ""
-    for key in ("selection", "examples"):
+    # The number of a language model's sequences depends on its tokenizer.
+    for key in ("selection", "examples") if "checksum" in own else ("selection",):
         if own.get(key) != other.get(key):
             return f"{key} {_describe_mismatch(own.get(key), other.get(key))}"
     numbers = [own.get("checksum", 0), other.get("checksum", 0), own.get("tolerance", 0)]
@@ -51,7 +73,7 @@ def _compare_test_sets(document: Mapping[str, Any], baseline: Mapping[str, Any])
     return "" if is_close and own.get("hash") == other.get("hash") else "the examples differ"
 
 
-def _read(source: ConditionSource, document: Mapping[str, Any]) -> Any:
+def read_condition(source: ConditionSource, document: Mapping[str, Any]) -> Any:
     """Return the value of a condition, or None if the result does not record it."""
     try:
         value = read_path(document, source) if isinstance(source, str) else source(document)

@@ -39,7 +39,12 @@ class MetricSet:
         task_metrics: Names of a custom task's own metrics, with the placeholder "{metric}".
         synonyms: The metric to suggest for a name from the literature, e.g. "hwrb".
         conditions: What two runs must share to be comparable, by label. Of several sources, the
-            first one that both results record is compared.
+            first one that both results record is compared. "data" and "corpus" may differ if the
+            `test_set` entries of both results show the same test examples.
+        evaluated_model: Identifies the model of a command that evaluates a given one. Baselines
+            of different models may share a seed.
+        read_episodes: Reference to a function `(run, baselines)` that returns the `EpisodeSamples`
+            of result documents, or None if their episodes do not show the noise.
     """
 
     higher: tuple[str, ...] = ()
@@ -56,6 +61,8 @@ class MetricSet:
     conditions: Mapping[str, ConditionSource | tuple[ConditionSource, ...]] = field(
         default_factory=dict
     )
+    evaluated_model: ConditionSource = "config.ckpt"
+    read_episodes: str = ""
 
     @property
     def patterns(self) -> tuple[str, ...]:

@@ -38,6 +38,11 @@ class Tolerance:
     is_relative: bool
 
     @classmethod
+    def of(cls, amount: float) -> Self:
+        """Return an absolute tolerance."""
+        return cls(Decimal(repr(amount)), is_relative=False)
+
+    @classmethod
     def parse(cls, text: str) -> Self:
         """Parse a relative tolerance such as "2%", or an absolute one such as "0.02".
 
@@ -48,7 +53,7 @@ class Tolerance:
         if amount is None or amount < 0:
             raise UserError(
                 f"--tolerance must be a nonnegative percentage or number, got {text!r}",
-                "e.g. 2% of the baseline's value, or 0.02 in the metric's unit",
+                "e.g. 2% of the baseline's value, 0.02 in the metric's unit, or noise",
             )
         return cls(amount, is_relative=text.strip().endswith("%"))
 

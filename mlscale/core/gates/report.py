@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree as ET
 
 from mlscale.core.errors import format_truncated_list
+from mlscale.core.gates.noise import FALSE_ALARM_RATE, POWER
 from mlscale.core.gates.thresholds import format_distinct, format_value
 from mlscale.core.report.numbers import format_count
 from mlscale.core.report.summary import StyledText, TextColumn, TextTable
@@ -43,24 +44,49 @@ def format_change(value: float | None, reference: float | None) -> str:
 def summarize_gates(gates: Sequence[GateOutcome]) -> Iterator[SummaryBlock]:
     """Yield a table of gates and the number that passed. Intervals go below their values."""
     has_baseline = any(gate["kind"] == "baseline" for gate in gates)
-    headers = ("value", "required", *(("baseline", "change") if has_baseline else ()))
+    has_noise = any("detectable_drop" in gate for gate in gates)
+    headers = ["value", "required"]
+    headers += ["baseline", "change"] if has_baseline else []
+    headers += ["detectable"] if has_noise else []
     columns = [TextColumn("gate", overflow="truncate"), TextColumn("metric")]
     table = TextTable([*columns, *(TextColumn(header, "right") for header in headers)])
     for gate in gates:
-        value, threshold = _format_value_and_threshold(gate)
-        cells = [f"{value}\n{format_ci(gate['ci95'])}".strip(), f"{gate['operator']} {threshold}"]
-        if gate["kind"] == "baseline":
-            baseline = f"{format_value(gate['baseline'])}\n{format_ci(gate['baseline_ci95'])}"
-            change = format_change(gate["value"], gate["baseline"]).replace(" ", "\n")
-            cells += [baseline.strip(), change]
-        elif has_baseline:
-            cells += ["", ""]
+        # The noise takes the place of the intervals, which cover only one of the two runs.
+        cells = _format_cells(gate, shows_intervals=not has_noise)
         verdict = StyledText("pass", "green") if gate["passed"] else StyledText("FAIL", "bold red")
+        cells += [""] * (len(headers) - len(cells))
         table.add_row(verdict, escape_control_chars(gate["metric"]), *cells)
     yield table
-    if any(gate["ci95"] or gate.get("baseline_ci95") for gate in gates):
+    if has_noise:
+        yield f"An unchanged model fails about {FALSE_ALARM_RATE:.0%} of such checks, or fewer."
+        yield f"A drop of the detectable size fails its gate in {POWER:.0%} of checks."
+    elif any(gate["ci95"] or gate.get("baseline_ci95") for gate in gates):
         yield "95% confidence intervals are in brackets; gates compare the values."
     yield f"{sum(gate['passed'] for gate in gates)} of {format_count(len(gates), 'gate')} passed"
+
+
+def _format_cells(gate: GateOutcome, *, shows_intervals: bool) -> list[str]:
+    def add_interval(text: str, ci95: Sequence[float | None] | None) -> str:
+        return f"{text}\n{format_ci(ci95)}" if shows_intervals and ci95 else text
+
+    value, threshold = _format_value_and_threshold(gate)
+    cells = [add_interval(value, gate["ci95"]), f"{gate['operator']} {threshold}"]
+    if gate["kind"] == "baseline":
+        cells.append(add_interval(format_value(gate["baseline"]), gate["baseline_ci95"]))
+        cells.append(format_change(gate["value"], gate["baseline"]).replace(" ", "\n"))
+    if "detectable_drop" in gate:
+        cells.append(_format_detectable_drop(gate).replace(" ", "\n"))
+    return cells
+
+
+def _format_detectable_drop(gate: GateOutcome) -> str:
+    """Format the drop with its percentage of the baseline. Without noise, any drop fails."""
+    drop = gate["detectable_drop"]
+    if drop == 0:
+        return "any"
+    if drop is None or not gate["baseline"]:
+        return format_value(drop)
+    return f"{format_value(drop)} ({drop / abs(gate['baseline']):.1%})"
 
 
 def _format_value_and_threshold(gate: GateOutcome) -> tuple[str, str]:
@@ -135,6 +161,8 @@ def _describe_gate(gate: GateOutcome) -> str:
         parts.append(
             f"baseline {format_value(gate['baseline'])} {format_ci(gate['baseline_ci95'])}"
         )
+    if "detectable_drop" in gate:
+        parts.append(f"detectable drop {_format_detectable_drop(gate)}")
     return "; ".join(part.strip() for part in parts)
 
 

@@ -44,7 +44,8 @@ class GateOutcome(TypedDict):
     """An evaluated quality gate. It passes if `value OPERATOR threshold` holds for a complete run.
 
     The threshold of a "baseline" gate is the baseline's value, worsened by the tolerance. `reason`
-    explains a failure, and is empty otherwise.
+    explains a failure, and is empty otherwise. With `--tolerance noise`, `detectable_drop` is the
+    change for the worse that fails the gate with a probability of 80%.
     """
 
     kind: Literal["threshold", "baseline"]
@@ -57,6 +58,7 @@ class GateOutcome(TypedDict):
     reason: str
     baseline: NotRequired[float | None]
     baseline_ci95: NotRequired[list[float | None] | None]
+    detectable_drop: NotRequired[float | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +76,7 @@ class Result:
         gates: The outcome of each quality gate.
         error: Message of the error that ended the run, if any.
         data_digest: Hash of the data of a `--task` or `--data` run, which baseline checks compare.
-        test_set: Identifies the test examples of such a run, if its task is not built in.
+        test_set: Identifies the test examples of a run that trains, whatever its training data.
 
     Example:
         >>> accuracy = mlscale.Metric(0.97, unit="fraction", n=3)

@@ -218,6 +218,30 @@ def score_agent(
     )
 
 
+def compute_aggregate_rows(
+    scores: Mapping[str, FloatArray],
+    *,
+    random: Mapping[str, float],
+    human: Mapping[str, float],
+    record: Mapping[str, float],
+    clip: SaberClipMode,
+    ties: RecordTieRule,
+    truncated_games: Collection[str],
+) -> dict[str, FloatArray]:
+    """Compute the (B,) aggregates of `score_agent` from (B, R) resampled run scores by game."""
+    aggregates: dict[str, FloatArray] = {}
+    record_games = [game for game in scores if game in random and game in record]
+    is_unfinished_G = np.array([game in truncated_games and record[game] < 0 for game in record_games])
+    record_family = _make_record_family(clip, ties, is_unfinished_G)
+    for targets, family in (human, _HNS_FAMILY), (record, record_family):
+        if games := [game for game in scores if game in random and game in targets]:
+            x_BN = np.concatenate([scores[game] for game in games], axis=1)
+            num_runs_G = np.array([scores[game].shape[1] for game in games])
+            low_G, high_G = (_get_reference_scores(games, table) for table in (random, targets))
+            aggregates |= _aggregate_rows(x_BN, num_runs_G, low_G, high_G, family)
+    return aggregates
+
+
 class _References(NamedTuple):
     """(G,) raw reference scores, with NaN where a score is missing."""
 

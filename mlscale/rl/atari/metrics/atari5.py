@@ -60,6 +60,14 @@ def predict_median_hns(hns_BG: FloatArray) -> FloatArray:
     return predicted_B
 
 
+def predict_from_raw_scores(means_BG: FloatArray) -> FloatArray:
+    """Apply `predict_median_hns` to (B, 5) raw scores, with the built-in reference scores."""
+    games = [find_game(game) for game in ATARI5_REGRESSION_WEIGHTS]
+    random_G = np.array([game.random for game in games])
+    human_G = np.array([game.human for game in games])
+    return predict_median_hns(normalize_scores(means_BG, random_G, human_G))
+
+
 def predict_atari57_median(
     scores: Mapping[str, ArrayLike],
     *,
@@ -79,13 +87,9 @@ def predict_atari57_median(
         return None
     runs = [np.asarray(scores[game], dtype=np.float64) for game in ATARI5_REGRESSION_WEIGHTS]
     num_runs_G = np.array([runs_R.size for runs_R in runs])
-    games = [find_game(game) for game in ATARI5_REGRESSION_WEIGHTS]
-    random_G = np.array([game.random for game in games])
-    human_G = np.array([game.human for game in games])
 
     def statistic(x_BN: FloatArray) -> FloatArray:
-        means_BG = stats.game_means_rows(x_BN, num_runs_G)
-        return predict_median_hns(normalize_scores(means_BG, random_G, human_G))[:, None]
+        return predict_from_raw_scores(stats.game_means_rows(x_BN, num_runs_G))[:, None]
 
     value = float(statistic(np.concatenate(runs)[None])[0, 0])
     intervals = stats.stratified_bootstrap(

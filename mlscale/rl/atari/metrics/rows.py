@@ -28,6 +28,8 @@ class EpisodeStats(TypedDict, total=False):
         frames: Number of emulator frames over all episodes.
         ends: Number of episodes by end reason.
         scores: Mean raw score of each seed.
+        episode_scores: For `atari eval`, the raw scores of each seed's episodes.
+        policies: For `atari eval`, a hash of each seed's weights, or None if they are unknown.
         policy_actions: Number of the policy's actions, only if the protocol masked some of them.
         inferred_actions: Number of the policy's outputs, only if its action set was inferred.
     """
@@ -36,6 +38,8 @@ class EpisodeStats(TypedDict, total=False):
     frames: int
     ends: dict[str, int]
     scores: list[float]
+    episode_scores: list[list[float]]
+    policies: list[str | None]
     policy_actions: int
     inferred_actions: int
 
