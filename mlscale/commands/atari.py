@@ -33,7 +33,7 @@ from mlscale.rl.dqn.atari.study.config import (
     AtariStudyConfig,
     choose_default_study_preset,
 )
-from mlscale.rl.dqn.atari.study.stored import find_runs_by_game
+from mlscale.rl.dqn.atari.study.stored import find_study_runs
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -41,26 +41,33 @@ if TYPE_CHECKING:
 
 
 def _expand_eval_checkpoints(invocation: Invocation[EvalConfig]) -> Invocation[EvalConfig]:
-    """Replace each `atari study` directory in `--ckpt` with its first seed's training runs."""
+    """Replace each `atari study` directory in `--ckpt` with its training runs."""
+    config = invocation.config
     checkpoints: list[Path] = []
-    notes = []
-    for path in invocation.config.ckpt:
-        runs = find_runs_by_game(path)
-        if runs is None:
+    notes = list(invocation.notes)
+    for path in config.ckpt:
+        study = find_study_runs(path, config.agent)
+        if study is None:
             checkpoints.append(path)
         else:
-            checkpoints += runs.values()
-            notes.append(_describe_selection(path, list(runs.values())))
-    config = replace(invocation.config, ckpt=tuple(checkpoints))
-    return replace(invocation, config=config, notes=tuple(notes))
+            checkpoints += [run for seeds in study.paths.values() for run in seeds]
+            notes += study.notes
+    return replace(invocation, config=replace(config, ckpt=tuple(checkpoints)), notes=tuple(notes))
 
 
 def _select_watch_checkpoint(invocation: Invocation[WatchConfig]) -> Invocation[WatchConfig]:
-    """Replace an `atari study` directory in `--ckpt` with the training run for the chosen game."""
+    """Replace an `atari study` directory in `--ckpt` with the first seed of the chosen game."""
     config = invocation.config
-    runs = find_runs_by_game(config.ckpt) if config.ckpt else None
-    if not config.ckpt or not runs:
+    study = find_study_runs(config.ckpt, config.agent) if config.ckpt else None
+    if study is None:
         return invocation
+    agents = list(dict.fromkeys(agent for agent, _ in study.paths))
+    if len(agents) > 1:
+        raise UserError(
+            f"{config.ckpt} has runs of several agents: {', '.join(agents)}",
+            f"choose one of them, e.g. --agent {agents[0]}",
+        )
+    runs = {game: seeds[0] for (_, game), seeds in study.paths.items()}
     only_game = min(runs) if len(runs) == 1 else ""
     game = find_game(config.game).rom_id if config.game else only_game
     if game not in runs:
@@ -68,12 +75,8 @@ def _select_watch_checkpoint(invocation: Invocation[WatchConfig]) -> Invocation[
             f"{config.ckpt} contains runs for these games: {', '.join(runs)}",
             f"choose one of them, e.g. --game {min(runs)}",
         )
-    note = _describe_selection(config.ckpt, [runs[game]])
+    note = f"{config.ckpt} is a study; using its first seed: {runs[game]}"
     return replace(invocation, config=replace(config, ckpt=runs[game]), notes=(note,))
-
-
-def _describe_selection(study_dir: Path, run_dirs: list[Path]) -> str:
-    return f"{study_dir} is a study; using its first seed: {', '.join(map(str, run_dirs))}"
 
 
 def _get_watch_label(config: WatchConfig) -> str:
@@ -100,6 +103,17 @@ def _list_study_names(config: Mapping[str, Any]) -> dict[str, list[str]]:
 def _list_game_names(config: Mapping[str, Any]) -> dict[str, list[str]]:
     selection = "all" if config.get("games", "") in ("", "common") else config["games"]
     return {"game": [game.rom_id for game in parse_games(selection)]}
+
+
+def _list_eval_names(config: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Only the runs of `--ckpt` can be several agents, whose metrics are named AGENT/METRIC."""
+    return _list_game_names(config) | ({} if config.get("ckpt") else {"agent": []})
+
+
+def _list_evaluated_policies(document: Mapping[str, Any]) -> list[str]:
+    rows = [row for agent in document["tables"]["agents"] for row in agent["games"]]
+    policies = {policy for row in rows for policy in row["policies"]}
+    return sorted({policy or document["config"]["agent"] for policy in policies})
 
 
 def _choose_eval_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -135,17 +149,6 @@ _EMULATOR_CONDITIONS = read_conditions(
     "stop_at_record",
 )
 _GAME_SCORES = ("score_{game}", "{agent}/score_{game}")
-EVAL_METRICS = MetricSet(
-    higher=(*_SCORES, "score_{game}"),
-    details=_GAME_SCORES,
-    placeholders=_list_game_names,
-    lower=_OPTIMALITY_GAPS,
-    conditions=_SCORING_CONDITIONS
-    | _EMULATOR_CONDITIONS
-    | read_conditions("protocol", "environments"),
-    worst_values=at_least_zero("records_broken"),
-    synonyms=_SYNONYMS,
-)
 SCORE_METRICS = MetricSet(
     higher=(*_SCORES, *prefix_names("{agent}/", *_SCORES), *_GAME_SCORES),
     details=_GAME_SCORES,
@@ -154,6 +157,16 @@ SCORE_METRICS = MetricSet(
     conditions=_SCORING_CONDITIONS,
     worst_values=at_least_zero("records_broken", "{agent}/records_broken"),
     synonyms=_SYNONYMS,
+    evaluated_model=lambda document: [row["origin"] for row in document["tables"]["agents"]],
+)
+EVAL_METRICS = replace(
+    SCORE_METRICS,
+    placeholders=_list_eval_names,
+    conditions=_SCORING_CONDITIONS
+    | _EMULATOR_CONDITIONS
+    | read_conditions("protocol", "environments"),
+    evaluated_model=_list_evaluated_policies,
+    read_episodes="mlscale.rl.atari.metrics.episode_samples:read_episode_samples",
 )
 TRAIN_METRICS = MetricSet(
     higher=("mean_return", "final_return", "best_return"),

@@ -215,7 +215,8 @@ class BaselineCheck:
         selected = self._select_available({**directions, **dict.fromkeys(unchanged, "neither")})
         if not selected:
             raise UserError(
-                "the baseline has no metric for which higher or lower values are known to be better",
+                "the baseline has no metric for which higher or lower values are known to be "
+                "better",
                 "choose one with --only METRIC:higher or --only METRIC:lower",
             )
         skipped = [
@@ -253,7 +254,9 @@ class BaselineCheck:
 
     def _evaluate_with_noise(self, directions: Mapping[str, Direction | None]) -> list[GateOutcome]:
         if self._document["status"] != "complete":  # It may have no episodes, and cannot pass.
-            selected = self._select({key: item or "neither" for key, item in directions.items()}, {})
+            selected = self._select(
+                {key: item or "neither" for key, item in directions.items()}, {}
+            )
             return [self._evaluate(name, selected[name], Tolerance.of(0)) for name in selected]
         # A metric without a direction needs a margin too, to show that it has not changed.
         tested = self._select_available({key: item or "higher" for key, item in directions.items()})

@@ -24,7 +24,7 @@ from mlscale.commands.run_opening import (
     open_invoked_run,
     restore_stored_values,
 )
-from mlscale.commands.task_metrics import compute_data_digest
+from mlscale.commands.task_metrics import compute_data_digest, describe_test_set
 from mlscale.core.config import to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import record_inputs
@@ -135,7 +135,9 @@ class _ResultRecorder:
         """Write `result.json` and then the report, so that a plotting error cannot lose results."""
         command = self._invocation.command
         result = add_outcomes(annotate_metrics(result, command, run), self._invocation.gates)
-        result = replace(result, data_digest=compute_data_digest(run), test_set=run.test_set)
+        result = replace(
+            result, data_digest=compute_data_digest(run), test_set=describe_test_set(run)
+        )
         self.finished = FinishedRun(command, run.finish(result), run.path)
         report = command.report
         if report is None or run.path is None:

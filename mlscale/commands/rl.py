@@ -35,6 +35,8 @@ EVAL_METRICS = MetricSet(
     higher=("mean_return", "best_return", "successes"),
     neither=("std_return", "mean_length"),
     counts=("successes",),
+    evaluated_model="protocol.weights",
+    read_episodes="mlscale.rl.dqn.episode_samples:read_episode_samples",
     conditions={**_ENV_CONDITIONS, "epsilon": "config.epsilon"},
     worst_values=at_least_zero("successes"),
 )

@@ -11,7 +11,7 @@ from mlscale.core.inputs.fingerprints import get_input_name
 from mlscale.core.tasks.options import TaskOptions, is_custom_task
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from mlscale.core.gates.declarations import ConditionSource
     from mlscale.core.runs.run import Run
@@ -28,17 +28,33 @@ def compute_data_digest(run: Run) -> str:
     config = run.config
     if run.inputs is None or not isinstance(config, TaskOptions):
         return ""
+    if config.model is not None:
+        return _hash_data_files(run, [config.data, config.test_data])
     inputs = sorted(run.inputs.fingerprints.items())
-    if config.model is None:
-        digests = [entry.digest for name, entry in inputs if name.startswith(TASK_DIGEST_PREFIX)]
-    else:
-        roots = [get_input_name(Path(data)) for data in (config.data, config.test_data) if data]
-        digests = [
+    return _combine([entry.digest for name, entry in inputs if name.startswith(TASK_DIGEST_PREFIX)])
+
+
+def describe_test_set(run: Run) -> dict[str, Any]:
+    """Return the result's `test_set`, with a hash of the files of `--test-data`, if any."""
+    config = run.config
+    files = _hash_data_files(run, [config.test_data]) if isinstance(config, TaskOptions) else ""
+    return run.test_set | {"files": files} if run.test_set and files else run.test_set
+
+
+def _hash_data_files(run: Run, locations: Sequence[str | None]) -> str:
+    inputs = sorted(run.inputs.fingerprints.items()) if run.inputs else []
+    roots = [get_input_name(Path(location)) for location in locations if location]
+    return _combine(
+        [
             entry.digest
             for root in roots
             for name, entry in inputs
             if entry.kind != "digest" and Path(name).is_relative_to(root)
         ]
+    )
+
+
+def _combine(digests: Sequence[str]) -> str:
     return hashlib.sha256(" ".join(digests).encode()).hexdigest()[:16] if digests else ""
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 NUM_SHOWN_HASH_CHARS = 12
 LOGGING_SETTINGS = ("log_to", "tensorboard")
-DATA_CONDITIONS = ("data", "corpus")
+DATA_CONDITIONS = ("data", "corpus", "tasks")
 """Labels of the conditions that identify the training and the test data together."""
 
 

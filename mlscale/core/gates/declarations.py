@@ -39,8 +39,8 @@ class MetricSet:
         task_metrics: Names of a custom task's own metrics, with the placeholder "{metric}".
         synonyms: The metric to suggest for a name from the literature, e.g. "hwrb".
         conditions: What two runs must share to be comparable, by label. Of several sources, the
-            first one that both results record is compared. "data" and "corpus" may differ if the
-            `test_set` entries of both results show the same test examples.
+            first one that both results record is compared. Those of `DATA_CONDITIONS` may differ if
+            the `test_set` entries of both results show the same test examples.
         evaluated_model: Identifies the model of a command that evaluates a given one. Baselines
             of different models may share a seed.
         read_episodes: Reference to a function `(run, baselines)` that returns the `EpisodeSamples`

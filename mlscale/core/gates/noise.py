@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.results import is_finite_number
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
 NOISE_TOLERANCE = "noise"
 """The value of `--tolerance` that selects these tests."""

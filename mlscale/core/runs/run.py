@@ -61,9 +61,10 @@ class Run:
         document: The content of `result.json`, once the run has finished.
         notes: Notes reported so far.
         artifacts: Names of the files written so far.
-        test_set: Identifies the test examples of a custom task, for the result.
+        test_set: Identifies the test examples of a run that trains, for the result.
         higher_is_better: The declared directions of a custom task's metrics, by name.
         directory: Keeps track of the files in `path`, if there is one.
+        earlier_config: The stored settings that a resumed run had before, or nothing.
         is_overwriting: Whether the user has asked to replace an earlier run.
         is_path_typed: Whether `path` is as the user gave it, rather than made absolute.
         earlier_rules: The changed rules that a resumed run may have begun under.
@@ -91,6 +92,7 @@ class Run:
         self._log: MetricsLog | None = None
         self._was_complete = False
         self.directory = None if path is None else RunDirectory(path)
+        self.earlier_config: Mapping[str, Any] = {}
         self.is_overwriting = False
         self.is_path_typed = False
         self._previous_elapsed_s = 0.0
@@ -277,6 +279,7 @@ class Run:
             with contextlib.suppress(LookupError, TypeError):
                 self._was_complete = result["status"] == "complete"
                 self.device = str(result["environment"]["device"])
+                self.earlier_config = result["config"]
         directory.open(has_records=bool(self.records))
         config = {"schema": CONFIG_SCHEMA_ID, **to_dict(self.config)}
         write_atomic(run_dir / "config.json", to_json(config) + "\n")

@@ -137,6 +137,7 @@ class TrainingTask:
         has_random_transforms: Whether a built-in dataset uses the global generators.
         outputs_per_example: Number of logits per example. Default: C per target.
         max_eval_batch_size: Maximum batch size for evaluation.
+        test_digest: Hash of the test examples alone, or "" for a custom task or fixed data.
         test_selection: For `--model`, how the test examples are taken from the data files.
         reports_test_scores: False if the initial weights may have been trained on `test`.
         notes: Remarks on the task for the user.
@@ -171,6 +172,7 @@ class TrainingTask:
     has_random_transforms: bool = False
     outputs_per_example: int | None = None
     max_eval_batch_size: int = MAX_EVAL_BATCH_SIZE
+    test_digest: str = ""
     test_selection: str | None = None
     reports_test_scores: bool = True
     notes: tuple[str, ...] = ()

@@ -50,10 +50,12 @@ def report_task(run: Run, task: TrainingTask) -> None:
     for name, metric in task.metrics.items():
         if isinstance(higher_is_better := getattr(metric, "higher_is_better", None), bool):
             run.higher_is_better[name] = higher_is_better
-    if task.test_selection is not None:
-        run.test_set = {"selection": task.test_selection}
-    elif isinstance(task.test, CollatedDataset):
+    if task.test_selection is None and isinstance(task.test, CollatedDataset):
         run.test_set = compute_fingerprint(task.test, run.reporter)
+    else:
+        entries = {"selection": task.test_selection, "digest": task.test_digest}
+        run.test_set = {key: value for key, value in entries.items() if value}
+        run.test_set["examples"] = len(task.test)
 
 
 def compute_fingerprint(dataset: CollatedDataset, reporter: Reporter) -> dict[str, Any]:

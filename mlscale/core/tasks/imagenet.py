@@ -132,7 +132,13 @@ def make_imagenet_task(
     Raises:
         UserError: The images are unavailable, or the splits have different classes.
     """
-    train, test, source = _load_from_hub() if data_dir is None else _load_from_directory(data_dir)
+    test_digest = ""
+    if data_dir is None:
+        train, test, source = _load_from_hub()
+    else:
+        train, folder, source = _load_from_directory(data_dir)
+        test = folder
+        test_digest = hash_texts(_iter_names_and_sizes(folder))
     indices = sample_subset_indices(len(train.labels_N), max_train_samples, seed)
     make_train = partial(_make_dataset, train, indices)
     make_test = partial(_make_dataset, test, np.arange(len(test.labels_N)), MODEL_INPUT_SIZE)
@@ -146,11 +152,12 @@ def make_imagenet_task(
         train=make_train(MODEL_INPUT_SIZE, crop_and_flip_randomly),
         test=make_test(partial(resize_and_crop_center, short_side=RESIZED_SHORT_SIDE)),
         has_random_transforms=True,
+        test_digest=test_digest,
         max_eval_batch_size=MAX_EVAL_BATCH_SIZE,
     )
 
 
-def _load_from_directory(folder: Path) -> tuple[LabelledImages, LabelledImages, DataSource]:
+def _load_from_directory(folder: Path) -> tuple[LabelledImages, ImageFolder, DataSource]:
     train = list_images(folder / "train")
     test = list_images(folder / "val")
     unmatched = sorted({*train.classes} ^ {*test.classes})

@@ -12,6 +12,7 @@ from mlscale.core.data.cifar10 import load_cifar10
 from mlscale.core.data.digits import MAX_PIXEL_VALUE, load_digits
 from mlscale.core.data.fashion_mnist import load_fashion_mnist
 from mlscale.core.data.images import LabeledImages
+from mlscale.core.data.source import hash_arrays
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.base import TrainingTask, no_augmentation, sample_subset_indices
 from mlscale.core.tasks.image_examples import (
@@ -136,6 +137,7 @@ def _make_image_task(
         source=loaded.source,
         build=NETWORKS[name],
         preprocessing={"pixel_mean": scale.shift_C.tolist(), "pixel_std": scale.scale_C.tolist()},
+        test_digest=hash_arrays([loaded.test.pixels_NCHW, loaded.test.labels_N]),
         vmap_safe=vmap_safe,
         augment=augment,
     )

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.data.source import hash_arrays
 from mlscale.core.data.texts import load_text_dataset, load_wikitext2, load_wikitext2_words
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
@@ -147,6 +148,7 @@ def make_byte_lm_task(
         build=partial(_build_byte_network, name),
         vmap_safe=False,  # vmap has no batching rule for LSTMs or fused attention.
         derived=compute_bits_per_byte,
+        test_digest=hash_arrays(np.frombuffer(text, np.uint8) for text in loaded.test),
     )
 
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
+from mlscale.core.data.labeled.base import hash_labeled_texts
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.resources.size_checks import Estimator, fit_sweep
@@ -73,6 +74,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     jobs_per_seed = 1 + (RANDOM_INIT_BASELINE in config.baselines)
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
     run.note(task.source.format_summary())
+    run.test_set = {"digest": hash_labeled_texts(task.test), "examples": len(task.test)}
     for note in (*trained.notes, *task.notes):
         run.note(note)
     # Create one job per model and seed.

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.labeled.base import hash_labeled_texts
+from mlscale.core.data.source import hash_texts
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import BIASED_DIFFERENCE
 from mlscale.core.sweeps.seed_sweep import make_metric
@@ -228,6 +230,8 @@ def build_study_result(
     pretrained = build_pretraining_rows(job_records, setup.cells)
     note_diverged_runs(run, sum(record.get("outcome") == "diverged" for record in records))
     corpus = next(iter(setup.texts.values()))
+    test_digests = [f"{name} {hash_labeled_texts(task.test)}" for name, task in tasks.items()]
+    run.test_set = {"digest": hash_texts([*corpus.held_out, *sorted(test_digests)])}
     protocol: dict[str, Any] = {
         "cells": len(setup.cells),
         "seeds": setup.config.seeds,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from mlscale.core.data.source import hash_texts
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.resources.allocations import Allocation, estimate_torch_threads, in_workers

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.core.data.reader_flags import replace_flags, replace_flags_in_errors
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.runs.stored import read_run
-from mlscale.core.user_code.trust import format_resume_command
 from mlscale.rl.atari.agents.checkpoint_paths import is_policy_file
 from mlscale.rl.atari.agents.files import COMPARE_POLICIES_HINT
 from mlscale.rl.atari.agents.registry import find_builtin_agent, list_runnable_agents
-from mlscale.rl.atari.episode_notes import find_truncated_games
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.atari.metrics.scoring import AgentRuns, filter_games
 from mlscale.rl.atari.published import (
@@ -27,9 +27,11 @@ from mlscale.rl.atari.published import (
 from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report.labels import format_name_list
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
+from mlscale.rl.atari.scores.pooling import MERGE_HINT
 from mlscale.rl.atari.scores.recorded_games import find_recorded_files
 from mlscale.rl.atari.scores.sources import is_score_file
 from mlscale.rl.atari.scores.table import read_scores
+from mlscale.rl.atari.stored_agents import load_stored_agents
 from mlscale.rl.atari.stored_scores import load_stored_runs
 
 if TYPE_CHECKING:
@@ -39,12 +41,17 @@ if TYPE_CHECKING:
     from mlscale.core.runs.run import Run
     from mlscale.rl.atari.config import CompareConfig, ScoreConfig
 
+MERGE_IN_SCORE_HINT = (
+    "to combine evaluations as the training runs of one agent, run `mlscale atari score DIR "
+    "--merge-as NAME --out MERGED` on a directory that contains them, and compare MERGED"
+)
+
 
 def run_compare(config: CompareConfig, run: Run) -> Result:
     """Score the requested agents and compare them.
 
     Raises:
-        UserError: A name is not a published agent, a score table or an evaluation run.
+        UserError: A name is not a published agent, a score table or a run with scores.
     """
     reference = resolve_reference_scores(config.records)
     agents = [agent for name in config.agents for agent in load_agent_scores(name, run, config)]
@@ -62,7 +69,7 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
 
 
 def load_agent_scores(name: str, run: Run, options: CompareConfig) -> list[AgentRuns]:
-    """Load the scores of a published or bundled agent, an `atari eval` run, or score files.
+    """Load the scores of a published or bundled agent, a run directory, or score files.
 
     `LABEL=NAME` renames the agent. Notes on skipped rows and columns are added to `run`.
 
@@ -87,7 +94,7 @@ def load_agent_scores(name: str, run: Run, options: CompareConfig) -> list[Agent
             any(map(is_score_file, path.rglob("*"))) or find_recorded_files(path)
         ):
             return read_score_file_agents(path, run, options)
-        return [load_evaluation_runs(path)]
+        return load_stored_agents(path, run)
     if (entry := find_builtin_agent(name)) and entry.stored_scores:
         runs, notes = load_stored_runs(entry)
         for note in notes:
@@ -114,50 +121,15 @@ def load_published_runs(agent: PublishedAgent) -> AgentRuns:
     )
 
 
-def load_evaluation_runs(path: Path) -> AgentRuns:
-    """Load the per-seed scores of a completed `atari eval` run.
-
-    Raises:
-        UserError: The directory is not a completed evaluation run.
-    """
-    stored = read_run(path)
-    if stored.study != "atari.eval":
-        raise UserError(
-            f"{path} is a run of {stored.study}, not an evaluation",
-            "pass published agents, score tables or `atari eval` run directories",
-        )
-    if stored.status != "complete":
-        raise UserError(
-            f"the evaluation in {path} is not complete (status: {stored.status})",
-            f"finish it with `{format_resume_command(path, stored.config)}`",
-        )
-    (agent,) = stored.result["tables"]["agents"]
-    weights = stored.result["protocol"].get("weights", {})
-    frames_by_game = {}
-    if agent["frames"] is not None and all("frames" in item for item in weights.values()):
-        frames_by_game = {game: item["frames"] for game, item in weights.items()}
-    return AgentRuns(
-        agent=agent["agent"],
-        scores={
-            row["game"]: np.array(row.get("scores", [row["score"]]), dtype=float)
-            for row in agent["games"]  # `eval` of a published agent stores a single score
-        },
-        frames=agent["frames"],
-        frames_by_game=frames_by_game,
-        origin=str(agent["origin"]),
-        truncated_games=find_truncated_games(agent["games"]),
-        environment="; ".join(stored.result["protocol"].get("environments", ())),
-    )
-
-
 def _check_unique_names(agents: list[AgentRuns]) -> None:
     names = [agent.agent for agent in agents]
     for name in names:
         if names.count(name) > 1:
-            raise UserError(
-                f"duplicate agent name {name!r}",
-                "rename one agent with LABEL=NAME, e.g. first=RUN_DIRECTORY",
-            )
+            hint = "rename one agent with LABEL=NAME, e.g. first=RUN_DIRECTORY"
+            origins = [agent.origin for agent in agents if agent.agent == name]
+            if all(origin.startswith("evaluated with protocol") for origin in origins):
+                hint += f"; or, {MERGE_IN_SCORE_HINT}"
+            raise UserError(f"duplicate agent name {name!r}", hint)
 
 
 def run_score(config: ScoreConfig, run: Run) -> Result:
@@ -194,19 +166,22 @@ def read_score_file_agents(
     ignore_columns = [name.strip() for name in options.ignore_columns.split(",") if name.strip()]
     games = () if options.games in ("", "common") else parse_games(options.games)
     reference = resolve_reference_scores(options.records) if options.human_normalized else None
-    table = read_scores(
-        file,
-        score_column=options.score_column,
-        ignore_columns=ignore_columns,
-        frame_skip=options.frame_skip,
-        frames_per_iteration=options.frames_per_iteration,
-        table_number=options.table,
-        last_episodes=options.last_episodes,
-        merge_as=merge_as,
-        training_seeds=training_seeds,
-        games=[game.rom_id for game in games],
-        normalized_by=reference,
-    )
+    # Only `atari score` has --merge-as.
+    hints = {} if hasattr(options, "merge_as") else {re.escape(MERGE_HINT): MERGE_IN_SCORE_HINT}
+    with replace_flags_in_errors(hints) if hints else contextlib.nullcontext():
+        table = read_scores(
+            file,
+            score_column=options.score_column,
+            ignore_columns=ignore_columns,
+            frame_skip=options.frame_skip,
+            frames_per_iteration=options.frames_per_iteration,
+            table_number=options.table,
+            last_episodes=options.last_episodes,
+            merge_as=merge_as,
+            training_seeds=training_seeds,
+            games=[game.rom_id for game in games],
+            normalized_by=reference,
+        )
     for note in table.notes:
-        run.note(note)
+        run.note(replace_flags(note, hints) if note == MERGE_HINT else note)
     return list(table.agents)

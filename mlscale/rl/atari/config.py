@@ -182,7 +182,8 @@ class ScoreConfig(ScoreFileOptions):
         (),
         help=(
             "Comma-separated training seeds of the evaluations that --merge-as combines. DIR is a "
-            "run directory or its name, and may contain *. Default: from their paths."
+            "run directory or its name, and may contain *. Default: as recorded, or from "
+            "their paths."
         ),
         metavar="DIR=SEED",
     )
@@ -217,8 +218,8 @@ class CompareConfig(ScoreFileOptions):
 
     agents: tuple[str, ...] = opt(
         help=(
-            "Agents to compare: bundled or published agent names, score tables or evaluation run "
-            "directories. Use LABEL=NAME to rename one."
+            "Agents to compare: bundled or published agent names, score tables, or run directories "
+            "of `atari eval` or `atari score`. Use LABEL=NAME to rename one."
         ),
         argument=True,
     )
@@ -261,8 +262,8 @@ class EvalConfig(ScoringOptions):
     ckpt: tuple[Path, ...] = opt(
         (),
         help=(
-            "Comma-separated training run directories, one per game. The latest checkpoint of "
-            "each is evaluated."
+            "Comma-separated directories of training runs or studies. The latest checkpoint of "
+            "every agent, game and training seed is evaluated; --agent selects one agent."
         ),
         metavar="RUN[,RUN]",
         may_change=True,  # weights are identified by their hash, not their path

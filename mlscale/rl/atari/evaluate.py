@@ -30,9 +30,18 @@ from mlscale.rl.atari.agents.registry import check_games_supported, choose_obser
 from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.config import DEFAULT_NUM_ENVS
 from mlscale.rl.atari.emulator_build import record_build
-from mlscale.rl.atari.evaluated_weights import check_weights_unchanged, save_weights_metadata
+from mlscale.rl.atari.evaluated_weights import (
+    check_weights_unchanged,
+    read_recorded_policies,
+    save_weights_metadata,
+)
 from mlscale.rl.atari.evaluation_progress import EvaluationProgress
-from mlscale.rl.atari.evaluation_scores import index_episodes, score_evaluation
+from mlscale.rl.atari.evaluation_scores import (
+    collect_agent,
+    collect_training_runs,
+    index_episodes,
+    score_evaluation,
+)
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game, parse_games
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
 from mlscale.rl.atari.play.fire import resolve_fire_reset
@@ -62,6 +71,12 @@ from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
 from mlscale.rl.atari.scores.names import find_game_in_path
 from mlscale.rl.atari.stored_scores import describe_default_games, describe_long_episodes
+from mlscale.rl.atari.training_runs import (
+    TrainingRun,
+    has_several_runs_per_game,
+    load_training_runs,
+    make_training_run_jobs,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -70,6 +85,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs.run import Run
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.config import EvalConfig
+    from mlscale.rl.atari.observations import ObservationSpec
     from mlscale.rl.atari.records import ReferenceScores
 
 
@@ -88,42 +104,22 @@ def run(config: EvalConfig, run: Run) -> Result:
 
     # Resolve the agent and its games. A resumed evaluation must use the same weights.
     with import_torch_in_parallel() if config.engine == "local" else contextlib.nullcontext():
-        find = functools.partial(_find_entry, config)
-        entry = load_checkpoint_directory(config, run, find) if is_directory else find(config.agent)
+        entry, training_runs = _load_agents(config, run, is_directory=is_directory)
     observation = choose_observation(entry, config.observation)
-    recorded_observation = get_recorded_observation(run.records)
     if entry.observation:  # otherwise the workers check the agent instance's declaration
-        check_observation_unchanged(recorded_observation, observation)
+        check_observation_unchanged(get_recorded_observation(run.records), observation)
     games = _choose_games(config, entry.default_games or entry.games) or _infer_games_from_filename(
         config.agent, run
     )
     check_games_supported(games, entry.games, entry.name, entry.other_games)
+    training_runs = [trained for trained in training_runs if trained.game in games]
     weights = {game: entry.weights[game] for game in games if game in entry.weights}
     check_weights_unchanged(run, weights)
 
     # One job per game and seed
-    is_inline = bool(config.env) or supports_inline(observation)
-    engine = _make_eval_engine(config, entry, is_inline=is_inline)
-    check_sizes(config, lambda sizes: estimate_records(sizes, len(games)))
-    estimate = functools.partial(estimate_eval_job, observation=observation)
-    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(games))
+    engine = _fit_engine(config, run, entry, observation, len(training_runs or games))
     fire = resolve_fire_reset(config.fire, entry, games, run)
-    grid = JobGrid(
-        work=ENV_JOB_FUNCTION if config.env else EVAL_JOB_FUNCTION,
-        jobs=make_eval_jobs(
-            config,
-            games,
-            entry.checkpoints,
-            policy_files=entry.policy_files,
-            checkpoint_series=entry.checkpoint_series,
-            fire=fire,
-            recorded_observation=recorded_observation,
-            max_scores=resolve_max_scores(config, games, reference, run),
-        ),
-        get_job_key=_get_job_key,
-        is_done=lambda _, records: len(index_episodes(records, config)) == config.episodes,
-        job_label="jobs",
-    )
+    grid = _make_grid(config, run, reference, entry, games, training_runs, fire=fire)
     num_finished = sum(
         len(index_episodes(records, config)) for records in grid.group_records(run).values()
     )
@@ -142,7 +138,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     grid_result = run_grid(run, grid, shard_cpu_jobs(engine), take=take, begin=begin)
 
     # Score both new and previously recorded episodes
-    protocol = _describe_protocol(config, run, entry, fire=fire)
+    protocol = _describe_protocol(config, run, entry, training_runs, fire=fire)
     protocol |= {"weights": weights} if weights else {}
     invalid = [item for item in grid_result.failures if isinstance(item.error, PolicyOutputError)]
     if invalid:  # scoring the other jobs would keep only the episodes in which the policy worked
@@ -150,8 +146,73 @@ def run(config: EvalConfig, run: Run) -> Result:
         return dataclasses.replace(grid_result, failures=invalid + others).raise_on_failure(
             Result(study=run.study, protocol=protocol, status="failed")
         )
+    if training_runs:
+        agents = collect_training_runs(config, run, grid, training_runs, protocol)
+    else:
+        agents = collect_agent(config, run, grid, reference, entry, protocol)
     return grid_result.raise_on_failure(
-        score_evaluation(config, run, grid, reference, entry, protocol, grid_result.status)
+        score_evaluation(config, run, agents, reference, protocol, grid_result.status)
+    )
+
+
+def _load_agents(
+    config: EvalConfig, run: Run, *, is_directory: bool
+) -> tuple[AgentEntry, list[TrainingRun]]:
+    """Return the agent's entry, and the runs of `--ckpt` if a game or an agent has several."""
+    if is_directory:
+        return load_checkpoint_directory(config, run, functools.partial(_find_entry, config)), []
+    if has_several_runs_per_game(config.ckpt):
+        return load_training_runs(config)
+    return _find_entry(config, config.agent), []
+
+
+def _fit_engine(
+    config: EvalConfig,
+    run: Run,
+    entry: AgentEntry,
+    observation: ObservationSpec,
+    jobs_per_seed: int,
+) -> JobEngine:
+    """Create the engine, with no more workers than fit in memory."""
+    is_inline = bool(config.env) or supports_inline(observation)
+    engine = _make_eval_engine(config, entry, is_inline=is_inline)
+    check_sizes(config, lambda sizes: estimate_records(sizes, jobs_per_seed))
+    estimate = functools.partial(estimate_eval_job, observation=observation)
+    return fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
+
+
+def _make_grid(
+    config: EvalConfig,
+    run: Run,
+    reference: ReferenceScores,
+    entry: AgentEntry,
+    games: Sequence[str],
+    training_runs: Sequence[TrainingRun],
+    *,
+    fire: bool,
+) -> JobGrid:
+    """Create one job per evaluation seed and game, or per evaluation seed and training run."""
+    make_jobs = functools.partial(
+        make_eval_jobs,
+        config,
+        policy_files=entry.policy_files,
+        checkpoint_series=entry.checkpoint_series,
+        fire=fire,
+        recorded_observation=get_recorded_observation(run.records),
+        max_scores=resolve_max_scores(config, games, reference, run),
+    )
+    if training_runs:
+        jobs = make_training_run_jobs(training_runs, make_jobs)
+        recorded_policies = read_recorded_policies(run)
+    else:
+        jobs = make_jobs(games, entry.checkpoints)
+        recorded_policies = {}
+    return JobGrid(
+        work=ENV_JOB_FUNCTION if config.env else EVAL_JOB_FUNCTION,
+        jobs=jobs,
+        get_job_key=functools.partial(_get_job_key, recorded_policies),
+        is_done=lambda _, records: len(index_episodes(records, config)) == config.episodes,
+        job_label="jobs",
     )
 
 
@@ -170,7 +231,12 @@ def _find_entry(config: EvalConfig, agent: str) -> AgentEntry:
 
 
 def _describe_protocol(
-    config: EvalConfig, run: Run, entry: AgentEntry, *, fire: bool
+    config: EvalConfig,
+    run: Run,
+    entry: AgentEntry,
+    training_runs: Sequence[TrainingRun],
+    *,
+    fire: bool,
 ) -> dict[str, Any]:
     """Return the conditions of the episodes, for the result's `protocol`."""
     if config.env:
@@ -183,6 +249,8 @@ def _describe_protocol(
             protocol["observation"] = used_observation
     protocol |= {"stop_at_record": config.stop_at_record} if config.stop_at_record else {}
     protocol |= {"choice": entry.choice} if entry.choice else {}
+    if training_runs:
+        protocol["training_runs"] = [trained.describe() for trained in training_runs]
     if entry.policy_files:
         protocol["policy_files"] = [
             f"{game}/{seed}: {path.as_posix()}"
@@ -239,8 +307,10 @@ def _infer_games_from_filename(agent: str, run: Run) -> list[str]:
     return [game.rom_id for game in get_benchmark_games()]
 
 
-def _get_job_key(record: Mapping[str, Any]) -> str:
-    """Return the job key of an episode record: `game/seed`, and `/step` on a learning curve.
+def _get_job_key(policies: Mapping[str, str], record: Mapping[str, Any]) -> str:
+    """Return the job key of an episode record: `game/seed`, then any step or policy.
+
+    `policies` gives a policy, by game, to the records that were played with one run per game.
 
     Raises:
         KeyError: The record is not a valid episode record.
@@ -253,7 +323,8 @@ def _get_job_key(record: Mapping[str, Any]) -> str:
     ):
         raise KeyError("episode")
     key = f"{record['game']}/{record['seed']}"
-    return f"{key}/{record['step']}" if "step" in record else key
+    suffix = record.get("step", record.get("policy", policies.get(record["game"])))
+    return key if suffix is None else f"{key}/{suffix}"
 
 
 def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry, games: Sequence[str]) -> None:

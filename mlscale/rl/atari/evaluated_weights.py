@@ -7,15 +7,39 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.system.files import to_json
+from mlscale.rl.atari.report.labels import format_name_list
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from mlscale.core.runs.run import Run
 
     Weights = Mapping[str, Mapping[str, Any]]
 
 WEIGHTS_FILE = "weights.json"
+NUM_POLICY_ID_CHARS = 12
+
+
+def get_policy_id(sha256: str) -> str:
+    """Return the short form of a hash of weights, which names them in records and results."""
+    return sha256[:NUM_POLICY_ID_CHARS]
+
+
+def read_recorded_policies(run: Run) -> dict[str, str]:
+    """Return the weights behind the episode records that do not name theirs, by game."""
+    stored = _read_weights_metadata(run) if run.records else {}
+    return {game: get_policy_id(metadata["sha256"]) for game, metadata in stored.items()}
+
+
+def describe_lr_restarts(weights: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
+    """Return a caveat if some of the weights come from training runs that were extended."""
+    runs = [metadata["run"] for metadata in weights if metadata.get("lr_restart_frames")]
+    if not runs:
+        return ()
+    return (
+        f"the budget of {format_name_list(runs)} changed during training, so the learning rate "
+        "schedule is not that of an uninterrupted run",
+    )
 
 
 def save_weights_metadata(run: Run, weights: Weights) -> None:

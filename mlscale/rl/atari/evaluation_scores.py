@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import hashlib
+import itertools
+from dataclasses import replace
+from pathlib import Path
 from statistics import mean
 from typing import TYPE_CHECKING, Any
 
@@ -10,12 +15,14 @@ import numpy as np
 from mlscale.core.errors import UserError
 from mlscale.core.report.exports import ExportTable, to_csv
 from mlscale.core.runs.results import Result
+from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.agents.suspect_scores import (
     note_minimal_action_indices,
     note_random_like_scores,
 )
 from mlscale.rl.atari.checkpoint_curves import build_checkpoint_curves
 from mlscale.rl.atari.episode_notes import count_truncated_episodes
+from mlscale.rl.atari.evaluated_weights import describe_lr_restarts, get_policy_id
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
 from mlscale.rl.atari.metrics.scoring import (
     FIXED_WEIGHTS_ORIGIN_SUFFIX,
@@ -36,7 +43,10 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.config import EvalConfig
     from mlscale.rl.atari.metrics.rows import EpisodeStats
     from mlscale.rl.atari.records import ReferenceScores
+    from mlscale.rl.atari.training_runs import TrainingRun
 
+EPISODES_FILE = "scores.csv"
+"""One row per episode, which `mlscale atari score` can read."""
 EPISODE_COLUMNS = ("game", "seed", "episode", "score")
 
 
@@ -46,37 +56,37 @@ def index_episodes(records: Sequence[Record], config: EvalConfig) -> dict[int, R
     return {number: r for number, r in by_number.items() if number < config.episodes}
 
 
-def score_evaluation(
+def collect_agent(
     config: EvalConfig,
     run: Run,
     grid: JobGrid,
     reference: ReferenceScores,
     entry: AgentEntry,
-    protocol: dict[str, Any],
-    status: RunStatus,
-) -> Result:
-    """Score every (game, seed) pair whose episodes are all complete."""
-    finished = {
-        key: index_episodes(records, config) for key, records in grid.group_records(run).items()
-    }
+    protocol: Mapping[str, Any],
+) -> list[AgentRuns]:
+    """Collect every (game, seed) pair whose episodes are all complete, and write `scores.csv`.
+
+    Returns:
+        The agent, or nothing if no pair is complete.
+    """
+    finished = _get_finished_episodes(config, run, grid)
     complete: dict[str, list[list[Record]]] = {}
+    policies: dict[str, list[str | None]] = {}
     checkpoint_scores: dict[tuple[str, int, int | None], float] = {}
+    identify_policy = functools.cache(functools.partial(_identify_policy, entry))
     for job in sorted(grid.jobs, key=lambda job: (job.payload["game"], job.payload["seed"])):
-        if len(finished[job.key]) == config.episodes:
-            episodes = [finished[job.key][number] for number in range(config.episodes)]
-            key = job.payload["game"], job.payload["seed"], job.payload.get("step")
+        if episodes := finished.get(job.key):
+            game = job.payload["game"]
+            key = game, job.payload["seed"], job.payload.get("step")
             checkpoint_scores[key] = float(np.mean([record["score"] for record in episodes]))
             if "step" not in job.payload:
-                complete.setdefault(job.payload["game"], []).append(episodes)
-    if not complete:  # nothing to score
-        protocol_info = protocol | describe_scoring_options(config, reference)
-        return Result(study=run.study, protocol=protocol_info, status=status)
+                complete.setdefault(game, []).append(episodes)
+                policies.setdefault(game, []).append(identify_policy(game, job.payload["agent"]))
+    if not complete:
+        return []
 
-    # A seed's score is the mean of its episodes
-    scores = {
-        game: [float(np.mean([record["score"] for record in episodes])) for episodes in seeds]
-        for game, seeds in complete.items()
-    }
+    agent = _build_agent(entry.name, complete, policies, _describe_origin(config, protocol))
+    scores = {game: runs_R.tolist() for game, runs_R in agent.scores.items()}
     if entry.is_custom:
         records = [record for seeds in complete.values() for seed in seeds for record in seed]
         for note in note_minimal_action_indices(records):
@@ -85,7 +95,13 @@ def score_evaluation(
         whole = {game: runs for game, runs in scores.items() if game not in shortened}
         for note in note_random_like_scores(whole, reference):
             run.note(note)
-    run.write("scores.csv", _format_episodes_csv(entry.name, complete))
+    rows = [
+        {"agent": entry.name} | {name: record[name] for name in EPISODE_COLUMNS}
+        for seeds in complete.values()
+        for episodes in seeds
+        for record in episodes
+    ]
+    run.write(EPISODES_FILE, to_csv(ExportTable.from_records(rows)))
     frames = entry.get_train_frames(scores)
     if frames is None and scores.keys() == entry.stored_scores.keys():
         # dqn_mbe on all 57 games, where only Assault has another budget: match `atari compare`.
@@ -94,41 +110,154 @@ def score_evaluation(
         run.note(
             f"using the mean training budget; each game has {describe_budgets(frames_by_game)}"
         )
-    stats = {game: _summarize_episodes(seeds) for game, seeds in complete.items()}
-    agent = AgentRuns(
-        agent=entry.name,
-        scores={game: np.array(runs_R) for game, runs_R in scores.items()},
-        frames=frames,
-        origin=f"evaluated with protocol {protocol['name']}, {config.episodes} episodes per seed"
-        + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
-        truncated_games=frozenset(game for game in stats if count_truncated_episodes(stats[game])),
-        curves=build_checkpoint_curves(entry, checkpoint_scores),
-        curve_unit="steps",
-        episode_stats={game: stats[game] | {"scores": scores[game]} for game in stats},
-    )
+    return [
+        replace(
+            agent,
+            frames=frames,
+            origin=agent.origin + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
+            caveats=describe_lr_restarts(protocol.get("weights", {}).values()),
+            curves=build_checkpoint_curves(entry, checkpoint_scores),
+            curve_unit="steps",
+        )
+    ]
+
+
+def collect_training_runs(
+    config: EvalConfig,
+    run: Run,
+    grid: JobGrid,
+    training_runs: Sequence[TrainingRun],
+    protocol: Mapping[str, Any],
+) -> list[AgentRuns]:
+    """Collect the training runs whose episodes are all complete by agent, and write `scores.csv`.
+
+    A training run gives one score, the mean over all evaluation seeds. For an agent with a single
+    run per game, each evaluation seed gives one, as if the agent were evaluated alone.
+    """
+    finished = _get_finished_episodes(config, run, grid)
+    seeds = range(config.seed, config.seed + config.seeds)
+    agents = []
+    rows = []
+    for name in dict.fromkeys(trained.agent for trained in training_runs):
+        own_runs = [trained for trained in training_runs if trained.agent == name]
+        has_training_seeds = len({trained.game for trained in own_runs}) < len(own_runs)
+        complete: dict[str, list[list[Record]]] = {}
+        policies: dict[str, list[str | None]] = {}
+        for trained in sorted(own_runs, key=lambda trained: trained.game):
+            keys = {seed: f"{trained.game}/{seed}/{trained.policy}" for seed in seeds}
+            if not all(key in finished for key in keys.values()):
+                continue
+            by_seed = {seed: finished[key] for seed, key in keys.items()}
+            if has_training_seeds:
+                by_seed = {trained.seed: list(itertools.chain(*by_seed.values()))}
+            for seed, episodes in by_seed.items():
+                complete.setdefault(trained.game, []).append(episodes)
+                policies.setdefault(trained.game, []).append(trained.policy)
+                cells = {"agent": name, "game": trained.game, "seed": seed}
+                cells["frames"] = trained.weights["frames"]
+                rows += [
+                    cells | {"episode": number, "score": record["score"]}
+                    for number, record in enumerate(episodes)
+                ]
+        if not complete:
+            continue
+        origin = _describe_origin(config, protocol) + FIXED_WEIGHTS_ORIGIN_SUFFIX
+        if has_training_seeds:
+            num_episodes = config.episodes * config.seeds
+            origin = f"{_describe_protocol(protocol)}, {num_episodes} episodes per training run"
+        weights = [trained.weights for trained in own_runs if trained.game in complete]
+        budgets = {metadata["frames"] for metadata in weights}
+        agents.append(
+            replace(
+                _build_agent(name, complete, policies, origin),
+                frames=budgets.pop() if len(budgets) == 1 else None,
+                caveats=describe_lr_restarts(weights),
+            )
+        )
+    if rows:
+        run.write(EPISODES_FILE, to_csv(ExportTable.from_records(rows)))
+    return agents
+
+
+def score_evaluation(
+    config: EvalConfig,
+    run: Run,
+    agents: Sequence[AgentRuns],
+    reference: ReferenceScores,
+    protocol: dict[str, Any],
+    status: RunStatus,
+) -> Result:
+    """Score the evaluated agents. The report compares a single one with the published agents."""
+    if not agents:
+        protocol_info = protocol | describe_scoring_options(config, reference)
+        return Result(study=run.study, protocol=protocol_info, status=status)
+    baselines = None
+    if len(agents) == 1:
+        baselines = score_published_baselines(list(agents[0].scores), config, reference)
+    names = " vs. ".join(agent.agent for agent in agents)
     return build_scoring_result(
         run,
-        [agent],
+        agents,
         config,
         reference,
-        title=f"{entry.name} (evaluation protocol: {protocol['name']})",
+        title=f"{names} (evaluation protocol: {protocol['name']})",
         protocol=protocol,
-        baselines=score_published_baselines(list(complete), config, reference),
+        baselines=baselines,
         status=status,
     )
 
 
-def _format_episodes_csv(agent: str, complete: Mapping[str, Sequence[Sequence[Record]]]) -> str:
-    """Format one row per episode as CSV that `mlscale atari score` can read."""
-    return to_csv(
-        ExportTable.from_records(
-            [
-                {"agent": agent} | {name: record[name] for name in EPISODE_COLUMNS}
-                for seeds in complete.values()
-                for episodes in seeds
-                for record in episodes
-            ]
-        )
+def _get_finished_episodes(config: EvalConfig, run: Run, grid: JobGrid) -> dict[str, list[Record]]:
+    """Return the episodes of each job that has played all of them, in order, by job key."""
+    finished = {}
+    for key, records in grid.group_records(run).items():
+        episodes = index_episodes(records, config)
+        if len(episodes) == config.episodes:
+            finished[key] = [episodes[number] for number in range(config.episodes)]
+    return finished
+
+
+def _identify_policy(entry: AgentEntry, game: str, agent: str) -> str | None:
+    """Identify the weights of a job's `agent`, or return None for code, which may load any."""
+    if game in entry.weights:
+        return get_policy_id(entry.weights[game]["sha256"])
+    if agent in BUILTIN_AGENTS:
+        return agent
+    try:
+        with Path(agent).open("rb") as file:
+            return get_policy_id(hashlib.file_digest(file, "sha256").hexdigest())
+    except OSError:
+        return None
+
+
+def _describe_protocol(protocol: Mapping[str, Any]) -> str:
+    return f"evaluated with protocol {protocol['name']}"
+
+
+def _describe_origin(config: EvalConfig, protocol: Mapping[str, Any]) -> str:
+    return f"{_describe_protocol(protocol)}, {config.episodes} episodes per seed"
+
+
+def _build_agent(
+    name: str,
+    complete: Mapping[str, Sequence[Sequence[Record]]],
+    policies: Mapping[str, list[str | None]],
+    origin: str,
+) -> AgentRuns:
+    """Build an agent from the episodes and policies of each game's seeds."""
+    stats = {}
+    for game, seeds in complete.items():
+        stats[game] = _summarize_episodes(seeds)
+        stats[game]["episode_scores"] = [
+            [float(record["score"] or 0) for record in episodes] for episodes in seeds
+        ]
+        stats[game]["policies"] = policies[game]
+    return AgentRuns(
+        agent=name,
+        scores={game: np.mean(stats[game]["episode_scores"], axis=1) for game in stats},
+        origin=origin,
+        truncated_games=frozenset(game for game in stats if count_truncated_episodes(stats[game])),
+        episode_stats=stats,
     )
 
 

@@ -75,6 +75,7 @@ def build_scoring_result(
     tables = score_agents(agents, config, reference)
     for agent, runs in zip(tables["agents"], agents, strict=True):
         for row in agent["games"]:
+            row["scores"] = runs.scores[row["game"]].tolist()
             row |= runs.episode_stats.get(row["game"], {})
     protocol = dict(protocol or {})
     if environments := [

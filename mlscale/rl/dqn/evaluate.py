@@ -10,9 +10,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.config import from_dict
+from mlscale.core.data.source import hash_arrays
 from mlscale.core.errors import UserError
 from mlscale.core.resources.size_checks import check_sizes
-from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.checkpoints import (
+    list_checkpoint_steps,
+    load_checkpoint,
+    load_checkpoint_arrays,
+)
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.stored import read_run
 from mlscale.core.seeding import derive_seed, make_rng
@@ -83,6 +88,8 @@ def run(config: EvalConfig, run: Run) -> Result:
     """
     check_sizes(config, estimate_evaluation)
     agent = load_agent(config, run)
+    arrays = load_checkpoint_arrays(config.run / "checkpoints", agent.step, "online/")
+    weights = hash_arrays(arrays[name] for name in sorted(arrays))
     cap = agent.env_info.get_episode_cap(config.max_episode_steps)
     seed = derive_seed(config.seed, "eval")
     envs = VectorEnv(agent.config, 1, seed, max_episode_steps=cap, directory=agent.directory)
@@ -103,7 +110,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     finally:
         envs.close()
     note_capped_episodes(run, num_capped, cap)
-    return _build_result(config, run, agent, cap)
+    return _build_result(config, run, agent, cap, weights)
 
 
 def _run_episodes(
@@ -121,7 +128,9 @@ def _run_episodes(
             yield ended
 
 
-def _build_result(config: EvalConfig, run: Run, agent: StoredAgent, cap: int | None) -> Result:
+def _build_result(
+    config: EvalConfig, run: Run, agent: StoredAgent, cap: int | None, weights: str
+) -> Result:
     returns_N = np.array([float(record["return"]) for record in run.records])
     num_episodes = len(returns_N)
     metrics = {
@@ -139,11 +148,16 @@ def _build_result(config: EvalConfig, run: Run, agent: StoredAgent, cap: int | N
         metrics["successes"] = Metric(sum(successes), "episodes", num_episodes)
     protocol = {
         **agent.describe(run),
+        "weights": weights,
         "epsilon": config.epsilon,
         **({"max_episode_steps": cap} if cap else {}),
         "confidence_interval": "95% t-interval over the evaluation episodes of one training run",
     }
-    return Result(study=run.study, metrics=metrics, protocol=protocol)
+    episodes = {name: [record[name] for record in run.records] for name in ("return", "length")}
+    episodes |= {"success": successes} if successes else {}
+    return Result(
+        study=run.study, metrics=metrics, protocol=protocol, tables={"episodes": episodes}
+    )
 
 
 def load_agent(config: StoredAgentConfig, run: Run) -> StoredAgent:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -54,6 +54,11 @@ class Example:
     label: str
     pair: str | None = None
     group: str = ""
+
+
+def hash_labeled_texts(examples: Iterable[Example]) -> str:
+    """Compute the SHA-256 of the texts and labels of examples, in any order."""
+    return hash_texts(sorted(f"{item.label}\t{item.text}\t{item.pair or ''}" for item in examples))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,3 +30,15 @@ def rename_decentral_tensors(tensors: Mapping[str, T]) -> dict[str, T]:
 def get_stored_parameters(state: Mapping[str, Any], current: Any) -> Any:
     """Return the parameter names and shapes of a checkpoint, or `current` if it predates them."""
     return state.get("parameters", current)
+
+
+def fill_lr_phases(state: dict[str, Any], earlier_config: Mapping[str, Any]) -> dict[str, Any]:
+    """Give a PQN checkpoint of 0.5.0 or earlier the budget that its run had before it resumed."""
+    if "lr_phases" in state or earlier_config.get("learner") != "parallel":
+        return state
+    phase = {
+        "start_step": 0,
+        "budget_steps": earlier_config["frames"] // 4,
+        "cooldown_steps": earlier_config["rollout"].get("cooldown_steps", 0),
+    }
+    return {**state, "lr_phases": [phase]}

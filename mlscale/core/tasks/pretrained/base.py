@@ -34,6 +34,7 @@ class PretrainedTask(NamedTuple):
         train_tokens_P: For a causal language model, all training tokens: a target as its ID, and
             any other token as `~ID`.
         list_split_keys: See `TrainingTask`.
+        test_digest: Hash of the test examples alone.
     """
 
     definition: Task
@@ -44,6 +45,7 @@ class PretrainedTask(NamedTuple):
     max_length: int = 0
     train_tokens_P: NDArray[np.int32] | None = None
     list_split_keys: Callable[[], SplitKeys] | None = None
+    test_digest: str = ""
 
 
 def describe_data(

@@ -16,6 +16,7 @@ from mlscale.core.data.labeled.images import HUB_OFFLINE_HINT, ImageSplit, open_
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import check_disjoint
 from mlscale.core.data.saved_datasets import is_dataset_dict
+from mlscale.core.data.source import hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.pretrained.base import (
@@ -26,7 +27,7 @@ from mlscale.core.tasks.pretrained.base import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from torch import Tensor
 
@@ -90,9 +91,8 @@ def build_image_classification_task(
         notes += assignment.notes
         test: Any = Subset(train, assignment.select(range(len(train)), "test"))
         train = Subset(train, assignment.select(range(len(train)), "train"))
-        contents = (
-            f"{label}\t{position!r}" for label, position in zip(labels, positions, strict=True)
-        )
+        contents = _describe_images(labels, positions)
+        test_contents = assignment.select(contents, "test")
         source = describe_data(data, contents, "the class of each image, and a hash of its file")
         list_split_keys: Any = functools.partial(
             SplitKeys,
@@ -101,6 +101,7 @@ def build_image_classification_task(
         )
     else:
         test = ProcessedImages(test_split, processor, class_ids)
+        test_contents = _describe_images(test_split.labels, test_split.list_split_keys().positions)
         source = describe_data(data, labels, "the class of each image; no pixels")
         list_split_keys = train_split.list_split_keys
     validation: Any = None
@@ -110,8 +111,18 @@ def build_image_classification_task(
     note = f"{len(train):,} training and {len(test):,} test images with {len(classes):,} classes"
     selection = SPLIT_BY_CONTENT if test_split is None else "default"
     return PretrainedTask(
-        definition, processor, source, [*notes, note], selection, list_split_keys=list_split_keys
+        definition,
+        processor,
+        source,
+        [*notes, note],
+        selection,
+        list_split_keys=list_split_keys,
+        test_digest=hash_texts(sorted(test_contents)),
     )
+
+
+def _describe_images(labels: Sequence[str], positions: Sequence[float]) -> list[str]:
+    return [f"{label}\t{position!r}" for label, position in zip(labels, positions, strict=True)]
 
 
 def _open_test_data(data: str, test_data: str, label_column: str | None) -> ImageSplit:

@@ -175,7 +175,10 @@ def build_language_modeling_task(
         files, corpus.describe_usage()["columns"], {"train": len(train), "test": len(test)}
     )
     source = describe_data(data, [digest], "the token IDs of the text", usage)
-    return PretrainedTask(definition, tokenizer, source, notes, selection, seq_len, train_P)
+    test_digest = hash_arrays([test_P])
+    return PretrainedTask(
+        definition, tokenizer, source, notes, selection, seq_len, train_P, test_digest=test_digest
+    )
 
 
 class _CorpusTokens(NamedTuple):

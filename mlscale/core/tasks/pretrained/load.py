@@ -121,6 +121,7 @@ def load_pretrained_task(
         may_be_pretrained=True,
         source=built.source,
         processor=built.processor,
+        test_digest=built.test_digest,
         test_selection=built.test_selection,
         list_split_keys=built.list_split_keys,
         derived=compute_perplexity if objective == "causal-lm" else task.derived,

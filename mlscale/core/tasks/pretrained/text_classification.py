@@ -14,6 +14,7 @@ from mlscale.core.data.holdout import HELD_OUT_FRACTION
 from mlscale.core.data.labeled.base import (
     MULTILABEL_SEPARATOR,
     get_given_splits,
+    hash_labeled_texts,
     list_text_keys,
     note_leakage,
     split_examples,
@@ -165,6 +166,7 @@ def build_text_classification_task(
         notes,
         SPLIT_BY_CONTENT if is_automatic else "default",
         list_split_keys=functools.partial(list_text_keys, train, dataset.kind),
+        test_digest=hash_labeled_texts(test),
     )
 
 

@@ -231,7 +231,9 @@ def compute_aggregate_rows(
     """Compute the (B,) aggregates of `score_agent` from (B, R) resampled run scores by game."""
     aggregates: dict[str, FloatArray] = {}
     record_games = [game for game in scores if game in random and game in record]
-    is_unfinished_G = np.array([game in truncated_games and record[game] < 0 for game in record_games])
+    is_unfinished_G = np.array(
+        [game in truncated_games and record[game] < 0 for game in record_games]
+    )
     record_family = _make_record_family(clip, ties, is_unfinished_G)
     for targets, family in (human, _HNS_FAMILY), (record, record_family):
         if games := [game for game in scores if game in random and game in targets]:

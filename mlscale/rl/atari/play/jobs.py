@@ -234,8 +234,7 @@ def run_eval_job(
     extra_fields: dict[str, Any] = {"fire": protocol.fire} if entry.choice else {}
     if observation != DEFAULT_OBSERVATION:
         extra_fields["observation"] = str(observation)
-    if "step" in payload:
-        extra_fields["step"] = payload["step"]
+    extra_fields |= {name: payload[name] for name in ("step", "policy") if name in payload}
     # Other agents translate their actions to the protocol's.
     translates = isinstance(agents[0], FunctionAgent | NetworkAgent) or entry.choice
     records_actions = entry.is_custom and protocol.full_actions and not translates

@@ -41,7 +41,7 @@ def build_agent_runs(
             scores[rom_id] = get_final_scores(curve)
         else:
             scores[rom_id] = np.array([_compute_final_score(run) for run in seeds])
-        ends.append(steps[-1])
+        ends += [run.evaluated_frames or steps[-1] for run in seeds]
     truncated = {
         rom_id
         for game, seeds in games.items()

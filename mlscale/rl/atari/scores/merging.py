@@ -4,7 +4,8 @@
 
 With `--merge-as dqn`, these become two runs of Pong and one of Breakout. The seeds within one
 evaluation played the same weights, so they are averaged into one run. A run's training seed comes
-from `--training-seeds`, e.g. `pong_seed1=7`, or else from its path.
+from `--training-seeds`, e.g. `pong_seed1=7`, from the evaluated `atari train` run, or else from its
+path.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ import itertools
 import re
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, format_truncated_list
+from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores.names import SEED_PATTERN, ParsedRunPath, match_cleanrl_name
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.scores.pooling import ScoredRun
 
 _GENERATED_NAME = re.compile(r"\d{8}T\d{6}Z-.*")
-_POLICY_KEYS = ("agent", "weights", "choice", "policy_files")
+_POLICY_KEYS = ("agent", "weights", "choice", "policy_files", "training_runs")
 """Settings that identify the evaluated weights. An epsilon is part of `choice`."""
 
 
@@ -71,8 +73,10 @@ def merge_evaluations(
         for run in _get_training_runs(group, assigned.get(_get_directory(group[0])))
     ]
     merged: list[ScoredRun] = []
+    repeats: list[tuple[str, str]] = []
     for game in sorted({run.game for run in trained}):
-        for seed, run in _assign_seeds([run for run in trained if run.game == game], notes).items():
+        by_seed = _assign_seeds([run for run in trained if run.game == game], repeats)
+        for seed, run in by_seed.items():
             notes.append(f"{get_benchmark_games()[game].display_name}, seed {seed}: {run.file}")
             settings = {
                 key: value
@@ -80,15 +84,28 @@ def merge_evaluations(
                 if key.partition(".")[0] not in _POLICY_KEYS
             }
             source = replace(run.source, name=ParsedRunPath(agent=agent), settings=settings)
-            merged.append(replace(run, agent=agent, seed=seed, source=source))
+            frames = _get_weights_entry(run, "frames")
+            merged.append(
+                replace(run, agent=agent, seed=seed, source=source, evaluated_frames=frames)
+            )
+    if repeats:
+        notes.append(_describe_repeats(repeats))
     return merged + [run for run in runs if not run.source.is_evaluation]
 
 
 def _get_policy(run: ScoredRun) -> str:
     """Return the hash of a run's weights, or else its `--agent`."""
-    settings = run.source.settings
-    rom_id = get_benchmark_games()[run.game].rom_id
-    return str(settings.get(f"weights.{rom_id}.sha256") or settings.get("agent") or "")
+    return str(_get_weights_entry(run, "sha256") or run.source.settings.get("agent") or "")
+
+
+def _get_weights_entry(run: ScoredRun, name: str) -> Any:
+    """Return what an evaluation recorded about the weights for a run's game, or None."""
+    return run.source.settings.get(f"weights.{get_benchmark_games()[run.game].rom_id}.{name}")
+
+
+def _has_training_seeds(run: ScoredRun) -> bool:
+    """Return whether the seeds of an evaluation are training seeds already."""
+    return not run.source.settings.keys().isdisjoint(("policy_files", "training_runs"))
 
 
 def _get_directory(run: ScoredRun) -> Path:
@@ -105,13 +122,16 @@ def _match_training_seeds(
     """
     assigned: dict[Path, int] = {}
     by_directory = {_get_directory(run): run for run in evaluations}
+    by_resolved = {directory.resolve(): directory for directory in by_directory}
+    by_name: dict[str, list[Path]] = {}
+    for directory in by_directory:
+        by_name.setdefault(directory.absolute().name.casefold(), []).append(directory)
     for name, seed in training_seeds.items():
-        matches = [
-            directory
-            for directory in by_directory
-            if directory.resolve() == Path(name).resolve()
-            or (Path(name).parts and directory.absolute().match(name))
-        ]
+        path = Path(name)
+        is_pattern = not set(path.name).isdisjoint("*?[")
+        candidates = by_directory if is_pattern else by_name.get(path.name.casefold(), ())
+        matches = [item for item in candidates if path.parts and item.absolute().match(name)]
+        matches += [by_resolved[path.resolve()]] if path.resolve() in by_resolved else []
         if not matches:
             names = [directory.as_posix() for directory in by_directory]
             raise UserError(
@@ -119,7 +139,7 @@ def _match_training_seeds(
                 f"evaluations: {format_truncated_list(names, 10)}",
             )
         for directory in matches:
-            if "policy_files" in by_directory[directory].source.settings:
+            if _has_training_seeds(by_directory[directory]):
                 raise UserError(
                     f"--training-seeds: {directory} evaluated a directory of checkpoints, which "
                     "has its own training seeds",
@@ -136,12 +156,19 @@ def _match_training_seeds(
 def _get_training_runs(seeds: Sequence[ScoredRun], seed: int | None) -> Sequence[ScoredRun]:
     """Return the training runs behind one evaluation of one game; `seed` is the user's choice."""
     first = seeds[0]
-    if "policy_files" in first.source.settings:
-        return seeds  # a directory of checkpoints, whose seeds are training seeds already
+    if other := next((run for run in seeds if run.agent != first.agent), None):
+        raise UserError(
+            f"{first.file} has several agents, such as {first.agent} and {other.agent}",
+            "omit --merge-as, or evaluate one of them with --agent",
+        )
+    if _has_training_seeds(first):
+        return seeds
     totals = [total for run in seeds for total in run.totals]
     # A run directory that mlscale named ends with the evaluation seed, as in `-s0`.
     directory = _get_directory(first)
     names = [] if _GENERATED_NAME.fullmatch(directory.name) else [directory.name]
+    if seed is None:
+        seed = _get_weights_entry(first, "seed")
     if seed is None:
         seed = _find_seed([*names, directory.parent.name, *Path(_get_policy(first)).parts[::-1]])
     return [replace(first, seed=seed, totals=totals, columns={})]
@@ -156,25 +183,38 @@ def _find_seed(names: Iterable[str]) -> int | None:
     return None
 
 
-def _assign_seeds(runs: Sequence[ScoredRun], notes: list[str]) -> dict[int, ScoredRun]:
-    """Index the runs of one game by seed. Those without one get the next free number."""
-    for first, second in itertools.combinations(runs, 2):
-        is_unlabeled = first.seed is None or second.seed is None
-        is_same_policy = _get_policy(first) == _get_policy(second)
-        if is_same_policy if is_unlabeled else first.seed == second.seed:
+def _assign_seeds(
+    runs: Sequence[ScoredRun], repeats: list[tuple[str, str]]
+) -> dict[int, ScoredRun]:
+    """Index the runs of one game by seed. Those without one get the next free number.
+
+    `repeats` receives the files of labeled runs that name the policy of an earlier one.
+    """
+    by_seed: dict[int, ScoredRun] = {}
+    by_policy: dict[str, ScoredRun] = {}
+    for run in runs:
+        first = by_policy.setdefault(_get_policy(run), run)
+        is_unlabeled = first.seed is None or run.seed is None
+        other = run if run.seed is None else by_seed.setdefault(run.seed, run)
+        if is_unlabeled and first is not run:
+            other = first
+        if other is not run:
             raise UserError(
-                f"{first.file} and {second.file} evaluate the same training run",
+                f"{other.file} and {run.file} evaluate the same training run",
                 "keep one of them, or assign their seeds with --training-seeds DIR=SEED,DIR=SEED",
             )
-        if is_same_policy and "policy_files" not in first.source.settings:
-            notes.append(
-                WarningNote(
-                    f"{first.file} and {second.file} name the same policy, but count "
-                    "as separate training runs"
-                )
-            )
-    by_seed = {run.seed: run for run in runs if run.seed is not None}
+        if first is not run and not _has_training_seeds(first):
+            repeats.append((first.file, run.file))
+    free_seeds = (seed for seed in itertools.count() if seed not in by_seed)
     for run in runs:
         if run.seed is None:
-            by_seed[next(seed for seed in itertools.count() if seed not in by_seed)] = run
+            by_seed[next(free_seeds)] = run
     return dict(sorted(by_seed.items()))
+
+
+def _describe_repeats(repeats: Sequence[tuple[str, str]]) -> WarningNote:
+    first, second = repeats[0]
+    note = f"{first} and {second} name the same policy, but count as separate training runs"
+    if others := {file for _, file in repeats} - {first, second}:
+        note += f"; so do {format_count(len(others), 'more evaluation')}"
+    return WarningNote(note)

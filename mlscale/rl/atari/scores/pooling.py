@@ -32,11 +32,11 @@ from mlscale.rl.atari.scores.sources import ScoreSource
 from mlscale.rl.atari.scores.vocabulary import ALGORITHM_WORDS, split_words
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Hashable, Iterator, Sequence
 
     from mlscale.rl.atari.scores.settings import CellValue
 
-MERGE_HINT = "to score the evaluations of one agent's policy files together, pass --merge-as NAME"
+MERGE_HINT = "to score the evaluations as the training runs of one agent, pass --merge-as NAME"
 SAME_BUDGET_TOLERANCE = 0.05
 """Training runs whose lengths differ by less than this fraction count as equally long."""
 MIN_SCORES_TO_DETECT_COPY = 3
@@ -63,6 +63,7 @@ class ScoredRun:
         env_ids: Spellings of the game.
         score_name: Column or tag of the scores, if there is exactly one.
         columns: Values of the unused columns that may be settings, by folded name.
+        evaluated_frames: The training frames of the weights in a merged evaluation, if known.
     """
 
     source: ScoreSource
@@ -75,6 +76,7 @@ class ScoredRun:
     env_ids: Collection[str] = ()
     score_name: str = ""
     columns: dict[str, ColumnValues] = field(default_factory=dict)
+    evaluated_frames: int | None = None
 
     @property
     def has_frames(self) -> bool:
@@ -204,7 +206,7 @@ def _format_value(value: CellValue) -> str:
 def _check_files(subject: str, runs: Sequence[ScoredRun], ignore_keys: Collection[str]) -> None:
     """Check that runs from different files differ in the seed, and only in the seed."""
     per_file = list({id(run.source): run for run in runs}.values())
-    for first, second in itertools.combinations(per_file, 2):
+    for first, second in _iter_pairs_to_check(per_file):
         conflict = _find_conflict(first, second, ignore_keys)
         if conflict:
             cause, hint = conflict
@@ -215,10 +217,29 @@ def _check_files(subject: str, runs: Sequence[ScoredRun], ignore_keys: Collectio
     for run in runs:
         seed = _get_seed(run)
         if seed is not None and (first := seen.setdefault(seed, run)).source is not run.source:
-            raise UserError(
-                f"{first.file} and {run.file} both have seed {seed} of {subject}",
-                f"remove the duplicate, or {RENAME_AGENTS_HINT}",
-            )
+            hint = f"remove the duplicate, or {RENAME_AGENTS_HINT}"
+            if first.source.is_evaluation and run.source.is_evaluation:
+                hint += f"; {MERGE_HINT}"
+            raise UserError(f"{first.file} and {run.file} both have seed {seed} of {subject}", hint)
+
+
+def _iter_pairs_to_check(runs: Sequence[ScoredRun]) -> Iterator[tuple[ScoredRun, ScoredRun]]:
+    """Yield enough pairs of runs for `_find_conflict` to find any conflict.
+
+    Runs that state their agent and seed conflict only by unequal values, so each is compared with
+    the first run that has a value. The paths of other runs must be compared pair by pair.
+    """
+    if not all(run.agent and run.seed is not None for run in runs):
+        yield from itertools.combinations(runs, 2)
+        return
+    references: list[ScoredRun] = []
+    known: set[Hashable] = set()
+    for run in runs:
+        yield from ((reference, run) for reference in references)
+        keys = {*run.source.settings, (get_score_kind(run.score_name), run.source.name.tag)}
+        if not keys <= known:
+            known |= keys
+            references.append(run)
 
 
 def _get_seed(run: ScoredRun) -> int | None:
@@ -236,7 +257,7 @@ def _find_conflict(
     settings = first.source.settings, second.source.settings
     if key := find_settings_conflict(*settings, ignore_keys):
         cause = f"they differ in {key} ({settings[0][key]} and {settings[1][key]})"
-        is_policy = key == "agent" or key.startswith("weights.")
+        is_policy = key.partition(".")[0] in ("agent", "weights", "policy_files", "training_runs")
         if is_policy and first.source.is_evaluation and second.source.is_evaluation:
             return cause, MERGE_HINT
         flag = f"--ignore-columns {quote_argument(key)}"

@@ -117,6 +117,7 @@ def _collect_episodes(
         (record["seed"], record["episode"]): record
         for record in records
         if record["game"] == game
+        and "policy" not in record  # from an evaluation of several runs in the same directory
         and record["seed"] in seeds
         and record["episode"] < config["episodes"]
     }

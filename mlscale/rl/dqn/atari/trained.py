@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.checkpoints import load_checkpoint_arrays
+from mlscale.core.runs.checkpoints import CHECKPOINT_STATE_FILE, load_checkpoint_arrays
 from mlscale.core.runs.stored import read_run
+from mlscale.core.system.files import from_json
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import CHECKPOINTS_DIR, find_checkpoint
 from mlscale.rl.atari.games import find_game
@@ -50,6 +51,7 @@ class TrainedCheckpoint:
         data: The online network's weights, as a float16 safetensors file.
         epsilon: Probability of a random action in evaluation.
         autofire: Whether the agent releases FIRE at the step after each press.
+        lr_restart_steps: The agent steps at which a changed budget restarted the learning rate.
     """
 
     run: Path
@@ -63,6 +65,7 @@ class TrainedCheckpoint:
     data: bytes
     epsilon: float = EVALUATION_EPSILON
     autofire: bool = False
+    lr_restart_steps: tuple[int, ...] = ()
 
     @property
     def trained_frames(self) -> int:
@@ -78,6 +81,19 @@ class TrainedCheckpoint:
     def sha256(self) -> str:
         """The SHA-256 that identifies the checkpoint's weights."""
         return compute_sha256(self.data)
+
+    def describe(self) -> dict[str, Any]:
+        """Return the metadata of the weights that an evaluation records."""
+        frame_skip = EVAL_PROTOCOLS[self.protocol].frame_skip
+        restarts = [step * frame_skip for step in self.lr_restart_steps]
+        return {
+            "sha256": self.sha256,
+            "run": self.run.as_posix(),
+            "step": self.step,
+            "frames": self.trained_frames,
+            "seed": self.seed,
+            **({"lr_restart_frames": restarts} if restarts else {}),
+        }
 
 
 def read_trained_checkpoint(path: Path) -> TrainedCheckpoint:
@@ -98,9 +114,19 @@ def read_trained_checkpoint(path: Path) -> TrainedCheckpoint:
     settings["epsilon"] = get_evaluation_epsilon(stored.config)
     settings["autofire"] = uses_autofire(stored.config)
     arrays = load_checkpoint_arrays(run / CHECKPOINTS_DIR, step, ONLINE_NETWORK_PREFIX)
+    if stored.config.get("learner") == "parallel":
+        settings["lr_restart_steps"] = _read_lr_restarts(run / CHECKPOINTS_DIR / str(step))
     return TrainedCheckpoint(
         run=run, step=step, data=serialize_weights(arrays, str(path)), **settings
     )
+
+
+def _read_lr_restarts(checkpoint: Path) -> tuple[int, ...]:
+    try:
+        state = from_json((checkpoint / CHECKPOINT_STATE_FILE).read_bytes())
+        return tuple(phase["start_step"] for phase in state.get("lr_phases", ())[1:])
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        raise UserError(f"{checkpoint} is not a readable checkpoint: {error}") from None
 
 
 def make_agent_from_runs(paths: Sequence[Path]) -> AgentEntry:
@@ -133,15 +159,7 @@ def make_agent_from_runs(paths: Sequence[Path]) -> AgentEntry:
             "the bundled ones"
         ),
         other_games=f"train another with `mlscale atari train --agent {agent} --game GAME`",
-        weights={
-            checkpoint.game: {
-                "sha256": checkpoint.sha256,
-                "run": checkpoint.run.as_posix(),
-                "step": checkpoint.step,
-                "frames": checkpoint.trained_frames,
-            }
-            for checkpoint in checkpoints
-        },
+        weights={game: checkpoint.describe() for game, checkpoint in by_game.items()},
         checkpoints={checkpoint.game: checkpoint.checkpoint for checkpoint in checkpoints},
     )
 

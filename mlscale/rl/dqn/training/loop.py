@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import time
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.report.numbers import format_compact
+from mlscale.core.runs.migration.checkpoint_keys import fill_lr_phases
 from mlscale.core.training.loop import CheckpointManager
 from mlscale.core.training.loop import run_training_loop as train_steps
 
@@ -84,11 +86,36 @@ def train_agent(
         logged = _LoggingTrainer(trainer, budget, run)
         train_steps(logged, run, budget.last_step, every_steps=budget.checkpoint_every_steps)
     except WorkFailed as error:
-        error.partial = make_result("failed")
+        error.partial = _add_lr_schedule(make_result("failed"), trainer, run)
         raise
     finally:
         trainer.close()
-    return make_result("complete")
+    return _add_lr_schedule(make_result("complete"), trainer, run)
+
+
+@runtime_checkable
+class ScheduledTrainer(Protocol):
+    """A trainer whose learning rate depends on the budget."""
+
+    def describe_lr_schedule(self) -> list[dict[str, float]]:
+        """Return the frames and learning rates of each phase of training with one budget."""
+
+
+def _add_lr_schedule(result: Result, trainer: EpisodeTrainer, run: Run) -> Result:
+    """Record the schedule of a run whose budget has changed, which its settings do not give."""
+    phases = trainer.describe_lr_schedule() if isinstance(trainer, ScheduledTrainer) else []
+    if len(phases) < 2:
+        return result
+    changes = [
+        f"from {before['end_lr']:.3g} to {after['start_lr']:.3g} "
+        f"at {after['start_frames']:,} frames"
+        for before, after in itertools.pairwise(phases)
+    ]
+    run.note(
+        f"the budget changed during training, which moved the learning rate {', '.join(changes)}; "
+        "an uninterrupted run of this length has another schedule"
+    )
+    return replace(result, protocol={**result.protocol, "lr_schedule": phases})
 
 
 class EpisodeTrainer(Protocol):
@@ -146,7 +173,7 @@ class _LoggingTrainer:
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the wrapped trainer and restart the throughput measurement."""
-        self._trainer.load_state_dict(tensors, state)
+        self._trainer.load_state_dict(tensors, fill_lr_phases(state, self._run.earlier_config))
         self._start_step = self.step
         self._start_s = time.monotonic()
 

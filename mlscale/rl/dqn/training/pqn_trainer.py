@@ -11,10 +11,12 @@ import numpy as np
 
 from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.atari.autofire import Autofire
+from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
 from mlscale.rl.dqn.learning.rollouts import compute_lambda_returns
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer
 from mlscale.rl.dqn.training.episodes import EpisodeRecord
+from mlscale.rl.dqn.training.lr_schedule import SchedulePhase
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -77,6 +79,7 @@ class PqnTrainer:
         self.step = 0
         self._num_episodes = 0
         self._loss: float | None = None
+        self._phases: list[SchedulePhase] = []
 
     @property
     def epsilon(self) -> float:
@@ -134,15 +137,32 @@ class PqnTrainer:
             r_TL, ended_TL, value_TL, gamma=self._rollout.gamma, trace=self._rollout.trace
         )
         states_NS = torch.from_numpy(states_TLS).flatten(0, 1).permute(0, 3, 1, 2)
-        cooldown_steps = self._rollout.cooldown_steps
-        progress = min(1.0, self.step / (self._last_step - cooldown_steps))
-        steps_left = self._last_step - (self.step - a_TL.size)  # at the start of the rollout
-        lr_scale = min(1.0, steps_left / cooldown_steps) if cooldown_steps else 1.0
+        phase = SchedulePhase(self.step - a_TL.size, self._last_step, self._rollout.cooldown_steps)
+        if not self._phases or not phase.has_same_rates(self._phases[-1], self._rollout):
+            self._phases.append(phase)
+        progress, lr_scale = phase.get_position(self.step, a_TL.size)
         self._loss = self._components.learner.learn(
             states_NS, a_TL.reshape(-1), target_TL.reshape(-1), progress, lr_scale
         )
         self._components.explorer.learn(buffer, self.step)
         return episodes
+
+    def describe_lr_schedule(self) -> list[dict[str, float]]:
+        """Return the frames and learning rates of each phase of training with one budget."""
+        rollout_steps = self._rollout.steps * self._num_envs
+        end_steps = [*(phase.start_step for phase in self._phases[1:]), self.step]
+        return [
+            {
+                "start_frames": FRAME_SKIP * phase.start_step,
+                "end_frames": FRAME_SKIP * end_step,
+                "planned_frames": FRAME_SKIP * phase.budget_steps,
+                "start_lr": phase.compute_lr(
+                    self._rollout, phase.start_step + rollout_steps, rollout_steps
+                ),
+                "end_lr": phase.compute_lr(self._rollout, end_step, rollout_steps),
+            }
+            for phase, end_step in zip(self._phases, end_steps, strict=False)
+        ]
 
     def _make_feature_buffer(self) -> ReplayBuffer:
         """Create a buffer for one rollout's encoder features, to train the dynamics model on."""
@@ -203,6 +223,7 @@ class PqnTrainer:
             "step": self.step,
             "episodes": self._num_episodes,
             "loss": self._loss,
+            "lr_phases": [phase._asdict() for phase in self._phases],
             "screens": screens,
             "learner": learner,
             "explorer": explorer,
@@ -220,6 +241,7 @@ class PqnTrainer:
         self.step = int(state["step"])
         self._num_episodes = int(state["episodes"])
         self._loss = state["loss"]
+        self._phases = [SchedulePhase(**phase) for phase in state.get("lr_phases", ())]
         self._components.envs.load_state_dict(tensors, state["screens"])
         self._components.learner.load_state_dict(tensors, state["learner"])
         self._components.explorer.load_state_dict(tensors, state["explorer"])

@@ -18,6 +18,7 @@ from torch.utils.data import Dataset
 from mlscale.core.data.conversation_files import list_record_files
 from mlscale.core.data.holdout import SplitKeys, choose_prompt_positions, compute_position
 from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.source import hash_arrays
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.tasks.definition import Task
@@ -147,6 +148,7 @@ def build_chat_task(
         source,
         notes,
         test_selection=SPLIT_BY_CONTENT if summary["is_automatic"] else "default",
+        test_digest=hash_arrays([stored_P[sum(train_lengths) :][: sum(test_lengths)]]),
         list_split_keys=train.list_split_keys,
         max_length=max(train_lengths),
         train_tokens_P=stored_P[: sum(train_lengths)],

@@ -16,6 +16,7 @@ from mlscale.core.sweeps.report import (
     use_compact_ticks,
 )
 from mlscale.rl.atari.games import find_game
+from mlscale.rl.dqn.atari.study.record_curves import build_record_curve_blocks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -64,7 +65,10 @@ def write_report(run: Run, result: Result) -> None:
     if references:
         caption += " Thin lines with markers are reference agents, whose protocols may differ."
         comparison_tables.append(build_reference_table(references))
+    record_blocks = build_record_curve_blocks(run, rows, tables["curve_frames"])
+    record_section = Section("Relative to the world records", record_blocks, export_name="hwrns")
     sections = (
+        *([record_section] if record_blocks else []),
         Section(
             "Learning curves",
             (FigureBlock(svg=svg, caption=caption, alt=f"Learning curves on {', '.join(games)}"),),
