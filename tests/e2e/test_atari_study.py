@@ -90,7 +90,7 @@ def test_study_can_be_extended_and_evaluated(tmp_path: Path) -> None:
         "breakout": "study/breakout-s0",
         "berzerk": "study/berzerk-s0",
     }
-    assert "study/breakout-s0" in played.stderr
+    assert weights["breakout"]["lr_restart_frames"] == [1_024]
     watched = run_mlscale("atari", "watch", "--ckpt", "study", cwd=tmp_path)
     assert watched.returncode == 2
     assert "breakout, berzerk" in watched.stderr

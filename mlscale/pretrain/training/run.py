@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.data.source import hash_texts
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.resources.allocations import Allocation, estimate_torch_threads, in_workers
@@ -292,8 +291,9 @@ def _make_validation(
     group: TrainingGroup,
 ) -> Validation | None:
     """Mask the validation text, or return None if this rank does not validate."""
+    digest = hashlib.sha256("\n".join(corpus.held_out).encode()).hexdigest()
+    run.test_set = {"digest": digest} if corpus.held_out else {}
     if group.is_sharded:  # each rank evaluates its own copy
-        digest = hashlib.sha256("\n".join(corpus.held_out).encode()).hexdigest()
         group.check_inputs([("validation text", digest)])
     elif group.rank:
         return None

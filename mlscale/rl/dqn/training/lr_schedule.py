@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from mlscale.core.training.schedules import compute_decay_factor
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from mlscale.rl.dqn.hyperparameters import RolloutConfig
 
 
@@ -36,8 +38,20 @@ class SchedulePhase(NamedTuple):
         progress, scale = self.get_position(step, rollout_steps)
         return config.lr * compute_decay_factor(progress, "linear", config.lr_last) * scale
 
-    def has_same_rates(self, other: SchedulePhase, config: RolloutConfig) -> bool:
-        """Return whether both phases give every step the same learning rate."""
-        is_constant = config.lr_last == 1 and not self.cooldown_steps and not other.cooldown_steps
-        plans = [(phase.budget_steps, phase.cooldown_steps) for phase in (self, other)]
-        return is_constant or plans[0] == plans[1]
+
+def begin_phase(
+    phases: Sequence[SchedulePhase], phase: SchedulePhase, config: RolloutConfig, rollout_steps: int
+) -> list[SchedulePhase]:
+    """Append a phase, or merge it with the last one if its plan gives that one's rates too.
+
+    That is so for an unchanged budget, and for a cooldown that is added at the end of a run.
+    """
+    if phases:
+        last = phases[-1]
+        if all(
+            last.compute_lr(config, step, rollout_steps)
+            == phase.compute_lr(config, step, rollout_steps)
+            for step in (last.start_step + rollout_steps, phase.start_step)
+        ):
+            return [*phases[:-1], phase._replace(start_step=last.start_step)]
+    return [*phases, phase]

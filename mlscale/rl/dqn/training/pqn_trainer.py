@@ -16,7 +16,7 @@ from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
 from mlscale.rl.dqn.learning.rollouts import compute_lambda_returns
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer
 from mlscale.rl.dqn.training.episodes import EpisodeRecord
-from mlscale.rl.dqn.training.lr_schedule import SchedulePhase
+from mlscale.rl.dqn.training.lr_schedule import SchedulePhase, begin_phase
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -138,8 +138,7 @@ class PqnTrainer:
         )
         states_NS = torch.from_numpy(states_TLS).flatten(0, 1).permute(0, 3, 1, 2)
         phase = SchedulePhase(self.step - a_TL.size, self._last_step, self._rollout.cooldown_steps)
-        if not self._phases or not phase.has_same_rates(self._phases[-1], self._rollout):
-            self._phases.append(phase)
+        self._phases = begin_phase(self._phases, phase, self._rollout, a_TL.size)
         progress, lr_scale = phase.get_position(self.step, a_TL.size)
         self._loss = self._components.learner.learn(
             states_NS, a_TL.reshape(-1), target_TL.reshape(-1), progress, lr_scale

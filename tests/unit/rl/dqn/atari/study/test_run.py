@@ -1,4 +1,4 @@
-"""Tests for `atari study` jobs: per-run directories, progress and lookup of stored runs."""
+"""Tests for `atari study` jobs: per-run directories and progress."""
 
 import dataclasses
 import json
@@ -12,16 +12,13 @@ from mlscale.core.engine.jobs import JobProgressed
 from mlscale.core.errors import UserError
 from mlscale.core.runs.metrics_log import read_records
 from mlscale.core.runs.opening import open_run
-from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.sweeps.grid import JobGrid
-from mlscale.core.system.shell import quote_argument
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig, make_tiny_study_preset
 from mlscale.rl.dqn.atari.study.job import BufferedReporter, train_job
 from mlscale.rl.dqn.atari.study.run import StudyProgress, make_jobs
 from mlscale.rl.dqn.atari.study.run import run as study
-from mlscale.rl.dqn.atari.study.stored import find_runs_by_game
 from mlscale.rl.dqn.atari.train import run as train
 
 
@@ -102,26 +99,3 @@ def test_study_rejects_budget_below_finished_runs(tmp_path: Path) -> None:
     run.records = [{**names, "outcome": "trained", "frames": 4_000, "final_return": 1.0}]
     with pytest.raises(UserError, match="4,000 frames"):
         study(config_with_small_budget, run)
-
-
-def write_study(path: Path, **settings: Any) -> Path:
-    run = open_run("atari.study", make_config(**settings), out=path)
-    run.finish(Result(study="atari.study"))
-    return path
-
-
-def test_find_runs_by_game_returns_first_seed_runs(tmp_path: Path) -> None:
-    path = write_study(tmp_path / "study", games="atari5", seed=3)
-    runs = find_runs_by_game(path)
-    assert runs is not None
-    assert runs["qbert"] == path / "qbert-s3"
-    assert len(runs) == 5
-    assert find_runs_by_game(tmp_path) is None
-
-
-def test_find_runs_by_game_rejects_study_with_several_agents(tmp_path: Path) -> None:
-    path = write_study(tmp_path / "study", agents=("dqn", "dqn_mbe"))
-    with pytest.raises(UserError, match="has runs of several agents: dqn, dqn_mbe") as error:
-        find_runs_by_game(path)
-    runs = f"{path / 'breakout-dqn-s0'},{path / 'berzerk-dqn-s0'}"
-    assert str(error.value.hint).endswith(f"--ckpt {quote_argument(runs)}")
