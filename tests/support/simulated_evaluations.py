@@ -18,7 +18,7 @@ from mlscale.rl.atari.metrics.scoring import (
 )
 from mlscale.rl.atari.records import resolve_reference_scores
 
-OPTIONS = ScoringOptions(resamples=1)
+OPTIONS = ScoringOptions(resamples=100)
 REFERENCE = resolve_reference_scores(OPTIONS.records)
 
 
