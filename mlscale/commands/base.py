@@ -120,7 +120,7 @@ class Invocation(Generic[ConfigT]):
         overwrite: Whether to replace the run in `out` instead of resuming it.
         working_dir: Directory against which the paths in `config` are resolved. Default: the
             current directory.
-        notes: Messages to show before the run starts.
+        notes: Messages to show before the run starts. The result keeps the warnings among them.
         gates: Quality gates. They are not part of the configuration, so a rerun may change them.
         config_file: The file from which settings were read, if any.
         destination: The value of `--out`, if `rewrite` has derived another run directory from it.

@@ -33,7 +33,7 @@ from mlscale.core.resources.gpu_support import report_unsupported_gpus
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.runs.files import has_reusable_state, has_saved_progress
 from mlscale.core.runs.manifest import RUN_MANIFEST_FILE
-from mlscale.core.runs.reporter import use_reporter
+from mlscale.core.runs.reporter import WarningNote, use_reporter
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.system.encodings import use_encoding
@@ -107,6 +107,7 @@ def execute(
         try:
             run = open_invoked_run(invocation, label, reporter)
             run.is_path_typed = invocation.working_dir is None
+            run.notes += [str(note) for note in invocation.notes if isinstance(note, WarningNote)]
             with raise_on_interrupt(), track_run(run), run.defer_cleanup():
                 _run_and_record(invocation, run, recorder)
         except BaseException as error:

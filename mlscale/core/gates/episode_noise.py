@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 NUM_RESAMPLES = 5_000
 MAX_VALUES_PER_CHUNK = 1 << 21
+NOMINAL_POWER = 0.85
+"""Higher than the stated power, because Welch's degrees of freedom are only approximate."""
 SAME_TEST_CORRELATION = 0.99
 """Metrics that are this correlated, such as the mean and the median of one game, are one test."""
 
@@ -174,5 +176,5 @@ def _compute_noise(drop_B: FloatArray, degrees_of_freedom: float, num_tests: int
     error = max(float(drop_B.std()), (quantile - expected) / normal_value)
     critical_value = compute_critical_value(degrees_of_freedom, num_tests)
     margin = critical_value * error
-    ratio = compute_detectable_ratio(degrees_of_freedom, critical_value)
+    ratio = compute_detectable_ratio(degrees_of_freedom, critical_value, NOMINAL_POWER)
     return MetricNoise(max(0.0, expected + margin), max(0.0, expected + ratio * margin))

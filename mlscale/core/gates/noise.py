@@ -60,11 +60,13 @@ def compute_critical_value(degrees_of_freedom: float, num_tests: int) -> float:
     return -float(stdtrit(degrees_of_freedom, FALSE_ALARM_RATE / num_tests))
 
 
-def compute_detectable_ratio(degrees_of_freedom: float, critical_value: float) -> float:
-    """Return the ratio of the drop that a t-test detects with `POWER` to the test's margin."""
+def compute_detectable_ratio(
+    degrees_of_freedom: float, critical_value: float, power: float = POWER
+) -> float:
+    """Return the ratio of the drop that a t-test detects with `power` to the test's margin."""
     from scipy.special import nctdtrinc
 
-    noncentrality = float(nctdtrinc(degrees_of_freedom, 1 - POWER, critical_value))
+    noncentrality = float(nctdtrinc(degrees_of_freedom, 1 - power, critical_value))
     # The margin comes from a sample standard deviation, whose mean is c4 times the true one.
     half = degrees_of_freedom / 2
     c4 = math.exp(math.lgamma(half + 0.5) - math.lgamma(half)) / math.sqrt(half)

@@ -1,6 +1,7 @@
 """Tests for the PQN learner on Atari: determinism, resumption and frame preprocessing."""
 
 import dataclasses
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
 from mlscale.rl.dqn.atari.networks import SampleNorm, make_atari_q_network
 from mlscale.rl.dqn.atari.presets import choose_default_preset, make_parallel_preset
 from mlscale.rl.dqn.atari.train import run as train
+from mlscale.rl.dqn.atari.trained import make_agent_from_runs
 from mlscale.rl.dqn.learning.rollouts import PqnLearner
 
 
@@ -100,6 +102,39 @@ def test_cooldown_added_to_finished_run_equals_one_run(tmp_path, monkeypatch):
     assert_runs_equal(extended, train_and_load_checkpoint(tmp_path / "whole", config))
     factors = [1 - 0.9 * 128 / 250, 0.1, 0.1 * 256 / 262, 0.1 * 128 / 262]
     assert rates == pytest.approx([5e-4 * factor for factor in factors])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("records_phases", [True, nightly(False)])
+def test_extended_run_records_the_learning_rates_that_it_used(
+    records_phases, tmp_path, monkeypatch
+):
+    rates, update = [], PqnLearner._update
+    monkeypatch.setattr(
+        PqnLearner, "_update", lambda *arguments: rates.append(arguments[-1]) or update(*arguments)
+    )
+    protocols = []
+    for frames in (1_024, 2_048, 2_048):
+        config = make_cooldown_config(frames, cooldown_steps=0)
+        run = open_run("atari.train", config, out=tmp_path / "run")
+        protocols.append(run.finish(train(config, run))["protocol"])
+        if frames == 1_024 and not records_phases:
+            file = tmp_path / "run" / "checkpoints" / "256" / "state.json"
+            state = json.loads(file.read_text())
+            del state["lr_phases"]
+            file.write_text(json.dumps(state))
+    assert "lr_schedule" not in protocols[0]
+    assert protocols[1] == protocols[2]
+    phases = protocols[1]["lr_schedule"]
+    assert [(phase["start_frames"], phase["end_frames"]) for phase in phases] == [
+        (0, 1_024),
+        (1_024, 2_048),
+    ]
+    assert [phase[key] for phase in phases for key in ("start_lr", "end_lr")] == rates
+    assert rates[2] > rates[1]
+    assert make_agent_from_runs([tmp_path / "run"]).weights["breakout"]["lr_restart_frames"] == [
+        1_024
+    ]
 
 
 def test_cooldown_must_be_shorter_than_budget():
