@@ -51,7 +51,7 @@ def check(document, baselines, *flags):
 
 
 def compute_t_test_drop(error, degrees_of_freedom, num_tests):
-    """Return the drop that a one-sided t-test with Bonferroni's correction detects 80% of the time."""
+    """Return the drop that a one-sided, Bonferroni-corrected t-test detects with 80% power."""
     critical = stats.t.isf(0.05 / num_tests, degrees_of_freedom)
     return error * optimize.brentq(
         lambda shift: stats.nct.sf(critical, degrees_of_freedom, shift) - 0.8, 0, 2 * critical + 2

@@ -59,7 +59,7 @@ def summarize_gates(gates: Sequence[GateOutcome]) -> Iterator[SummaryBlock]:
     yield table
     if has_noise:
         yield f"An unchanged model fails about {FALSE_ALARM_RATE:.0%} of such checks, or fewer."
-        yield f"A drop of the detectable size fails its gate in about {POWER:.0%} of checks, or more."
+        yield f"A drop of the detectable size fails about {POWER:.0%} of them, or more."
     elif any(gate["ci95"] or gate.get("baseline_ci95") for gate in gates):
         yield "95% confidence intervals are in brackets; gates compare the values."
     yield f"{sum(gate['passed'] for gate in gates)} of {format_count(len(gates), 'gate')} passed"
