@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.atari.study.results import GameReturnRow
 
-FIGURE_HEIGHT_IN = 3.4
+FIGURE_HEIGHT_IN = 3.9
 
 
 def compute_record_curves(
@@ -93,7 +93,7 @@ def build_record_curve_blocks(
         columns=(
             Column("agent"),
             Column("frames", "number", 0),
-            *(Column(name, "percent", 3) for name in ("IQM HWRNS", "CI low", "CI high")),
+            *(Column(name, "percent", 3) for name in ("IQM HWRNS (%)", "95% CI low", "95% CI high")),
         ),
         rows=tuple(
             (
