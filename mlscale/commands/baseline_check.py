@@ -54,7 +54,7 @@ def read_baselines(
     """
     assert command.metrics is not None  # noqa: S101 - the caller has checked that
     baselines = {}
-    for path in config.baseline:
+    for path in config.baseline or ():
         if path.as_posix() in baselines:
             raise UserError(f"--baseline {path} is given twice", "give each baseline once")
         baseline = baselines[path.as_posix()] = read_result(path)

@@ -39,9 +39,9 @@ class CheckConfig(SeededConfig):
 
     seed: int = opt(0, help="Ignored; the run keeps its own seed.", ge=0)
     run: Path = opt(help="Run directory or result JSON file.", argument=True, metavar="RUN")
-    baseline: tuple[Path, ...] = make_repeatable(
+    baseline: tuple[Path, ...] | None = make_repeatable(
         opt(
-            (),
+            None,
             help="Run directory or result JSON file to compare with. Repeat it with runs of other "
             "seeds to compare with their mean.",
             metavar="RUN",
@@ -77,7 +77,7 @@ class CheckConfig(SeededConfig):
 def _move_gates_to_config(invocation: Invocation[CheckConfig]) -> Invocation[CheckConfig]:
     """Apply `--require` to the checked run, instead of to the check's own result."""
     config = invocation.config
-    for path in (config.run, *config.baseline):
+    for path in (config.run, *(config.baseline or ())):
         if invocation.out is not None and invocation.out.resolve() == path.resolve():
             raise UserError(
                 f"--out would replace {path}", "choose another directory, or omit --out"
@@ -93,7 +93,7 @@ def _check_junit_file(invocation: Invocation[CheckConfig]) -> None:
     if config.junit is None:
         return
     inputs = invocation.config_files
-    for path in (config.run, *config.baseline):
+    for path in (config.run, *(config.baseline or ())):
         inputs += find_run_files(path, RunPolicy()) if path.is_dir() else [path]
     check_replaceable(
         [config.junit],

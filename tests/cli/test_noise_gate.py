@@ -290,3 +290,12 @@ def test_noise_of_rl_eval_comes_from_its_episodes():
         margin, rel=0.05
     )
     assert run_command(["runs", "check", "s1", "--baseline", "s0", "--tolerance", "noise"]) == 0
+
+
+def test_stored_check_with_a_single_baseline_can_be_repeated():
+    assert (
+        check(make_training(0, test_loss=1), [make_training(1, test_loss=1)], "--out", "out") == 0
+    )
+    config = json.loads(Path("out/config.json").read_text())
+    Path("out/config.json").write_text(json.dumps(config | {"baseline": "base0.json"}))
+    assert run_command(["runs", "resume", "out"]) == 0

@@ -21,9 +21,9 @@ NOISE_TOLERANCE = "noise"
 """The value of `--tolerance` that selects these tests."""
 FALSE_ALARM_RATE = 0.05
 POWER = 0.8
-SKEW_ALLOWANCE = 1.15
-"""Widens the margin over seeds. An occasional bad seed gives a metric a longer tail than a t-test
-assumes, and a few baselines cannot reveal the shape of that tail."""
+SKEW_ALLOWANCE = 1.4
+"""The detectable drop over seeds is up to this multiple of a t-test's. An occasional bad seed gives
+a metric a longer tail than the test assumes, and a few baselines cannot reveal its shape."""
 COUNT_UNITS = ("episodes", "games")
 
 
@@ -67,10 +67,13 @@ def compute_detectable_ratio(
     from scipy.special import nctdtrinc
 
     noncentrality = float(nctdtrinc(degrees_of_freedom, 1 - power, critical_value))
-    # The margin comes from a sample standard deviation, whose mean is c4 times the true one.
+    return noncentrality / critical_value / _compute_c4(degrees_of_freedom)
+
+
+def _compute_c4(degrees_of_freedom: float) -> float:
+    """Return the mean of a sample standard deviation, as a fraction of the true one."""
     half = degrees_of_freedom / 2
-    c4 = math.exp(math.lgamma(half + 0.5) - math.lgamma(half)) / math.sqrt(half)
-    return noncentrality / critical_value / c4
+    return math.exp(math.lgamma(half + 0.5) - math.lgamma(half)) / math.sqrt(half)
 
 
 def estimate_seed_noise(
@@ -91,7 +94,8 @@ def estimate_seed_noise(
         if all(is_finite_number(baseline.get(name, {}).get("value")) for baseline in baselines)
     }
     degrees_of_freedom = len(baselines) - 1
-    critical_value = SKEW_ALLOWANCE * compute_critical_value(degrees_of_freedom, len(known) or 1)
+    widening = SKEW_ALLOWANCE * _compute_c4(degrees_of_freedom)
+    critical_value = widening * compute_critical_value(degrees_of_freedom, len(known) or 1)
     ratio = compute_detectable_ratio(degrees_of_freedom, critical_value)
     noise = {}
     for name, metrics in known.items():

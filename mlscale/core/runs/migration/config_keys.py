@@ -87,6 +87,9 @@ RENAMED_CHOICES: StudyTable[Mapping[str, str]] = {
 }
 """Today's spelling of old choices, by today's dotted key."""
 
+LISTED_KEYS = {("runs.check", "baseline")}
+"""The study and key of each setting that was a single text, and is now a list."""
+
 
 def rename_config(study: str, values: Mapping[Any, Any]) -> dict[Any, Any]:
     """Return settings with today's names and choices, in their original order.
@@ -111,6 +114,8 @@ def rename_config(study: str, values: Mapping[Any, Any]) -> dict[Any, Any]:
                 value = rename_group(value, f"{old_prefix}{old_name}.", f"{new_prefix}{new_name}.")
             else:
                 value = _rename_choice(value, choices.get(new_prefix + new_name, {}))
+            if isinstance(value, str) and (study, new_prefix + new_name) in LISTED_KEYS:
+                value = [value]
             renamed[name if new_name == old_name or new_name in group else new_name] = value
         return renamed
 

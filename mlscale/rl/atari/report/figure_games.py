@@ -78,6 +78,7 @@ def plot_game_scores(figure: Figure, agents: Sequence[AgentScoreRow], scale: Sco
     if len(agents) == 1:
         handles = _plot_bars(axes, [float(values[0] or 0) for _, values in games], span, scale)
     else:
+        axes.set_xlim(span.left, span.right)  # Autoscaling fails if all dots are off the scale.
         handles = _plot_dots(axes, agents, games, span)
     handles += [draw_reference_line(axes, scale), *_shade_off_scale_strip(axes, span)]
     axes.set_yticks(range(len(games)), [truncate_label(name) for name, _ in games], fontsize=8.5)

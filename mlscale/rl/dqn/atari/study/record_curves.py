@@ -93,7 +93,10 @@ def build_record_curve_blocks(
         columns=(
             Column("agent"),
             Column("frames", "number", 0),
-            *(Column(name, "percent", 3) for name in ("IQM HWRNS (%)", "95% CI low", "95% CI high")),
+            *(
+                Column(name, "percent", 3)
+                for name in ("IQM HWRNS (%)", "95% CI low", "95% CI high")
+            ),
         ),
         rows=tuple(
             (
