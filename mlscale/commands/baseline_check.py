@@ -302,12 +302,12 @@ class BaselineCheck:
             try:
                 samples = read_episodes(self._document, list(self._baselines.values()))
                 noise = samples and estimate_episode_noise(samples, directions)
-            except (LookupError, TypeError, ValueError):
+            except (AttributeError, LookupError, TypeError, ValueError):
                 problem = "the run or its baseline does not list its episodes"
                 hint = f"repeat the command that made it, or {hint}"
             else:
                 if noise:
-                    return noise  # type: ignore[no-any-return]
+                    return noise
                 if samples:
                     problem = "the evaluations have too few episodes"
                     hint = f"evaluate with --episodes 2 or more, or {hint}"

@@ -96,7 +96,7 @@ def collect_agent(
         for note in note_random_like_scores(whole, reference):
             run.note(note)
     rows = [
-        {"agent": entry.name} | {name: record[name] for name in EPISODE_COLUMNS}
+        {"agent": entry.name, **{name: record[name] for name in EPISODE_COLUMNS}}
         for seeds in complete.values()
         for episodes in seeds
         for record in episodes
@@ -137,7 +137,7 @@ def collect_training_runs(
     finished = _get_finished_episodes(config, run, grid)
     seeds = range(config.seed, config.seed + config.seeds)
     agents = []
-    rows = []
+    rows: list[Record] = []
     for name in dict.fromkeys(trained.agent for trained in training_runs):
         own_runs = [trained for trained in training_runs if trained.agent == name]
         has_training_seeds = len({trained.game for trained in own_runs}) < len(own_runs)
@@ -153,7 +153,7 @@ def collect_training_runs(
             for seed, episodes in by_seed.items():
                 complete.setdefault(trained.game, []).append(episodes)
                 policies.setdefault(trained.game, []).append(trained.policy)
-                cells = {"agent": name, "game": trained.game, "seed": seed}
+                cells: Record = {"agent": name, "game": trained.game, "seed": seed}
                 cells["frames"] = trained.weights["frames"]
                 rows += [
                     cells | {"episode": number, "score": record["score"]}

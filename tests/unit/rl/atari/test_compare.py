@@ -14,7 +14,7 @@ from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.agents.base import StoredScore
-from mlscale.rl.atari.config import CompareConfig, EvalConfig, ScoreConfig
+from mlscale.rl.atari.config import CompareConfig, EvalConfig, GamesConfig
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.published import (
@@ -59,7 +59,8 @@ def get_error(*agents: str) -> tuple[str, str | None]:
 def write_evaluation(out: str, rows: list[dict[str, Any]], **changes: Any) -> None:
     config = EvalConfig(agent="random", games="pong")
     run = open_run("atari.eval", config, out=Path(out))
-    agent = {"agent": "random", "frames": 0, "origin": "evaluated with protocol A", "games": rows}
+    agent = {"agent": "random", "frames": 0, "origin": "evaluated with protocol A", "caveats": []}
+    agent["games"] = [{"hwrns": None, "seeds": 1, **row} for row in rows]
     run.finish(Result(study="atari.eval", tables={"agents": [agent]}, **changes))
 
 
@@ -173,10 +174,8 @@ def test_compare_rejects_incomplete_evaluation(status: Any) -> None:
 
 
 def test_compare_rejects_run_of_other_study() -> None:
-    open_run("atari.score", ScoreConfig(file=Path("s.csv")), out=Path("run")).finish(
-        Result(study="atari.score")
-    )
-    assert "atari.score, not an evaluation" in get_error("run")[0]
+    open_run("atari.games", GamesConfig(), out=Path("run")).finish(Result(study="atari.games"))
+    assert "atari.games, not an evaluation" in get_error("run")[0]
 
 
 def test_compare_rejects_empty_directory(workdir: Path) -> None:

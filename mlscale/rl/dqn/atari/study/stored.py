@@ -55,7 +55,7 @@ def find_study_runs(path: Path, agent: str = "") -> StudyRuns | None:
     games = [game.rom_id for game in parse_games(config.games)]
     seeds = range(config.seed, config.seed + config.seeds)
     checkpoints = _find_last_checkpoints(path)
-    paths = {}
+    paths: dict[tuple[str, str], list[Path]] = {}
     omitted = []
     for name, game in itertools.product([agent] if agent else config.agents, games):
         by_seed = {seed: checkpoints.get((name, game, seed)) for seed in seeds}

@@ -54,6 +54,7 @@ def test_make_agent_from_runs_combines_runs_of_two_games(train_run: MakeRun) -> 
         "run": alien.as_posix(),
         "step": 50,
         "frames": 200,
+        "seed": 0,
     }
     assert make_agent_from_runs([pong]).train_frames == 400
     agent = entry.factory(Task(game="alien", action_ids=tuple(range(18))))
