@@ -84,6 +84,7 @@ RUN_METRICS = MetricSet(
         *prefix_names("initial_", *_ACCURACIES, *_LOSSES, "tokens", "chars"),
     ),
     timings=_SPEEDS,
+    details=("loss", "accuracy"),  # of the training text, which may differ between the runs
     conditions={
         "corpus": "protocol.corpus",
         **read_conditions("config", "validation", "validation_chars", "mask_frac"),

@@ -106,3 +106,16 @@ def test_test_data_files_decide_even_if_the_tokens_differ():
     document["test_set"]["digest"] = "of another tokenizer"
     Path("grown.json").write_text(json.dumps(document))
     assert is_comparable("grown.json")
+
+
+@pytest.mark.slow
+def test_reports_are_comparable_if_their_runs_have_the_same_test_set():
+    save_text_model("LlamaForCausalLM")
+    texts = list(dict.fromkeys(make_texts(120)))
+    options = {"model": "model", "seq_len": 16, "epochs": 1, "gpus": 2, "engine": "simulate"}
+    for name, num_train, first_test in (("base", 40, 70), ("grown", 60, 70), ("other", 40, 80)):
+        write_split("text", Path(f"{name}_data"), "train", texts[:num_train])
+        write_split("text", Path(f"{name}_data"), "test", texts[first_test : first_test + 20])
+        mlscale.run("decentral.train", data=f"{name}_data", out=f"{name}_run", **options)
+        assert run_command(["decentral", "report", f"{name}_run", "--out", name]) == 0
+    assert (is_comparable("grown"), is_comparable("other")) == (True, False)

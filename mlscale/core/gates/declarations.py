@@ -31,7 +31,8 @@ class MetricSet:
         lower: Metrics for which lower is better.
         neither: Counts and diagnostics, which a baseline check skips by default.
         timings: Metrics that depend on the machine's speed, which it also skips by default.
-        details: Metrics that break another one down, which it compares only if they are named.
+        details: Metrics that break another one down or depend on the training data, which it
+            compares only if they are named.
         counts: Metrics that count successes among `n` samples, and are compared as rates.
         worst_values: The worst possible value of each metric that has one, e.g. 0 for accuracy.
         over_seeds: Metrics whose `n` counts the completed seeds, out of the config's `seeds`.

@@ -55,6 +55,7 @@ class LoadedRun:
         training_runs: The training runs that it contains.
         plotted_configs: The configurations whose topologies are plotted.
         accuracy_name: What the task's accuracy is called.
+        test_set: Identifies its test examples, if its result does.
         is_benchmark: Whether it is a run of `decentral bench`.
         lrs: The learning rates that a benchmark has tried, if it was given `--lrs`.
         names: The names that a benchmark's `--names` has assigned.
@@ -65,6 +66,7 @@ class LoadedRun:
     training_runs: list[TrainingRun]
     plotted_configs: list[TrainConfig]
     accuracy_name: str
+    test_set: dict[str, Any]
     is_benchmark: bool = False
     lrs: tuple[float, ...] = ()
     names: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -90,6 +92,8 @@ def run(config: ReportConfig, run: Run) -> Result:
         run.study, training_runs, protocol=_build_protocol(stored), comparison=comparison
     )
     _log_training_runs(training_runs, run)
+    if all(loaded.test_set == stored[0].test_set for loaded in stored):
+        run.test_set = stored[0].test_set
     if run.path is not None:
         plotted_configs = [training for loaded in stored for training in loaded.plotted_configs]
         tasks = " and ".join(
@@ -128,6 +132,7 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     if settings.get("use_task_lr") and lr:
         settings["lr"] = lr  # the task's optimizer replaced the default
     accuracy_name = name_accuracy("accuracy", stored.result.get("protocol") or {})
+    test_set = stored.result.get("test_set", {})
     if stored.study == BENCH_STUDY:
         bench = from_dict(BenchConfig, settings, where=where)
         if bench.use_task_lr and not lr:  # Without a result, only the records name the rate.
@@ -140,6 +145,7 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
             collect_reported_runs(fill_selection_losses(records), bench),
             bench.drawn(bench.epochs),
             accuracy_name,
+            test_set,
             is_benchmark=True,
             lrs=bench.lrs,
             names=dict(assigned),
@@ -151,7 +157,7 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     # An unfinished run is compared at its last epoch, as the note above says.
     training = TrainingRun(cell=cell, seed=config.seed, epochs=records, outcome="trained")
     options = _get_compared_options(config) | rules
-    return LoadedRun(path, options, [training], [config] if graph else [], accuracy_name)
+    return LoadedRun(path, options, [training], [config] if graph else [], accuracy_name, test_set)
 
 
 def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
