@@ -73,7 +73,11 @@ def test_answers_import_without_torch():
             "is 0 over its last 100 training episodes. It succeeded in 0 of 250 episodes.",
         ),
         ("rl.eval", {"mean_return": -3}, "on Maze is -3 over 4 episodes."),
-        ("atari.train", {"episodes": 2, "final_return": 5}, "Random play scores -20.7."),
+        (
+            "atari.train",
+            {"episodes": 2, "final_return": 5},
+            "The published score of random play is -20.7.",
+        ),
         ("qd.run", {"coverage": 0, "max_fitness": None}, "the archive is empty."),
         ("qd.run", {"coverage": 0.3, "max_fitness": 0, "qd_score": 7}, "3 of 10 cells (30.0%)"),
         ("walk.train", {"fell": 4.0, "speed_at_0.5": None}, "4 of 4 robots fell."),

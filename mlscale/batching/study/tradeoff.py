@@ -98,8 +98,8 @@ def describe_recommendation(choice: Recommendation | None, rows: Sequence[Method
     margin = f"{100 * choice['margin']:g}%"
     if choice["method"] == choice["best"]:
         return (
-            f"{method}. It has the lowest validation loss, and no method with fewer steps is "
-            f"within {margin} of it (--loss-margin)."
+            f"{method}. Of the methods that completed every seed, it has the lowest validation "
+            f"loss, and none with fewer steps is within {margin} of it (--loss-margin)."
         )
     is_confirmed = choice["noninferiority"] == "non-inferior"
     evidence = "rules out" if is_confirmed else "does not rule out"

@@ -73,5 +73,6 @@ def _describe_traffic(document: Document) -> str:
     text = f"A replica sends {format_bytes(round(sent_bytes))} per step"
     reference_bytes = tables.get("all_reduce", {}).get("sent_bytes_per_step")
     if reference_bytes and document["protocol"]["algorithm"] != "allreduce":
-        text += f", {format_magnitude(sent_bytes / reference_bytes, 2)} times as much as all-reduce"
+        factor = format_magnitude(sent_bytes / reference_bytes, 2)
+        text += f", {factor} times as much as all-reduce would"
     return text

@@ -27,7 +27,7 @@ def answer_train(document: Document) -> str:
     text = describe_final_return(values, game.display_name)
     if "final_return" not in values:
         return join_sentences(text)
-    return join_sentences(text, f"Random play scores {game.random:,g}")
+    return join_sentences(text, f"The published score of random play is {game.random:,g}")
 
 
 def answer_watch(document: Document) -> str:
@@ -62,7 +62,7 @@ def answer_study(document: Document) -> str:
         if row["second"] == baseline
     ]
     if not differences:
-        baseline = "random play"
+        baseline = "the published score of random play"
         differences = [_subtract_random_score(row) for row in rows]
     metric = f"training return after {protocol['frames']:,} frames"
     return join_sentences(describe_differences(metric, baseline, differences) + exclusions)
