@@ -15,6 +15,7 @@ from mlscale.commands.resolution import resolve_config
 from mlscale.commands.values import get_tuple_item_type, keeps_commas, parse_count
 from mlscale.core.config import get_choices, is_dict_option, unwrap_optional
 from mlscale.core.errors import UserError
+from mlscale.core.runs.migration.config_keys import LISTED_KEYS
 
 JSON = '{"steps": 5000, "tensorboard": false, "log_to": ["wandb"], "learn": {"lr": 0.001}}'
 YAML = "steps: 5_000\t# total\ntensorboard:\tno\t\nlog_to: [wandb]\nlearn:\n  lr: 1e-3\n"
@@ -99,7 +100,8 @@ def test_config_file_accepts_the_name_of_every_flag(tmp_path: Path) -> None:
                 group = expected
                 for parent in parents:
                     group = group.setdefault(parent, {})
-                group[key] = f"value {index}"
+                is_listed = (command.name, key) in LISTED_KEYS
+                group[key] = [f"value {index}"] if is_listed else f"value {index}"
         assert "seed" in settings
         for separator in "-_":
             (tmp_path / "c.json").write_text(json.dumps(settings).replace("-", separator))

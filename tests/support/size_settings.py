@@ -191,7 +191,7 @@ OTHER_SETTINGS = {
         min_batch_size max_batch_size fixed_batch_sizes branches
     """,
     "valid only for Atari": "rl.train:learn.shift_pixels rl.study:learn.shift_pixels",
-    "not a size": "seed ranks_per_nic",
+    "not a size": "seed ranks_per_nic versus",
 }
 """Keys, or COMMAND:KEY, of the integer and unbounded settings that allocate nothing up front."""
 
