@@ -2,6 +2,7 @@
 
 import json
 import re
+import runpy
 import sys
 from pathlib import Path
 
@@ -20,7 +21,6 @@ from safetensors.numpy import save_file
 from mlscale.commands.registry import get_all_commands
 from mlscale.core.runs.schema_ids import RESULT_SCHEMA_ID
 from mlscale.quant.loading.vision.catalog import read_catalog
-from mlscale.quant.loading.vision.generate import TIMM_FAMILIES
 
 
 def make_output(**result):
@@ -201,7 +201,8 @@ def test_cases_cover_every_command_and_vision_family():
 
     names = {entry.name for entry in read_catalog()}
     assert set(VISION_MODELS) <= names
-    assert sum(name.startswith("timm/") for name in VISION_MODELS) == len(TIMM_FAMILIES)
+    timm_families = runpy.run_path(ROOT / "scripts/generate_vision_catalog.py")["TIMM_FAMILIES"]
+    assert sum(name.startswith("timm/") for name in VISION_MODELS) == len(timm_families)
     family = re.compile(r"^torchvision/([a-z]+(?:_v\d)?)", re.MULTILINE)
     assert set(family.findall("\n".join(VISION_MODELS))) == set(family.findall("\n".join(names)))
 

@@ -1,6 +1,6 @@
 """Match tensor names and shapes with a table of torchvision and timm architectures.
 
-This imports neither library. `python -m mlscale.quant.loading.vision.generate` writes the table.
+This imports neither library. `scripts/generate_vision_catalog.py` writes the table.
 """
 
 from __future__ import annotations
