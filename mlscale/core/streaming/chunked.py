@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from mlscale.core.streaming.mode import get_mode, override_mode
 from mlscale.core.streaming.product_cache import multiply_cached
 from mlscale.core.streaming.read_cache import is_caching_reads
 
@@ -31,8 +32,6 @@ CPU_CHUNK_NUMEL = 1 << 18
 """Values processed at a time by elementwise operators, few enough to stay in the CPU cache."""
 GPU_CHUNK_NUMEL = 1 << 25
 
-_are_small_chunks_allowed = [False]
-
 
 @runtime_checkable
 class _StoredTensor(Protocol):
@@ -46,16 +45,13 @@ class _StoredTensor(Protocol):
 @contextlib.contextmanager
 def allow_small_chunks() -> Iterator[None]:
     """Let a CPU multiply by any lazy weight in chunks, which changes how the sums are rounded."""
-    _are_small_chunks_allowed.append(True)
-    try:
+    with override_mode(allows_small_chunks=True):
         yield
-    finally:
-        _are_small_chunks_allowed.pop()
 
 
 def prefers_chunks(matrix: Tensor) -> bool:
     """Return whether to read a lazy matrix in small chunks. The read cache keeps it whole."""
-    is_allowed = _are_small_chunks_allowed[-1] and not is_caching_reads()
+    is_allowed = get_mode().allows_small_chunks and not is_caching_reads()
     return is_allowed and matrix.is_cpu and matrix.numel() > 2 * SMALL_MATMUL_CHUNK_NUMEL
 
 

@@ -28,14 +28,20 @@ from mlscale.core.streaming.chunked import (
     MAX_UNCHUNKED_NUMEL,
     prefers_chunks,
 )
+from mlscale.core.streaming.deferral import (
+    Snapshot,
+    make_concatenated_source,
+    make_edited_source,
+    make_operator_source,
+    read_snapshots,
+)
+from mlscale.core.streaming.mode import get_mode, override_mode
 from mlscale.core.streaming.read_cache import is_caching_reads, read_cached
 from mlscale.core.streaming.sources import (
     ComputedSource,
-    ConcatenatedSource,
     ConvertedSource,
     FileSource,
     MemorySource,
-    RowwiseSource,
     TensorSource,
     compute_span,
     iter_ranges,
@@ -51,16 +57,9 @@ aten = torch.ops.aten
 CPU = torch.device("cpu")
 MAX_RESIDENT_VECTOR_NUMEL = 1 << 20
 """Vectors up to this size, such as norm gains and biases, are computed instead of deferred."""
-MIN_CONCATENATED_RANGE_NUMEL = 256
-"""Parts that interleave more finely than this are concatenated whole on each read."""
 ADDRESS_SPACING = 1 << 44
-ROWWISE_OPERATORS = (aten.add.Tensor, aten.sub.Tensor, aten.mul.Tensor, aten.div.Tensor)
-"""Deferred operators that are computed only for the rows read, e.g. to dequantize a weight. Their
-rounding does not depend on the position of a value, as that of vectorized `exp` does."""
 
 _addresses = itertools.count(-ADDRESS_SPACING, -ADDRESS_SPACING)
-_deferral = [False]
-"""A stack that all threads share, because Transformers loads weights in a thread pool."""
 
 
 @dataclass(slots=True)
@@ -74,32 +73,6 @@ class LazyStorage:
     source: TensorSource
     numel: int
     address: int = field(default_factory=lambda: next(_addresses))
-
-
-@dataclass(frozen=True, slots=True)
-class _Snapshot:
-    """A strided view of a source, which later in-place operators do not change."""
-
-    source: TensorSource
-    shape: tuple[int, ...]
-    strides: tuple[int, ...]
-    offset: int
-
-    def read(self, device: torch.device = CPU) -> Tensor:
-        if not math.prod(self.shape):
-            return torch.empty(self.shape, dtype=self.source.dtype, device=device)
-        span = compute_span(self.shape, self.strides)
-        values = self.source.read(self.offset, self.offset + span, device)
-        return values.as_strided(self.shape, self.strides)
-
-    @property
-    def has_seekable_rows(self) -> bool:
-        row_span = compute_span(self.shape[1:], self.strides[1:])
-        return self.source.is_seekable and self.strides[0] >= row_span
-
-    def select_rows(self, start: int, stop: int) -> _Snapshot:
-        offset = self.offset + start * self.strides[0]
-        return replace(self, shape=(stop - start, *self.shape[1:]), offset=offset)
 
 
 class LazyTensor(Tensor):
@@ -198,8 +171,9 @@ class LazyTensor(Tensor):
         """Run an operator that has a lazy argument."""
         kwargs = kwargs or {}
         is_large = any(isinstance(arg, LazyTensor) and _is_large(arg, func) for arg in args)
+        is_deferring = get_mode().is_deferring
         # In inference mode, composite operators such as `linear` and `reshape` arrive whole.
-        is_composite = func.is_view or is_large or _deferral[-1] or func is aten.embedding.default
+        is_composite = func.is_view or is_large or is_deferring or func is aten.embedding.default
         if is_composite and (result := _decompose(func, args, kwargs)) is not NotImplemented:
             return result
         if func._schema.is_mutable:
@@ -210,9 +184,9 @@ class LazyTensor(Tensor):
             return _make_views(func, args, kwargs)
         if func in (aten._to_copy.default, aten.clone.default):
             return _copy(func, args[0], kwargs)
-        if _deferral[-1] and func in (aten.cat.default, aten.stack.default):
+        if is_deferring and func in (aten.cat.default, aten.stack.default):
             return _concatenate(func, *args, **kwargs)
-        if _deferral[-1]:
+        if is_deferring:
             return _defer(func, args, kwargs)
         if is_large and func in CHUNKED_OPERATORS and _are_seekable(args):
             return CHUNKED_OPERATORS[func](*args, **kwargs)
@@ -222,11 +196,8 @@ class LazyTensor(Tensor):
 @contextlib.contextmanager
 def defer_operations(*, enabled: bool = True) -> Iterator[None]:
     """Make operators on lazy tensors return lazy tensors, which are recomputed on every read."""
-    _deferral.append(enabled)
-    try:
+    with override_mode(is_deferring=enabled):
         yield
-    finally:
-        _deferral.pop()
 
 
 def materialize(tensor: Tensor) -> Tensor:
@@ -279,9 +250,9 @@ def _decompose(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return func._op_dk(key, *args, **kwargs)
 
 
-def _take_snapshot(tensor: LazyTensor) -> _Snapshot:
+def _take_snapshot(tensor: LazyTensor) -> Snapshot:
     offset = int(tensor.storage_offset())
-    return _Snapshot(tensor.lazy_storage.source, tuple(tensor.shape), tensor.stride(), offset)
+    return Snapshot(tensor.lazy_storage.source, tuple(tensor.shape), tensor.stride(), offset)
 
 
 def _read(tensor: LazyTensor, *, copy: bool = False) -> Tensor:
@@ -351,7 +322,7 @@ def _reinterpret(tensor: LazyTensor, dtype: torch.dtype) -> Any:
 def _copy(func: Any, tensor: LazyTensor, options: dict[str, Any]) -> Any:
     """Run `_to_copy` or `clone`. Outside `defer_operations`, a clone is an ordinary tensor."""
     is_clone = func is aten.clone.default
-    if not _is_small_vector(tensor) and (_deferral[-1] or not is_clone):
+    if not _is_small_vector(tensor) and (get_mode().is_deferring or not is_clone):
         return _convert(tensor, **options)
     values = _read(tensor, copy=True)
     if not is_clone:
@@ -384,35 +355,15 @@ def _convert(tensor: LazyTensor, **options: Any) -> Tensor:
     return LazyTensor(LazyStorage(source, numel), layout, device)
 
 
-def _capture(arguments: Any) -> Callable[[], Any]:
-    """Return a function that gives the arguments with their current values, on the CPU."""
-    captured = map_instances(Tensor, _capture_tensor, arguments)
-    return lambda: map_instances(_Snapshot, _Snapshot.read, captured)
+def _capture(arguments: Any) -> Any:
+    """Replace each tensor in nested arguments with a snapshot of its current values."""
+    return map_instances(Tensor, _capture_tensor, arguments)
 
 
-def _capture_tensor(tensor: Tensor) -> _Snapshot:
+def _capture_tensor(tensor: Tensor) -> Snapshot:
     return _take_snapshot(
         tensor if isinstance(tensor, LazyTensor) else to_lazy(tensor.to(CPU, copy=True))
     )
-
-
-def _make_rowwise_source(func: Any, args: tuple[Any, ...], layout: Tensor) -> TensorSource | None:
-    """Return the result of an elementwise operator, if its operands can be read row by row."""
-    captured = map_instances(Tensor, _capture_tensor, args)
-
-    def has_rows(operand: Any) -> bool:
-        is_matrix = isinstance(operand, _Snapshot) and len(operand.shape) == 2
-        return is_matrix and operand.shape[0] == len(layout)
-
-    if not all(operand.has_seekable_rows for operand in filter(has_rows, captured)):
-        return None
-
-    def compute(start: int, stop: int) -> Tensor:
-        operands = [item.select_rows(start, stop) if has_rows(item) else item for item in captured]
-        result: Tensor = func(*map_instances(_Snapshot, _Snapshot.read, operands))
-        return result
-
-    return RowwiseSource(compute, layout.shape[1], layout.dtype)
 
 
 def _defer(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -434,43 +385,23 @@ def _defer(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
                 return CHUNKED_OPERATORS[func](*args, **kwargs)
         return _run_eagerly(func, args, kwargs)
     device = next(arg.device for arg in iter_leaves((args, kwargs)) if isinstance(arg, LazyTensor))
-    is_rowwise = func in ROWWISE_OPERATORS and not kwargs and layout.dim() == 2 and layout.numel()
-    if is_rowwise and (source := _make_rowwise_source(func, args, layout)):
-        return LazyTensor.from_source(source, layout.shape, device)
-    get_arguments = _capture((args, kwargs))
-
-    def compute() -> Tensor:
-        values, options = get_arguments()
-        result: Tensor = func(*values, **options)
-        return result
-
-    return LazyTensor.from_source(ComputedSource(compute, layout.dtype), layout.shape, device)
+    source = make_operator_source(func, _capture(args), _capture(kwargs), layout)
+    return LazyTensor.from_source(source, layout.shape, device)
 
 
 def _concatenate(func: Any, tensors: Sequence[Tensor], dim: int = 0) -> Any:
     """Defer `cat` or `stack` so that a slice of the result reads only the parts that it covers."""
     layout = func([_to_meta(tensor) for tensor in tensors], dim)
-    num_rows = math.prod(layout.shape[: dim % layout.dim()])
     parts = [
-        tensor
+        _take_snapshot(tensor)
         for tensor in tensors
         if isinstance(tensor, LazyTensor) and tensor.is_contiguous() and tensor.numel()
     ]
-    are_ranges_readable = len(parts) == len(tensors) and all(
-        part.dtype == layout.dtype
-        and part.numel() >= MIN_CONCATENATED_RANGE_NUMEL * num_rows
-        and (num_rows == 1 or part.lazy_storage.source.is_seekable)
-        for part in parts
-    )
-    if not are_ranges_readable or _is_small_vector(layout):
+    has_all_parts = len(parts) == len(tensors)
+    source = make_concatenated_source(parts, dim, layout) if has_all_parts else None
+    if source is None or _is_small_vector(layout):
         return _defer(func, (tensors, dim), {})
-    ranges = [
-        (part.lazy_storage.source, int(part.storage_offset()) + row * length, length)
-        for row in range(num_rows)
-        for part in parts
-        for length in [part.numel() // num_rows]
-    ]
-    return LazyTensor.from_source(ConcatenatedSource(ranges), layout.shape, parts[0].device)
+    return LazyTensor.from_source(source, layout.shape, tensors[0].device)
 
 
 def _run_mutation(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -486,10 +417,10 @@ def _run_mutation(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> A
         converted = _take_snapshot(to_lazy(_convert(args[1], dtype=target.dtype)))
         target.lazy_storage.source = converted.source
         return target
-    get_arguments = _capture((args[1:], kwargs))
+    captured = _capture((args[1:], kwargs))
 
     def edit(values: Tensor) -> None:
-        others, options = get_arguments()
+        others, options = read_snapshots(captured)
         func(values, *others, **options)
 
     _record_edit(target, edit)
@@ -514,25 +445,8 @@ def _is_like(other: Any, tensor: LazyTensor) -> bool:
 
 def _record_edit(tensor: LazyTensor, edit: Callable[[Tensor], object]) -> None:
     """Make every later read apply an in-place function to the values that `tensor` views."""
-    view = _take_snapshot(tensor)
     storage = tensor.lazy_storage
-    # Only a contiguous view's own range is recomputed, e.g. one expert of a fused weight.
+    # A clone keeps the strides only of a tensor without gaps or overlaps.
     is_compact = _to_meta(tensor).clone().stride() == tensor.stride()
-    start, length = (view.offset, tensor.numel()) if is_compact else (0, storage.numel)
-    local = replace(view, offset=view.offset - start)
-
-    def compute() -> Tensor:
-        values = view.source.read(start, start + length, CPU)
-        edit(values.as_strided(local.shape, local.strides, local.offset))
-        return values
-
-    edited: TensorSource = ComputedSource(compute, tensor.dtype)
-    if length < storage.numel:
-        after = start + length
-        ranges = [
-            (view.source, 0, start),
-            (edited, 0, length),
-            (view.source, after, storage.numel - after),
-        ]
-        edited = ConcatenatedSource([part for part in ranges if part[2]])
-    storage.source = edited
+    view = _take_snapshot(tensor)
+    storage.source = make_edited_source(view, edit, storage.numel, is_compact=is_compact)

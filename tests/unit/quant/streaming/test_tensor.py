@@ -9,7 +9,7 @@ from torch.nn import functional as F
 from torch_features import requires_file_offsets
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.streaming import chunked, files, sources
+from mlscale.core.streaming import chunked, deferral, files, sources
 from mlscale.core.streaming import tensor as lazy
 from mlscale.core.streaming.files import read_safetensors_lazily, write_safetensors
 from mlscale.core.streaming.product_cache import cache_products
@@ -21,7 +21,7 @@ from mlscale.quant.loading.pickled import read_pickled_weights
 def small_chunks(monkeypatch):
     monkeypatch.setattr(sources, "CPU_CONVERSION_CHUNK_NUMEL", 7)
     monkeypatch.setattr(files, "READ_CHUNK_NUMEL", 20)
-    monkeypatch.setattr(lazy, "MIN_CONCATENATED_RANGE_NUMEL", 2)
+    monkeypatch.setattr(deferral, "MIN_CONCATENATED_RANGE_NUMEL", 2)
 
 
 @pytest.fixture
