@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from mlscale.core.system.torchrun import TorchrunWorld
 
 T = TypeVar("T")
+REPORTS_PER_TIMEOUT = 4
+"""How often a busy rank joins the idle ranks' all-reduce within their timeout. It can do so only
+between pieces of work, so this leaves three quarters of the timeout for a slow piece."""
 
 
 def barrier(world: TorchrunWorld) -> None:
@@ -46,7 +49,11 @@ def run_until_all_finish(work: Iterable[object], world: TorchrunWorld, timeout_s
 def iter_until_all_finish(
     work: Iterable[object], monitor: RankMonitor, timeout_s: float
 ) -> Generator[None, None, Any]:
-    """Run `run_until_all_finish`, yielding whenever this or another rank has made progress."""
+    """Run `run_until_all_finish`, yielding whenever this or another rank has made progress.
+
+    A worker sends a heartbeat at each `yield`. There is one between any two steps that can block,
+    so that their durations never add up to a timeout.
+    """
 
     def is_any_rank_busy(*, is_busy: bool) -> bool:
         num_busy = torch.tensor([float(is_busy)])
@@ -59,16 +66,16 @@ def iter_until_all_finish(
     try:
         while True:
             next(pieces)
-            yield
-            if time.monotonic() - reported_s >= timeout_s / 4:
+            yield  # This rank has done a piece of its work.
+            if time.monotonic() - reported_s >= timeout_s / REPORTS_PER_TIMEOUT:
                 is_any_rank_busy(is_busy=True)
                 reported_s = time.monotonic()
-                yield
+                yield  # All ranks have answered its report.
     except StopIteration as finished:
         result = finished.value
-    yield
+    yield  # This rank has done the rest of its work.
     while is_any_rank_busy(is_busy=False):
-        yield
+        yield  # Another rank has reported that it is still busy.
     return result
 
 

@@ -64,14 +64,15 @@ def quote_for_windows(text: str) -> str:
     """
     text = _escape_matches(_POWERSHELL_SYNTAX, escape_control_chars(text))
     if _WINDOWS_PLAIN_TEXT.fullmatch(text):
-        return text
+        return text  # runs\a stays runs\a
     if not _WINDOWS_VARIABLE.search(text):
-        return _add_double_quotes(text)
+        return _add_double_quotes(text)  # C:\My Runs becomes "C:\My Runs"
     # Neither shell expands a sign that is followed by a quote. PowerShell joins quoted parts into
     # one argument only if the argument starts without a quote.
     start = re.match(r"\\*[\w./]+|(?=[$%])", text)
-    if start is None:
+    if start is None:  # No start can stay unquoted: ($a) becomes "(\x24a)"
         return _add_double_quotes(_escape_matches(re.compile("[$%]"), text))
+    # Each sign stays outside the quotes: runs/$a b becomes runs/$"a b"
     first, *parts = re.split("([$%])", text[start.end() :])
     quoted = [start[0], _quote_part(first) if first else ""]
     for sign, part in zip(parts[::2], parts[1::2], strict=True):

@@ -35,18 +35,23 @@ def build_tuning_rows(
     seeds = config.get_tuning_seeds()
     rows: dict[BenchCell, list[TuningRow]] = {}
     for lr in sorted(config.lrs):
-        selected = (x for x in records if x["seed"] in seeds and x.get(GRID_LR_KEY) == lr)
+        selected = (
+            record
+            for record in records
+            if record["seed"] in seeds and record.get(GRID_LR_KEY) == lr
+        )
         training_runs = collect_training_runs(selected, config)
         for cell in dict.fromkeys(training.cell for training in training_runs):
             cell_runs = [training for training in training_runs if training.cell == cell]
             trained = [training for training in cell_runs if training.outcome == "trained"]
+            diverged = [training for training in cell_runs if training.outcome == "diverged"]
             row = {
                 **comparison.make_row_keys(cell),
                 "lr": lr,
                 "seeds": [training.seed for training in trained],
-                "diverged": [item.seed for item in cell_runs if item.outcome == "diverged"],
+                "diverged": [training.seed for training in diverged],
                 "validation_loss": summarize_seeds(
-                    [item.epochs[-1]["validation_loss"] for item in trained]
+                    [training.epochs[-1]["validation_loss"] for training in trained]
                 ),
                 "is_selected": False,
             }
@@ -80,7 +85,9 @@ def collect_reported_runs(records: Records, config: BenchConfig) -> list[Trainin
     training_runs = collect_training_runs(filter(is_reported, records), config)
     if not config.lrs:
         return training_runs
-    return [replace(item, lr=selected.get(item.cell, default_lr)) for item in training_runs]
+    return [
+        replace(training, lr=selected.get(training.cell, default_lr)) for training in training_runs
+    ]
 
 
 def describe_tuning(config: BenchConfig) -> str:

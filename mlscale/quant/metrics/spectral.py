@@ -58,6 +58,7 @@ def spectral_norm(
         return 0.0
     rng = torch.Generator().manual_seed(seed)
     v_IB = torch.randn(w_OI.shape[1], num_columns, generator=rng)
+    # The basis grows with each pass, and cannot have more vectors than the weight has columns.
     has_room = w_OI.shape[1] >= num_columns * (max_iterations + 1)
     if w_OI.is_cpu and w_OI.numel() >= MIN_KRYLOV_NUMEL and has_room:
         return _iterate_in_krylov_space(w_OI, v_IB, tolerance, max_iterations)
@@ -67,7 +68,12 @@ def spectral_norm(
 def _iterate(
     w_OI: Tensor, v_IB: Tensor, tolerance: float, max_iterations: int
 ) -> tuple[float, float]:
-    """Return the estimate, and how close any of its increases came to the stopping threshold."""
+    """Run subspace iteration until the estimate's relative increase is at most `tolerance`.
+
+    Returns:
+        The estimate, and the margin: how close any of its increases came to that threshold. If the
+        increases were off by less than the margin, the iteration would stop after the same step.
+    """
     largest = 0.0
     margin = math.inf
     for _ in range(max_iterations):
@@ -84,6 +90,13 @@ def _iterate(
 def _iterate_in_krylov_space(
     w_OI: Tensor, v_IB: Tensor, tolerance: float, max_iterations: int
 ) -> float:
+    """Return the estimate of `_iterate` on the weight, with fewer passes over it.
+
+    Each pass adds B vectors to an orthonormal basis, and `_iterate` then runs to its end on a small
+    matrix that stands for the weight within that basis. The goal is the estimate at which plain
+    iteration stops, and not the exact norm, so that the result does not depend on whether a weight
+    takes this path. One step more or fewer would change it by about the tolerance.
+    """
     num_vectors = v_IB.shape[1]
     basis_IM = v_IB[:, :0]
     image_OM = w_OI.new_empty(len(w_OI), 0)
@@ -96,6 +109,7 @@ def _iterate_in_krylov_space(
         # A square matrix that stretches each vector of the space as much as the weight does
         squares_M, directions_MM = torch.linalg.eigh((image_OM.T @ image_OM).double())
         projected_MM = (directions_MM * squares_M.clamp_min(0).sqrt()).T
+        # The initial vectors are the first vectors of the basis.
         start_MB = torch.eye(len(projected_MM), num_vectors, dtype=torch.float64)
         previous = largest
         largest, margin = _iterate(projected_MM, start_MB, tolerance, max_iterations)

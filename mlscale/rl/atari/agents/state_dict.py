@@ -76,7 +76,8 @@ def load_state_dict_policy(path: Path, *, trust: bool, observation: str = "") ->
         layers = _pair_weights_with_biases(tensors)
         convolutions = _select_convolutions(layers)
         linear = {name: layer for name, layer in layers.items() if layer.weight.ndim != 4}
-        hidden, head, is_actor = _select_policy_layers(linear)
+        head, value_head = _find_heads(linear)
+        hidden = _find_hidden_layer(linear, head, value_head)
     except _UnknownNetworkError as error:
         raise UserError(
             f"{path} is not a state dict of the Nature CNN: {error}",
@@ -86,7 +87,7 @@ def load_state_dict_policy(path: Path, *, trust: bool, observation: str = "") ->
         lambda: build_nature_cnn(convolutions, [linear[hidden], linear[head]]),
         path,
         observation=observation,
-        outputs_logits=is_actor,
+        outputs_logits=_is_actor(head, value_head),
     )
 
 
@@ -147,33 +148,58 @@ def _select_convolutions(layers: Mapping[str, LayerWeights]) -> list[LayerWeight
     return convolutions
 
 
-def _select_policy_layers(linear: Mapping[str, LayerWeights]) -> tuple[str, str, bool]:
-    """Return the hidden layer and the head that choose the action, and whether it is an actor's."""
-    widths = {name: layer.weight.shape[0] for name, layer in linear.items()}
-    num_inputs = {name: layer.weight.shape[1] for name, layer in linear.items()}
-    heads = [name for name in linear if num_inputs[name] in widths.values()]
-    hidden = [name for name in linear if name not in heads]
-    values = [name for name in heads if widths[name] == 1]
-    policies = [name for name in heads if widths[name] > 1]
+def _list_hidden_layers(linear: Mapping[str, LayerWeights]) -> list[str]:
+    """Return the layers that read the convolutions, because no linear layer fits their input."""
+    widths = {layer.weight.shape[0] for layer in linear.values()}
+    return [name for name, layer in linear.items() if layer.weight.shape[1] not in widths]
+
+
+def _find_heads(linear: Mapping[str, LayerWeights]) -> tuple[str, str | None]:
+    """Return the head that chooses the action, and the head of the state value if there is one."""
+    hidden = _list_hidden_layers(linear)
+    heads = [name for name in linear if name not in hidden]
+    values = [name for name in heads if len(linear[name].weight) == 1]
+    policies = [name for name in heads if len(linear[name].weight) > 1]
     if len(policies) != 1 or len(values) > 1 or not 1 <= len(hidden) <= len(heads):
         raise _UnknownNetworkError("it does not have one hidden layer and a plain or dueling head")
-    (head,) = policies
-    head_words = _split_words(head)
-    value_words = _split_words(values[0]) if values else head_words
-    is_actor = bool((head_words ^ value_words) & _ACTOR_CRITIC_WORDS) or "actor" in head_words
+    return policies[0], values[0] if values else None
 
-    hidden = [name for name in hidden if widths[name] == num_inputs[head]]
-    if len(hidden) == 1:
-        return hidden[0], head, is_actor
+
+def _is_actor(head: str, value_head: str | None) -> bool:
+    """Return whether the names show an actor-critic network, and not a Q-network.
+
+    A word that both heads have, as in `policy.advantage` and `policy.value`, does not count, unless
+    it is "actor".
+    """
+    head_words = _split_words(head)
+    differing_words = head_words ^ _split_words(value_head or head)
+    return bool(differing_words & _ACTOR_CRITIC_WORDS) or "actor" in head_words
+
+
+def _find_hidden_layer(
+    linear: Mapping[str, LayerWeights], head: str, value_head: str | None
+) -> str:
+    """Return the hidden layer that precedes `head`: by its width, or else its name or position."""
+    num_inputs = linear[head].weight.shape[1]
+    by_width = [
+        name for name in _list_hidden_layers(linear) if len(linear[name].weight) == num_inputs
+    ]
+    if len(by_width) == 1:
+        return by_width[0]
+
+    head_words = _split_words(head)
+    value_words = _split_words(value_head or head)
     by_name = [
         name
-        for name in hidden
+        for name in by_width
         if _split_words(name) & (head_words - value_words)
         and not _split_words(name) & (value_words - head_words)
     ]
     if len(by_name) == 1:
-        return by_name[0], head, is_actor
+        return by_name[0]
+
     order = list(linear)
-    if order[::2] == hidden:
-        return order[order.index(head) - 1], head, is_actor
+    do_heads_follow_their_layers = order[::2] == by_width  # hidden, head, hidden, head
+    if do_heads_follow_their_layers:
+        return order[order.index(head) - 1]
     raise _UnknownNetworkError(f"the names do not show which hidden layer precedes {head}")

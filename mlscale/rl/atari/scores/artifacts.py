@@ -15,7 +15,7 @@ import functools
 import itertools
 import mmap
 import zipfile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import open_table
@@ -33,12 +33,17 @@ from mlscale.rl.atari.scores.markdown import has_markdown_table
 from mlscale.rl.atari.scores.nested_json import flatten_json_scores
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
+
+    from mlscale.core.data.tables import InputTable
 
 _MODEL_SUFFIXES = frozenset(
     {".pt", ".pt2", ".pth", ".ckpt", ".safetensors", ".cleanrl_model", ".h5", ".keras", ".onnx"}
 )
 _SPREADSHEET_SUFFIXES = frozenset({".csv", ".tsv", ".tab", ".parquet", ".xlsx", ".arrow"})
+_MONITOR_COLUMNS = ("r", "l", "t")
+"""The return, length and time of an episode in a Stable-Baselines3 `monitor.csv`."""
 DOPAMINE_COLLECTOR_PATH = ("metrics", "tensorboard")
 
 
@@ -94,28 +99,52 @@ def may_hold_scores(path: Path, score_column: str) -> bool:
     flatten = functools.partial(flatten_json_scores, str(path))
     try:
         with open_table(path, known=known, flatten=flatten) as table:
-            names = table.names
-            if names[:3] == ("r", "l", "t") or set(names) == set(DREAMER_COLUMNS):
+            if _is_episode_log(table):
                 return True
             rows = [row for _, row in itertools.islice(table.rows(), TYPE_INFERENCE_SAMPLE_ROWS)]
-            for index, name in enumerate(names):
-                is_chosen = bool(score_column) and normalize_column_name(name).endswith(
-                    normalize_column_name(score_column)
-                )
-                # Console output such as "global_step=950, episodic_return=3" has no numeric cells.
-                has_numbers = bool(rows) and is_numeric_column(table, [row[index] for row in rows])
-                is_named = is_chosen or is_score_name(name) or is_benchmark_game(name)
-                if is_named and (has_numbers or is_spreadsheet):
-                    return True
-            if table.text and table.dialect and has_markdown_table(table.text):
-                return True
-            has_games = "game" in table.find_columns(COLUMN_NAMES_BY_ROLE) or any(
-                is_benchmark_game(str(row[0])) for row in rows
+            return (
+                _has_score_column(table, rows, score_column, is_spreadsheet=is_spreadsheet)
+                or _is_markdown_table(table)
+                or _lists_games(table, rows)
             )
-            # One JSON object with an `env_id` describes a run or a video.
-            return has_games and (table.unit != "entry" or len(rows) > 1)
     except UserError:
         return is_spreadsheet or _mentions_scores(path)
+
+
+def _is_episode_log(table: InputTable) -> bool:
+    """Return whether a table has the columns of a Stable-Baselines3 monitor or a Dreamer log."""
+    return table.names[:3] == _MONITOR_COLUMNS or set(table.names) == set(DREAMER_COLUMNS)
+
+
+def _has_score_column(
+    table: InputTable, rows: Sequence[Sequence[Any]], score_column: str, *, is_spreadsheet: bool
+) -> bool:
+    """Return whether a column is named like a score or a game, and is more than a word in a log."""
+    for index, name in enumerate(table.names):
+        is_chosen = bool(score_column) and normalize_column_name(name).endswith(
+            normalize_column_name(score_column)
+        )
+        is_named = is_chosen or is_score_name(name) or is_benchmark_game(name)
+        # Console output such as "global_step=950, episodic_return=3" has no numeric cells.
+        has_numbers = bool(rows) and is_numeric_column(table, [row[index] for row in rows])
+        if is_named and (has_numbers or is_spreadsheet):
+            return True
+    return False
+
+
+def _is_markdown_table(table: InputTable) -> bool:
+    """Return whether a file that was opened as delimited text has a Markdown table."""
+    return bool(table.text and table.dialect and has_markdown_table(table.text))
+
+
+def _lists_games(table: InputTable, rows: Sequence[Sequence[Any]]) -> bool:
+    """Return whether a table has a game column, or names a game at the start of a row."""
+    has_games = "game" in table.find_columns(COLUMN_NAMES_BY_ROLE) or any(
+        is_benchmark_game(str(row[0])) for row in rows
+    )
+    # One JSON object with an `env_id` describes a run or a video.
+    is_single_json_object = table.unit == "entry" and len(rows) <= 1
+    return has_games and not is_single_json_object
 
 
 def _mentions_scores(path: Path) -> bool:
