@@ -25,7 +25,7 @@ from mlscale.rl.atari.published import (
     load_published_agents,
 )
 from mlscale.rl.atari.records import resolve_reference_scores
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
 from mlscale.rl.atari.scores.pooling import MERGE_HINT
 from mlscale.rl.atari.scores.recorded_games import find_recorded_files
@@ -64,7 +64,7 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
     }
     if len(origins) > 1:
         run.note(f"the evaluations used different settings: {'; '.join(sorted(origins))}")
-    title = format_name_list([agent.agent for agent in agents], " vs. ")
+    title = format_label_list([agent.agent for agent in agents], " vs. ")
     return build_scoring_result(run, agents, config, reference, title=title)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.runs.reporter import WarningNote
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -52,7 +52,7 @@ def describe_inferred_actions(num_outputs_by_game: Mapping[str, int]) -> str:
     games = [f"{game} ({count})" for game, count in num_outputs_by_game.items()]
     return (
         "the network does not have one output per action of this protocol, so its outputs are read "
-        f"as the game's minimal or full action set, in ALE order: {format_name_list(games)}"
+        f"as the game's minimal or full action set, in ALE order: {format_label_list(games)}"
     )
 
 
@@ -65,7 +65,7 @@ def build_episode_notes(rows: Sequence[GameScoreRow]) -> Iterator[str]:
             if (count := row.get("ends", {}).get(end))
         ]
         if games:
-            text = note.format(games=format_name_list(games, max_length=80))
+            text = note.format(games=format_label_list(games, max_length=80))
             yield WarningNote(text) if end == "life lost" else text
     for row in rows:
         # Skiing subtracts the elapsed time: 40 frames score -67, and its record is -3,272.
@@ -82,5 +82,5 @@ def build_episode_notes(rows: Sequence[GameScoreRow]) -> Iterator[str]:
     if inferred:
         yield describe_inferred_actions(inferred)
     if masked := [row for row in rows if "policy_actions" in row]:
-        names = format_name_list([row["name"] for row in masked])
+        names = format_label_list([row["name"] for row in masked])
         yield describe_masked_actions(names, masked[0]["policy_actions"])

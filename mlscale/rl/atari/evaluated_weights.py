@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.system.files import to_json
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -37,7 +37,7 @@ def describe_lr_restarts(weights: Iterable[Mapping[str, Any]]) -> tuple[str, ...
     if not runs:
         return ()
     return (
-        f"the budget of {format_name_list(runs)} changed during training, so the learning rate "
+        f"the budget of {format_label_list(runs)} changed during training, so the learning rate "
         "schedule is not that of an uninterrupted run",
     )
 

@@ -18,7 +18,7 @@ from mlscale.rl.atari.metrics.scoring import (
     describe_scoring_options,
     score_agents,
 )
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -132,7 +132,7 @@ def _note_normalized_input(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
     if suspects:
         _, row = suspects[0]
         yield (
-            f"scores of {format_name_list([name for name, _ in suspects])} are far below a random "
+            f"scores of {format_label_list([name for name, _ in suspects])} are far below a random "
             "policy's, "
             f"e.g. {row['name']} ({row['score']:.4g} vs. {row['random']:,.0f}); if they are "
             "already normalized, pass raw scores, or add --human-normalized"
@@ -176,7 +176,7 @@ def _note_confidence_intervals(
     without_intervals = [agent["agent"] for agent in agents if not agent["num_resamples"]]
     if without_intervals:
         yield DetailNote(
-            f"no confidence intervals for {format_name_list(without_intervals)}: at least "
+            f"no confidence intervals for {format_label_list(without_intervals)}: at least "
             f"{stats.MIN_RUNS_FOR_INTERVAL} seeds per game are required"
         )
     few_seeds = [
@@ -189,7 +189,7 @@ def _note_confidence_intervals(
     ]
     if few_seeds and method == "percentile":
         yield (
-            f"fewer than {MIN_SEEDS_FOR_COVERAGE} seeds for {format_name_list(few_seeds)}: "
+            f"fewer than {MIN_SEEDS_FOR_COVERAGE} seeds for {format_label_list(few_seeds)}: "
             "percentile intervals are too narrow; --interval-method t corrects this"
         )
     fixed_weights = [
@@ -199,7 +199,7 @@ def _note_confidence_intervals(
     ]
     if fixed_weights:
         yield (
-            f"confidence intervals of {format_name_list(fixed_weights)} cover evaluation seeds of "
+            f"confidence intervals of {format_label_list(fixed_weights)} cover evaluation seeds of "
             "one "
             "training run per game; variation between training runs may be larger"
         )
@@ -211,7 +211,7 @@ def _note_confidence_intervals(
     if reduced:
         yield (
             "bootstrap resamples reduced because of the large number of runs: "
-            f"{format_name_list(reduced)}"
+            f"{format_label_list(reduced)}"
         )
 
 
@@ -236,7 +236,7 @@ def _note_table_scope(tables: Mapping[str, Any]) -> Iterator[str]:
     if against := tables.get("improvement_against"):
         yield (
             f"P(X > Y) compares each of the {len(tables['agents'])} agents only with "
-            f"{format_name_list(against, ' and ')} (the first and the best); all pairs are "
+            f"{format_label_list(against, ' and ')} (the first and the best); all pairs are "
             "compared for up "
             f"to {MAX_AGENTS_FOR_ALL_PAIRS} agents"
         )
@@ -250,7 +250,7 @@ def _note_table_scope(tables: Mapping[str, Any]) -> Iterator[str]:
 def _note_agent_caveats(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
     caveats = [agent["agent"] for agent in agents if agent["caveats"]]
     if caveats:
-        yield f"caveats apply to {format_name_list(caveats)}; see the report or --json"
+        yield f"caveats apply to {format_label_list(caveats)}; see the report or --json"
 
 
 def _has_video_pinball_zero(agent: AgentScoreRow, reference: ReferenceScores) -> bool:

@@ -11,7 +11,7 @@ from mlscale.rl.atari.games import find_game, get_benchmark_games
 from mlscale.rl.atari.metrics.aggregates import normalize_scores
 from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.published import find_published_agent, get_published_scores
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -33,7 +33,7 @@ def load_stored_runs(entry: AgentEntry) -> tuple[AgentRuns, list[str]]:
     ]
     if bounds := [find_game(game).display_name for game in stored if stored[game].is_lower_bound]:
         notes.append(
-            f"the scores of {entry.name} on {format_name_list(bounds)} are lower bounds, because "
+            f"the scores of {entry.name} on {format_label_list(bounds)} are lower bounds, because "
             "--stop-at-record ended some episodes"
         )
     runs = AgentRuns(
@@ -56,7 +56,7 @@ def describe_budgets(frames: Mapping[str, int]) -> str:
         if count != usual_frames
     ]
     if exceptions:
-        budget += f" ({format_name_list(exceptions)})"
+        budget += f" ({format_label_list(exceptions)})"
     return budget
 
 
@@ -97,7 +97,7 @@ def describe_long_episodes(entry: AgentEntry, games: Sequence[str], protocol: st
     if not names:
         return ""
     return (
-        f"episodes of {entry.name} can be very long in {format_name_list(names)}; to end them at "
+        f"episodes of {entry.name} can be very long in {format_label_list(names)}; to end them at "
         "twice the world record, add --stop-at-record 2"
     )
 

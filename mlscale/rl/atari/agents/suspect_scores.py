@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from mlscale.rl.atari.agents.actions import get_action_sets
 from mlscale.rl.atari.agents.base import ENV_HINT
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -30,7 +30,7 @@ def note_random_like_scores(
     ]
     if 2 * len(games) > len(scores):
         yield (
-            f"the policy scores like a random one in {format_name_list(games)}; if it is trained, "
+            f"the policy scores like a random one in {format_label_list(games)}; if it is trained, "
             f"its preprocessing may differ; {ENV_HINT}"
         )
 
@@ -50,6 +50,6 @@ def note_minimal_action_indices(records: Sequence[Record]) -> Iterator[str]:
     if games:
         yield (
             f"the agent returned only indices of the minimal action set in "
-            f"{format_name_list(games)}, but they mean other moves in this protocol's full action "
+            f"{format_label_list(games)}, but they mean other moves in this protocol's full action "
             "set; if they are the actions of gym.make, use --protocol v5 or --env"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 from mlscale.rl.atari.scores.rollover import GAMES_WITH_NEGATIVE_SCORES
 
 if TYPE_CHECKING:
@@ -33,6 +33,6 @@ def resolve_max_scores(
     if others := [find_game(game).display_name for game in games if game not in max_scores]:
         run.note(
             "--stop-at-record does not apply to games that can subtract points or have no record: "
-            f"{format_name_list(others)}"
+            f"{format_label_list(others)}"
         )
     return max_scores

@@ -95,10 +95,10 @@ def get_extra_legend_height(agents: Sequence[AgentScoreRow]) -> float:
     return 0.2 * max(0, math.ceil((len(agents) + 2) / columns) - 2)
 
 
-def format_name_list(
+def format_label_list(
     names: Sequence[str], separator: str = ", ", max_length: int = MAX_LABEL_LENGTH
 ) -> str:
-    """Join names for use in a message, abbreviating long lists with "and N more"."""
+    """Join names as short labels for a message, abbreviating long lists with "and N more"."""
     shown = [truncate_name(name, max_length) for name in names]
     return format_truncated_list(shown, MAX_LISTED_NAMES, separator)
 
@@ -113,7 +113,7 @@ def describe_scored_games(agents: Sequence[AgentScoreRow]) -> dict[str, str]:
         agents_by_games.setdefault(_describe_agent_games(agent), []).append(agent["agent"])
     return {
         "games scored"
-        + ("" if len(names) == len(agents) else f", {format_name_list(names)}"): description
+        + ("" if len(names) == len(agents) else f", {format_label_list(names)}"): description
         for description, names in agents_by_games.items()
     }
 

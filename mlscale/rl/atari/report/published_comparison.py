@@ -16,7 +16,7 @@ from mlscale.core.report.figures import (
 from mlscale.core.report.numbers import format_compact, format_count, format_percent
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 from mlscale.rl.atari.report.ratio_axis import (
     LogAxisRange,
     draw_reference_line,
@@ -162,7 +162,7 @@ def _build_caption(agent: AgentScoreRow, baselines: PublishedBaselines, scale: S
     caption = (
         f"{scale.title} of {agent['agent']} and "
         f"{format_count(len(baselines.scored), 'published agent')}"
-        f" on the same {format_count(len(games), 'game')} ({format_name_list(games)}). 0% is a "
+        f" on the same {format_count(len(games), 'game')} ({format_label_list(games)}). 0% is a "
         "random "
         f"policy and 100% is the {scale.full}. Labels give the training frames per game. "
         f"{PROTOCOL_CAVEAT}"

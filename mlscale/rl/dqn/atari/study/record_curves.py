@@ -16,7 +16,7 @@ from mlscale.rl.atari.metrics.curves import MAX_CURVE_RESAMPLES, LearningCurve, 
 from mlscale.rl.atari.metrics.scales import HWRNS_SCALE
 from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report.curves import plot_aggregate_curves
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def build_record_curve_blocks(
     else:
         caption += f" Confidence intervals require at least {MIN_RUNS_FOR_INTERVAL} seeds."
     if omitted := sorted({row["game"] for row in rows} - set(games)):
-        names = format_name_list([find_game(game).display_name for game in omitted])
+        names = format_label_list([find_game(game).display_name for game in omitted])
         caption += f" Omitted, for lack of a record or of an agent's runs: {names}."
     table = SortableTable(
         caption="The last point of each curve.",

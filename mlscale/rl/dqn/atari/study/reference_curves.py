@@ -9,7 +9,7 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.metrics.curves import find_shared_frames, interpolate_scores
-from mlscale.rl.atari.report.labels import format_name_list
+from mlscale.rl.atari.report.labels import format_label_list
 from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.dqn.atari.study.results import summarize_curves
 
@@ -56,7 +56,7 @@ def read_reference_curves(
     scored = {game for agent in table.agents for game in agent.scores}
     scored |= {curve.game for agent in table.agents for curve in agent.curves}
     if unused := sorted(scored - set(games)):
-        run.note(f"--compare-with: ignored games outside the study: {format_name_list(unused)}")
+        run.note(f"--compare-with: ignored games outside the study: {format_label_list(unused)}")
     return rows
 
 

@@ -2,7 +2,7 @@
 
 from mlscale.rl.atari.report.labels import (
     MAX_LABEL_LENGTH,
-    format_name_list,
+    format_label_list,
     make_unique_labels,
     shorten_agent_labels,
     truncate_name,
@@ -51,6 +51,6 @@ def test_short_labels_replace_agent_names_in_all_tables() -> None:
     assert tables["improvement_against"] == [long]
 
 
-def test_format_name_list_abbreviates_long_lists() -> None:
-    assert format_name_list(["a", "b"]) == "a, b"
-    assert format_name_list([*"abcdefgh"]) == "a, b, c, d, e, f and 2 more"
+def test_format_label_list_abbreviates_long_lists() -> None:
+    assert format_label_list(["a", "b"]) == "a, b"
+    assert format_label_list([*"abcdefgh"]) == "a, b, c, d, e, f and 2 more"
