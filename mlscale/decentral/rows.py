@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, TypeVar, cast
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -53,6 +53,25 @@ class CommunicationCostRow(TypedDict):
 
 NO_GRAPH = "none"
 """The `graph` of a method without a topology. It is not null, since pandas drops null groups."""
+
+
+class EpochRow(TypedDict):
+    """The main keys of a row of the `epochs` table. `training/records.py` lists all keys.
+
+    The test scores are those of the mean model, and are absent if the run reports none.
+
+    Attributes:
+        local_accuracy: The mean accuracy of the replicas themselves.
+        sent_bytes_per_step: The mean over the replicas.
+    """
+
+    epoch: int
+    replicas: int
+    sent_bytes_per_step: float
+    test_loss: NotRequired[float]
+    accuracy: NotRequired[float | None]
+    local_accuracy: NotRequired[float | None]
+    perplexity: NotRequired[float | None]
 
 
 class BenchCellKeys(TypedDict):

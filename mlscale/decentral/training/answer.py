@@ -20,32 +20,32 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.report.summary import Document
+    from mlscale.decentral.rows import EpochRow
 
 NOTABLE_ACCURACY_GAP = 0.05
 
 
 def answer_train(document: Document) -> str:
     """Give the final test metric, and compare the mean traffic with that of all-reduce."""
-    epochs = document["tables"]["epochs"]
+    epochs: list[EpochRow] = document["tables"]["epochs"]
     if not epochs:
         return ""
     last = epochs[-1]
     protocol = document["protocol"]
+    accuracy = last.get("accuracy")
     if "test_loss" not in last:
         quality = "no test score"
-    elif last.get("accuracy") is None or "perplexity" in last:
+    elif accuracy is None or "perplexity" in last:
         quality = f"a test loss of {format_magnitude(last['test_loss'], 4)}"
     else:
-        quality = (
-            f"a {name_accuracy('test accuracy', protocol)} of {format_percent(last['accuracy'])}"
-        )
+        quality = f"a {name_accuracy('test accuracy', protocol)} of {format_percent(accuracy)}"
     is_elastic = "membership" in document["tables"]
     model = "The model"
     if last["replicas"] > 1 and not is_elastic:
         model = f"The mean of the {last['replicas']:,} replicas"
     text = f"{model} has {quality} after {format_count(last['epoch'], 'epoch')}"
     # Averaging can harm a model, and so can batch norm statistics from few examples.
-    accuracy, own_accuracy = last.get("accuracy"), last.get("local_accuracy")
+    own_accuracy = last.get("local_accuracy")
     if accuracy is not None and own_accuracy and own_accuracy - accuracy > NOTABLE_ACCURACY_GAP:
         name = name_accuracy("a test accuracy", protocol)
         text += f", although the replicas themselves have {name} of {format_percent(own_accuracy)}"
@@ -67,7 +67,8 @@ def suggest_baseline(document: Document, run_path: Path) -> tuple[str, list[str]
 
 def _describe_traffic(document: Document) -> str:
     tables = document["tables"]
-    sent_bytes = mean(row["sent_bytes_per_step"] for row in tables["epochs"])
+    epochs: list[EpochRow] = tables["epochs"]
+    sent_bytes = mean(row["sent_bytes_per_step"] for row in epochs)
     if not sent_bytes:
         return ""
     text = f"A replica sends {format_bytes(round(sent_bytes))} per step"

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from mlscale.core.report.summary import Document, SummaryBlock
+    from mlscale.quant.analysis.rows import RecommendationTable, SchemeErrorRow
 
 
 def answer_probe(document: Document) -> str:
@@ -30,7 +31,7 @@ def answer_probe(document: Document) -> str:
     if "recommendation" not in tables:
         return "Only the weights were measured, so there is no verdict on int8."
     verdict = describe_recommendation(tables, document["protocol"])["recommendation"]
-    table = tables["recommendation"]
+    table: RecommendationTable = tables["recommendation"]
     plain = table["models"]["w8a8"]
     kept = table["models"]["recommended"]
     status = table["verdict"]["status"]
@@ -47,9 +48,10 @@ def answer_probe(document: Document) -> str:
 
 def _describe_change(document: Document) -> str:
     """Return a sentence on the top predictions, or else on the error of the plain int8 export."""
-    tables = document["tables"]
-    (row,) = (row for row in tables["model"] if row["scheme"] == "w8a8")
-    if row["top1"] is None or not tables["recommendation"]["compares_schemes"]:
+    scheme_errors: list[SchemeErrorRow] = document["tables"]["model"]
+    recommendation: RecommendationTable = document["tables"]["recommendation"]
+    (row,) = (row for row in scheme_errors if row["scheme"] == "w8a8")
+    if row["top1"] is None or not recommendation["compares_schemes"]:
         return f"{_describe_error(document)}. "
     changed = "none" if row["top1"] == 1 else format_percent(1 - row["top1"], 2)
     data = _describe_data(document)
@@ -60,7 +62,7 @@ def _describe_change(document: Document) -> str:
 
 
 def _describe_error(document: Document) -> str:
-    table = document["tables"]["recommendation"]
+    table: RecommendationTable = document["tables"]["recommendation"]
     error = get_error(table["models"]["w8a8"])
     examples = format_count(table["examples"], "example")
     output = document["protocol"]["output"]

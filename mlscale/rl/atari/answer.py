@@ -33,7 +33,7 @@ def answer_scores(document: Document) -> str:
     if "agents" not in document["tables"]:
         return ""
     scale = get_metric_scales(document["config"]["metric"])[0]
-    agents = shorten_agent_labels(document["tables"])["agents"]
+    agents: list[AgentScoreRow] = shorten_agent_labels(document["tables"])["agents"]
     agents = [agent for agent in agents if _list_scored_games(agent, scale)]
     if not agents:
         return f"None of the games has a score of the {scale.full} to compare with."
@@ -47,9 +47,10 @@ def answer_comparison(document: Document) -> str:
     tables = document["tables"]
     if "verdict" not in tables:
         return answer_scores(document)
-    if tables["verdict"] is None:
+    verdict: Verdict | None = tables["verdict"]
+    if verdict is None:
         return "The data cannot tell which agent is better, because no game has scores of all."
-    return join_sentences(*_describe_verdict(tables["verdict"], len(tables["agents"])))
+    return join_sentences(*_describe_verdict(verdict, len(tables["agents"])))
 
 
 def _describe_verdict(verdict: Verdict, num_agents: int) -> tuple[str, str]:
@@ -128,7 +129,7 @@ def _describe_agents(agents: list[AgentScoreRow], scale: ScoreScale) -> str:
 
 def suggest_comparison(document: Document, run_path: Path) -> tuple[str, list[str]] | None:
     """Suggest a comparison with a published agent, if the run has played games that it has."""
-    agents = document["tables"]["agents"]
+    agents: list[AgentScoreRow] = document["tables"]["agents"]
     played = [row for agent in agents for row in agent["games"] if row.get("episodes")]
     if not any(row["human"] is not None for row in played):
         return None
@@ -138,13 +139,13 @@ def suggest_comparison(document: Document, run_path: Path) -> tuple[str, list[st
 
 def summarize_eval_briefly(document: Document) -> Iterator[SummaryBlock]:
     """Yield the scores of all games, or of the best and worst ones."""
-    agents = document["tables"]["agents"]
+    agents: list[AgentScoreRow] = document["tables"]["agents"]
     scale, *other_scales = get_metric_scales(document["config"]["metric"])
     if len(agents) > 1 or other_scales:
         yield from summarize_eval(document)
         return
     yield from summarize_checkpoints(document)
-    agent: AgentScoreRow = agents[0]
+    agent = agents[0]
     games = agent["games"]
     scored = [row for row in games if row[scale.name] is not None]
     if len(scored) > MAX_BRIEF_GAMES:
