@@ -44,7 +44,9 @@ def test_atari_eval_is_brief_only_in_a_terminal_without_details(run_cli):
     output, result = run_cli("atari eval --agent rainbow")
     assert_is_brief_and_leads_with_answer(output, result)
     assert re.findall(r"\d[\d.]*%?", result.answer) == ["4.65%", "56", "27.1%", "3"]
-    assert ("Assault" in output, "Venture" in output, "Alien" in output) == (True, True, False)
+    assert "Assault" in output
+    assert "Venture" in output
+    assert "Alien" not in output
     detailed, _ = run_cli("atari eval --agent rainbow --no-report --details")
     redirected, same = run_cli("atari eval --agent rainbow --no-report", is_terminal=False)
     assert "Alien" in detailed
@@ -176,4 +178,5 @@ def test_detail_note_is_hidden_only_in_a_terminal(
     reporter.note("major")
     reporter.note("major")
     errors = capsys.readouterr().err
-    assert ("minor" in errors, errors.count("major")) == (is_shown, 2 if is_shown else 1)
+    assert ("minor" in errors) == is_shown
+    assert errors.count("major") == (2 if is_shown else 1)

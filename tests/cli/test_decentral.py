@@ -134,7 +134,8 @@ def test_decentral_graphs_writes_plots_with_out_or_plot_flag(
     ]
     assert Path("run/tables/graphs.csv").read_text().splitlines()[1].startswith("star,3,2,")
     html = Path("run/report.html").read_text()
-    assert ("star, n = 3" in html, html.count("<img")) == (True, 1)
+    assert "star, n = 3" in html
+    assert html.count("<img") == 1
     run_decentral("graphs", "--n", "3", "--graph", "star", "--plot", "-q")
     (run,) = (work_dir / "runs" / "decentral.drawings").iterdir()
     assert (run / "figures" / "star-n3.png").stat().st_size > 1000

@@ -217,7 +217,8 @@ def test_junit_has_one_case_per_gate_and_keeps_user_text():
     assert (suite.get("tests"), suite.get("failures"), suite.get("errors")) == ("2", "1", "0")
     failed, passed = suite
     assert failed.get("name") == ESCAPED_TEXT.replace("\uffff", "\\uffff") + " < 1.0"
-    assert (failed.find("failure") is None, passed.find("failure") is None) == (False, True)
+    assert failed.find("failure") is not None
+    assert passed.find("failure") is None
 
 
 @pytest.mark.parametrize("arguments", ["show run", "check run --baseline base", "compare run base"])

@@ -141,7 +141,8 @@ def check_plain_loop(rank: int, directory: Path) -> None:
     metrics = {"loss": F.cross_entropy(logits, labels).item(), "accuracy": accuracy}
     assert pipeline.evaluate(loader) == pytest.approx(metrics, rel=1e-5)
     predicted, gathered = pipeline.predict(inputs), pipeline.gather_model()
-    assert (predicted is not None, gathered is not None) == (pipeline.is_last, rank == 0)
+    assert (predicted is not None) == pipeline.is_last
+    assert (gathered is not None) == (rank == 0)
     if pipeline.is_last:
         torch.testing.assert_close(predicted.cpu(), logits)
     if rank == 0:

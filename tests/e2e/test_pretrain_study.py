@@ -47,7 +47,8 @@ def test_study_command_extends_grid_and_writes_report(tmp_path: Path) -> None:
     assert "2 of 3 jobs" in str(more["notes"])
     tables: dict[str, list[dict[str, object]]] = more["tables"]  # type: ignore[assignment]
     none, marker = tables["cells"]
-    assert (none["to_none"] is None, marker["to_none"] is None) == (True, False)
+    assert none["to_none"] is None
+    assert marker["to_none"] is not None
     html = (tmp_path / "grid" / "report.html").read_text()
     assert "Do encoders need word boundaries?" in html
     assert (tmp_path / "grid" / "figures" / "learning_curves_very-low.svg").is_file()

@@ -206,7 +206,8 @@ def test_command_keeps_an_output_that_the_user_has_changed(case):
             reset(finished)
             plant(path)
             exit_code, errors = run_case(case, options)
-            assert (exit_code, path.name in errors or "train." in errors) == (2, True), errors
+            assert exit_code == 2, errors
+            assert path.name in errors or "train." in errors
             assert_intact([path])
 
 
@@ -219,7 +220,8 @@ def test_refusal_suggests_a_name_that_works(case, name):
     for path in taken:
         plant(path)
     exit_code, errors = run_case(case)
-    assert (exit_code, str(WORK / name) in errors) == (2, True)
+    assert exit_code == 2
+    assert str(WORK / name) in errors
     (suggestion,) = shlex.split(re.search(r"--out (\S+)", errors)[1], posix=os.name != "nt")
     assert run_case(case, f"--out {suggestion}")[0] == 0
     assert_intact(taken)
@@ -263,7 +265,8 @@ def test_overwrite_rejects_replacing_an_input(earlier, name, arguments):
     reset(record_writes(earlier)[0])
     before = {path: path.read_bytes() for path in list_files()}
     exit_code, errors = run(name, f"{arguments} --overwrite")
-    assert (exit_code, "its own input" in errors) == (2, True), errors
+    assert exit_code == 2, errors
+    assert "its own input" in errors
     assert {path: path.read_bytes() for path in list_files()} == before
 
 
@@ -274,7 +277,8 @@ def test_encode_rejects_replacing_a_parquet_file_of_its_corpus():
     pq.write_table(pa.table({"text": ["the only copy"]}), WORK / "train.parquet")
     arguments = f"{WORK} --tokenizer in/chat-model --no-words --out {WORK}/train.parquet"
     exit_code, errors = run("tokenize.encode", arguments)
-    assert (exit_code, "its own input" in errors) == (2, True), errors
+    assert exit_code == 2, errors
+    assert "its own input" in errors
     assert pq.read_table(WORK / "train.parquet").column_names == ["text"]
 
 

@@ -64,7 +64,8 @@ def test_walk_warm_starts_on_terrain_and_evaluates_by_step_height(tiny_run, tmp_
     assert json.loads((tmp_path / "run" / "config.json").read_text())["reward"]["tilt"] == -0.5
 
     rejected = run_walk(*train, "--init-from", "run", "--overwrite", cwd=tmp_path)
-    assert (rejected.returncode, "its own input" in rejected.stderr) == (2, True)
+    assert rejected.returncode == 2
+    assert "its own input" in rejected.stderr
     options = ("--num-envs", 2, "--no-slopes", "--speed", 2, "--terrain-envs", 2, "--json")
     for path in ("run", source):  # a terrain option also enables the evaluation of a flat policy
         evaluated = run_walk("eval", path, *options, "--step-heights", "0.1,0.02", cwd=tmp_path)

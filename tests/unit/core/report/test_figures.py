@@ -48,7 +48,8 @@ def test_render_figure_writes_every_format_and_returns_svg(tmp_path: Path) -> No
     suffixes = ("svg", "png", "pdf")
     assert run.artifacts == [f"figures/curve.{suffix}" for suffix in suffixes]
     pdf = (tmp_path / "figures/curve.pdf").read_bytes()
-    assert (pdf[:5], b"/Type3" in pdf) == (b"%PDF-", False)
+    assert pdf[:5] == b"%PDF-"
+    assert b"/Type3" not in pdf
     assert (tmp_path / "figures/curve.svg").read_text("utf-8") == svg
     assert (tmp_path / "figures/curve.png").read_bytes().startswith(b"\x89PNG")
 

@@ -36,20 +36,49 @@ def compare(runs, **options):
     return compare_training_runs("decentral.bench", runs, protocol={}, **options)
 
 
+def make_runs_with_falling_loss():
+    """Return runs that are evaluated after 10, 20 and 30 steps.
+
+    All-reduce has then sent 1,000, 2,000 and 3,000 bytes, and the ring 800, 1,200 and 1,400.
+    """
+    return [
+        make_run(ALL_REDUCE, 0, (4, 2, 0)),
+        make_run(ALL_REDUCE, 1, (4, 2, 0)),
+        make_run(RING, 0, (5, 3, 1), bytes_per_step=(80, 40, 20)),
+        make_run(RING, 1, (5, 3, -1), bytes_per_step=(80, 40, 20)),
+    ]
+
+
 def test_cost_to_the_common_target_matches_hand_computed_values():
-    runs = [make_run(ALL_REDUCE, seed, (4, 2, 0)) for seed in (0, 1)]
-    runs += [make_run(RING, seed, (5, 3, last), (80, 40, 20)) for seed, last in ((0, 1), (1, -1))]
-    baseline, ring = compare(runs).tables["targets"]
-    assert (baseline["target_loss"], baseline["steps"]["values"]) == (1, [25, 25])
-    assert (ring["steps"]["values"], ring["bytes"]["values"]) == ([30, 25], [1400, 1300])
+    baseline, ring = compare(make_runs_with_falling_loss()).tables["targets"]
+    # The lowest loss that every run reaches is the final loss of the ring's first seed.
+    assert baseline["target_loss"] == 1
+    # The other runs cross it halfway between their last two evaluations.
+    assert baseline["steps"]["values"] == [25, 25]
+    assert ring["steps"]["values"] == [30, 25]
+    assert ring["bytes"]["values"] == [1400, 1300]
+    # This is the geometric mean of the ratios to the 2,500 bytes of all-reduce.
     assert ring["bytes_ratio"]["mean"] == pytest.approx((1400 * 1300) ** 0.5 / 2500)
+    # The t-interval is 27.5 +- 12.7 * 2.5, but a cost cannot be negative.
     assert ring["steps"]["ci95"][0] == 0
 
-    tables = compare(runs, target_loss=0.5).tables
-    assert (tables["targets"][1]["num_reached"], tables["targets"][1]["steps"]) == (1, None)
+
+def test_cost_to_a_target_has_no_mean_unless_every_seed_reaches_it():
+    tables = compare(make_runs_with_falling_loss(), target_loss=0.5).tables
+    _, ring = tables["targets"]
+    assert ring["num_reached"] == 1
+    assert ring["steps"] is None
     assert "ring reaches it in 1 of 2 seeds" in tables["target_verdict"][0]["sentence"]
-    assert "upper bounds" in compare(runs, target_loss=4).tables["target_verdict"][0]["sentence"]
-    (entry,) = compare([*runs, make_run(DILOCO, 0, (5, 1, 3))]).tables["target_verdict"]
+
+
+def test_cost_to_a_target_is_an_upper_bound_if_the_first_evaluation_reaches_it():
+    (entry,) = compare(make_runs_with_falling_loss(), target_loss=4).tables["target_verdict"]
+    assert "upper bounds" in entry["sentence"]
+
+
+def test_target_verdict_names_a_method_whose_loss_rises_again():
+    runs = [*make_runs_with_falling_loss(), make_run(DILOCO, 0, (5, 1, 3))]
+    (entry,) = compare(runs).tables["target_verdict"]
     assert entry["sentence"].endswith("the loss rises above the target again for diloco.")
 
 
@@ -95,6 +124,8 @@ def test_rates_are_selected_on_tuning_seeds_and_prefer_stability():
         | {"test_loss": loss, "validation_loss": loss, "outcome": "trained" if loss else "diverged"}
         for (seed, lr), loss in losses.items()
     ]
+    # On the tuning seeds, the mean loss is 3 at 0.1 and 2.5 at 0.2, and 0.4 diverges once. Seed 0
+    # would favor 0.1, but it is reported and must not choose.
     assert select_lrs(records, config) == {RING: 0.2}
     (reported,) = collect_reported_runs(records, config)
     assert (reported.seed, reported.epochs[0]["test_loss"]) == (0, 9)

@@ -145,7 +145,8 @@ def test_interrupted_bench_job_yields_only_missing_epochs(tmp_path: Path) -> Non
         "grid_lr": 0.05,
         "outcome": "trained",
     }
-    assert (complete[0]["local_accuracy"], complete[1]["local_accuracy"] is None) == (None, False)
+    assert complete[0]["local_accuracy"] is None
+    assert complete[1]["local_accuracy"] is not None
     assert {"gini/1.weight", "qcd/3.bias"} <= complete[0].keys()
     assert run_job(make_payload(), complete[:1]) == complete[1:]
     resumable = make_payload(tmp_path)

@@ -1,5 +1,7 @@
 """The verdict on plain int8, against the task metric of trained models."""
 
+from typing import NamedTuple
+
 import pytest
 import torch
 import transformers
@@ -14,6 +16,20 @@ from mlscale.quant.probe.run import run
 
 CLEAR_DROP = 0.02
 HEALTHY_DROP = 0.005
+
+
+class Case(NamedTuple):
+    """The arguments of `judge`. An offset adds outliers to the inputs or to a hidden layer."""
+
+    task: str
+    head: str
+    seed: int
+    input_offset: float
+    hidden_offset: float
+
+    @property
+    def has_outliers(self):
+        return bool(self.input_offset or self.hidden_offset)
 
 
 def probe(model, batches, **options):
@@ -41,7 +57,8 @@ def judge(task, head="last", seed=0, input_offset=0.0, hidden_offset=0.0):
 )
 def test_verdict_rejects_damage_that_the_scalar_error_hides(task, head):
     status, drop = judge(task, head, input_offset=250.0)
-    assert (status, drop > CLEAR_DROP) == ("not good enough", True)
+    assert status == "not good enough"
+    assert drop > CLEAR_DROP
     assert judge(task, head)[0] == "good enough"
 
 
@@ -51,16 +68,17 @@ def test_verdict_agrees_with_the_task_metric_of_trained_models():
         (task, "fc") for task in TASKS if TASKS[task].width == 3
     ]
     offsets = [(0.0, 0.0), (30.0, 0.0), (100.0, 0.0), (400.0, 0.0), (0.0, 200.0), (0.0, 1000.0)]
-    outcomes = {
-        (task, head, seed, *pair): judge(task, head, seed, *pair)
+    cases = [
+        Case(task, head, seed, input_offset, hidden_offset)
         for seed, (task, head) in enumerate(variants, start=301)
-        for pair in offsets
-    }
-    damaged = {key: status for key, (status, drop) in outcomes.items() if drop > CLEAR_DROP}
-    healthy = [status for key, (status, _) in outcomes.items() if not any(key[3:])]
-    assert all(drop < HEALTHY_DROP for key, (_, drop) in outcomes.items() if not any(key[3:]))
+        for input_offset, hidden_offset in offsets
+    ]
+    outcomes = {case: judge(*case) for case in cases}
+    damaged = {case: status for case, (status, drop) in outcomes.items() if drop > CLEAR_DROP}
+    healthy = [status for case, (status, _) in outcomes.items() if not case.has_outliers]
+    assert all(drop < HEALTHY_DROP for case, (_, drop) in outcomes.items() if not case.has_outliers)
     assert len(damaged) >= 30
-    assert [key for key, status in damaged.items() if status == "good enough"] == []
+    assert [case for case, status in damaged.items() if status == "good enough"] == []
     assert healthy.count("good enough") >= 0.8 * len(healthy)
 
 
@@ -68,9 +86,11 @@ def test_verdict_is_withheld_for_few_or_similar_examples():
     model = make_trained_model("logits", "fc")
     x, z = make_data(2000, 1)
     status, statement = probe(model, x[:8])
-    assert (status, "only 8 examples" in statement) == ("withheld", True)
+    assert status == "withheld"
+    assert "only 8 examples" in statement
     status, statement = probe(model, x[z[:, 0] > z[:, 1:].amax(1) + 1][:64])
-    assert (status, "the same class for all 64 examples" in statement) == ("withheld", True)
+    assert status == "withheld"
+    assert "the same class for all 64 examples" in statement
 
 
 class CharacterModel(nn.Module):

@@ -91,7 +91,8 @@ def test_compute_spearman_interval_matches_hand_computed_values():
     )
     assert compute_spearman_interval(1.0, 4) is None
     low, high = compute_spearman_interval(1.0, 6)
-    assert (0 < low < 0.9, high) == (True, 1.0)
+    assert 0 < low < 0.9
+    assert high == 1.0
 
 
 @pytest.mark.parametrize("num_models", [5, 6, 11])

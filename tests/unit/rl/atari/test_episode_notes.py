@@ -53,7 +53,8 @@ def test_eval_notes_the_games_in_which_actions_are_masked(run_eval, monkeypatch)
 
     monkeypatch.setitem(BUILTIN_AGENTS, "full", AgentEntry(name="full", factory=make_agent))
     _, rows, notes = run_eval(agent="full", games="freeway,alien", protocol="v5", max_frames=8)
-    assert (rows["freeway"]["policy_actions"], "policy_actions" in rows["alien"]) == (18, False)
+    assert rows["freeway"]["policy_actions"] == 18
+    assert "policy_actions" not in rows["alien"]
     assert "18 actions, but this protocol offers fewer in Freeway;" in notes
 
 

@@ -42,7 +42,8 @@ def test_base_frame_is_derived_from_the_legs(robot, write_in_frame, yaw, height)
     imported = prepare_robot(write_in_frame(yaw, height))
     assert_same_robot(imported, robot)
     differences = " ".join(imported.differences)
-    assert ("turned" in differences, "moved" in differences) == (bool(yaw), bool(height))
+    assert ("turned" in differences) == bool(yaw)
+    assert ("moved" in differences) == bool(height)
 
 
 def test_sideways_frame_without_leg_names_needs_the_forward_axis(robot, write_in_frame):

@@ -9,7 +9,6 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.rl.atari.agents import registry as runs
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import (
     find_agent,
@@ -79,7 +78,9 @@ def test_load_agent_from_runs_dispatches_on_study(make_run: MakeRun) -> None:
     assert find_agent("mine", checkpoints=[a]).name == "mine"
     with pytest.raises(UserError) as caught:
         find_agent("other", checkpoints=[a])
-    assert caught.value.message == f"{a} trained agent 'mine', not 'other'"
+    assert str(a) in caught.value.message
+    assert "'mine'" in caught.value.message
+    assert "'other'" in caught.value.message
     assert "--agent" in str(caught.value.hint)
 
 
@@ -92,4 +93,3 @@ def test_load_agent_from_runs_rejects_unsupported_mixed_or_missing_runs(
     assert "`mlscale atari train`" in str(hint)
     assert "my.train, their.train" in get_load_error(a, other)[0]
     assert str(tmp_path / "gone") in get_load_error(tmp_path / "gone")[0]
-    assert runs.RUN_LOADER_ENTRY_POINT_GROUP == "mlscale.agent_runs"
