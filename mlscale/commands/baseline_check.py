@@ -193,6 +193,7 @@ class BaselineCheck:
         return aligned
 
     def _select_available(self, directions: Mapping[str, Direction | None]) -> dict[str, Direction]:
+        # `--only` may also name a metric that the baseline lacks.
         names = directions if self._config.only else self._references
         available = {name: directions[name] for name in names}
         return select_metrics(self._metric_set, available, self._config.only)
@@ -201,6 +202,8 @@ class BaselineCheck:
         self, directions: Mapping[str, Direction | None], tolerances: Mapping[str, Tolerance]
     ) -> dict[str, Direction]:
         """Return the metrics to compare, with their directions, and note the others."""
+        # A metric without a direction would pass in both while it is within the tolerance, so the
+        # user has to choose one only after a larger change.
         unchanged = [
             name
             for name, tolerance in tolerances.items()
@@ -276,6 +279,10 @@ class BaselineCheck:
         return outcomes
 
     def _accepts_worst_value(self, outcome: GateOutcome, selected: Mapping[str, Direction]) -> bool:
+        """Return whether a gate passed only with a threshold that no value could fail.
+
+        That is no fault of the noise if the baseline itself has the worst value.
+        """
         direction = selected[outcome["metric"]]
         worst = self._get_worst_value(outcome["metric"], direction)
         limit = outcome["threshold"]

@@ -104,7 +104,7 @@ class HubDownload:
         failure = self._failure
         if failure is None:
             return
-        if "tokenizer.json" not in (self._listed or ()):
+        if "tokenizer.json" not in (self._listed or ()):  # It would replace the vocabulary files.
             patterns = (*patterns, *TOKENIZER_FILES)
         missing = _select(sorted(self._missing), patterns)
         if self._listed is None and not isinstance(failure, HubUnreachableError):
@@ -228,7 +228,8 @@ def is_known_to_cache(model: HubModel, commit: str, name: str) -> bool:
 
 def is_cached(model: HubModel, directory: Path, patterns: Sequence[str]) -> bool:
     """Return whether a model's cached `directory` has all of its files that match `patterns`."""
-    commit = (directory / "-").parents[len(Path(model.subfolder).parts)].name
+    # The directory is snapshots/COMMIT/SUBFOLDER, and the subfolder may have any depth.
+    commit = directory.parts[-1 - len(Path(model.subfolder).parts)]
     listed = list_files_from_cache(model, commit)
     if listed is None:
         # `AutoTokenizer` caches the config and the tokenizer, but never looks for this file.

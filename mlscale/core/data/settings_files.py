@@ -100,7 +100,7 @@ def _prepare_node(
         if (known := measured[id(node)]) is None:
             raise make_yaml_error(node, "recursive alias")
         return known
-    measured[id(node)] = None
+    measured[id(node)] = None  # Meeting the node again before it is measured means a cycle.
     children = node.value
     if node.id == "mapping":
         pairs = {}

@@ -89,13 +89,16 @@ def estimate_episode_noise(
     run_metrics, run_means_BS = _resample(samples.run, strata, rng)
     resampled = [_resample(sample, strata, rng) for sample in samples.baselines]
     differences_BS = np.mean([means_BS for _, means_BS in resampled], axis=0) - run_means_BS
-    drops = {}
+    drops: dict[str, FloatArray | None] = {}
     for name, direction in directions.items():
         if name in run_metrics and all(name in metrics for metrics, _ in resampled):
             baseline_B = np.mean([metrics[name] for metrics, _ in resampled], axis=0)
             change_B = run_metrics[name] - baseline_B
             is_constant = np.ptp(change_B) <= ROUNDING_TOLERANCE * np.abs(baseline_B).max()
-            drops[name] = None if is_constant else -change_B if direction == "higher" else change_B
+            if is_constant:
+                drops[name] = None
+            else:
+                drops[name] = -change_B if direction == "higher" else change_B
 
     num_tests = _count_distinct([drop_B for drop_B in drops.values() if drop_B is not None])
     freedom_S = np.array([stratum.degrees_of_freedom for stratum in strata.values()])
@@ -124,6 +127,7 @@ def _fit_stratum(run_values: Sequence[float], baseline_values: Sequence[float]) 
     baseline_E = np.array(baseline_values, np.float64)
     residuals_E = np.concatenate([run_E - run_E.mean(), baseline_E - baseline_E.mean()])
     degrees_of_freedom = len(residuals_E) - 2
+    # Deviations from two estimated means are smaller than those from the true ones.
     residuals_E *= math.sqrt(len(residuals_E) / degrees_of_freedom)
     # The common mean matters for clipped metrics. It follows the run only as far as chance could
     # explain: halfway to a collapsed score, it could lie at a record and make its count noisy.

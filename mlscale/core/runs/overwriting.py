@@ -97,6 +97,7 @@ def restore_replaced_run(run_path: Path, policy: RunPolicy, *, keep_progress: bo
     """
     replaced = run_path / REPLACED_RUN_DIR
     progress = run_path / PROGRESS_DIR
+    # Files of the earlier run that were never moved away look like the new run's, but must stay.
     kept = {
         run_path / name
         for name in list_outputs(replaced)
@@ -169,6 +170,8 @@ def recover_overwrite(run_path: Path, policy: RunPolicy, *, is_overwriting: bool
     status = None
     with contextlib.suppress(UserError):
         status = read_run(run_path).status
+    # The earlier run returns if the new one never started, or its work was only partly moved. It is
+    # deleted once the new one has work worth keeping. Otherwise it waits for a resumed run.
     if status is None or (run_path / PROGRESS_DIR).exists():
         restore_replaced_run(run_path, policy)
     elif status == "complete" or has_saved_progress(run_path, policy):

@@ -106,7 +106,8 @@ def _mark_held_out(task: TrainingTask) -> tuple[NDArray[np.bool_], list[str]]:
     size = len(train)
     offsets = make_rng(0, "validation").random(max(1, size // BLOCK_SIZE)) * min(size, BLOCK_SIZE)
     is_held_out_N = np.zeros(size, bool)
-    is_held_out_N[BLOCK_SIZE * np.arange(len(offsets)) + offsets.astype(np.int64)] = size > 1
+    if size > 1:  # A single example is needed for training.
+        is_held_out_N[BLOCK_SIZE * np.arange(len(offsets)) + offsets.astype(np.int64)] = True
     return is_held_out_N, []
 
 

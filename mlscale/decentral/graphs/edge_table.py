@@ -74,6 +74,7 @@ def read_edge_table(file: TextFile) -> TokenizedEdgeList:
         if not any(map(_is_number, cells)) and DIRECTED_HEADER_PATTERN.search(" ".join(row)):
             direction_lines.append(number)
     header, lines = _split_header(lines)
+    # A title or comment that says "directed" counts only above the first edge.
     is_directed = bool(lines and direction_lines) and direction_lines[0] < lines[0].line
     decimal = detect_weight_separator(lines, semicolons=dialect.delimiter == ";")
     return TokenizedEdgeList(lines, parse_header(header), decimal, is_directed, header)

@@ -222,7 +222,7 @@ class FunctionSchedule:
         plan = self._plan
         while True:
             num_old = min(step, self.num_planned_steps) - NUM_KEPT_STEPS - plan.first_step
-            if num_old >= NUM_KEPT_STEPS:
+            if num_old >= NUM_KEPT_STEPS:  # in bulk, since deleting shifts the whole list
                 plan.dropped_digest = _extend_digest(plan.dropped_digest, plan.graphs[:num_old])
                 plan.first_step += num_old
                 del plan.graphs[:num_old]
@@ -235,6 +235,7 @@ class FunctionSchedule:
         plan = self._plan
         start = self.num_planned_steps
         interval = self.dispersion_interval or self._steps_per_epoch
+        # The block ends at the next multiple of any of these lengths.
         end = min(
             start + length - start % length
             for length in (self._steps_per_epoch, interval, MAX_BLOCK_STEPS)
@@ -247,6 +248,7 @@ class FunctionSchedule:
         with seed_global_rngs(derive_seed(self._source.seed, "function", start)):
             for step in range(start, end):
                 values = {"step": step, "epoch": epoch, "dispersion": measured_step}
+                # A function of the epoch alone, for example, is called only once per epoch.
                 call_key = tuple(value for name, value in values.items() if takes(name))
                 try:
                     graph = previous

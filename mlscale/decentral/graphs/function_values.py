@@ -186,6 +186,7 @@ def _build_weighted_mixing(
         raise InvalidWeightsError(
             f"the weight {weights_E[~is_valid_E][0]:g} is out of range", "weights must be in [0, 1]"
         )
+    # `first` indexes the first entry of each pair of ranks, and its repetitions must agree with it.
     keys_E = receivers_E * num_ranks + senders_E
     _, first, inverse_E = np.unique(keys_E, return_index=True, return_inverse=True)
     if len(conflicts := np.flatnonzero(weights_E != weights_E[first][inverse_E])):
@@ -196,6 +197,7 @@ def _build_weighted_mixing(
         )
     loops = first[receivers_E[first] == senders_E[first]]
     edges = first[receivers_E[first] != senders_E[first]]
+    # These are each rank's given self-weight, and the sum of its other weights.
     given_N = np.bincount(receivers_E[loops], weights_E[loops], num_ranks)
     totals_N = np.bincount(receivers_E[edges], weights_E[edges], num_ranks)
     errors_N = np.abs(totals_N + given_N - 1)
@@ -208,6 +210,8 @@ def _build_weighted_mixing(
             f"the weights of rank {rank} sum to {totals_N[rank] + given_N[rank]:.6g} instead of 1",
             "row i has the weights of rank i; a missing self-weight is 1 minus the other weights",
         )
+    # If the other weights sum to 1 up to rounding, they are rescaled and leave no self-weight.
+    # Otherwise a given self-weight is kept if it is precise enough, or else completes the row.
     is_full_N = (totals_N > 1) | ((given_N == 0) & (errors_N < FLOAT32_SUM_TOLERANCE))
     self_weights_N = np.where(errors_N < STOCHASTIC_MATRIX_TOLERANCE / 10, given_N, 1 - totals_N)
     return assemble_mixing(

@@ -192,6 +192,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     def _select_model(self, replica: Replica) -> None:
         """Choose between the replica and the mean before a forward pass."""
         has_gradients = torch.is_grad_enabled()
+        # Some loops train in evaluation mode, e.g. without dropout, and others evaluate without
+        # `no_grad`. The mode of the last backward pass distinguishes them.
         if has_gradients and (replica.model.training or self._trains_in_eval_mode):
             replica.begin_step()
         elif replica.model.training:  # e.g. computing targets, which can update buffers
@@ -268,7 +270,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         if replica is None:
             super().load_state(*args, **kwargs)
             return
-        directories: list[str] = []
+        directories: list[str] = []  # Accelerate may choose the directory, and tells only a hook.
         replica.restart()
         with (
             replica.use_mean(),  # safetensors cannot load tied weights into views of one tensor

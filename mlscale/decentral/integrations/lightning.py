@@ -182,14 +182,15 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         # setting the sampler's epoch, so it must be created again.
         def start_resumed_epoch(fetcher: Any) -> None:
             loader_states = state.pop("loaders", None)
-            if not loop.batch_progress.current.ready:
+            is_at_epoch_start = not loop.batch_progress.current.ready
+            if is_at_epoch_start:
                 if loop.restarting or fit_loop.is_resuming:
                     _clear_sampler_positions(fit_loop._combined_loader.flattened)
                     iter(fetcher)
             elif loader_states:
                 fit_loop._combined_loader._load_state_dicts(loader_states)
                 iter(fetcher)
-                restore_rng(state, self.root_device)
+                restore_rng(state, self.root_device)  # `iter` has used random numbers.
             start_epoch(fetcher)
 
         self._fit_scope.enter_context(override_attribute(loop, "on_run_start", start_resumed_epoch))

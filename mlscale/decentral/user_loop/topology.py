@@ -89,6 +89,7 @@ class LoopTopology:
         self._file_digest: int | None = None
         self._num_warnings = 0
         self._name = ""
+        # Each branch below removes the arguments that need no warning.
         unused = {"steps_per_epoch": steps_per_epoch, "dispersion_interval": dispersion_interval}
         for name, value in unused.items():
             if value is not None and (not hasattr(value, "__index__") or value < 1):

@@ -114,6 +114,7 @@ def check_output_files(config: EncodeConfig, other_inputs: Iterable[Path] = ()) 
     suffixes = (*list_id_file_suffixes({"words": config.words}), METADATA_SUFFIX)
     files = [append_suffix(config.file, suffix) for suffix in suffixes]
     files += [append_suffix(file, UNFINISHED_SUFFIX) for file in files]
+    # The user has named this file as the output, but not the ones next to it.
     owned = {named, *find_own_id_files(config.file)}
     check_replaceable(files, owned=owned, inputs=input_files, destination=named)
 

@@ -30,6 +30,8 @@ LONG_FILE_TOKENS = 16_384
 
 
 class _Document(NamedTuple):
+    """A tokenized document. Its `position`, a hash of its text in [0, 1), decides its split."""
+
     position: float
     is_record: bool
     tokens_P: NDArray[np.int32]
@@ -63,6 +65,7 @@ def split_documents(
         num_tokens = 0
         for document in _iter_documents(corpus, tokenizer, end_id, max_tokens):
             documents.append(document)
+            # `max_tokens` limits the training tokens, so held-out documents do not count.
             if document.is_long or document.position >= HELD_OUT_FRACTION:
                 num_tokens += len(document.tokens_P)
             if max_tokens is not None and num_tokens >= max_tokens + stride:
@@ -125,10 +128,9 @@ def _divide(
     test_positions = set()
     num_tokens = 0
     for document in held_out:
-        if (
-            num_tokens >= MAX_HELD_OUT_SEQUENCES * stride
-            and document.position not in test_positions
-        ):
+        is_full = num_tokens >= MAX_HELD_OUT_SEQUENCES * stride
+        # Copies of a document share its position, and must all be in the same split.
+        if is_full and document.position not in test_positions:
             break
         test.append(document.tokens_P)
         test_positions.add(document.position)

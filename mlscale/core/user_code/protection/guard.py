@@ -100,7 +100,9 @@ def _install_hooks() -> None:
 def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event not in AUDITED_EVENTS or not _guards or getattr(_thread_state, "is_busy", False):
         return
-    if isinstance(args[0], int) or (event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR)):
+    is_descriptor = isinstance(args[0], int)  # Its file was checked when it was opened.
+    is_read_only = event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR)
+    if is_descriptor or is_read_only:
         return
     with _pause_checks():
         _guards[-1].check_event(event, args)
@@ -153,7 +155,8 @@ class _Guard:
         frames = self._get_calling_frames()
         if not _is_import(frames) and not _is_called_by_user(frames):
             return
-        if event == "os.remove" and args[1] != -1:  # `shutil.rmtree` has been checked as a whole.
+        # Only `shutil.rmtree`, which has been checked as a whole, is expected to pass a `dir_fd`.
+        if event == "os.remove" and args[1] != -1:
             return
         path = _to_path(args[0])
         if event == "open":
@@ -221,7 +224,7 @@ class _Guard:
                 self.backups.add(resolved, is_unlinked=is_unlinked)
             except OSError as error:
                 self._reject(path, action, f"whose backup failed: {error.strerror}", frames)
-            self._is_new[resolved] = True
+            self._is_new[resolved] = True  # Later writes must not replace the backup.
 
     def _choose_protection(self, path: Path, action: Action, frames: list[FrameType]) -> Protection:
         # A recent file is usually from another process of this command that ran the same import.
@@ -234,9 +237,8 @@ class _Guard:
             protection = Protection.BACKUP
         elif protection is Protection.BACKUP and is_recent:
             protection = Protection.NONE
-        if protection is Protection.BACKUP and (
-            action in ("modify", "move") or not _involves_user_code(frames)
-        ):
+        keeps_content = action in ("modify", "move")
+        if protection is Protection.BACKUP and (keeps_content or not _involves_user_code(frames)):
             return Protection.NONE
         return protection
 

@@ -48,13 +48,16 @@ def read_episode_samples(run: Document, baselines: Sequence[Document]) -> Episod
     for key in rows[0]:
         if not all(key in by_key for by_key in rows):
             continue
+        # Each list has a hash of the weights of each seed. The first is the run's.
         policies = [by_key[key]["policies"] for by_key in rows]
         is_known = all(None not in listed for listed in policies[1:])
         distinct = [set(listed) for listed in policies]
-        if len(baselines) > 1 and not (is_known and all(s == distinct[1] for s in distinct[2:])):
+        do_baselines_agree = is_known and all(other == distinct[1] for other in distinct[2:])
+        if len(baselines) > 1 and not do_baselines_agree:  # Their own spread shows the noise.
             return None
         is_same = is_known and distinct[0] == distinct[1]
         uses_episodes = is_same or max(map(len, distinct)) == 1
+        # Seeds that share their weights are not independent training runs.
         repeats_policy = any(len(set(listed)) < len(listed) for listed in policies)
         if not uses_episodes and (len(baselines) > 1 or repeats_policy):
             return None

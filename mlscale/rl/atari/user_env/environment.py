@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 VEC_NORMALIZE_HINT = 'return VecNormalize.load("vec_normalize.pkl", env) from the function of --env'
 NUM_PROBE_STEPS = 400
+MIN_STICKY_FRACTION = 0.02
+"""Fewer repeated actions than this come from a wrapper that presses FIRE."""
 
 
 def get_env_name(game: str) -> str:
@@ -128,7 +130,7 @@ class UserEnv:
                 wrapper.was_real_done = True
         self.env.action_space.seed(seed)
         observation = self._reset(seed)
-        if unused_seeds:
+        if unused_seeds:  # The wrappers have not reset the emulator.
             self.base.reset()
             observation = self._reset(seed)
         return observation
@@ -173,13 +175,14 @@ class UserEnv:
         for index in range(NUM_PROBE_STEPS):
             count = len(received)
             _, is_done = self.step(int(space.start) + index % 2)
+            # Compare this step's first action with the previous step's last, within one episode.
             if not was_done and 0 < count < len(received):
                 repeats.append(received[count] == received[count - 1])
             was_done = is_done
             if self.meter.last_game is not None:
                 break
-        # A few repeats come from a wrapper that presses FIRE, and only repeats from two synonyms.
-        return 0.02 * len(repeats) < sum(repeats) < len(repeats)
+        # If every action repeats, the wrappers map both actions to the same one.
+        return MIN_STICKY_FRACTION * len(repeats) < sum(repeats) < len(repeats)
 
 
 def _list_vec_wrappers(env: object) -> list[Any] | None:

@@ -118,8 +118,9 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         finally:
             self._call = None
         if game is not None and game is self.running_game:
-            if result[2] or result[3]:
-                self._prepare_early_end(game, is_terminated=bool(result[2]))
+            _, _, terminated, truncated, _ = result
+            if terminated or truncated:  # by a wrapper, since the emulator's game is still running
+                self._prepare_early_end(game, is_terminated=bool(terminated))
             else:
                 length = game.score.frames - frames_before
                 self._step_lengths[length] = self._step_lengths.get(length, 0) + 1
@@ -152,6 +153,10 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
                 self.report(self.last_game)
 
     def _prepare_early_end(self, game: RunningGame, *, is_terminated: bool) -> None:
+        """Record an end that a wrapper has signaled, and report it unless the game will continue.
+
+        It continues if it did after an earlier lost life, or if `EpisodicLifeEnv` says so.
+        """
         is_life_lost = is_terminated and game.has_lost_life
         game.early_end = LIFE_LOST if is_life_lost else ENDED_BY_WRAPPER
         will_continue = (is_life_lost and self._has_continued) or any(

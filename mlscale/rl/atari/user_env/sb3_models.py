@@ -142,6 +142,8 @@ def _check_spaces(model: Any, env: Any) -> None:
 def _check_normalization(model: Any, env: UserEnv) -> None:
     normalizers = [wrapper for wrapper in env.vec_wrappers or () if vars(wrapper).get("norm_obs")]
     normalized, original = model._last_obs, model._last_original_obs
+    # A zip does not record `VecNormalize`, but that wrapper turns uint8 frames into floats, and the
+    # model keeps its last observation in both forms.
     was_normalized = isinstance(original, np.ndarray) and original.dtype != normalized.dtype
     if was_normalized and not normalizers:
         raise UserError(

@@ -202,7 +202,8 @@ def _add_wrapper(
     changes: dict[str, Any] = {}
     if sticky_prob := float(_read_attribute(wrapper, STICKY_ATTRIBUTES, 0.0)):
         durations = tuple(getattr(wrapper, "repeat_action_duration_range", (1, 1)))
-        if frames_per_step == 1 and durations == (1, 1) and not settings.sticky_prob:
+        acts_like_emulator = frames_per_step == 1 and durations == (1, 1)  # decides at every frame
+        if acts_like_emulator and not settings.sticky_prob:
             changes["sticky_prob"] = sticky_prob
         else:
             both = 1 - (1 - settings.extra_sticky_prob) * (1 - sticky_prob)
