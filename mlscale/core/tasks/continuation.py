@@ -157,6 +157,8 @@ def list_checkpoints(directory: Path) -> dict[Path, dict[str, Any]]:
     states = {}
     for pattern in ("[0-9]*", "[!.]*/[0-9]*"):
         for file in sorted(directory.glob(f"checkpoints/{pattern}/{CHECKPOINT_STATE_FILE}")):
+            if not file.parent.name.isdecimal():  # e.g. the user's copy `40.bak`
+                continue
             try:
                 states[file.parent] = from_json(file.read_bytes())
             except (OSError, ValueError) as error:
