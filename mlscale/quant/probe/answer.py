@@ -35,7 +35,7 @@ def answer_probe(document: Document) -> str:
     plain = table["models"]["w8a8"]
     kept = table["models"]["recommended"]
     status = table["verdict"]["status"]
-    extra_bytes = kept["bytes"] - plain["bytes"]
+    extra_bytes = (kept["bytes"] or 0) - (plain["bytes"] or 0)  # Only other schemes have no size.
     if extra_bytes and table["keep"] and status not in ("withheld", "undecided"):
         verdict += f"; the kept layers add {format_bytes(extra_bytes)}"
         claims_gain = status == "not good enough" and get_error(kept) < get_error(plain)
