@@ -19,6 +19,7 @@ from mlscale.commands.resolution import resolve_config
 from mlscale.core.config import to_dict
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.gates.thresholds import parse_gates
+from mlscale.core.resources.float32_kernels import use_float32_kernels
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.stored import read_run
 
@@ -121,7 +122,11 @@ def run(
     )
     partial_runs: list[FinishedRun] = []
     try:
-        with TerminalReporter(quiet=quiet, plain=False) as reporter, _preserve_torch_threads():
+        with (
+            TerminalReporter(quiet=quiet, plain=False) as reporter,
+            _preserve_torch_threads(),
+            use_float32_kernels(),
+        ):
             finished = execute(invocation, reporter, partial_runs.append)
     except MlscaleError as error:
         if partial_runs:

@@ -19,6 +19,7 @@ from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.gates.report import summarize_gates
 from mlscale.core.gates.thresholds import parse_gates
 from mlscale.core.report.summary import StyledText
+from mlscale.core.resources.float32_kernels import use_float32_kernels
 from mlscale.core.runs.stored import read_run
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.core.system.shell import format_shell_command
@@ -116,7 +117,7 @@ def run_and_print(
 
     try:
         # Stdout is reserved for the result, so what a user's model or agent prints goes to stderr.
-        with contextlib.redirect_stdout(sys.stderr), reporter:
+        with contextlib.redirect_stdout(sys.stderr), reporter, use_float32_kernels():
             finished = execute(invocation, reporter, print_partial_result)
     except AlreadyReportedError as error:
         if get_torchrun_rank():

@@ -10,6 +10,7 @@ from mlscale.commands.registry import get_command
 from mlscale.core.config import inherit_stored_values
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.named import list_named_inputs
+from mlscale.core.resources.float32_kernels import DEFAULT_KERNELS, switch_float32_kernels
 from mlscale.core.runs.files import has_reusable_state
 from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, read_manifest
 from mlscale.core.runs.migration import keep_earlier_defaults
@@ -27,8 +28,11 @@ if TYPE_CHECKING:
     from mlscale.core.runs.reporter import Reporter
 
 
-def restore_stored_values(invocation: Invocation[Any]) -> Any:
-    """Return the config with the values that a resumed run keeps, which all ranks must agree on."""
+def restore_stored_values(invocation: Invocation[Any], reporter: Reporter | None = None) -> Any:
+    """Switch to the float32 kernels of a resumed run, and return the config with its kept values.
+
+    All ranks call this, because they must agree on both.
+    """
     config = invocation.config
     if invocation.out is not None and _get_overwritten_policy(invocation) is None:
         with contextlib.suppress(UserError):  # a new run, or an error that `open_run` reports
@@ -36,7 +40,19 @@ def restore_stored_values(invocation: Invocation[Any]) -> Any:
             if stored.study == invocation.command.name:
                 config = inherit_stored_values(config, stored.config)
                 config = keep_earlier_defaults(stored.study, config, stored.config)
+                _restore_float32_kernels(stored.result, reporter)
     return config
+
+
+def _restore_float32_kernels(result: Mapping[str, Any], reporter: Reporter | None) -> None:
+    environment = result.get("environment")
+    recorded = environment.get("float32_kernels") if isinstance(environment, dict) else None
+    kernels = str(recorded or DEFAULT_KERNELS)
+    if switch_float32_kernels(kernels) != kernels and reporter is not None:
+        reporter.note(
+            "the run began with the float32 kernels of another processor, so its results may "
+            "differ by rounding from those of an uninterrupted run"
+        )
 
 
 def find_resumed_manifest(invocation: Invocation[Any]) -> Path | None:
@@ -58,7 +74,7 @@ def open_invoked_run(invocation: Invocation[Any], label: str, reporter: Reporter
         policy = _get_stored_policy(invocation.out, command)
         recover_overwrite(invocation.out, policy, is_overwriting=is_overwriting)
     overwritten = _get_overwritten_policy(invocation)
-    config = restore_stored_values(invocation)
+    config = restore_stored_values(invocation, reporter)
     return open_run(
         command.name,
         config,

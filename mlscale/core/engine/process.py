@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine import preload
 from mlscale.core.engine.work import get_thread_env_vars, run_job
+from mlscale.core.resources.float32_kernels import get_float32_kernels, use_float32_kernels
 from mlscale.core.system.environment import override_environment
 from mlscale.core.system.interrupts import (
     INTERRUPT_SIGNALS,
@@ -228,7 +229,8 @@ def start_worker_process(
         new_session: Whether the process leads its own process group, on Linux. It then receives no
             terminal signals, and the processes that it starts are killed with it.
     """
-    main_args = (alive, dict(os.environ), get_protection_scope(), new_session, target, args)
+    context = (dict(os.environ), get_protection_scope(), get_float32_kernels())
+    main_args = (alive, *context, new_session, target, args)
     process = MULTIPROCESSING_CONTEXT.Process(target=_main, args=main_args, name=name)
     with _hide_main_module(), _block_interrupts(not _uses_fork_server()):
         process.start()
@@ -239,6 +241,7 @@ def _main(
     alive: Connection,
     environment: Mapping[str, str],
     scope: ProtectionScope | None,
+    float32_kernels: str,
     new_session: bool,
     target: Callable[..., None],
     args: tuple[Any, ...],
@@ -254,7 +257,7 @@ def _main(
     os.environ.update(environment)
     # A `DataLoader` in the job starts its workers as it would in a script, not by a fork server.
     multiprocessing.set_start_method(None, force=True)
-    with protect_user_files(scope):
+    with protect_user_files(scope), use_float32_kernels(float32_kernels):
         target(*args)
 
 

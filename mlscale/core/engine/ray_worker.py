@@ -16,6 +16,11 @@ from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.engine.ray_staging import StoredFiles, WorkspaceNeeded, run_in_copied_workspace
 from mlscale.core.engine.work import make_failure_message, run_job
 from mlscale.core.errors import UserError
+from mlscale.core.resources.float32_kernels import (
+    DEFAULT_KERNELS,
+    get_float32_kernels,
+    use_float32_kernels,
+)
 from mlscale.core.system.encodings import get_encoding, use_encoding
 from mlscale.core.system.installation import describe_installation, find_installation_mismatch
 from mlscale.core.system.shared_directory import is_token_file_visible, shared_directory_token
@@ -42,6 +47,7 @@ class DriverContext:
         import_paths: The entries of the driver's `sys.path` outside its Python installation.
         token_file: A marker file in the common parent of the jobs' output directories, if any.
         encoding: The driver's `--encoding`.
+        float32_kernels: The run's kernels, which a worker uses if its processor allows.
         protection: The command whose files the user's code must not destroy, if any.
     """
 
@@ -50,6 +56,7 @@ class DriverContext:
     import_paths: tuple[str, ...]
     token_file: str | None
     encoding: str | None = None
+    float32_kernels: str = DEFAULT_KERNELS
     protection: ProtectionScope | None
 
 
@@ -104,6 +111,7 @@ def create_driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
             import_paths=tuple(path for path in paths if not is_installed_path(Path(path))),
             token_file=token_file,
             encoding=get_encoding(),
+            float32_kernels=get_float32_kernels(),
             protection=get_protection_scope(),
         )
 
@@ -129,6 +137,7 @@ def run_job_in_context(
         cwd = context.cwd if has_cwd else stack.enter_context(tempfile.TemporaryDirectory())
         stack.enter_context(contextlib.chdir(cwd))
         stack.enter_context(use_encoding(context.encoding))
+        stack.enter_context(use_float32_kernels(context.float32_kernels))
         stack.enter_context(protect_user_files(context.protection if has_cwd else None))
         worker_paths = sys.path[:]
         sys.path[:0] = context.import_paths

@@ -17,6 +17,7 @@ from mlscale.core.resources.devices import (
     resolve_device,
     resolve_dtype,
 )
+from mlscale.core.resources.float32_kernels import describe_float32_kernels
 from mlscale.core.resources.gpu_support import (
     describe_unsupported_gpus,
     find_unsupported_gpus,
@@ -95,6 +96,7 @@ def run_health_checks(int8_kernel: Callable[[], str] | None = None) -> list[Heal
         _run_guarded("devices", _check_devices, "torch"),
         _run_guarded("instructions", _check_cpu_features, "torch"),
         _run_guarded("chosen", _check_auto_settings, "torch"),
+        _run_guarded("float32", _check_float32_kernels, "torch"),
     ]
     if int8_kernel is not None:
         checks.append(
@@ -189,6 +191,10 @@ def _check_auto_settings() -> HealthCheck:
     dtype = resolve_dtype("auto", device)
     threads = f"threads or parallel jobs: {count_cores_per_rank()}; threads for small networks: 1"
     return HealthCheck("chosen", "ok", f"{dtype} on {device}; {threads}")
+
+
+def _check_float32_kernels() -> HealthCheck:
+    return HealthCheck("float32", "ok", describe_float32_kernels())
 
 
 def _check_backends() -> HealthCheck:

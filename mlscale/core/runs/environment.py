@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from mlscale.core.resources.float32_kernels import get_float32_kernels
 from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.core.system.environment import get_package_version
 from mlscale.core.system.shell import format_shell_command
@@ -38,6 +39,7 @@ def describe_environment(device: str = "cpu") -> dict[str, Any]:
         "device": device,
         "platform": platform.platform(),
         "threads": count_usable_cpus(),
+        "float32_kernels": get_float32_kernels(),
     }
 
 

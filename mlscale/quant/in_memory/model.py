@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
+from mlscale.core.resources.float32_kernels import prepare_float32_kernels, use_float32_kernels
 from mlscale.core.seeding import get_rng_states, seed_global_rngs, set_rng_states
 from mlscale.core.streaming.sources import ComputedSource
 from mlscale.core.streaming.tensor import LazyTensor, materialize, to_lazy
@@ -59,6 +60,8 @@ def borrow_model(model: nn.Module, *, seed: int) -> Iterator[nn.Module]:
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(torch.no_grad())
         stack.enter_context(use_full_float32())
+        stack.enter_context(use_float32_kernels())
+        prepare_float32_kernels(model)
         stack.enter_context(seed_global_rngs(seed))
         for device in devices:
             stack.callback(set_rng_states, get_rng_states(str(device)), str(device))

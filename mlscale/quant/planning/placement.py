@@ -19,6 +19,7 @@ from mlscale.core.resources.allocator import (
     reuse_large_allocations,
 )
 from mlscale.core.resources.devices import get_memory_bytes, resolve_device, set_torch_threads
+from mlscale.core.resources.float32_kernels import prepare_float32_kernels
 from mlscale.core.resources.limits import count_usable_cpus, get_available_memory
 from mlscale.core.resources.size_checks import are_size_checks_enabled
 from mlscale.core.runs.reporter import WarningNote
@@ -144,6 +145,7 @@ class Placement:
             UserError: A batch does not fit.
         """
         self._settings.enter_context(use_full_float32())  # a model factory may have enabled TF32
+        prepare_float32_kernels(model)
         size = ModelSize.from_model(model)
         self._check_fits(size, workload)
         if self.is_streaming:

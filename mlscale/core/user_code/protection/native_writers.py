@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from importlib.abc import MetaPathFinder
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mlscale.core.system.imports import call_after_import
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from importlib.machinery import ModuleSpec
+    from collections.abc import Callable
     from types import ModuleType
 
 OVERWRITE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
@@ -51,33 +51,7 @@ NATIVE_WRITERS = {
 def audit_native_writers() -> None:
     """Make the `NATIVE_WRITERS` raise the `open` audit event, without importing their libraries."""
     for name in NATIVE_WRITERS:
-        if module := sys.modules.get(name):
-            _wrap_writers(module)
-    sys.meta_path.insert(0, _WriterFinder())
-
-
-class _WriterFinder(MetaPathFinder):
-    """Wraps a library's writers as soon as it is imported, possibly by the script that saves."""
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        """Return the spec that the other finders give, with a loader that also wraps."""
-        if fullname not in NATIVE_WRITERS:
-            return None
-        later_finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        specs = (finder.find_spec(fullname, path, target) for finder in later_finders)
-        spec = next(filter(None, specs), None)
-        if spec is None or spec.loader is None:
-            return spec
-        exec_module = spec.loader.exec_module
-
-        def exec_and_wrap(module: ModuleType) -> None:
-            exec_module(module)
-            _wrap_writers(module)
-
-        spec.loader.exec_module = exec_and_wrap  # type: ignore[method-assign]
-        return spec
+        call_after_import(name, _wrap_writers)  # possibly by the script that saves
 
 
 def _wrap_writers(module: ModuleType) -> None:

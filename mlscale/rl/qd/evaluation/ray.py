@@ -26,6 +26,7 @@ from mlscale.core.engine.work import JobFailureMessage, make_failure_message
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import get_current_fingerprints, pause_file_tracking
 from mlscale.core.resources.devices import list_job_devices
+from mlscale.core.resources.float32_kernels import use_float32_kernels
 from mlscale.core.resources.size_checks import override
 from mlscale.core.system.private_names import format_host
 from mlscale.core.user_code.loading import MissingCodeFileError
@@ -204,7 +205,7 @@ class _RayWorker:
 
     def __init__(self) -> None:
         self._worker = EvaluationWorker()
-        self._protection = contextlib.ExitStack()
+        self._contexts = contextlib.ExitStack()
         self._copy: tempfile.TemporaryDirectory[str] | None = None
 
     def get_host(self) -> str:
@@ -222,7 +223,8 @@ class _RayWorker:
         except (UserError, OSError) as error:
             return WorkerReply(failure=make_failure_message(error))
         scope = context.protection if self._copy is None else None
-        self._protection.enter_context(protect_user_files(scope))
+        self._contexts.enter_context(protect_user_files(scope))
+        self._contexts.enter_context(use_float32_kernels(context.float32_kernels))
         return self._drop_copied_inputs(self._worker.start(spec))
 
     def evaluate(self, genomes_BD: FloatArray, first_index: int) -> WorkerReply:
@@ -230,7 +232,7 @@ class _RayWorker:
 
     def close(self) -> None:
         self._worker.close()
-        self._protection.close()
+        self._contexts.close()
         if self._copy is not None:
             self._copy.cleanup()
 

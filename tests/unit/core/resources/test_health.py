@@ -30,6 +30,7 @@ def test_health_checks_cover_all_packages_extras_and_components() -> None:
         "Atari ROMs",
         "instructions",
         "chosen",
+        "float32",
         *(f"extra {extra}" for extra in OPTIONAL_EXTRAS),
     }
     assert all(checks[name].state == "ok" for name in REQUIRED_PACKAGES)
