@@ -67,12 +67,22 @@ def route_large_matmuls(max_small_numel: int, is_enabled: Callable[[], bool]) ->
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "(?s).*Overriding a previously registered kernel")
         for name in OPERATOR_NAMES:
-            with contextlib.suppress(RuntimeError):  # Another library has replaced this kernel.
-                library.impl(name, getattr(kernels, name), "CPU", with_keyset=True)
+            kernel = getattr(kernels, name)
+            # A private interface may be gone, or another library may have replaced the kernel.
+            with contextlib.suppress(AttributeError, RuntimeError):
+                _hide_from_dynamo(kernel)
+                library.impl(name, kernel, "CPU", with_keyset=True)
     try:
         yield
     finally:
         del library  # which restores the original kernels
+
+
+def _hide_from_dynamo(function: Callable[..., Any]) -> None:
+    """Like `torch.compiler.disable`, whose import of Dynamo takes a second."""
+    frames = torch._C._dynamo.eval_frame
+    skip = frames._FrameAction.SKIP
+    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
 
 
 class _Kernels:

@@ -13,6 +13,7 @@ from torch import nn
 
 import mlscale
 from mlscale.commands import execution
+from mlscale.commands.registry import get_command
 from mlscale.core.engine.process import MULTIPROCESSING_CONTEXT, start_worker_process
 from mlscale.core.errors import UserError
 from mlscale.core.resources import float32_kernels, onednn_matmul
@@ -143,8 +144,8 @@ def test_run_records_kernels_and_keeps_them_when_resumed(
         return recorded
 
     file = Path("run/result.json")
-    monkeypatch.setattr(execution, "import_reference", lambda reference: run_study)
-    monkeypatch.setattr(execution.Run, "format_answer", None, raising=False)
+    functions = {get_command("qd.run").run: run_study}
+    monkeypatch.setattr(execution, "import_reference", lambda name: functions.get(name, str))
     assert run() == "onednn"
     with monkeypatch.context() as patch:
         patch.setenv(FLOAT32_KERNELS_ENV_VAR, "default")
