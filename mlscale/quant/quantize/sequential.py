@@ -8,6 +8,7 @@ Shape letters: T tokens; I input features.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -22,7 +23,7 @@ from mlscale.quant.linears import LinearRef, is_expert
 from mlscale.quant.planning.workload import FLOAT32_BYTES, MAX_PART_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from torch import Tensor
 
@@ -111,6 +112,8 @@ class _HessianAccumulator:
         leaders: For each layer, the first layer with the same input. They share one Hessian.
         expected_calls: Number of calls after which the forward pass ends; None if it varies.
         get_rows: Returns the inputs (T, I) that a call adds.
+        initial: Sums (I, I) to continue in place, by layer name.
+        dtype: The dtype of each call's product. The sums are in float32.
     """
 
     def __init__(
@@ -118,12 +121,15 @@ class _HessianAccumulator:
         leaders: dict[str, str],
         expected_calls: int | None,
         get_rows: Callable[[MatmulCall], Tensor],
+        initial: Mapping[str, Tensor],
+        dtype: torch.dtype,
     ) -> None:
+        self._dtype = dtype
         self._get_rows = get_rows
         self._leaders = leaders
         self._expected_calls = expected_calls
         self._num_calls = 0
-        self._hessians: dict[str, Tensor] = {}
+        self._hessians = {leaders[name]: sum_II for name, sum_II in initial.items()}
 
     def start_forward(self) -> None:
         """Reset the call count before a forward pass."""
@@ -135,7 +141,7 @@ class _HessianAccumulator:
         if self._leaders[name] == name and len(x_TI := self._get_rows(product)):
             if name not in self._hessians:
                 self._hessians[name] = x_TI.new_zeros(x_TI.shape[1], x_TI.shape[1])
-            _add_upper_triangle_(self._hessians[name], x_TI)
+            _add_upper_triangle_(self._hessians[name], x_TI.to(self._dtype))
         self._num_calls += 1
         if self._num_calls == self._expected_calls:
             raise StopForward
@@ -159,7 +165,10 @@ def _add_upper_triangle_(hessian_II: Tensor, x_TI: Tensor) -> None:
     """Add x^T x in panels of rows from the diagonal on, which skips almost half of the work."""
     for start in range(0, len(hessian_II), HESSIAN_PANEL_ROWS):
         panel = slice(start, start + HESSIAN_PANEL_ROWS)
-        hessian_II[panel, start:].addmm_(x_TI[:, panel].T, x_TI[:, start:])
+        if x_TI.dtype == hessian_II.dtype:
+            hessian_II[panel, start:].addmm_(x_TI[:, panel].T, x_TI[:, start:])
+        else:
+            hessian_II[panel, start:] += x_TI[:, panel].T @ x_TI[:, start:]
 
 
 def _mirror_upper_triangle_(hessian_II: Tensor) -> None:
@@ -174,9 +183,13 @@ class SequentialCalibrator:
     Args:
         prober: Holds the model.
         batches: Calibration batches.
+        uses_bfloat16: Whether the matmuls of the model and of the Hessians are in bfloat16.
     """
 
-    def __init__(self, prober: Prober, batches: Sequence[CalibrationBatch]) -> None:
+    def __init__(
+        self, prober: Prober, batches: Sequence[CalibrationBatch], *, uses_bfloat16: bool = False
+    ) -> None:
+        self._dtype = torch.bfloat16 if uses_bfloat16 else torch.float32
         self._prober = prober
         self._runner = BlockRunner(prober.replayable_stacks, batches, prober.memory)
         self._num_final_blocks = 0
@@ -188,6 +201,7 @@ class SequentialCalibrator:
         *,
         finishes_block: bool = False,
         get_rows: Callable[[MatmulCall], Tensor] = lambda product: product.rows,
+        initial: Mapping[str, Tensor] | None = None,
     ) -> dict[str, Tensor]:
         """Return the Hessian (I, I) of each given layer of a block that received any input.
 
@@ -197,6 +211,7 @@ class SequentialCalibrator:
             finishes_block: Whether to keep the block's output from the same pass, which requires
                 that its weights do not change afterward.
             get_rows: Returns the inputs (T, I) that a call adds, and may count them.
+            initial: Hessians of earlier batches by layer name, which are continued in place.
         """
         prober = self._prober
         runner = self._runner
@@ -205,7 +220,11 @@ class SequentialCalibrator:
         runs_whole_block = finishes_block or any(map(is_expert, linears))
         num_calls = sum(prober.wiring.calls[linear.name] for linear in linears)
         accumulator = _HessianAccumulator(
-            _find_group_leaders(prober, linears), None if runs_whole_block else num_calls, get_rows
+            _find_group_leaders(prober, linears),
+            None if runs_whole_block else num_calls,
+            get_rows,
+            initial or {},
+            self._dtype,
         )
 
         def accumulate(batch: CalibrationBatch) -> None:
@@ -222,9 +241,11 @@ class SequentialCalibrator:
                 runner.run_batches(accumulate)
         return accumulator.pop_hessians()
 
-    def compute_head_hessian(self, head: nn.Linear) -> Tensor:
-        """Return the Hessian (I, I) of the LM head, without computing any logits."""
+    def compute_head_hessian(self, head: nn.Linear, initial_II: Tensor | None = None) -> Tensor:
+        """Return the Hessian (I, I) of the LM head, or continue one, without computing logits."""
         hessian_II = torch.zeros(head.in_features, head.in_features, device=self._prober.device)
+        if initial_II is not None:
+            hessian_II += initial_II
 
         def accumulate(_: nn.Module, inputs: tuple[Tensor, ...]) -> None:
             with torch.autocast(hessian_II.device.type, enabled=False):
@@ -232,7 +253,7 @@ class SequentialCalibrator:
             raise StopForward
 
         self._runner.finish_blocks(len(self._runner.blocks), self._run)
-        with head.register_forward_pre_hook(accumulate):
+        with head.register_forward_pre_hook(accumulate), self._autocast():
             self._runner.run_batches(lambda batch: self._prober.forward(batch.inputs))
         _mirror_upper_triangle_(hessian_II)
         return hessian_II
@@ -251,4 +272,10 @@ class SequentialCalibrator:
         block = self._runner.num_finished + 1
         example = batch.numbers[-1] + 1
         self._prober.report_status(f"calibrating block {block} on example {example}")
-        self._prober.lazy_logits_forward(batch.inputs)
+        with self._autocast():
+            self._prober.lazy_logits_forward(batch.inputs)
+
+    def _autocast(self) -> contextlib.AbstractContextManager[object]:
+        if self._dtype == torch.float32:
+            return contextlib.nullcontext()
+        return torch.autocast(self._prober.device.type, self._dtype, cache_enabled=False)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from typing import TYPE_CHECKING
 
 import torch
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.streaming.chunked import split_rows
 from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.calibration.examples import describe_sequences
+from mlscale.quant.quantize.gguf.calibration import SharedSums, can_calibrate_in_bfloat16
 from mlscale.quant.quantize.gguf.matrices import Piece, count_pieces, group_by_weight
 from mlscale.quant.quantize.gguf.statistics import (
     CalibrationInputs,
@@ -30,13 +33,14 @@ from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 from mlscale.quant.schemes.ggml.encode import encode_matrix
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from torch import Tensor
 
     from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.analysis.progress import ProgressCounter
+    from mlscale.quant.calibration.examples import CalibrationBatch
     from mlscale.quant.quantize.blocks import BlockStore
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.gguf.layout import GgufLayout
@@ -81,6 +85,7 @@ class GgufEncoder:
         self.run = run
         self._steps = StepStore(store, layout.matrices, run)
         self._gradients: GradientStatistics | None = None
+        self._sums = SharedSums(prober)
         self.inputs: dict[Piece, CalibrationInputs] = {}
 
     def get_errors(self, fingerprint: str) -> dict[Matrix, dict[str, float]]:
@@ -122,8 +127,8 @@ class GgufEncoder:
         hessians: Iterable[WeightHessian] = (WeightHessian(item, None, "none") for item in pending)
         if pending and self.config.uses_gptq:
             batches = list(self.prober.examples.batches(self.config.batch_tokens))
-            gradients = self._get_gradients()
-            hessians = iter_hessian_factors(self.prober, list(pending), batches, gradients)
+            self._sums.has_next_pass = self.config.target_kl is not None
+            hessians = self._iter_factors(list(pending), batches)
         for weight, factor, inputs in hessians:
             for piece, type_name in pending[weight]:
                 rows = _encode_rows(piece.values, type_name, select_factor(piece, factor))
@@ -138,6 +143,25 @@ class GgufEncoder:
                 packed[piece] = tensors["rows"]
                 self.inputs[piece] = inputs or "own"
         return packed
+
+    def _iter_factors(
+        self, weights: Sequence[Weight], batches: Sequence[CalibrationBatch]
+    ) -> Iterable[WeightHessian]:
+        return iter_hessian_factors(
+            self.prober,
+            weights,
+            batches,
+            self._get_gradients(),
+            self._sums,
+            uses_bfloat16=self._uses_bfloat16,
+        )
+
+    @functools.cached_property
+    def _uses_bfloat16(self) -> bool:
+        if self.config.dtype == "float16" or not can_calibrate_in_bfloat16(self.prober):
+            return False
+        self.run.note(InfoNote("the Hessians are computed from bfloat16 matmuls"))
+        return True
 
     def _find_pending(self, names: Mapping[Matrix, str]) -> dict[Weight, list[tuple[Piece, str]]]:
         """Return the unfinished steps by weight, given the name of one step for each matrix."""
@@ -174,9 +198,7 @@ class GgufEncoder:
         examples = examples.split(num_examples)[0]
         self.run.note(f"the prediction of the errors uses {describe_sequences(examples.inputs)}")
         batches = self.prober.list_batches(examples)
-        for weight, factor, _ in iter_hessian_factors(
-            self.prober, list(pending), batches, gradients
-        ):
+        for weight, factor, _ in self._iter_factors(list(pending), batches):
             for step in pending[weight]:
                 self._steps.save(step, {}, predict_piece_errors(step[0], gradients, factor))
                 self.progress(f"predicting the errors of {weight.name}")

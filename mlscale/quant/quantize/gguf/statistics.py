@@ -29,6 +29,7 @@ from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN, GradientPass, watch_gradient
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
 from mlscale.quant.linears import LinearRef, is_expert
+from mlscale.quant.quantize.gguf.calibration import SharedSums
 from mlscale.quant.quantize.gguf.experts import ExpertInputs
 from mlscale.quant.quantize.gguf.weights import Weight, list_weights
 from mlscale.quant.quantize.sequential import SequentialCalibrator, split_into_blocks
@@ -173,8 +174,19 @@ def iter_hessian_factors(
     weights: Sequence[Weight],
     batches: Sequence[CalibrationBatch],
     gradients: GradientStatistics,
+    sums: SharedSums | None = None,
+    *,
+    uses_bfloat16: bool = False,
 ) -> Iterator[WeightHessian]:
-    """Yield the factored Hessian of each weight, holding those of at most one block.
+    """Yield the factored Hessian of each weight, computing those of one block at a time.
+
+    Args:
+        prober: Holds the model.
+        weights: The weights.
+        batches: Calibration batches.
+        gradients: The statistics for an embedding.
+        sums: Supplies the sums of an earlier pass, and receives those of this one.
+        uses_bfloat16: Whether the matmuls are in bfloat16.
 
     Raises:
         WorkFailed: A Hessian is not finite.
@@ -184,15 +196,24 @@ def iter_hessian_factors(
     num_tokens = sum(batch.inputs[INPUT_IDS_KEY].numel() for batch in batches)
     pending = {weight.name: weight for weight in weights}
     linears = [linear for linear in prober.coverage.linears if linear.name in pending]
-    calibrator = SequentialCalibrator(prober, batches)
+    sums = sums or SharedSums(prober, has_next_pass=False)
+    heads = [weight.name for weight in weights if weight.role in ("head", "tied embedding")]
+    called = [linear.name for linear in linears if prober.wiring.calls[linear.name]]
+    remaining = sums.begin_pass([*called, *heads], batches)
+    calibrator = SequentialCalibrator(prober, remaining, uses_bfloat16=uses_bfloat16)
     for block in split_into_blocks(prober, linears, uses_hessians=True):
         for part in block.parts:
             experts = ExpertInputs(prober.model, part, num_tokens)
             is_last = part is block.parts[-1]
             with experts.record():
                 hessians = calibrator.compute_hessians(
-                    block.name, part, finishes_block=is_last, get_rows=experts.count_rows
+                    block.name,
+                    part,
+                    finishes_block=is_last,
+                    get_rows=experts.count_rows,
+                    initial=sums.pop(linear.name for linear in part),
                 )
+            sums.keep(hessians)
             for linear in filter(is_expert, part):
                 yield _factor_expert(pending.pop(linear.name), linear, hessians, experts)
             yield from _factor_shared(hessians, pending, num_tokens)
@@ -200,8 +221,12 @@ def iter_hessian_factors(
     for weight in pending.values():
         if weight.role == "embedding":
             yield WeightHessian(weight, _factor(weight.name, gradients.embedding_hessian_II))
-        elif weight.role in ("head", "tied embedding"):
-            hessian_II = calibrator.compute_head_hessian(model.get_output_embeddings()) / num_tokens
+        elif weight.name in heads:
+            earlier_II = sums.pop([weight.name]).get(weight.name)
+            sum_II = calibrator.compute_head_hessian(model.get_output_embeddings(), earlier_II)
+            sums.keep({weight.name: sum_II})
+            hessian_II = sum_II / num_tokens
+            del earlier_II, sum_II
             if weight.role == "tied embedding":
                 total_weight = gradients.row_weights[weight.name].sum().clamp_min(1e-6)
                 hessian_II += gradients.embedding_hessian_II / total_weight

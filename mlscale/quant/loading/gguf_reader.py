@@ -1,0 +1,37 @@
+"""Make Transformers parse a GGUF file once, and without the overhead of `numpy.memmap`.
+
+Transformers creates a `gguf.GGUFReader` for the config, for the weights and for the tokenizer. Each
+one slices a memory map twice per token and merge, which takes seconds for a whole vocabulary.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@contextlib.contextmanager
+def share_gguf_readers() -> Iterator[None]:
+    """Return one reader per file from `gguf.GGUFReader`, inside a block that changes no file."""
+    import gguf
+
+    original = gguf.GGUFReader
+
+    class Reader(gguf.GGUFReader):  # type: ignore[misc]
+        def _get(self, offset: int, dtype: Any, count: int = 1, override_order: Any = None) -> Any:
+            if (override_order or self.byte_order) != "I":  # not the native byte order
+                return super()._get(offset, dtype, count, override_order)
+            return np.frombuffer(self.data, dtype, count, offset)
+
+    gguf.GGUFReader = open_reader = functools.cache(Reader)
+    try:
+        yield
+    finally:
+        gguf.GGUFReader = original
+        open_reader.cache_clear()  # Windows cannot move a file that is mapped.
