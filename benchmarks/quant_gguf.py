@@ -9,7 +9,8 @@ default calibration text. llama.cpp runs `llama-imatrix` once per model, and `ll
 each type. A type that ends in "+" has its embedding, head and attention raised by `RAISED_TYPES`.
 mlscale gets the size of the result as `--target-mb`. It starts from scratch for the first type of
 a model, and uses `--reuse-errors` for the others. Its time includes loading, evaluation and
-verification, and the conversion to F16 is not timed.
+verification, and the conversion to F16 is not timed. `--rounds` repeats both commands for the first
+type, in alternating order.
 
 `llama-perplexity` measures the KL divergence of both files from the F16 file, on equal amounts of
 English essays, quotations and C code, and on German and Russian quotations, all from Debian
@@ -28,7 +29,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from measure import alternate, format_ratios, run_command
+from measure import alternate, format_median_and_range, format_ratios, run_command
 from text_corpus import read_held_out_texts, read_package
 from tiny_inputs import make_scratch_dir, write_tiny_model
 from tiny_mode import IS_TINY, parse_arguments
@@ -148,13 +149,18 @@ def compare(model: str, type_name: str, args: argparse.Namespace) -> dict[str, A
     peer, run = directory / f"{type_name}.gguf", directory / type_name
     files = {"llama.cpp": peer, "mlscale": run / "model/model.gguf"}
 
-    def measure(tool: str) -> dict[str, Any]:
+    def quantize(tool: str) -> dict[str, float]:
         if tool == "llama.cpp":
-            usage = run_peer(source, peer, type_name, args.sequences)
-        else:
-            usage = run_mlscale(
-                model, run, [*options, "--target-mb", f"{peer.stat().st_size / 1e6}"]
-            )
+            return run_peer(source, peer, type_name, args.sequences)
+        return run_mlscale(model, run, [*options, "--target-mb", f"{peer.stat().st_size / 1e6}"])
+
+    def repeat(tool: str) -> float:
+        if tool == "llama.cpp":
+            (directory / "imatrix.json").unlink(missing_ok=True)
+        return quantize(tool)["cpu_s"]
+
+    def measure(tool: str) -> dict[str, Any]:
+        usage = quantize(tool)
         kl = {name: measure_kl(files[tool], source, name, directory) for name in NUM_CHUNKS}
         num_read = count_bytes_per_token(read_gguf_header(files[tool]))
         return {
@@ -167,6 +173,12 @@ def compare(model: str, type_name: str, args: argparse.Namespace) -> dict[str, A
     row: dict[str, Any] = {"model": model, "type": type_name}
     for tool in TOOLS[:1] if args.peer_only else TOOLS:
         row[tool] = measure_once(directory / f"{type_name}-{tool}.json", partial(measure, tool))
+    if type_name == first and not args.peer_only:
+        row["cpu_s"] = {tool: [row[tool]["cpu_s"]] for tool in TOOLS}
+        for index in range(1, args.rounds):
+            for tool in reversed(TOOLS) if index % 2 else TOOLS:
+                path = directory / f"{type_name}-{tool}-round{index}.json"
+                row["cpu_s"][tool].append(measure_once(path, partial(repeat, tool)))
     if args.speed:
         commands = {tool: partial(measure_generation, path) for tool, path in files.items()}
         path = directory / f"{type_name}-speed.json"
@@ -186,6 +198,10 @@ def print_row(row: dict[str, Any]) -> None:
         peer, ours = (row[tool]["kl"] for tool in TOOLS)
         ratios = ", ".join(f"{name} {ours[name][0] / peer[name][0]:.2f}" for name in ours)
         print(f"  KL ratio: {ratios}; mlscale's peak memory: {row['mlscale']['peak_gb']:.2f} GB")
+    if times := row.get("cpu_s"):
+        cells = (f"{tool} {format_median_and_range(times[tool], '.0f')}" for tool in TOOLS)
+        ratio = format_ratios(times["mlscale"], times["llama.cpp"])
+        print(f"  CPU seconds: {', '.join(cells)}; ratio {ratio}")
     if speeds := row.get("tokens_per_s"):
         print(f"  generation speed ratio: {format_ratios(speeds['mlscale'], speeds['llama.cpp'])}")
     sys.stdout.flush()
@@ -234,9 +250,15 @@ def main() -> None:
     stages.add_argument("--peer-only", action="store_true", help="Run only llama.cpp")
     stages.add_argument("--speed", action="store_true", help="Also time generation")
     parser.add_argument("--sequences", type=int, default=32, help="Calibration sequences")
+    parser.add_argument("--rounds", type=int, default=1, help="Timings of the first type")
     parser.add_argument("--figure", type=Path, help="Image file to plot the results to")
     args = parse_arguments(
-        parser, dir=make_scratch_dir, models=write_tiny_model, types="Q4_K_M,Q4_K_M+", sequences=2
+        parser,
+        dir=make_scratch_dir,
+        models=write_tiny_model,
+        types="Q4_K_M,Q4_K_M+",
+        sequences=2,
+        rounds=2,
     )
     if IS_TINY:
         args.templates = args.templates or args.dir

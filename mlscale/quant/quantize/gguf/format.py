@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import format_bytes
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.quant.export_schemes import EXPORT_SCHEMES, GPTQ
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.gguf_defaults import load_pooling
@@ -219,6 +221,8 @@ class TypedGgufFormat(GgufFormat):
     def quantize(self, job: QuantizationJob) -> QuantizationSummary:
         """Select a type for every matrix, including the embeddings, and encode it."""
         make_room(self.run, job.block_bytes)
+        if not has_lazy_tensors(self.model):  # Streaming has its own limit on freed memory.
+            keep_freed_memory()
         encoder = GgufEncoder(
             self.config, job.prober, self.layout, job.store, job.progress, self.run
         )

@@ -198,8 +198,7 @@ def iter_hessian_factors(
     linears = [linear for linear in prober.coverage.linears if linear.name in pending]
     sums = sums or SharedSums(prober, has_next_pass=False)
     heads = [weight.name for weight in weights if weight.role in ("head", "tied embedding")]
-    called = [linear.name for linear in linears if prober.wiring.calls[linear.name]]
-    remaining = sums.begin_pass([*called, *heads], batches)
+    remaining = sums.begin_pass([*(linear.name for linear in linears), *heads], batches)
     calibrator = SequentialCalibrator(prober, remaining, uses_bfloat16=uses_bfloat16)
     for block in split_into_blocks(prober, linears, uses_hessians=True):
         for part in block.parts:
