@@ -19,6 +19,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from unittest import mock
 
+from kernel_variants import list_kernel_variants
 from measure import (
     alternate,
     format_median_and_range,
@@ -94,15 +95,15 @@ def compare_training(model: str, num_rounds: int) -> None:
     write_chats(Path("held_out.jsonl"), 4, 1)
     train = ["-m", "mlscale", *FLAGS.split(), "--model", model]
     commands = {
-        "SFTTrainer": [__file__, "trl", "--model", model],
-        "mlscale": train,
-        "mlscale --engine simulate": [*train, "--engine", "simulate"],
+        "SFTTrainer": ([__file__, "trl", "--model", model], {}),
+        **{name: (train, env) for name, env in list_kernel_variants().items()},
+        "mlscale --engine simulate": ([*train, "--engine", "simulate"], {}),
     }
     if not IS_TINY:
         run_command([sys.executable, "-c", "from trl import SFTTrainer"])  # compiles its bytecode
     methods = {
-        name: functools.partial(run_command, [sys.executable, *args])
-        for name, args in commands.items()
+        name: functools.partial(run_command, [sys.executable, *args], env=env)
+        for name, (args, env) in commands.items()
     }
     results = alternate(methods, num_rounds)
     for name, runs in results.items():

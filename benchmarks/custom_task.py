@@ -25,6 +25,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
+from kernel_variants import list_kernel_variants
 from measure import alternate, format_median_and_range, format_ratios, run_command
 from tiny_mode import parse_arguments
 
@@ -49,11 +50,11 @@ def build_commands(num_epochs: int) -> dict[str, list[str]]:
     }
 
 
-def measure_training(command: list[str]) -> dict[str, float]:
+def measure_training(command: list[str], env: dict[str, str]) -> dict[str, float]:
     """Run a command in an empty directory and return its `COLUMNS`, steps and test accuracy."""
     threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
     with tempfile.TemporaryDirectory() as directory:
-        usage = run_command(command, env=threads, cwd=directory, timeout_s=TIMEOUT_S)
+        usage = run_command(command, env=threads | env, cwd=directory, timeout_s=TIMEOUT_S)
         last = json.loads(Path(directory, "run", "metrics.jsonl").read_text().splitlines()[-1])
     return {
         "examples per second": last["step"] * NUM_RANKS * BATCH_SIZE / usage.wall_s,
@@ -87,7 +88,9 @@ def main() -> None:
     args = parse_arguments(parser, rounds=1, epochs=1)
     print(f"Python {platform.python_version()}, torch {version('torch')}, {platform.machine()}")
     commands = build_commands(args.epochs)
-    methods = {name: partial(measure_training, command) for name, command in commands.items()}
+    methods = {BASELINE_NAME: partial(measure_training, commands[BASELINE_NAME], {})}
+    for name, env in list_kernel_variants().items():
+        methods[name] = partial(measure_training, commands[MLSCALE_NAME], env)
     results = alternate(methods, args.rounds)
     if len(steps := {run["steps"] for runs in results.values() for run in runs}) > 1:
         sys.exit(f"the methods trained for different numbers of steps: {sorted(steps)}")

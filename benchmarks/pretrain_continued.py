@@ -32,7 +32,9 @@ from measure import alternate, format_median_and_range, format_ratios, run_comma
 
 if TYPE_CHECKING:
     import argparse
+    from collections.abc import Callable
 
+TRAINER_NAME = "Trainer, packed"
 MASKING_RATE, LEARNING_RATE = 0.15, 5e-5
 DOCUMENT_CHARS = 1_000
 MEASUREMENT_FILE = "measurement.json"
@@ -141,7 +143,7 @@ def prepare_settings(options: argparse.Namespace, dtype: str, directory: Path) -
     }
 
 
-def run_mlscale(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
+def run_mlscale(env: dict[str, str], settings: dict[str, Any], directory: Path) -> dict[str, Any]:
     """Run `mlscale pretrain run --init-from` and return its measurements."""
     config = {
         "init_from": settings["model"],
@@ -158,7 +160,7 @@ def run_mlscale(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
     config_file, out = directory / "config.json", directory / "run"
     config_file.write_text(json.dumps(config), encoding="utf-8")
     command = ["-m", "mlscale", "pretrain", "run", "--config", str(config_file), "--out", str(out)]
-    usage = measure_process(command, settings["threads"])
+    usage = measure_process(command, settings["threads"], env)
     result = json.loads((out / "result.json").read_bytes())
     values = {name: metric["value"] for name, metric in result["metrics"].items()}
     return usage | {
@@ -172,24 +174,23 @@ def run_mlscale(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
 def run_trainer(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
     """Run `train_with_trainer` in a new process and return its measurements."""
     command = [__file__, json.dumps({**settings, "out": str(directory)})]
-    usage = measure_process(command, settings["threads"])
+    usage = measure_process(command, settings["threads"], {})
     return {**usage, **json.loads((directory / MEASUREMENT_FILE).read_bytes())}
 
 
-def measure_process(arguments: list[str], threads: int) -> dict[str, Any]:
+def measure_process(arguments: list[str], threads: int, env: dict[str, str]) -> dict[str, Any]:
     """Run Python with the given arguments, and return its times and peak memory."""
     environment = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
-    usage = run_command([sys.executable, *arguments], env=environment)
+    usage = run_command([sys.executable, *arguments], env=environment | env)
     return {"wall_s": usage.wall_s, "cpu_s": usage.cpu_s, "peak_mib": usage.peak_bytes / 2**20}
 
 
-METHODS = {"mlscale": run_mlscale, "Trainer, packed": run_trainer}
-
-
-def run_method(name: str, settings: dict[str, Any]) -> dict[str, Any]:
+def run_method(
+    name: str, method: Callable[..., dict[str, Any]], settings: dict[str, Any]
+) -> dict[str, Any]:
     """Run one method in an empty directory, and print and return its measurements."""
     with tempfile.TemporaryDirectory() as directory:
-        row = METHODS[name](settings, Path(directory))
+        row = method(settings, Path(directory))
     print(
         f"{name}: {row['tokens']:,} tokens in {row['steps']} steps, {row['wall_s']:.1f} s; "
         f"validation loss {row['losses'][0]:.3f} to {row['losses'][1]:.3f}",
@@ -203,13 +204,19 @@ def run_method(name: str, settings: dict[str, Any]) -> dict[str, Any]:
 
 def compare_commands(options: argparse.Namespace, dtype: str) -> None:
     """Print the throughput and peak memory of both methods, and their ratios."""
+    from kernel_variants import list_kernel_variants
+
+    variants = {name: partial(run_mlscale, env) for name, env in list_kernel_variants().items()}
     with tempfile.TemporaryDirectory() as shared:
         settings = prepare_settings(options, dtype, Path(shared))
         print(
             f"{options.init_from}, {dtype}, threads: {options.threads}; batches of "
             f"{settings['batch_size']} sequences of {settings['length']} tokens\n"
         )
-        methods = {name: partial(run_method, name, settings) for name in METHODS}
+        methods = {
+            name: partial(run_method, name, method, settings)
+            for name, method in {**variants, TRAINER_NAME: run_trainer}.items()
+        }
         results = alternate(methods, options.rounds)
     print(f"\n| median (min to max) | {' | '.join(title for title, _ in COLUMNS.values())} |")
     print("| --- |" + " ---: |" * len(COLUMNS))
@@ -218,10 +225,10 @@ def compare_commands(options: argparse.Namespace, dtype: str) -> None:
             format_median_and_range([row[key] for row in rows], COLUMNS[key][1]) for key in COLUMNS
         ]
         print(f"| {name} | {' | '.join(cells)} |")
-    cells = [
-        format_ratios(*([row[key] for row in rows] for rows in results.values())) for key in COLUMNS
-    ]
-    print(f"| mlscale / Trainer | {' | '.join(cells)} |")
+    for name in variants:
+        pair = results[name], results[TRAINER_NAME]
+        cells = [format_ratios(*([row[key] for row in rows] for rows in pair)) for key in COLUMNS]
+        print(f"| {name} / Trainer | {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":

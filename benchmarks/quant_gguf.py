@@ -133,6 +133,25 @@ def run_peer(source: Path, out: Path, type_name: str, num_sequences: int) -> dic
     return {"cpu_s": matrix_s + run_llama_cpp("llama-quantize", *arguments).cpu_s}
 
 
+def add_rounds(
+    times: dict[str, list[float]],
+    quantize: Callable[[str], dict[str, float]],
+    run: Path,
+    num_rounds: int,
+) -> None:
+    """Append the CPU seconds of the rounds after the first, each from scratch."""
+
+    def measure(tool: str) -> float:
+        if tool == "llama.cpp":
+            run.with_name("imatrix.json").unlink(missing_ok=True)
+        return quantize(tool)["cpu_s"]
+
+    for index in range(1, num_rounds):
+        for tool in reversed(TOOLS) if index % 2 else TOOLS:
+            path = run.with_name(f"{run.name}-{tool}-round{index}.json")
+            times[tool].append(measure_once(path, partial(measure, tool)))
+
+
 def compare(model: str, type_name: str, args: argparse.Namespace) -> dict[str, Any]:
     """Quantize a model with each requested tool, and return their measurements."""
     directory = args.dir / f"{Path(model).name}-{args.sequences}"
@@ -154,11 +173,6 @@ def compare(model: str, type_name: str, args: argparse.Namespace) -> dict[str, A
             return run_peer(source, peer, type_name, args.sequences)
         return run_mlscale(model, run, [*options, "--target-mb", f"{peer.stat().st_size / 1e6}"])
 
-    def repeat(tool: str) -> float:
-        if tool == "llama.cpp":
-            (directory / "imatrix.json").unlink(missing_ok=True)
-        return quantize(tool)["cpu_s"]
-
     def measure(tool: str) -> dict[str, Any]:
         usage = quantize(tool)
         kl = {name: measure_kl(files[tool], source, name, directory) for name in NUM_CHUNKS}
@@ -175,10 +189,7 @@ def compare(model: str, type_name: str, args: argparse.Namespace) -> dict[str, A
         row[tool] = measure_once(directory / f"{type_name}-{tool}.json", partial(measure, tool))
     if type_name == first and not args.peer_only:
         row["cpu_s"] = {tool: [row[tool]["cpu_s"]] for tool in TOOLS}
-        for index in range(1, args.rounds):
-            for tool in reversed(TOOLS) if index % 2 else TOOLS:
-                path = directory / f"{type_name}-{tool}-round{index}.json"
-                row["cpu_s"][tool].append(measure_once(path, partial(repeat, tool)))
+        add_rounds(row["cpu_s"], quantize, directory / type_name, args.rounds)
     if args.speed:
         commands = {tool: partial(measure_generation, path) for tool, path in files.items()}
         path = directory / f"{type_name}-speed.json"

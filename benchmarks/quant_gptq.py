@@ -120,6 +120,7 @@ def format_mean_ratio(numerators: Any, denominators: Any) -> str:
 
 def compare(model: str, args: argparse.Namespace) -> None:
     """Print the KL divergence of every setting, and the cost of mlscale and of the best one."""
+    from kernel_variants import list_kernel_variants
     from text_corpus import read_held_out_texts
 
     from mlscale.core.data.hub_models import resolve_model_path
@@ -131,17 +132,21 @@ def compare(model: str, args: argparse.Namespace) -> None:
     texts = read_held_out_texts(args.dir)
     held_out = [tokenize(text, directory, HELD_OUT_SEQUENCES_PER_SOURCE) for text in texts]
 
+    variants = list_kernel_variants()
+
     def run(name: str) -> Measurement:
         out = args.dir / name
         shutil.rmtree(out, ignore_errors=True)
         command = [args.peer, __file__, "--worker", directory, ids_path, name, out]
-        if name == "mlscale":
+        if name in variants:
             command = [sys.executable, "-m", "mlscale", "quant", "quantize", "--ckpt", directory]
             command += ["--scheme", "gptq", "--text", ids_path, "--device", "cpu", "--out", out]
-        return run_command(command, env=ONE_THREAD | {"HF_HUB_OFFLINE": "1"})
+        return run_command(
+            command, env=ONE_THREAD | {"HF_HUB_OFFLINE": "1"} | variants.get(name, {})
+        )
 
     peer_settings = PEER_SETTINGS if args.peer else ()
-    first = {name: run(name) for name in (*peer_settings, "mlscale")}
+    first = {name: run(name) for name in (*peer_settings, *variants)}
     exports = [args.dir / name / "model" for name in first]
     kl = dict(zip(first, measure_kl(directory, exports, np.concatenate(held_out)), strict=True))
     for name, values in kl.items():
@@ -150,14 +155,18 @@ def compare(model: str, args: argparse.Namespace) -> None:
     if not args.peer:
         report_omitted_peer("llm-compressor", "pass the Python of its environment with --peer")
         return
-    names = ("mlscale", min(PEER_SETTINGS, key=lambda name: kl[name].mean()))
-    later = alternate({name: partial(run, name) for name in names}, args.rounds - 1)
+    best = min(PEER_SETTINGS, key=lambda name: kl[name].mean())
+    later = alternate({name: partial(run, name) for name in (*variants, best)}, args.rounds - 1)
+    for variant in variants:
+        print_costs(model, {name: [first[name], *later[name]] for name in (variant, best)})
+
+
+def print_costs(model: str, runs: dict[str, list[Measurement]]) -> None:
+    """Print the time and memory of two methods, and their ratios."""
     for key, unit in (("cpu_s", 1), ("peak_bytes", 1e9)):
-        own, peer = (
-            [getattr(usage, key) / unit for usage in (first[name], *later[name])] for name in names
-        )
+        own, peer = ([getattr(usage, key) / unit for usage in usages] for usages in runs.values())
         values = " / ".join(map(format_median_and_range, (own, peer)))
-        print(f"{model}, {key}, {' / '.join(names)}: {values} = {format_ratios(own, peer)}")
+        print(f"{model}, {key}, {' / '.join(runs)}: {values} = {format_ratios(own, peer)}")
 
 
 def main() -> None:

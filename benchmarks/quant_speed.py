@@ -27,6 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from kernel_variants import list_kernel_variants
 from measure import Measurement, alternate, format_median_and_range, format_ratios, run_command
 from quant_streaming import prepare_checkpoints
 from tiny_inputs import make_scratch_dir, write_tiny_model
@@ -61,11 +62,13 @@ else:
 """
 
 
-def run_mlscale(checkout: Path, arguments: list[str], out: Path) -> Measurement:
+def run_mlscale(
+    checkout: Path, arguments: list[str], out: Path, env: dict[str, str] | None = None
+) -> Measurement:
     """Run a `quant` command with the code of a checkout."""
     shutil.rmtree(out, ignore_errors=True)
     command = [sys.executable, "-m", "mlscale", "quant", *arguments, "--out", out, "--json"]
-    return run_command(command, cwd=checkout, env=ONE_THREAD)
+    return run_command(command, cwd=checkout, env=ONE_THREAD | (env or {}))
 
 
 def run_peer(python: str, arguments: list[str], out: Path) -> Measurement:
@@ -98,9 +101,14 @@ def print_times(title: str, runs: dict[str, list[Measurement]]) -> None:
 
 def iter_differences(old: Any, new: Any, key: str) -> Iterator[tuple[str, float]]:
     """Yield the key and relative difference of each number in two results. Rows match by name."""
-    if isinstance(old, dict):
+    if (old is None) != (new is None):
+        yield f"{key} (missing)", 1.0
+    elif isinstance(old, dict):
         for name in old:
-            yield from iter_differences(old[name], new[name], f"{key}.{name}")
+            if name in new:
+                yield from iter_differences(old[name], new[name], f"{key}.{name}")
+            else:
+                yield f"{key}.{name} (missing)", 1.0
     elif isinstance(old, list):
         if all(isinstance(row, dict) and "name" in row for row in old):
             old, new = (sorted(rows, key=lambda row: row["name"]) for rows in (old, new))
@@ -128,7 +136,7 @@ def print_differences(old_dir: Path, new_dir: Path) -> None:
 
 def compare_with_baseline(args: argparse.Namespace) -> None:
     """Time three commands with this checkout and with the baseline."""
-    streamed = prepare_streamed_model(args)
+    streamed = [] if args.commands == "probe-model" else prepare_streamed_model(args)
     state_path = args.dir / "state" / "model.pt"
     state_path.parent.mkdir(exist_ok=True)
     script = (
@@ -176,11 +184,18 @@ def compare_with_peer(args: argparse.Namespace) -> None:
     peer_out = args.dir / "peer"
     for scheme, preset in PEER_SCHEMES.items():
         arguments = ["quantize", *streamed, "--scheme", scheme]
-        methods = {"mlscale": partial(run_mlscale, REPOSITORY, arguments, out)}
+        variants = list_kernel_variants()
+        methods = {
+            name: partial(run_mlscale, REPOSITORY, arguments, out, env)
+            for name, env in variants.items()
+        }
         for method in ("oneshot", "model_free_ptq") if args.peer else ():
             peer_arguments = [method, "auto", preset, checkpoint]
             methods[method] = partial(run_peer, args.peer, peer_arguments, peer_out)
-        print_times(scheme, alternate(methods, args.rounds))
+        runs = alternate(methods, args.rounds)
+        peers = {name: usages for name, usages in runs.items() if name not in variants}
+        for name in variants:
+            print_times(scheme, {name: runs[name], **peers})
     if not args.peer:
         report_omitted_peer("llm-compressor", "pass the Python of its environment with --peer")
         return
