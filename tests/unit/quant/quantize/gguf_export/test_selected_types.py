@@ -16,10 +16,12 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming import files
 from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.loading.gguf_reader import share_gguf_readers
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize import run as quantize
+from mlscale.quant.quantize import sequential
 from mlscale.quant.quantize.config import GgufTypeName, QuantizeConfig
-from mlscale.quant.quantize.gguf import encoder, llama_cpp
+from mlscale.quant.quantize.gguf import calibration, encoder, llama_cpp
 from mlscale.quant.quantize.sequential import SequentialCalibrator
 
 pytestmark = pytest.mark.slow
@@ -31,6 +33,7 @@ WIDE = {"hidden_size": 256, "intermediate_size": 288, "num_hidden_layers": 1}
 MODELS = {
     "tied": ("llama", "smollm", {"tie_word_embeddings": True, "intermediate_size": 256}),
     "wide": ("llama", "llama3", WIDE | {"tie_word_embeddings": False}),
+    "wider": ("llama", "smollm", WIDE | {"hidden_size": 288, "tie_word_embeddings": True}),
     "gpt2": ("gpt2", "gpt2", {"n_inner": 80}),
     "qwen2": ("qwen2", "qwen2", {}),
     "qwen3": ("qwen3", "qwen35", {"tie_word_embeddings": True}),
@@ -270,3 +273,67 @@ def test_task_reads_the_named_column(make_config, tmp_path) -> None:
     configs = make_config(task=path, text_column="title"), make_config(task=expected)
     results = [quantize.run(config, Run("quant.quantize", config)) for config in configs]
     assert results[0].tables["task"]["before"] == results[1].tables["task"]["before"]
+
+
+@pytest.fixture
+def simulate_bfloat16_cpu(monkeypatch) -> None:
+    monkeypatch.setattr(calibration, "get_float32_kernels", lambda: "onednn")
+    monkeypatch.setattr(calibration, "detect_cpu_features", lambda dtype: ("avx512_bf16",))
+
+
+@pytest.mark.usefixtures("without_verification", "simulate_bfloat16_cpu")
+@pytest.mark.parametrize("name", ["tied", pytest.param("wider", marks=pytest.mark.nightly)])
+def test_passes_share_their_sums_without_changing_the_file(
+    name: str, make_config, tmp_path, monkeypatch
+) -> None:
+    num_rows = []
+    add_upper_triangle = sequential._add_upper_triangle_
+
+    def count_and_add(hessian, x):
+        num_rows[-1] += len(x)
+        add_upper_triangle(hessian, x)
+
+    monkeypatch.setattr(sequential, "_add_upper_triangle_", count_and_add)
+    monkeypatch.setattr(encoder, "PREDICTION_TOKENS", 128)
+    config = make_config(name, target_bpw=6.0, num_sequences=6, batch_tokens=128)
+    for out, max_bytes in (("shared", 2**30), ("repeated", 0)):
+        num_rows.append(0)
+        monkeypatch.setattr(calibration, "MAX_SHARED_SUM_BYTES", max_bytes)
+        run_config(config, tmp_path / out)
+    num_hessians = 1 + 4 * (2 if name == "tied" else 1)
+    assert num_rows == [num_hessians * 6 * 64, num_hessians * 8 * 64]
+    assert read_file(tmp_path / "shared") == read_file(tmp_path / "repeated")
+
+
+@pytest.mark.usefixtures("without_verification", "simulate_bfloat16_cpu")
+def test_bfloat16_calibration_keeps_the_kl_and_is_skipped_for_a_sensitive_model(
+    make_config, tmp_path, monkeypatch
+) -> None:
+    def run(name: str, out: str) -> tuple[float, bool]:
+        result, run = run_config(make_config(name, scheme="gptq", num_sequences=8), tmp_path / out)
+        return result.metrics["kl"].value, any("bfloat16 matmuls" in note for note in run.notes)
+
+    assert not run("tied", "narrow")[1]
+    kl, uses_bfloat16 = run("wider", "bfloat16")
+    monkeypatch.setattr(calibration, "MAX_BFLOAT16_KL", 1e-9)
+    assert uses_bfloat16
+    assert run("wider", "float32") == (pytest.approx(kl, rel=0.1), False)
+    assert read_file(tmp_path / "bfloat16") != read_file(tmp_path / "float32")
+
+
+def test_shared_reader_parses_like_the_gguf_package(make_config, tmp_path) -> None:
+    run_config(make_config(gguf_type="Q4_0"), tmp_path)
+    path = tmp_path / "model" / "model.gguf"
+    with share_gguf_readers():
+        shared = gguf.GGUFReader(path)
+        assert gguf.GGUFReader(path) is shared
+    original = gguf.GGUFReader(path)
+    assert type(original) is not type(shared)
+    contents = [
+        (
+            {name: field.contents() for name, field in reader.fields.items()},
+            {item.name: (item.data.shape, item.data.tobytes()) for item in reader.tensors},
+        )
+        for reader in (original, shared)
+    ]
+    assert contents[0] == contents[1]
