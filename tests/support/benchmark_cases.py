@@ -120,6 +120,7 @@ CASES = [
         ],
         uses_namespaces=True,
     ),
+    Case("float32_matmul.py", ["| 330 x 768 x 768 | # | # | ~ |", "| 32 x 64 x 64 | # | # | ~ |"]),
     Case(
         "frameworks.py time",
         ["| 0 | ddp | yes | # | # | # | # |", "| 0 | localsgd |", "| 0 | mlscale |", "of 1 |"],
