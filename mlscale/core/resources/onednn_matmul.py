@@ -71,7 +71,7 @@ def route_large_matmuls(max_small_numel: int, is_enabled: Callable[[], bool]) ->
             # A private interface may be gone, or another library may have replaced the kernel.
             with contextlib.suppress(AttributeError, RuntimeError):
                 _hide_from_dynamo(kernel)
-                library.impl(name, kernel, "CPU", with_keyset=True)
+                library.impl(name, kernel, "CPU", with_keyset=True)  # type: ignore[no-untyped-call]
     try:
         yield
     finally:
@@ -134,7 +134,7 @@ class _Kernels:
             and b.shape == (*batch, k, n)
             and _is_float32_on_cpu(a)
             and _is_float32_on_cpu(b)
-            and torch.backends.mkldnn.enabled
+            and bool(torch.backends.mkldnn.enabled)
             and self._is_enabled()
         )
 

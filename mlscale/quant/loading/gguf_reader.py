@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,11 +20,10 @@ if TYPE_CHECKING:
 @contextlib.contextmanager
 def share_gguf_readers() -> Iterator[None]:
     """Return one reader per file from `gguf.GGUFReader`, inside a block that changes no file."""
-    import gguf
-
+    gguf: Any = importlib.import_module("gguf")
     original = gguf.GGUFReader
 
-    class Reader(gguf.GGUFReader):  # type: ignore[misc]
+    class Reader(original):  # type: ignore[misc, valid-type]
         def _get(self, offset: int, dtype: Any, count: int = 1, override_order: Any = None) -> Any:
             if (override_order or self.byte_order) != "I":  # not the native byte order
                 return super()._get(offset, dtype, count, override_order)
