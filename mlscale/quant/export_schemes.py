@@ -1,7 +1,6 @@
 """The schemes that `quant quantize` can export. Imported by `--help`, so it must stay lightweight.
 
-Other modules ask for a scheme's properties instead of comparing its name. The exception is
-`make_quantized_linear` in `runtime/convert.py`, which builds the layer of each scheme.
+Other modules ask for a scheme's properties instead of comparing its name.
 """
 
 from __future__ import annotations

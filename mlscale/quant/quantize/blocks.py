@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import xxhash
-from torch import Tensor, nn
 
 from mlscale.core.config import to_dict
 from mlscale.core.streaming.files import (
@@ -25,14 +24,15 @@ from mlscale.core.streaming.files import (
 from mlscale.core.streaming.tensor import materialize
 from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.export_schemes import GPTQ
+from mlscale.quant.runtime.base import QuantizedLinear
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
 from mlscale.quant.runtime.restore import make_stored_layer
-from mlscale.quant.runtime.save import get_layer_metadata
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     import torch
+    from torch import Tensor
 
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.loading.checkpoint import Checkpoint
@@ -59,7 +59,7 @@ class QuantizedPart:
         unreached: Names of the layers that needed calibration data but received none.
     """
 
-    layers: Mapping[str, nn.Module]
+    layers: Mapping[str, QuantizedLinear]
     records: Sequence[QuantizedLayerInfo]
     unreached: Sequence[str]
 
@@ -135,7 +135,7 @@ class BlockStore:
             for key, tensor in layer.state_dict().items()
         }
         description = {
-            "layers": {name: get_layer_metadata(layer) for name, layer in part.layers.items()},
+            "layers": {name: layer.describe() for name, layer in part.layers.items()},
             "records": [dataclasses.asdict(record) for record in part.records],
             "unreached": list(part.unreached),
         }

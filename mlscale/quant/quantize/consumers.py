@@ -27,13 +27,12 @@ from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.core.system.shell import format_install_command
 from mlscale.quant.experts import has_fused_experts
 from mlscale.quant.runtime.gpt2 import GPT2_TO_OPT_CLASSES, can_export_as_opt
-from mlscale.quant.runtime.layers import Int4Linear
 from mlscale.quant.runtime.restore import (
     load_quantized,
     read_stored_tensors,
     restore_quantized_model,
 )
-from mlscale.quant.runtime.save import find_auto_classes
+from mlscale.quant.runtime.save import find_auto_classes, iter_quantized_layers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -109,7 +108,7 @@ def find_vllm_incompatibility(model: nn.Module) -> str:
     name = type(model).__name__
     if (GPT2_TO_OPT_CLASSES[name] if can_export_as_opt(model) else name) not in VLLM_ARCHITECTURES:
         return f"{name} was not checked against vLLM's layer matching"
-    sizes = {module.group for module in model.modules() if isinstance(module, Int4Linear)}
+    sizes = {layer.group for _, layer in iter_quantized_layers(model) if layer.group}
     if unsupported := sorted(sizes.difference(VLLM_GROUP_SIZES)):
         return f"vLLM's default 4-bit kernels do not support group size {unsupported[0]}"
     return ""

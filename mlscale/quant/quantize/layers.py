@@ -16,6 +16,7 @@ from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.equivalence import preserves_layer_output
 from mlscale.quant.export_schemes import (
     EXPORT_SCHEMES,
+    GPTQ,
     HESSIAN_SCHEMES,
     MAXIMA_SCHEMES,
     PROXY_SCHEMES,
@@ -28,6 +29,7 @@ from mlscale.quant.quantize.transforms import SkippedLayer
 from mlscale.quant.runtime.convert import (
     QuantizedLayerInfo,
     build_quantized_layers,
+    choose_scheme_group_size,
     install_quantized_layers,
     make_quantized_linear,
 )
@@ -40,13 +42,12 @@ from mlscale.quant.schemes.gptq import (
     quantize_gptq,
 )
 from mlscale.quant.schemes.int4 import quantize_int4
-from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from torch import Tensor, nn
+    from torch import Tensor
 
     from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import LinearRef
     from mlscale.quant.quantize.blocks import BlockStore
     from mlscale.quant.quantize.config import GptqScales
+    from mlscale.quant.runtime.base import QuantizedLinear
 
 REASON_SCALES_CHANGE_OUTPUT = "the scales change the layer's output"
 
@@ -112,7 +114,7 @@ def quantize_layers(
     outcome = QuantizedLayers(unsmoothed=quantizer.unsmoothed)
     indices = itertools.count()
     for block in blocks:
-        replacements: dict[str, nn.Module] = {}
+        replacements: dict[str, QuantizedLinear] = {}
         for linears in block.parts:
             index = next(indices)
             if store is not None and store.has(index):
@@ -188,7 +190,7 @@ class _PartQuantizer:
             for linear in linears
             if linear.name in self._maxima and not bool(self._maxima[linear.name].any())
         ]
-        layers: dict[str, nn.Module] = {}
+        layers: dict[str, QuantizedLinear] = {}
         records: list[QuantizedLayerInfo] = []
         for linear in linears:
             try:
@@ -208,9 +210,9 @@ class _PartQuantizer:
 
     def _get_layer_factory(
         self, name: str, hessian: Tensor | HessianFactor | None
-    ) -> Callable[..., nn.Module]:
+    ) -> Callable[..., QuantizedLinear]:
         if hessian is not None:
-            return partial(make_gptq_linear, hessian=hessian)
+            return partial(make_gptq_linear, hessian=hessian, scheme=self._schemes[name])
         # GPTQ falls back to round-to-nearest for a layer without calibration inputs
         scheme = PROXY_SCHEMES[self._schemes[name]]
         return partial(
@@ -235,11 +237,11 @@ def _factor_shared_hessian(hessians: dict[str, Any], name: str) -> None:
 
 
 def make_gptq_linear(
-    w_OI: Tensor, bias_O: Tensor | None, *, hessian: Tensor | HessianFactor
+    w_OI: Tensor, bias_O: Tensor | None, *, hessian: Tensor | HessianFactor, scheme: str = GPTQ.name
 ) -> Int4Linear:
     """Quantize a weight with GPTQ: with searched scales for a factor, and otherwise with absmax."""
     w_OI = materialize(w_OI)
-    group = choose_group_size(w_OI.shape[1])
+    group = choose_scheme_group_size(scheme, w_OI.shape[1])
     if isinstance(hessian, HessianFactor):
         quantized = quantize_int4(w_OI.float(), hessian, group)
     else:

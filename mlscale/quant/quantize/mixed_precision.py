@@ -22,8 +22,7 @@ from mlscale.quant.quantize.allocation import (
     check_size_budget,
     get_size_budget,
 )
-from mlscale.quant.runtime.convert import get_half_precision_params
-from mlscale.quant.schemes.plain import choose_group_size
+from mlscale.quant.runtime.convert import choose_scheme_group_size, get_half_precision_params
 from mlscale.quant.schemes.registry import SCHEMES
 
 if TYPE_CHECKING:
@@ -156,7 +155,7 @@ def compute_layer_bytes(linear: LinearRef, scheme: str) -> int:
     if scheme == UNQUANTIZED:
         return 2 * num_out * num_in
     declared = EXPORT_SCHEMES[scheme]
-    group_size = choose_group_size(num_in, declared.group_size) if declared.group_size else num_in
+    group_size = choose_scheme_group_size(scheme, num_in)
     return num_out * (math.ceil(num_in * declared.bits / 8) + 4 * (num_in // group_size))
 
 

@@ -36,10 +36,10 @@ from mlscale.quant.quantize.verify_layers import (
     ReferenceLayer,
     compare_tensor,
 )
+from mlscale.quant.runtime.base import QuantizedLinear
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
 from mlscale.quant.runtime.experts import find_expert_slices
 from mlscale.quant.runtime.gpt2 import can_export_as_opt, map_gpt2_to_opt_names
-from mlscale.quant.runtime.layers import QUANTIZED_LINEAR_CLASSES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -90,7 +90,7 @@ def verify_export(
     num_weights = sum(tensor.numel() for tensor in model.parameters()) + sum(
         module.in_features * module.out_features
         for module in model.modules()
-        if isinstance(module, QUANTIZED_LINEAR_CLASSES)
+        if isinstance(module, QuantizedLinear)
     )
     rows: list[LoaderVerificationRow] = []
     for loader in loaders:
@@ -182,7 +182,7 @@ def _find_quantized_layers(model: nn.Module) -> dict[str, ReferenceLayer]:
     layers = {
         name: ReferenceLayer(module)
         for name, module in model.named_modules()
-        if isinstance(module, (*QUANTIZED_LINEAR_CLASSES, QuantizedConv))
+        if isinstance(module, QuantizedLinear | QuantizedConv)
     }
     inner = {f"{name}.{CONV_INNER_LAYER}" for name in layers}
     return {name: counterpart for name, counterpart in layers.items() if name not in inner}

@@ -23,12 +23,12 @@ from mlscale.core.streaming.tensor import has_lazy_tensors, materialize
 from mlscale.quant.analysis.inputs import WeightedSample, sample_rows_stratified
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, l2_norm, relative_error
 from mlscale.quant.runtime.convolution import QuantizedConv
-from mlscale.quant.runtime.fp8 import Fp8Linear
-from mlscale.quant.runtime.layers import Int8Linear, SmoothedInt8Linear
 from mlscale.quant.schemes.quantizers import compute_row_scales
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from mlscale.quant.runtime.base import QuantizedLinear
 
 WEIGHT_TOLERANCE = 1e-6
 """Maximum relative error of a dequantized weight: a few float32 roundoffs."""
@@ -210,18 +210,18 @@ def _have_equal_streamed_state(actual: nn.Module, expected: nn.Module) -> bool:
 def _bound_rounding_error(x: Tensor, output: Tensor, reference: ReferenceLayer) -> float:
     """Return an upper bound on the output error from rounding `x` to 8 bits differently."""
     is_convolution = reference.is_convolution
-    layer = reference.layer.matrix if is_convolution else reference.layer
-    if isinstance(layer, Fp8Linear) and not is_convolution:
+    layer: QuantizedLinear = reference.layer.matrix if is_convolution else reference.layer
+    if layer.input_rounding == "fp8" and not is_convolution:
         # Errors of different features are independent, unless the features have equal values.
         independent = l2_norm(x * reference.column_norms)
         return FP8_RELATIVE_STEP * max(independent, l2_norm(output))
-    if not isinstance(layer, Int8Linear):
+    if layer.input_rounding != "int8":
         return 0.0
     x_TI = x.flatten(1) if is_convolution else x.reshape(-1, x.shape[-1])
     norms_I = reference.column_norms
-    if isinstance(layer, SmoothedInt8Linear) and not is_convolution:
-        x_TI = x_TI / layer.divisor
-        norms_I = norms_I * layer.divisor
+    if (divisor_I := layer.input_divisor) is not None and not is_convolution:
+        x_TI = x_TI / divisor_I
+        norms_I = norms_I * divisor_I
     num_out = reference.weight_shape[0]
     rows_per_step = output.numel() / (num_out * len(x_TI))
     bound = l2_norm(compute_row_scales(x_TI)) * l2_norm(norms_I) * math.sqrt(rows_per_step)

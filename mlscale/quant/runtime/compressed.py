@@ -15,19 +15,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
-from mlscale.quant.runtime.fp8 import Fp8Linear
-from mlscale.quant.runtime.layers import Int4Linear
+from mlscale.quant.runtime.base import FP8_FORMAT, PACKED_FORMAT, QuantizedLinear
 from mlscale.quant.schemes.fp8 import FP8_DTYPE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 COMPRESSED_TENSORS = "compressed-tensors"
-INT8_FORMAT, FP8_FORMAT, PACKED_FORMAT = "int-quantized", "float-quantized", "pack-quantized"
-"""The compressed-tensors names for W8A8 and FP8 layers, and for weights packed into int32."""
 INT4_VALUES_PER_WORD = 8
 EXPERTS_TARGET = r"re:.*experts\.\d+\..+"
 """Transformers recognizes the experts' config group by a regular expression that mentions them."""
@@ -37,7 +34,7 @@ LayerKind = tuple[str, int | None]
 
 
 def build_quantization_config(
-    layers: Mapping[str, nn.Module],
+    layers: Mapping[str, QuantizedLinear],
     ignored: Sequence[str],
     experts: LayerKind | None = None,
 ) -> dict[str, Any]:
@@ -79,10 +76,10 @@ def build_quantization_config(
     }
 
 
-def _get_layer_kind(layer: nn.Module) -> LayerKind:
-    if isinstance(layer, Int4Linear):
-        return PACKED_FORMAT, layer.group
-    return FP8_FORMAT if isinstance(layer, Fp8Linear) else INT8_FORMAT, None
+def _get_layer_kind(layer: QuantizedLinear) -> LayerKind:
+    if layer.compressed_format is None:
+        raise ValueError(f"{COMPRESSED_TENSORS} cannot store {type(layer).__name__}")
+    return layer.compressed_format, layer.group
 
 
 def _build_activations_config(layer_format: str) -> dict[str, Any] | None:
@@ -108,22 +105,25 @@ def _build_weights_config(layer_format: str, group: int | None) -> dict[str, Any
     }
 
 
-def to_compressed_tensors(layer: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def to_compressed_tensors(
+    layer: QuantizedLinear, tensors: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
     """Convert one layer's tensors to the names and shapes of compressed-tensors.
 
     Args:
-        layer: An `Int8Linear` (not a subclass), an `Int4Linear` or an `Fp8Linear`.
+        layer: A layer that has a `compressed_format`.
         tensors: The layer's state dict.
     """
     bias = {"bias": tensors["bias"]} if "bias" in tensors else {}
-    if isinstance(layer, Int4Linear):
+    layer_format, _ = _get_layer_kind(layer)
+    if layer_format == PACKED_FORMAT:
         shape = torch.tensor([layer.out_features, layer.in_features])
         packed_weight = {
             "weight_packed": view_bytes_as_int32(tensors["pairs"]),
             "weight_shape": shape,
         }
         return {**packed_weight, "weight_scale": tensors["scale"], **bias}
-    codes = tensors["codes"].view(FP8_DTYPE) if isinstance(layer, Fp8Linear) else tensors["codes"]
+    codes = tensors["codes"].view(FP8_DTYPE) if layer_format == FP8_FORMAT else tensors["codes"]
     return {"weight": codes, "weight_scale": tensors["scale"][:, None], **bias}
 
 

@@ -18,13 +18,12 @@ from mlscale.core.streaming.files import iter_chunks, iter_matmul_chunks, load_u
 from mlscale.core.streaming.tensor import get_stored_dtype, materialize
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, make_test_inputs, relative_error
 from mlscale.quant.experts import find_routers
-from mlscale.quant.export_schemes import RUNTIME_SCHEMES
+from mlscale.quant.export_schemes import EXPORT_SCHEMES, ExportScheme
 from mlscale.quant.metrics.outputs import SqnrAccumulator
 from mlscale.quant.runtime.convolution import QuantizedConv
 from mlscale.quant.runtime.experts import ExpertLinear
 from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.layers import (
-    QUANTIZED_LINEAR_CLASSES,
     Int4Linear,
     Int8Linear,
     LlmInt8Linear,
@@ -38,6 +37,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from mlscale.quant.linears import LinearRef
+    from mlscale.quant.runtime.base import QuantizedLinear
+
+    LayerFactory = Callable[[Tensor, Tensor | None], QuantizedLinear]
 
 
 REPLACEABLE_LINEAR_KINDS = ("linear", "conv1d")
@@ -103,7 +105,7 @@ def _is_linear_map(linear: LinearRef, scale: float) -> bool:
 
 
 def quantize_layer(
-    model: nn.Module, linear: LinearRef, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
+    model: nn.Module, linear: LinearRef, make_layer: LayerFactory
 ) -> list[QuantizedLayerInfo]:
     """Replace a linear layer, and every module that shares its weight, with a quantized layer.
 
@@ -118,8 +120,8 @@ def quantize_layer(
 
 
 def build_quantized_layers(
-    model: nn.Module, linear: LinearRef, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
-) -> list[tuple[nn.Module, QuantizedLayerInfo]]:
+    model: nn.Module, linear: LinearRef, make_layer: LayerFactory
+) -> list[tuple[QuantizedLinear, QuantizedLayerInfo]]:
     """Build and describe a quantized layer for each module that uses a linear layer's weight.
 
     The weight that `make_layer` receives may be lazy.
@@ -136,7 +138,7 @@ def build_quantized_layers(
 
 
 def install_quantized_layers(
-    model: nn.Module, linears: Iterable[LinearRef], layers: Mapping[str, nn.Module]
+    model: nn.Module, linears: Iterable[LinearRef], layers: Mapping[str, QuantizedLinear]
 ) -> None:
     """Replace the named modules with quantized layers, and free the weights of `linears`."""
     replacements: dict[nn.Module, nn.Module] = {}
@@ -203,9 +205,8 @@ def _copy_bias(module: nn.Module) -> Tensor | None:
 
 
 def _describe_quantized_layer(
-    linear: LinearRef, name: str, w_OI: Tensor, layer: nn.Module
+    linear: LinearRef, name: str, w_OI: Tensor, layer: QuantizedLinear
 ) -> QuantizedLayerInfo:
-    assert isinstance(layer, QUANTIZED_LINEAR_CLASSES)  # noqa: S101 - for the type checker
     sqnr = SqnrAccumulator()
     chunks = zip(iter_matmul_chunks(w_OI), layer.iter_weight_chunks(), strict=True)
     for (_, chunk_OI), (_, rounded_OI) in chunks:
@@ -224,6 +225,12 @@ def _describe_quantized_layer(
     )
 
 
+def choose_scheme_group_size(scheme: str, num_in: int) -> int:
+    """Return the number of a layer's input features that share a scale under a scheme."""
+    max_size = EXPORT_SCHEMES[scheme].group_size
+    return choose_group_size(num_in, max_size) if max_size else num_in
+
+
 def make_quantized_linear(
     scheme: str,
     w_OI: Tensor,
@@ -231,11 +238,11 @@ def make_quantized_linear(
     *,
     maxima_I: Tensor | None = None,
     divisor_I: Tensor | None = None,
-) -> nn.Module:
+) -> QuantizedLinear:
     """Quantize a weight with round-to-nearest and return the layer that implements a scheme.
 
     Args:
-        scheme: One of `RUNTIME_SCHEMES`.
+        scheme: The name of a scheme in `EXPORT_SCHEMES` that needs no Hessian.
         w_OI: (O, I) weight, which may be lazy.
         bias_O: (O,) bias, or None.
         maxima_I: (I,) maximum magnitude of each input feature in calibration. Used by smoothquant,
@@ -245,23 +252,34 @@ def make_quantized_linear(
 
     Raises:
         UserError: The scheme is unknown.
-        ValueError: The scheme is smoothquant, and both `maxima_I` and `divisor_I` are None.
+        ValueError: No layer implements its declaration, or it smooths and both `maxima_I` and
+            `divisor_I` are None.
     """
-    if scheme == "w8a8":
-        return Int8Linear.from_float(w_OI, bias_O)
-    if scheme == "fp8":
-        return Fp8Linear.from_float(w_OI, bias_O)
-    w_OI = materialize(w_OI)
-    if scheme == "llm-int8":
-        return LlmInt8Linear.from_float_with_outliers(w_OI, maxima_I, bias_O)
-    if scheme == "w4-group":
-        return Int4Linear.from_float(w_OI, bias_O, choose_group_size(w_OI.shape[1]))
-    if scheme != "smoothquant":
+    names = [name for name, item in EXPORT_SCHEMES.items() if item.calibration != "hessians"]
+    if scheme not in names:
         raise make_unknown_name_error(
-            "scheme", scheme, RUNTIME_SCHEMES, listing=f"schemes: {', '.join(RUNTIME_SCHEMES)}"
+            "scheme", scheme, names, listing=f"schemes: {', '.join(names)}"
         )
-    if divisor_I is None:
-        divisor_I = compute_smoothquant_scales(
-            require_calibration_maxima(maxima_I, scheme), [w_OI.float()]
-        )
-    return SmoothedInt8Linear.from_float_smoothed(w_OI, divisor_I, bias_O)
+    declared = EXPORT_SCHEMES[scheme]
+    match declared:
+        case ExportScheme(bits=4, group_size=int(max_size), is_float=False, calibration=None):
+            group = choose_group_size(w_OI.shape[1], max_size)
+            return Int4Linear.from_float(materialize(w_OI), bias_O, group)
+        case ExportScheme(bits=8, group_size=None, is_float=True, calibration=None):
+            return Fp8Linear.from_float(w_OI, bias_O)
+        case ExportScheme(bits=8, group_size=None, is_float=False, calibration=None):
+            return Int8Linear.from_float(w_OI, bias_O)
+        case ExportScheme(
+            bits=8, group_size=None, is_float=False, keeps_outliers=True, smooths=False
+        ):
+            return LlmInt8Linear.from_float_with_outliers(materialize(w_OI), maxima_I, bias_O)
+        case ExportScheme(
+            bits=8, group_size=None, is_float=False, keeps_outliers=False, smooths=True
+        ):
+            w_OI = materialize(w_OI)
+            if divisor_I is None:
+                divisor_I = compute_smoothquant_scales(
+                    require_calibration_maxima(maxima_I, scheme), [w_OI.float()]
+                )
+            return SmoothedInt8Linear.from_float_smoothed(w_OI, divisor_I, bias_O)
+    raise ValueError(f"no layer implements {declared}")

@@ -8,15 +8,18 @@ Shape letters: B batch size; O output and C input channels; H, W spatial size; I
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from mlscale.quant.runtime.fp8 import Fp8Linear
-from mlscale.quant.runtime.layers import Int8Linear
 from mlscale.quant.schemes.fp8 import fake_quantize_fp8
 from mlscale.quant.schemes.quantizers import compute_row_scales
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mlscale.quant.runtime.base import InputRounding, QuantizedLinear
 
 CONV_INNER_LAYER = "matrix"
 """Name of the submodule that stores a quantized convolution's weight."""
@@ -34,6 +37,18 @@ def fake_quantize_conv_input(values: Tensor, x_BCHW: Tensor) -> Tensor:
     return (values / scale).round_().mul_(scale)
 
 
+def _round_samples_to_int8(x_BCHW: Tensor) -> Tensor:
+    x_BCHW = x_BCHW.contiguous()
+    return fake_quantize_conv_input(x_BCHW, x_BCHW)
+
+
+ROUND_SAMPLES: dict[InputRounding, Callable[[Tensor], Tensor]] = {
+    "int8": _round_samples_to_int8,
+    "fp8": lambda x_BCHW: fake_quantize_fp8(x_BCHW.flatten(1)).view(x_BCHW.shape),
+    "none": lambda x_BCHW: x_BCHW,
+}
+
+
 class QuantizedConv(nn.Module):
     """An ungrouped 1-D or 2-D convolution with a quantized kernel.
 
@@ -43,7 +58,9 @@ class QuantizedConv(nn.Module):
         options: Stride, padding and dilation.
     """
 
-    def __init__(self, matrix: nn.Module, kernel: tuple[int, ...], options: dict[str, Any]) -> None:
+    def __init__(
+        self, matrix: QuantizedLinear, kernel: tuple[int, ...], options: dict[str, Any]
+    ) -> None:
         super().__init__()
         self.matrix = matrix
         self.kernel = kernel
@@ -51,7 +68,7 @@ class QuantizedConv(nn.Module):
         self.stride = options["stride"]  # Whisper reads this attribute
 
     @classmethod
-    def from_conv(cls, module: Any, matrix: nn.Module) -> QuantizedConv:
+    def from_conv(cls, module: Any, matrix: QuantizedLinear) -> QuantizedConv:
         """Build a quantized convolution with the geometry of an `nn.Conv1d` or `nn.Conv2d`."""
         options = {name: getattr(module, name) for name in ("stride", "padding", "dilation")}
         return cls(matrix, module.kernel_size, options)
@@ -66,23 +83,16 @@ class QuantizedConv(nn.Module):
     @property
     def out_channels(self) -> int:
         """The number of output channels, which a model's own code may read."""
-        matrix: Any = self.matrix
-        return int(matrix.out_features)
+        return self.matrix.out_features
 
     @property
     def bias(self) -> Tensor | None:
         """The bias (O,), or None."""
-        bias: Any = self.matrix.bias
-        return bias if isinstance(bias, Tensor) else None
+        return self.matrix.bias
 
     def forward(self, x_BCHW: Tensor) -> Tensor:
         """Return the outputs (B, O, H, W) in the input dtype."""
-        x = x_BCHW.detach().float()
-        if isinstance(self.matrix, Int8Linear):
-            x = x.contiguous()
-            x = fake_quantize_conv_input(x, x)
-        elif isinstance(self.matrix, Fp8Linear):
-            x = fake_quantize_fp8(x.flatten(1)).view(x.shape)
+        x = ROUND_SAMPLES[self.matrix.input_rounding](x_BCHW.detach().float())
         return self.convolve(x).to(x_BCHW.dtype)
 
     def convolve(self, x_BCHW: Tensor) -> Tensor:

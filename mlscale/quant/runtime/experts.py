@@ -26,15 +26,12 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 
 from mlscale.core.data.weight_conversions import apply_transforms
 from mlscale.quant.linears import is_weight_transposed
+from mlscale.quant.runtime.base import FP8_FORMAT, PACKED_FORMAT, QuantizedLinear
 from mlscale.quant.runtime.compressed import (
-    FP8_FORMAT,
-    PACKED_FORMAT,
     LayerKind,
     view_bytes_as_int32,
     view_int32_as_bytes,
 )
-from mlscale.quant.runtime.fp8 import Fp8Linear
-from mlscale.quant.runtime.layers import QUANTIZED_LINEAR_CLASSES, Int4Linear
 from mlscale.quant.runtime.standalone import run_experts
 from mlscale.quant.schemes.fp8 import FP8_DTYPE
 
@@ -145,7 +142,7 @@ def describe_layouts(model: Any, modules: Mapping[str, Iterable[str]]) -> dict[s
         others = [
             f"{prefix}.{key}"
             for prefix, child in model.get_submodule(block).named_modules(prefix=block)
-            if not isinstance(child, QUANTIZED_LINEAR_CLASSES)
+            if not isinstance(child, QuantizedLinear)
             for key, _ in (
                 *child.named_parameters(recurse=False),
                 *child.named_buffers(recurse=False),
@@ -179,16 +176,20 @@ def iter_stored_layer_names(layout: ExpertsLayout, parameter: str, index: int) -
 
 def find_stored_group_size(model: nn.Module) -> int | None:
     """Return the largest group size that divides those of all experts; None if they have 8 bits."""
+    return math.gcd(*(layer.group for layer in _list_expert_layers(model) if layer.group)) or None
+
+
+def _list_expert_layers(model: nn.Module) -> list[QuantizedLinear]:
     layers = (model.get_submodule(name) for name in find_expert_slices(model))
-    return math.gcd(*(layer.group for layer in layers if isinstance(layer, Int4Linear))) or None
+    return [layer for layer in layers if isinstance(layer, QuantizedLinear)]
 
 
 def find_stored_experts_kind(model: nn.Module) -> LayerKind | None:
     """Return the format and the group size of all quantized experts, or None if there are none."""
-    layers = [model.get_submodule(name) for name in find_expert_slices(model)]
+    layers = _list_expert_layers(model)
     if not layers:
         return None
-    if isinstance(layers[0], Fp8Linear):
+    if layers[0].compressed_format == FP8_FORMAT:
         return FP8_FORMAT, None
     return PACKED_FORMAT, find_stored_group_size(model)
 
@@ -215,7 +216,7 @@ def to_stored_experts(
                     rows.repeat_interleave(layer.group // group, dim=1) if group else rows[:, None]
                 )
                 continue
-            if isinstance(layer, Fp8Linear):
+            if layer.compressed_format == FP8_FORMAT:
                 stored[f"{name}.weight"] = rows.view(FP8_DTYPE)
                 continue
             unsigned = rows if group else rows.view(torch.uint8) ^ INT8_SIGN_BIT

@@ -7,21 +7,22 @@ Shape letters: T tokens; I input and O output features.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
 from mlscale.core.streaming.files import iter_chunks, iter_matmul_chunks
 from mlscale.core.streaming.tensor import materialize
+from mlscale.quant.runtime.base import FP8_FORMAT, QuantizedLinear
 from mlscale.quant.schemes.fp8 import dequantize_fp8, fake_quantize_fp8, quantize_fp8
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
 
-class Fp8Linear(nn.Module):
+class Fp8Linear(QuantizedLinear):
     """A linear layer with per-channel E4M3 weights and dynamic per-token E4M3 activations.
 
     Args:
@@ -31,9 +32,12 @@ class Fp8Linear(nn.Module):
         bias: (O,) float32 bias, or None.
     """
 
+    kind = "fp8"
+    compressed_format = FP8_FORMAT
+    input_rounding = "fp8"
+    group = None
     codes: Tensor
     scale: Tensor
-    bias: Tensor | None
 
     def __init__(self, codes: Tensor, scale: Tensor, bias: Tensor | None = None) -> None:
         super().__init__()
@@ -47,6 +51,13 @@ class Fp8Linear(nn.Module):
         """Quantize a float weight (O, I) per output channel and build the layer."""
         codes, scales = zip(*map(quantize_fp8, iter_chunks(w_OI.float())), strict=True)
         return cls(torch.cat(codes), torch.cat(scales).flatten(), bias)
+
+    @classmethod
+    def from_stored(
+        cls, entry: Mapping[str, Any], get_tensor: Callable[[str], Tensor], bias: Tensor | None
+    ) -> Self:
+        """Build the layer from its stored form."""
+        return cls(get_tensor("codes"), get_tensor("scale"), bias)
 
     @property
     def weight(self) -> Tensor:

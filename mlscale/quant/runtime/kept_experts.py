@@ -23,7 +23,7 @@ import torch
 
 from mlscale.core.streaming.tensor import to_lazy
 from mlscale.quant.experts import has_fused_experts, iter_fused_parameter_names
-from mlscale.quant.runtime.compressed import FP8_FORMAT
+from mlscale.quant.runtime.base import FP8_FORMAT
 from mlscale.quant.runtime.convert import is_lossless_in
 from mlscale.quant.runtime.experts import (
     ExpertsLayout,

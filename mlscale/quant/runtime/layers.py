@@ -15,16 +15,17 @@ with float16 weights; G groups per row; P bytes per row.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
 from mlscale.core.streaming.chunked import list_row_ranges
 from mlscale.core.streaming.files import iter_matmul_chunks
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.quant.export_schemes import DEFAULT_GROUP_SIZE
+from mlscale.quant.runtime.base import INT8_FORMAT, PACKED_FORMAT, CompressedFormat, QuantizedLinear
 from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.weight import Int8WeightModule
 from mlscale.quant.schemes.llm_int8 import (
@@ -39,7 +40,7 @@ from mlscale.quant.schemes.quantizers import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
 SMALL_LAYER_MAX_WEIGHTS = 700_000
 """Layers up to this size use a cached float32 weight for single-token inputs. Quantizing the token
@@ -47,7 +48,7 @@ takes ten operations of 1-2 microseconds each, which is longer than the float32 
 """
 
 
-class Int8Linear(Int8WeightModule):
+class Int8Linear(Int8WeightModule, QuantizedLinear):
     """A W8A8 linear layer: per-channel int8 weights and dynamic per-token int8 activations.
 
     The output matches fake quantization up to float32 rounding, with one exception: a small layer
@@ -62,7 +63,10 @@ class Int8Linear(Int8WeightModule):
     Source: Ahmadian et al. 2023, equation 1; Dettmers et al. 2022 (vector-wise quantization).
     """
 
-    bias: Tensor | None
+    kind = "int8"
+    compressed_format: ClassVar[CompressedFormat | None] = INT8_FORMAT
+    input_rounding = "int8"
+    group = None
 
     def __init__(self, codes: Tensor, scale: Tensor, bias: Tensor | None = None) -> None:
         super().__init__(codes, scale)
@@ -75,6 +79,13 @@ class Int8Linear(Int8WeightModule):
         """Quantize a float weight (O, I) per output channel and build the layer."""
         quantized = quantize_rows(w_OI.float())
         return cls(quantized.codes, quantized.scale.flatten(), bias)
+
+    @classmethod
+    def from_stored(
+        cls, entry: Mapping[str, Any], get_tensor: Callable[[str], Tensor], bias: Tensor | None
+    ) -> Self:
+        """Build the layer from its stored form."""
+        return cls(get_tensor("codes"), get_tensor("scale"), bias)
 
     @property
     def weight(self) -> Tensor:
@@ -142,6 +153,8 @@ class SmoothedInt8Linear(Int8Linear):
     Source: Xiao et al. 2022, SmoothQuant.
     """
 
+    kind = "int8 smoothed"
+    compressed_format = None
     divisor: Tensor
 
     def __init__(
@@ -157,6 +170,18 @@ class SmoothedInt8Linear(Int8Linear):
         """Build the layer from a float weight (O, I) and the smoothing scales (I,)."""
         quantized = quantize_rows(w_OI.float(), factor_C=divisor)
         return cls(quantized.codes, quantized.scale.flatten(), divisor, bias)
+
+    @classmethod
+    def from_stored(
+        cls, entry: Mapping[str, Any], get_tensor: Callable[[str], Tensor], bias: Tensor | None
+    ) -> Self:
+        """Build the layer from its stored form."""
+        return cls(get_tensor("codes"), get_tensor("scale"), get_tensor("divisor"), bias)
+
+    @property
+    def input_divisor(self) -> Tensor:
+        """The smoothing scales (I,)."""
+        return self.divisor
 
     def _dequantize(self, codes_OI: Tensor, rows: slice) -> Tensor:
         """Dequantize some rows, and undo the smoothing."""
@@ -180,6 +205,8 @@ class LlmInt8Linear(Int8Linear):
     Source: Dettmers et al. 2022, LLM.int8().
     """
 
+    kind = "int8 mixed"
+    compressed_format = None
     kept: Tensor
     kept_weight: Tensor
 
@@ -224,6 +251,19 @@ class LlmInt8Linear(Int8Linear):
         scale = quantized.scale.flatten()
         return cls(quantized.codes, scale, kept, kept_weight, bias, threshold)
 
+    @classmethod
+    def from_stored(
+        cls, entry: Mapping[str, Any], get_tensor: Callable[[str], Tensor], bias: Tensor | None
+    ) -> Self:
+        """Build the layer from its stored form."""
+        codes, scale, kept, kept_weight = map(get_tensor, ("codes", "scale", "kept", "kept_weight"))
+        return cls(codes, scale, kept, kept_weight, bias, float(entry["threshold"]))
+
+    def describe(self) -> dict[str, Any]:
+        """Add the threshold and the stored outlier features to the layer's entry."""
+        options = {"threshold": self.threshold, "kept_features": self.kept.tolist()}
+        return super().describe() | options
+
     def _dequantize(self, codes_OI: Tensor, rows: slice) -> Tensor:
         """Dequantize some rows, and restore the stored outlier columns."""
         kept_OJ = self.kept_weight[rows].float()
@@ -261,7 +301,7 @@ INT4_ZERO_POINT = 8
 """Added to values in [-8, 7] to store them as unsigned 4-bit integers."""
 
 
-class Int4Linear(nn.Module):
+class Int4Linear(QuantizedLinear):
     """A weight-only 4-bit linear layer with group-wise scales.
 
     Args:
@@ -273,9 +313,12 @@ class Int4Linear(nn.Module):
         bias: (O,) float32 bias, or None.
     """
 
+    kind = "int4 grouped"
+    compressed_format = PACKED_FORMAT
+    input_rounding = "none"
+    group: int
     pairs: Tensor
     scale: Tensor
-    bias: Tensor | None
 
     def __init__(
         self,
@@ -300,6 +343,14 @@ class Int4Linear(nn.Module):
         """Quantize a float weight (O, I) with round-to-nearest and build the layer."""
         quantized = quantize_groups(w_OI.float(), group)
         return cls(pack_int4(quantized.codes), quantized.scale, w_OI.shape[1], group, bias)
+
+    @classmethod
+    def from_stored(
+        cls, entry: Mapping[str, Any], get_tensor: Callable[[str], Tensor], bias: Tensor | None
+    ) -> Self:
+        """Build the layer from its stored form."""
+        pairs, scale = get_tensor("pairs"), get_tensor("scale")
+        return cls(pairs, scale, int(entry["in"]), int(entry["group"]), bias)
 
     @property
     def weight(self) -> Tensor:
@@ -328,8 +379,11 @@ class Int4Linear(nn.Module):
         return f"{self.in_features}, {self.out_features}, bias={bias}, group={self.group}"
 
 
-QUANTIZED_LINEAR_CLASSES = (Int8Linear, Int4Linear, Fp8Linear)
-"""Every quantized linear layer is an instance of one of these."""
+LAYER_CLASSES: dict[str, type[QuantizedLinear]] = {
+    layer.kind: layer
+    for layer in (Int8Linear, SmoothedInt8Linear, LlmInt8Linear, Int4Linear, Fp8Linear)
+}
+"""The layers that an export can have, by their kind in its metadata file."""
 
 
 def pack_int4(codes_OI: Tensor) -> Tensor:

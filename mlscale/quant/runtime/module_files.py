@@ -22,7 +22,6 @@ from mlscale.quant.runtime.save import (
     QUANT_METADATA_FILE,
     WEIGHT_FILE_STEMS,
     deduplicate_state_dict,
-    get_layer_metadata,
     iter_quantized_layers,
     write_weights,
 )
@@ -30,6 +29,8 @@ from mlscale.quant.runtime.standalone import replace_modules
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
+
+    from mlscale.quant.runtime.base import QuantizedLinear
 
 MODULE_FORMAT_VERSION = "mlscale.quantised/3"
 STANDALONE_FILE = "dequantize.py"
@@ -102,10 +103,10 @@ def save_module(
 
 
 def _describe_layer(
-    model: nn.Module, name: str, layer: nn.Module, transposed: Collection[str]
+    model: nn.Module, name: str, layer: QuantizedLinear, transposed: Collection[str]
 ) -> dict[str, Any]:
     """Add the name and the weight shape of the original module to a layer's metadata."""
-    entry = get_layer_metadata(layer)
+    entry = layer.describe()
     parent = model.get_submodule(name.rpartition(".")[0])
     if isinstance(parent, QuantizedConv):
         module = name.removesuffix(f".{CONV_INNER_LAYER}")

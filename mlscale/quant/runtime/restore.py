@@ -27,19 +27,17 @@ from mlscale.quant.loading.vision.libraries import VisionArchitecture, build_mod
 from mlscale.quant.runtime.compressed import from_compressed_tensors
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
 from mlscale.quant.runtime.experts import from_stored_experts
-from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.gpt2 import (
     from_opt_state_dict,
     is_exported_as_opt,
     map_gpt2_to_opt_names,
 )
 from mlscale.quant.runtime.kept_experts import fuse_kept_experts
-from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.layers import LAYER_CLASSES
 from mlscale.quant.runtime.module_files import MODULE_FORMAT_VERSION, restore_module
 from mlscale.quant.runtime.names import from_stored_tensors
 from mlscale.quant.runtime.save import (
     FORMAT_VERSIONS,
-    LAYER_KIND_NAMES,
     QUANT_METADATA_FILE,
     WEIGHT_FILE_STEMS,
     save_quantized,
@@ -53,6 +51,8 @@ from mlscale.quant.runtime.standalone_module import expand_stored_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+    from mlscale.quant.runtime.base import QuantizedLinear
 
 MODEL_SUBDIR = "model"
 """Subdirectory of a `mlscale quant quantize` run that contains the model."""
@@ -319,29 +319,16 @@ def dequantize_stored_weight(
 
 def make_stored_layer(
     layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tensor]
-) -> nn.Module:
+) -> QuantizedLinear:
     """Build a quantized layer from its entry in `mlscale_quant.json` and a state dict."""
 
     def get_tensor(part: str) -> Tensor:
-        return tensors[f"{name}.{part}"]
+        tensor = tensors[f"{name}.{part}"]
+        # Saving converts float32 vectors to 16 bits if that is lossless.
+        return _upcast_to_float32(tensor) if part in ("bias", "scale", "divisor") else tensor
 
-    bias = tensors.get(f"{name}.bias")
-    bias = None if bias is None else _upcast_to_float32(bias)
-    layer_class = {kind_name: cls for cls, kind_name in LAYER_KIND_NAMES.items()}[layer["kind"]]
-    scale = _upcast_to_float32(get_tensor("scale"))
-    if layer_class is Int4Linear:
-        return Int4Linear(get_tensor("pairs"), scale, int(layer["in"]), int(layer["group"]), bias)
-    codes = get_tensor("codes")
-    if layer_class is Fp8Linear:
-        return Fp8Linear(codes, scale, bias)
-    if layer_class is SmoothedInt8Linear:
-        return SmoothedInt8Linear(codes, scale, _upcast_to_float32(get_tensor("divisor")), bias)
-    if layer_class is LlmInt8Linear:
-        kept_weight = get_tensor("kept_weight")
-        return LlmInt8Linear(
-            codes, scale, get_tensor("kept"), kept_weight, bias, float(layer["threshold"])
-        )
-    return Int8Linear(codes, scale, bias)
+    bias = get_tensor("bias") if f"{name}.bias" in tensors else None
+    return LAYER_CLASSES[layer["kind"]].from_stored(layer, get_tensor, bias)
 
 
 def _skip_parameter_allocation() -> contextlib.AbstractContextManager[Any]:

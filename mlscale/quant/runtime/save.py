@@ -31,9 +31,9 @@ from mlscale.quant.experts import find_routers, has_fused_experts
 from mlscale.quant.loading.checkpoint import takes_text
 from mlscale.quant.multimodal import find_vision_prefixes
 from mlscale.quant.runtime import standalone
+from mlscale.quant.runtime.base import FP8_FORMAT, QuantizedLinear
 from mlscale.quant.runtime.compressed import (
     COMPRESSED_TENSORS,
-    FP8_FORMAT,
     build_quantization_config,
     to_compressed_tensors,
 )
@@ -47,7 +47,6 @@ from mlscale.quant.runtime.experts import (
     iter_stored_layer_names,
     to_stored_experts,
 )
-from mlscale.quant.runtime.fp8 import Fp8Linear
 from mlscale.quant.runtime.gpt2 import (
     can_export_as_opt,
     map_gpt2_to_opt_names,
@@ -59,7 +58,6 @@ from mlscale.quant.runtime.kept_experts import (
     list_kept_weights,
     split_kept_experts,
 )
-from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.names import (
     UNCHANGED_NAMES,
     StoredNames,
@@ -81,14 +79,6 @@ WEIGHT_FILE_STEMS = {"mlscale": "quantised", COMPRESSED_TENSORS: "model"}
 """Stem of the weight file names, by export format."""
 REMOTE_CODE_MODULE = "modeling_quantised"
 """Module name under which `standalone.py` is copied into a model directory."""
-LAYER_KIND_NAMES: dict[type[nn.Module], str] = {
-    Int8Linear: "int8",
-    SmoothedInt8Linear: "int8 smoothed",
-    LlmInt8Linear: "int8 mixed",
-    Int4Linear: "int4 grouped",
-    Fp8Linear: "fp8",
-}
-"""Value of "kind" in the metadata file, by layer class."""
 
 
 def save_quantized(
@@ -164,7 +154,7 @@ def save_quantized(
         "class": type(model).__name__,
         "has_pooler": getattr(model, "pooler", None) is not None,
         **metadata,
-        "layers": {name: get_layer_metadata(module) for name, module in layers.items()},
+        "layers": {name: module.describe() for name, module in layers.items()},
         "tied": tied,
         "experts": describe_unfused_experts(model),
         "stored_experts": layouts,
@@ -203,7 +193,7 @@ def find_auto_classes(class_name: str) -> tuple[str, ...]:
 
 def _convert_to_compressed_format(
     model: nn.Module,
-    layers: Mapping[str, nn.Module],
+    layers: Mapping[str, QuantizedLinear],
     layouts: Mapping[str, ExpertsLayout],
     stored_names: StoredNames,
     tensors: Mapping[str, Tensor],
@@ -286,7 +276,7 @@ def _list_float_moe_layers(
 
 
 def _rename_quantized_tensors(
-    tensors: Mapping[str, Tensor], layers: Mapping[str, nn.Module]
+    tensors: Mapping[str, Tensor], layers: Mapping[str, QuantizedLinear]
 ) -> dict[str, Tensor]:
     """Convert the quantized layers of a state dict to compressed-tensors names and shapes."""
     tensors_by_layer: dict[str, dict[str, Tensor]] = {}
@@ -303,25 +293,11 @@ def _rename_quantized_tensors(
     return renamed
 
 
-def iter_quantized_layers(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+def iter_quantized_layers(model: nn.Module) -> Iterator[tuple[str, QuantizedLinear]]:
     """Yield (name, quantized layer) pairs. A shared layer is yielded under each of its names."""
     for name, module in model.named_modules(remove_duplicate=False):
-        if type(module) in LAYER_KIND_NAMES:
+        if isinstance(module, QuantizedLinear):
             yield name, module
-
-
-def get_layer_metadata(module: Any) -> dict[str, Any]:
-    """Return a quantized layer's entry in the metadata file: its kind, shape and options."""
-    metadata: dict[str, Any] = {
-        "kind": LAYER_KIND_NAMES[type(module)],
-        "in": module.in_features,
-        "out": module.out_features,
-    }
-    if isinstance(module, LlmInt8Linear):
-        metadata |= {"threshold": module.threshold, "kept_features": module.kept.tolist()}
-    if isinstance(module, Int4Linear):
-        metadata["group"] = module.group
-    return metadata
 
 
 def deduplicate_state_dict(model: nn.Module) -> tuple[dict[str, Tensor], dict[str, str]]:

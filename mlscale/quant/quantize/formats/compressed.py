@@ -29,7 +29,6 @@ from mlscale.quant.quantize.layers import calibrate_layers
 from mlscale.quant.runtime.experts import ExpertLinear, find_unfused_experts
 from mlscale.quant.runtime.gpt2 import can_export_as_opt
 from mlscale.quant.runtime.kept_experts import find_experts_skipped_by_vllm
-from mlscale.quant.runtime.layers import Int8Linear
 from mlscale.quant.runtime.names import strip_quantized_suffix
 from mlscale.quant.runtime.restore import read_quant_metadata, read_stored_tensors
 
@@ -61,7 +60,7 @@ class CompressedTensorsFormat(SafetensorsFormat):
         """Quantize the model, and report experts whose activations the export leaves unrounded."""
         summary = super().quantize(job)
         if summary.export_format is self and any(
-            isinstance(parameters["down_proj"][0], Int8Linear)
+            getattr(parameters["down_proj"][0], "input_rounding", None) == "int8"
             for parameters in find_unfused_experts(self.model).values()
         ):
             self.run.note(

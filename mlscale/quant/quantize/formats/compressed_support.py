@@ -21,6 +21,7 @@ from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE
 from mlscale.quant.export_schemes import EXPORT_SCHEMES, FOUR_BIT_SCHEMES
 from mlscale.quant.multimodal import find_vision_prefixes
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
+from mlscale.quant.runtime.convert import choose_scheme_group_size
 from mlscale.quant.runtime.experts import ExpertLinear, find_expert_layouts, find_expert_slices
 from mlscale.quant.runtime.gpt2 import (
     can_export_as_opt,
@@ -29,7 +30,6 @@ from mlscale.quant.runtime.gpt2 import (
     to_opt_state_dict,
 )
 from mlscale.quant.runtime.save import bypasses_forward_hooks
-from mlscale.quant.schemes.plain import choose_group_size
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -153,6 +153,12 @@ def _convert_gpt2_to_opt(model: Any) -> Any:
     return opt_model.eval()
 
 
+def _list_group_sizes(layers: Sequence[LinearRef], schemes: Mapping[str, str]) -> set[int]:
+    return {
+        choose_scheme_group_size(schemes[linear.name], linear.weight.shape[1]) for linear in layers
+    }
+
+
 def _find_expert_incompatibility(
     config: QuantizeConfig, model: Any, layers: Sequence[LinearRef], schemes: Mapping[str, str]
 ) -> str:
@@ -165,7 +171,7 @@ def _find_expert_incompatibility(
     used_schemes = {schemes[linear.name] for linear in experts}
     if len(used_schemes) > 1:
         return "transformers needs one bit width for the experts of all layers"
-    sizes = {choose_group_size(linear.weight.shape[1]) for linear in experts}
+    sizes = _list_group_sizes(experts, schemes)
     is_four_bit = not used_schemes.isdisjoint(FOUR_BIT_SCHEMES)
     # A common group size needs more scales, which a size target does not allow for
     can_repeat_scales = not config.has_size_target and math.gcd(*sizes) >= MIN_COMMON_GROUP_SIZE
@@ -184,7 +190,7 @@ def _find_packing_incompatibility(
     """
     layers = [linear for linear in layers if not isinstance(linear.module, ExpertLinear)]
     packed = [linear for linear in layers if schemes[linear.name] in FOUR_BIT_SCHEMES]
-    group_sizes = {choose_group_size(linear.weight.shape[1]) for linear in packed}
+    group_sizes = _list_group_sizes(packed, schemes)
     is_uniform = len(packed) == len(layers) and len(group_sizes) == 1
     if not packed or is_uniform or can_export_as_opt(model):
         return ""
