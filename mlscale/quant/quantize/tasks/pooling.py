@@ -1,6 +1,6 @@
 """The modules with which a sentence-transformers model turns hidden states into an embedding.
 
-Examples are never padded, so no pooling needs a mask.
+The examples of a task are never padded. The mask is for the pooling in an exported graph.
 
 Shape letters: B examples; N positions; D features.
 
@@ -31,23 +31,38 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
 
 
-def _compute_weighted_mean(x_BND: Tensor) -> Tensor:
-    weights_N = torch.arange(1.0, x_BND.shape[1] + 1)
-    return weights_N @ x_BND / weights_N.sum()
+def _sum_tokens(x_BND: Tensor, weights_BN: Tensor, power: float = 1.0) -> Tensor:
+    """Return the weighted sum of the tokens, divided by a power of the sum of the weights."""
+    total_B1 = weights_BN.sum(dim=1, keepdim=True).clamp_min(1)
+    return (x_BND * weights_BN[:, :, None]).sum(dim=1) / total_B1**power
 
 
-POOLING_MODES: dict[str, tuple[str, Callable[[Tensor], Tensor]]] = {
-    "cls": ("pooling_mode_cls_token", lambda x: x[:, 0]),
-    "max": ("pooling_mode_max_tokens", lambda x: x.amax(dim=1)),
-    "mean": ("pooling_mode_mean_tokens", lambda x: x.mean(dim=1)),
+def _select_token(x_BND: Tensor, mask_BN: Tensor, *, is_last: bool) -> Tensor:
+    """Return the first or the last token, with padding on either side."""
+    counts_BN = mask_BN.cumsum(dim=1)
+    is_selected_BN = counts_BN == (counts_BN[:, -1:] if is_last else 1)
+    return _sum_tokens(x_BND, mask_BN * is_selected_BN)
+
+
+POOLING_MODES: dict[str, tuple[str, Callable[[Tensor, Tensor], Tensor]]] = {
+    "cls": ("pooling_mode_cls_token", functools.partial(_select_token, is_last=False)),
+    "max": (
+        "pooling_mode_max_tokens",
+        lambda x, mask: x.masked_fill(mask[:, :, None] == 0, -torch.inf).amax(dim=1),
+    ),
+    "mean": ("pooling_mode_mean_tokens", _sum_tokens),
     "mean_sqrt_len_tokens": (
         "pooling_mode_mean_sqrt_len_tokens",
-        lambda x: x.sum(dim=1) / x.shape[1] ** 0.5,
+        functools.partial(_sum_tokens, power=0.5),
     ),
-    "weightedmean": ("pooling_mode_weightedmean_tokens", _compute_weighted_mean),
-    "lasttoken": ("pooling_mode_lasttoken", lambda x: x[:, -1]),
+    "weightedmean": (
+        "pooling_mode_weightedmean_tokens",
+        lambda x, mask: _sum_tokens(x, mask * mask.cumsum(dim=1)),
+    ),
+    "lasttoken": ("pooling_mode_lasttoken", functools.partial(_select_token, is_last=True)),
 }
-"""Each mode's key in configs without `pooling_mode`, and its function from (B, N, D) to (B, D)."""
+"""Each mode's key in configs without `pooling_mode`, and its function from the hidden states
+(B, N, D) and the mask (B, N) to (B, D)."""
 OWN_FUNCTION_HINT = "compute the embeddings in your own function, with --task FILE.py:FUNCTION"
 
 
@@ -71,9 +86,11 @@ class Pooling:
     is_lowercase: bool = False
     prompt: str = ""
 
-    def __call__(self, hidden_BND: Tensor) -> Tensor:
-        """Return the embeddings (B, D) of hidden states on the CPU."""
-        x_BD = torch.cat([POOLING_MODES[mode][1](hidden_BND) for mode in self.modes], dim=1)
+    def __call__(self, hidden_BND: Tensor, mask_BN: Tensor | None = None) -> Tensor:
+        """Return the embeddings (B, D) of hidden states on the CPU. The mask is 0 for padding."""
+        mask_BN = torch.ones_like(hidden_BND[:, :, 0]) if mask_BN is None else mask_BN.float()
+        parts = [POOLING_MODES[mode][1](hidden_BND, mask_BN) for mode in self.modes]
+        x_BD = torch.cat(parts, dim=1)
         for layer in self.layers:
             x_BD = layer(x_BD)
         return x_BD

@@ -1,0 +1,96 @@
+"""Round weights to the integers that are safe on every processor, with error compensation.
+
+Without VNNI, ONNX Runtime adds two products of a uint8 activation and an int8 weight in 16 bits,
+and the sum saturates without an error. With weights in [-64, 64], it is at most 2 * 255 * 64 =
+32,640. GPTQ recovers most of the accuracy that the missing bit costs.
+
+Shape letters: T rows of inputs; I input and O output features.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from mlscale.quant.schemes.gptq import (
+    HessianFactor,
+    compute_relative_damping,
+    factor_hessian,
+    select_levels,
+)
+
+MAX_WEIGHT_CODE = 64
+MAX_ACTIVATION_CODE = 255
+MIN_SCALE = 1e-20
+"""Keeps the scale of an all-zero row or token invertible."""
+
+
+class Moments:
+    """Accumulates the mean and the covariance of a layer's inputs, for each of G groups.
+
+    Sums are taken around the mean of the first batch, which keeps float32 accurate if a feature is
+    nearly constant.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._origin_G1I = self._sum_G1I = self._products_GII = torch.empty(0)
+
+    def add(self, x_GTI: Tensor) -> None:
+        """Add T rows for each group."""
+        if not self.count:
+            num_groups, _, num_in = x_GTI.shape
+            self._origin_G1I = x_GTI.mean(dim=1, keepdim=True)
+            self._sum_G1I = torch.zeros(num_groups, 1, num_in)
+            self._products_GII = torch.zeros(num_groups, num_in, num_in)
+        x_GTI = x_GTI - self._origin_G1I
+        self.count += x_GTI.shape[1]
+        self._sum_G1I += x_GTI.sum(dim=1, keepdim=True)
+        self._products_GII.baddbmm_(x_GTI.mT, x_GTI)
+
+    def get_mean(self, group: int = 0) -> Tensor:
+        """Return the mean (I,)."""
+        return (self._origin_G1I[group] + self._sum_G1I[group] / self.count)[0]
+
+    def factor(self, group: int = 0, *, is_centered: bool) -> HessianFactor:
+        """Factor the covariance if a bias will correct the mean error, or else the second moment.
+
+        Raises:
+            HessianError: The inputs are not finite.
+        """
+        offset_I = self._sum_G1I[group, 0] / self.count
+        hessian_II = (self._products_GII[group] / self.count).addr_(offset_I, offset_I, alpha=-1)
+        hessian_II.diagonal().clamp_min_(0)
+        if not is_centered:
+            hessian_II.addr_(self.get_mean(group), self.get_mean(group))
+        return factor_hessian(hessian_II, compute_relative_damping)
+
+
+class RoundedWeight(NamedTuple):
+    """A weight for inputs that are divided by `divisor_I`."""
+
+    codes_OI: Tensor
+    scale_O: Tensor
+    divisor_I: Tensor
+
+    def dequantize(self) -> Tensor:
+        """Return the weight (O, I) for the undivided inputs."""
+        return self.codes_OI * self.scale_O[:, None] / self.divisor_I
+
+
+def round_weight(
+    w_OI: Tensor, divisor_I: Tensor, factor: HessianFactor, min_scale_O: Tensor | None = None
+) -> RoundedWeight:
+    """Round `w_OI * divisor_I` with one scale per output feature, given the undivided Hessian."""
+    scale_O = ((w_OI * divisor_I).abs().amax(dim=1) / MAX_WEIGHT_CODE).clamp_min(MIN_SCALE)
+    if min_scale_O is not None:
+        scale_O = scale_O.maximum(min_scale_O)
+    levels_IO = select_levels(
+        w_OI.T.contiguous(),
+        scale_O / divisor_I[:, None],
+        factor,
+        lambda values: values.round_().clamp_(-MAX_WEIGHT_CODE, MAX_WEIGHT_CODE),
+    )
+    return RoundedWeight(levels_IO.to(torch.int8).T, scale_O, divisor_I)

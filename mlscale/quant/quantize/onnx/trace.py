@@ -1,0 +1,248 @@
+"""Export a module with `torch.onnx.export`, and check the float32 graph against PyTorch.
+
+The exporter may make any axis of an input dynamic, except the channels and the size of images that
+are equal in all batches. It fixes the axes that the module determines, such as features. It also
+drops conditions on shapes, as in `if len(x) > 4`, so the graph is run on other shapes than the
+traced one. If it fails there, only the first axis and those that vary in the data stay dynamic.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import logging
+import math
+import warnings
+from collections import Counter
+from typing import TYPE_CHECKING, NamedTuple
+
+import onnx_ir as ir
+import torch
+
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.equivalence import relative_error
+from mlscale.quant.formatting import sanitize_for_display
+from mlscale.quant.quantize.onnx.graph import simplify_graph
+from mlscale.quant.quantize.onnx.session import Session, SessionError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from torch import Tensor
+
+    from mlscale.quant.quantize.onnx.graph import FloatGraph
+    from mlscale.quant.quantize.onnx.interface import ModuleInterface
+    from mlscale.quant.quantize.onnx.session import Feeds
+
+    Axes = Mapping[str, set[int]]
+    """Some axes of each input, by its name."""
+
+OPSET_VERSION = 21
+"""The first in which `QuantizeLinear` takes a scale for each token. ONNX Runtime 1.20 runs it."""
+FLOAT_TOLERANCE = 1e-3
+"""Maximum relative error of the float32 graph, as for the other formats."""
+MAX_CHECKED_BATCHES = 3
+MAX_CAUSE_LENGTH = 300
+EXPORT_HINT = "change that part of forward(), or omit --format onnx for a PyTorch model"
+
+
+class TracedModel(NamedTuple):
+    """The float32 graph, the inputs on which it was checked, and its largest error on them."""
+
+    graph: FloatGraph
+    checked: list[Feeds]
+    error: float
+
+
+class _GraphMismatchError(Exception):
+    """The graph fails on some inputs, or computes something else than PyTorch."""
+
+
+def trace_model(interface: ModuleInterface, batches: Sequence[Feeds]) -> TracedModel:
+    """Export a module, and check the graph on some of the batches and on resized ones.
+
+    Raises:
+        UserError: PyTorch cannot export the module, or the graph differs from it.
+    """
+    example = _select_example(interface, batches)
+    varying = {
+        name: {
+            axis
+            for axis in range(tensor.dim())
+            if axis == 0 or len({batch[name].shape[axis : axis + 1] for batch in batches}) > 1
+        }
+        for name, tensor in example.items()
+    }
+    candidates = {
+        name: varying[name] if tensor.dim() > 3 else set(range(tensor.dim()))
+        for name, tensor in example.items()
+    }
+    name = type(interface.model).__name__
+    problem = ""
+    for axes in (candidates, varying) if candidates != varying else (varying,):
+        graph = simplify_graph(_export(interface, example, axes), interface)
+        _name_axes(graph.model.graph, interface.takes_text)
+        try:
+            return _check_graph(graph, interface, example, batches)
+        except _GraphMismatchError as error:
+            problem = str(error)
+    raise UserError(f"the float32 ONNX graph of {name} is incorrect: {problem}", EXPORT_HINT)
+
+
+def _select_example(interface: ModuleInterface, batches: Sequence[Feeds]) -> Feeds:
+    """Return a batch with few axes of size 1, which the exporter would fix, and of little work."""
+    example = min(batches, key=lambda feeds: sum(x.shape.count(1) for x in feeds.values()))
+    first = next((x for x in example.values() if x.dim()), None)
+    if first is not None and (len(first) == 1 or interface.takes_text or first.dim() > 3):
+        resized = _resize(example, {n: {0} for n, x in example.items() if x.shape[:1] == first.shape[:1]}, 2)
+        if _try_module(interface, resized) is not None:
+            example = resized
+    return _add_padding(example) if interface.takes_text else example
+
+
+def _resize(feeds: Feeds, axes: Axes, size: int) -> Feeds:
+    """Truncate or repeat the inputs along some axes."""
+    resized = dict(feeds)
+    for name, indices in axes.items():
+        for axis in indices:
+            tensor = resized[name]
+            resized[name] = tensor.index_select(axis, torch.arange(size) % tensor.shape[axis])
+    return resized
+
+
+def _add_padding(feeds: Feeds) -> Feeds:
+    """Mask the end of the last text, since Transformers skips a mask that has only ones."""
+    if "attention_mask" not in feeds:
+        return feeds
+    mask_BN = feeds["attention_mask"].clone()
+    mask_BN[-1, mask_BN.shape[1] // 2 + 1 :] = 0
+    return {**feeds, "attention_mask": mask_BN}
+
+
+def _try_module(interface: ModuleInterface, feeds: Feeds) -> dict[str, Tensor] | None:
+    try:
+        return interface.run(feeds)
+    except Exception:  # noqa: BLE001 - a module may reject a shape with any exception
+        return None
+
+
+@contextlib.contextmanager
+def _silence_exporter() -> Iterator[None]:
+    """Hide its warnings about optional libraries, and the partial graphs that it prints."""
+    level = logging.root.manager.disable
+    logging.disable(logging.CRITICAL)
+    try:
+        with (
+            warnings.catch_warnings(action="ignore"),
+            contextlib.redirect_stdout(io.StringIO()),
+            contextlib.redirect_stderr(io.StringIO()),
+        ):
+            yield
+    finally:
+        logging.disable(level)
+
+
+def _export(interface: ModuleInterface, example: Feeds, axes: Axes) -> ir.Model:
+    shapes = tuple(dict.fromkeys(sorted(axes[name]), torch.export.Dim.AUTO) for name in example)
+    try:
+        with _silence_exporter():
+            program = torch.onnx.export(
+                interface,
+                tuple(tensor.clone() for tensor in example.values()),
+                input_names=list(example),
+                output_names=interface.output_names,
+                dynamic_shapes=(shapes,),
+                opset_version=OPSET_VERSION,
+                dynamo=True,
+                optimize=False,  # it would lose the names of the weights
+                verbose=False,
+            )
+    except Exception as error:  # noqa: BLE001 - the exporter runs the user's code
+        cause: BaseException = error
+        while cause.__cause__ is not None:  # the outer errors only name the exporter's step
+            cause = cause.__cause__
+        raise UserError(
+            f"torch.onnx.export cannot export {type(interface.model).__name__}: "
+            f"{sanitize_for_display(summarize_error(cause), MAX_CAUSE_LENGTH)}",
+            EXPORT_HINT,
+        ) from None
+    assert program is not None  # noqa: S101 - only the earlier exporter returns None
+    model: ir.Model = program.model
+    return model
+
+
+def _list_dynamic_axes(graph: ir.Graph) -> Iterator[tuple[str, int, str]]:
+    """Yield the input's name, the index and the symbol of each dynamic axis."""
+    for value in graph.inputs:
+        for axis, size in enumerate(value.shape or ()):
+            if not isinstance(size, int):
+                yield str(value.name), axis, str(size)
+
+
+def _name_axes(graph: ir.Graph, takes_text: bool) -> None:
+    """Replace symbols such as "s77" in the inputs and outputs, and drop the inferred shapes."""
+    names: dict[str, str] = {}
+    for name, axis, symbol in _list_dynamic_axes(graph):
+        label = "sequence" if takes_text and axis else f"{name}_dim_{axis}"
+        is_batch = axis == 0 and (takes_text or "batch" not in names.values())
+        names.setdefault(symbol, "batch" if is_batch else label)
+    for value in (*graph.inputs, *(output for node in graph for output in node.outputs)):
+        if value.shape is not None:
+            value.shape = ir.Shape(
+                [size if isinstance(size, int) else names.get(str(size)) for size in value.shape]
+            )
+
+
+def _vary_shapes(graph: ir.Graph, example: Feeds) -> Iterator[Feeds]:
+    """Yield the example with a smaller and a larger size of each dynamic axis."""
+    # Axes of equal size may have to stay equal, although the exporter does not know that.
+    groups: dict[tuple[int, int], dict[str, set[int]]] = {}
+    keys: dict[str, tuple[int, int]] = {}
+    for name, axis, symbol in _list_dynamic_axes(graph):
+        key = keys.setdefault(symbol, (axis, example[name].shape[axis]))
+        groups.setdefault(key, {}).setdefault(name, set()).add(axis)
+    for (axis, size), axes in groups.items():
+        for other in (1 if axis == 0 else size // 2 + 1, size + 1 + 2 * (axis == 0)):
+            yield _resize(example, axes, other)
+
+
+def _check_graph(
+    graph: FloatGraph, interface: ModuleInterface, example: Feeds, batches: Sequence[Feeds]
+) -> TracedModel:
+    by_shape = {_format_shapes(feeds): feeds for feeds in batches}
+    real = sorted(by_shape.values(), key=lambda feeds: sum(x.numel() for x in feeds.values()))
+    if len(real) > MAX_CHECKED_BATCHES:
+        real = [real[0], real[len(real) // 2], real[-1]]
+    checked = []
+    errors = []
+    feeds = example
+    try:
+        session = Session.from_graph(graph.model)
+        for feeds in (example, *real, *_vary_shapes(graph.model.graph, example)):
+            if (expected := _try_module(interface, feeds)) is not None:
+                errors.append(_compare_outputs(session.run(feeds), expected))
+                checked.append(feeds)
+    except (SessionError, _GraphMismatchError) as error:
+        reason = sanitize_for_display(summarize_error(error), MAX_CAUSE_LENGTH)
+        raise _GraphMismatchError(f"for {_format_shapes(feeds)}, {reason}") from None
+    return TracedModel(graph, checked, max(errors))
+
+
+def _format_shapes(feeds: Feeds) -> str:
+    return ", ".join(f"{name} {list(tensor.shape)}" for name, tensor in feeds.items())
+
+
+def _compare_outputs(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> float:
+    """Return the largest relative error of an output."""
+    errors = [0.0]
+    for name, tensor in expected.items():
+        if actual[name].shape != tensor.shape:
+            raise _GraphMismatchError(
+                f"{name} has the shape {list(actual[name].shape)} instead of {list(tensor.shape)}"
+            )
+        # Outputs for padding can be NaN, and masked logits infinite.
+        is_finite = tensor.isfinite()
+        errors.append(relative_error(actual[name][is_finite].float(), tensor[is_finite].float()))
+        if not errors[-1] <= FLOAT_TOLERANCE:
+            raise _GraphMismatchError(f"{name} differs from PyTorch's by {errors[-1]:.2g}")
+    return max(errors)
