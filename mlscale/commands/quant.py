@@ -46,7 +46,7 @@ def _label_quantize_run(config: QuantizeConfig) -> str:
     target = next(
         (f"{value:g}{unit}" for unit, value in targets.items() if value), config.gguf_size
     )
-    suffix = "-gguf" if config.format == "gguf" else ""
+    suffix = f"-{config.format}" if config.format in ("gguf", "onnx") else ""
     return f"{config.ckpt.name}-{target or config.gguf_type or config.scheme}{suffix}"
 
 
@@ -111,7 +111,8 @@ QUANTIZE_METRICS = MetricSet(
     ),
     neither=(
         *("bytes_before", "input_bytes", "original_bytes"),
-        *("latency_ms", "latency_ms_before", "latency_ratio", "task_{task_metric}"),
+        *("latency_ms", "latency_ms_before", "latency_ms_onnx_float32", "latency_ratio"),
+        "task_{task_metric}",
     ),
     placeholders=_list_own_metrics,
     synonyms={"task_wer_change": "task_word_error_rate_change"},
@@ -178,6 +179,7 @@ QUANT_QUANTIZE_COMMAND = Command(
         "mlscale quant quantize --ckpt model.pt --task evaluate.py:score",
         "mlscale quant quantize --ckpt model.pt --scheme gptq --text calibration.txt",
         "mlscale quant quantize --ckpt model.pt --format gguf --target-bpw 5",
+        "mlscale quant quantize --ckpt dslim/bert-base-NER --format onnx",
     ),
     config_type=QuantizeConfig,
     run="mlscale.quant.quantize.run:run",

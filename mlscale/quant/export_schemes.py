@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq", "fp8"]
-FormatName = Literal["compressed-tensors", "gguf", "mlscale"]
+FormatName = Literal["compressed-tensors", "gguf", "mlscale", "onnx"]
 DEFAULT_GROUP_SIZE = 64
 
 
@@ -56,7 +56,7 @@ W8A8 = ExportScheme(
     name="w8a8",
     description="int8 weights (per-channel scales) and int8 activations (per-token scales)",
     bits=8,
-    formats=("compressed-tensors", "gguf", "mlscale"),
+    formats=("compressed-tensors", "gguf", "mlscale", "onnx"),
     gguf_type="Q8_0",
 )
 LLM_INT8 = ExportScheme(

@@ -44,12 +44,14 @@ def answer_quantize(document: Document) -> str:
 def _describe_speed(table: SpeedTable | None) -> str:
     if table is None:
         return ""
+    runtime = "in ONNX Runtime" if "onnx_float32" in table else "with load_quantized"
+    baseline = " as the original in PyTorch" if "onnx_float32" in table else ""
     if is_within_noise(table):
-        return ", and with load_quantized its speed does not differ measurably"
+        return f", and {runtime} its speed does not differ measurably"
     speedup = table["original"]["median_ms"] / table["quantized"]["median_ms"]
     if speedup < 1:
-        return f", and with load_quantized it takes {format_magnitude(1 / speedup)} times as long"
-    return f", and with load_quantized it is {format_magnitude(speedup)} times as fast"
+        return f", and {runtime} it takes {format_magnitude(1 / speedup)} times as long{baseline}"
+    return f", and {runtime} it is {format_magnitude(speedup)} times as fast{baseline}"
 
 
 def _describe_outputs(document: Document) -> str:

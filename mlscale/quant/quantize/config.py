@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Literal, get_args
 
-from mlscale.core.config import format_flag, opt, validate_fields
+from mlscale.core.config import format_flag, get_display_name, opt, validate_fields
 from mlscale.core.config.options import report_option
 from mlscale.core.errors import UserError
 from mlscale.quant.export_schemes import (
@@ -45,6 +45,11 @@ DEFAULT_NUM_SEQUENCES = 16
 DEFAULT_NUM_EVAL_SEQUENCES = 4
 MAX_EVAL_EXAMPLES = 256
 DEFAULT_SHARD_GB = 4.0
+ONNX_FIXED_OPTIONS = (
+    *("target_mb", "target_bpw", "target_kl", "alpha", "gptq_scales", "shard_gb"),
+    *("dtype", "max_memory", "streaming"),
+)
+"""Options that `--format onnx` rejects unless they have their defaults."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +66,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
         "auto",
         help=(
             "Export format. auto uses compressed-tensors if it supports the model, and mlscale "
-            "otherwise."
+            "otherwise. onnx is for encoders and image models that ONNX Runtime serves on a CPU."
         ),
         section="Export",
     )
@@ -131,7 +136,10 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     )
     keep: tuple[str, ...] = opt(
         (),
-        help="Layers to keep in 16 bits: comma-separated names or glob patterns, or a JSON file.",
+        help=(
+            "Layers to keep in 16 bits, or in float32 for ONNX: comma-separated names or glob "
+            "patterns, or a JSON file."
+        ),
         metavar="NAMES",
         section="Quantization",
     )
@@ -198,7 +206,10 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     )
     measure_speed: bool = opt(
         False,
-        help="Time a forward pass before and after quantization, with mlscale's own layers.",
+        help=(
+            "Time a forward pass before and after quantization, with mlscale's own layers or in "
+            "ONNX Runtime."
+        ),
         section="Evaluation",
         may_change=True,
     )
@@ -217,15 +228,11 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
             raise UserError(
                 f"--gguf-type {name} is a mixture, not a type", f"use --gguf-size {name}"
             )
-        if str(self.format).lower() == "onnx":
-            raise UserError(
-                "--format cannot be 'onnx', because mlscale writes no ONNX files",
-                "export the original model with torch.onnx.export, and pass it to "
-                "onnxruntime.quantization.quantize_dynamic; or omit --format for a PyTorch model",
-            )
         validate_fields(self)
         self.check_execution_options()
         self.check_module_options()
+        if self.format == "onnx":
+            self._check_onnx_options()
         if self.measure_speed and self.format == "gguf":
             raise UserError(
                 "--measure-speed does not apply to --format gguf",
@@ -253,6 +260,23 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
             raise UserError(
                 "--target-kl needs held-out sequences to measure the KL divergence",
                 "set --num-eval-sequences to at least 1",
+            )
+
+    def _check_onnx_options(self) -> None:
+        if "onnx" not in EXPORT_SCHEMES[self.scheme].formats:
+            raise UserError(
+                f"--format onnx does not support --scheme {self.scheme}",
+                "remove --scheme; the ONNX model has int8 weights and activations",
+            )
+        for option in fields(self):
+            if option.name in ONNX_FIXED_OPTIONS and getattr(self, option.name) != option.default:
+                raise UserError(
+                    f"--format onnx does not support {get_display_name(option)}", "remove it"
+                )
+        if self.device not in ("auto", "cpu"):
+            raise UserError(
+                f"--format onnx does not support --device {self.device}",
+                "remove it; the model is calibrated and evaluated in ONNX Runtime, on the CPU",
             )
 
     def _check_gguf_options(self) -> None:
@@ -290,7 +314,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     @property
     def is_calibrated(self) -> bool:
         """Whether the calibration data can change a weight or a scale."""
-        return self.uses_gptq or self.scheme in CALIBRATED_SCHEMES
+        return self.uses_gptq or self.scheme in CALIBRATED_SCHEMES or self.format == "onnx"
 
     @property
     def has_size_target(self) -> bool:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.rows import OutputMetrics
     from mlscale.quant.analysis.variation import OutputVariation
     from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
+    from mlscale.quant.quantize.formats.base import ExportedModel
 
 
 class Comparison(NamedTuple):
@@ -119,8 +120,11 @@ class Evaluator:
             self.compared_batches = list(compared.batches(batch_tokens))
             self.compared_outputs = ReferenceOutputs(prober, self.compared_batches)
 
-    def compare(self) -> Comparison:
+    def compare(self, exported: ExportedModel | None = None) -> Comparison:
         """Evaluate the quantized model, and free the outputs of the unquantized one.
+
+        Args:
+            exported: The quantized model, unless that of the prober has been quantized in place.
 
         Raises:
             OutputShapeError: The outputs of the two models have different shapes.
@@ -131,6 +135,8 @@ class Evaluator:
         logit_error = None
         batches = self.compared_batches or self._sample_batches
         outputs = self._prober.iter_outputs(batches)
+        if exported is not None:
+            outputs = (exported.forward(batch.inputs) for batch in batches)
         with torch.inference_mode(), self._prober.memory.cache_weights(batches):
             for index, batch in enumerate(batches):
                 self._prober.report_status(f"quantized model: batch {index + 1} of {len(batches)}")

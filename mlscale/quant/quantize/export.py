@@ -88,11 +88,10 @@ def _make_verification_failure(
     if list_export_files(run_path):
         location += f", and {run_path / MODEL_SUBDIR} still has the earlier model"
     resume = format_resume_command(run_path, to_dict(run.config))
-    failure = WorkFailed(
-        f"{error.message}; {location}",
-        f"{error.hint or export_format.verification_hint}; to retry the verification without "
-        f"quantizing again, run `{resume}`",
-    )
+    hint = error.hint or export_format.verification_hint
+    if export_format.stores_blocks:
+        hint += f"; to retry the verification without quantizing again, run `{resume}`"
+    failure = WorkFailed(f"{error.message}; {location}", hint)
     failure.partial = Result(
         study=run.study,
         status="failed",

@@ -11,7 +11,7 @@ from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.gguf.report import build_gguf_sections
 from mlscale.quant.quantize.tasks import wording
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows
-from mlscale.quant.quantize.terminal import describe_output_error, summarize_export, summarize_speed
+from mlscale.quant.quantize.terminal import describe_output_error, summarize_float_layers, summarize_export, summarize_speed
 from mlscale.quant.terminal import describe_compared_examples
 
 if TYPE_CHECKING:
@@ -70,7 +70,9 @@ def _describe_model(result: Result) -> dict[str, str]:
         "Scheme and format": f"{protocol['scheme']}, {protocol['format']}",
         "Bits per weight": f"{result.metrics['bits_per_weight'].value:.2f}",
     }
-    if kept := [*tables["kept"], *tables["heads"]]:
+    if tables["onnx"]:
+        facts["Floating point"] = "; ".join(summarize_float_layers(tables["onnx"])) or "no layer"
+    elif kept := [*tables["kept"], *tables["heads"]]:
         facts["Kept in 16 bits"] = format_name_list(kept, 20)
     if tables["model"] is not None:
         examples = describe_compared_examples(protocol["compared_on"])

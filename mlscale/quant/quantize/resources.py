@@ -18,6 +18,7 @@ from mlscale.quant.quantize.auxiliary_files import (
 )
 from mlscale.quant.quantize.blocks import BLOCKS_DIR
 from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
+from mlscale.quant.quantize.onnx.support import WRITTEN_FILES
 from mlscale.quant.quantize.publish import EXPORT_STAGING_DIR, list_export_files, remove_directory
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
 from mlscale.quant.runtime.save import QUANT_METADATA_FILE
@@ -147,6 +148,10 @@ def check_model_directory(config: QuantizeConfig, checkpoint: Checkpoint, run: R
     check_replaceable(files, owned=files, inputs=[checkpoint.path, *inputs], destination=run.path)
     if config.format == "gguf":
         names = [GGUF_FILE_NAME, *find_license_files(checkpoint)]
+    elif config.format == "onnx" and checkpoint.module is not None:
+        names = list(WRITTEN_FILES)
+    elif config.format == "onnx":
+        names = ["config.json", *WRITTEN_FILES, *find_auxiliary_files(checkpoint)]
     else:
         names = ["config.json", QUANT_METADATA_FILE, *find_auxiliary_files(checkpoint)]
     run.directory.check_writable(f"{MODEL_SUBDIR}/{name}" for name in names)

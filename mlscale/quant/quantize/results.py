@@ -13,6 +13,7 @@ from mlscale.core.runs.results import Metric, Result
 from mlscale.quant.evidence import predicts_per_token
 from mlscale.quant.loading.checkpoint import count_tensor_bytes
 from mlscale.quant.loading.contents import locate_weights
+from mlscale.quant.quantize.onnx.support import is_worth_suggesting
 from mlscale.quant.quantize.speed import build_speed_metrics
 from mlscale.quant.quantize.tasks.metrics import get_metric_name, list_styled_rows
 from mlscale.quant.runtime.convert import get_half_precision_params
@@ -157,6 +158,7 @@ def build_result(
                 "weak_evidence": weak_evidence or None,
             },
             **METRIC_DEFINITIONS,
+            **({"bytes": "size of the initializers of the graph"} if summary.onnx else {}),
         },
         tables={
             "layers": [
@@ -175,6 +177,8 @@ def build_result(
             "gguf": summary.gguf,
             "float_compute": list(summary.float_compute),
             "speed": speed,
+            "onnx": summary.onnx,
+            "suggests_onnx": summary.onnx is None and is_worth_suggesting(checkpoint, num_weights),
         },
     )
 

@@ -48,12 +48,31 @@ class LatencyRow(TypedDict):
 
 
 class SpeedTable(TypedDict):
-    """The "speed" table: latencies on one batch of `examples` examples."""
+    """The "speed" table: latencies on one batch of `examples` examples.
+
+    For an ONNX model, `quantized` and `onnx_float32` are those of ONNX Runtime.
+    """
 
     original: LatencyRow
+    onnx_float32: NotRequired[LatencyRow]
     quantized: LatencyRow
     examples: int
     setup: str
+
+
+class OnnxTable(TypedDict):
+    """The "onnx" table. `inputs` has their shapes, with names for the dynamic axes.
+
+    `float_layers` has the layers with float32 weights, by the reason. `float32_error` is the largest
+    relative difference between the unquantized graph and PyTorch, on `checked_shapes` batches.
+    """
+
+    inputs: dict[str, list[int | str]]
+    outputs: list[str]
+    float_layers: dict[str, list[str]]
+    float32_error: float
+    checked_shapes: int
+    onnxruntime: str
 
 
 class GgufTensorRow(TypedDict):

@@ -69,6 +69,8 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     """
     if run.path is not None:
         recover_model(run.path)
+    if config.format == "onnx":  # ONNX Runtime computes on the CPU, and so must the reference
+        config = dataclasses.replace(config, device="cpu")
     try:
         # Rounding a sum differently would change a few weights of a calibrated export.
         is_exact = config.is_calibrated or config.format == "gguf"
@@ -98,6 +100,11 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     model = export_format.model
     task = load_task(config, checkpoint, run)
     placement.load_if_fits(model, describe_workload(config, task))
+    if placement.is_streaming and config.format == "onnx":
+        raise UserError(
+            "not enough memory for --format onnx, which cannot stream the weights from disk",
+            "free some memory, or omit --format onnx",
+        )
     loaded, held_out, calibration = _load_examples(config, checkpoint, batches, run)
     placement.move_to_device(model, describe_workload(config, task, (held_out, calibration)))
     space = check_disk_space(export_format.estimate_disk_space, run)
@@ -136,11 +143,11 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     )
     summary = export_format.quantize(job)
     with progress.track_blocks(model, prober.wiring.blocks):
-        comparison = _compare_outputs(evaluator, has_task=task is not None)
+        comparison = _compare_outputs(evaluator, export_format, has_task=task is not None)
     _note_missed_target(config, comparison, run)
     eval_examples = compared or held_out.select([])
     weak_evidence = _note_weak_evidence(config, eval_examples, comparison, run)
-    speed = timer.finish() if timer else None
+    speed = timer.finish(export_format.exported) if timer else None
 
     # Save the model, reload it as its consumers will, and compare
     move_model(model, "cpu")
@@ -193,7 +200,7 @@ def _load_model(
             f"own code (auto_map), but the export would be a {type(checkpoint.model).__name__}",
             "build the model with --model-factory FILE.py:FUNCTION",
         )
-    if checkpoint.module is not None:
+    if checkpoint.module is not None and config.format != "onnx":
         format_class = ModuleFormat
     return format_class(config, checkpoint, run), batches
 
@@ -268,6 +275,8 @@ def _open_block_store(
     """
     config = export_format.config
     store = None
+    if not export_format.stores_blocks:
+        return None, ""
     if run.path is not None:
         store = BlockStore(run.path, is_lazy=placement.is_streaming)
     elif not config.reuse_errors:
@@ -279,9 +288,11 @@ def _open_block_store(
     return store, fingerprint
 
 
-def _compare_outputs(evaluator: Evaluator, *, has_task: bool) -> Comparison:
+def _compare_outputs(
+    evaluator: Evaluator, export_format: ExportFormat, *, has_task: bool
+) -> Comparison:
     try:
-        return evaluator.compare()
+        return evaluator.compare(export_format.exported)
     except OutputShapeError:
         if not has_task:
             raise

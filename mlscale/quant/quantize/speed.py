@@ -11,8 +11,12 @@ import torch
 from mlscale.core.runs.results import Metric
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.quantize.formats.base import ExportedModel
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.calibration.examples import CalibrationBatch
+    from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
     from mlscale.quant.quantize.rows import LatencyRow, SpeedTable
 
 MIN_REPEATS = 5
@@ -21,14 +25,14 @@ MIN_DURATION_S = 1.0
 
 
 @torch.inference_mode()
-def measure_latency(prober: Prober, batch: CalibrationBatch) -> LatencyRow:
+def measure_latency(forward: Callable[[ModelInputs], ForwardOutput], batch: CalibrationBatch) -> LatencyRow:
     """Time the model in its current state on one batch. The first call, which packs, is omitted."""
-    prober.forward(batch.inputs)
+    forward(batch.inputs)
     times_ms: list[float] = []
     deadline = time.perf_counter() + MIN_DURATION_S
     while len(times_ms) < (MAX_REPEATS if time.perf_counter() < deadline else MIN_REPEATS):
         start = time.perf_counter()
-        float(prober.forward(batch.inputs).values.flatten()[0])  # this waits for a GPU
+        float(forward(batch.inputs).values.flatten()[0])  # this waits for a GPU
         times_ms.append(1000 * (time.perf_counter() - start))
     low, median, high = statistics.quantiles(times_ms, n=4, method="inclusive")
     return {"median_ms": median, "quartiles_ms": (low, high), "repeats": len(times_ms)}
@@ -41,25 +45,32 @@ class SpeedComparison:
         self._prober = prober
         self._batch = batch
         self._setup = setup
-        self._before = measure_latency(prober, batch)
+        self._before = measure_latency(prober.forward, batch)
 
-    def finish(self) -> SpeedTable:
-        """Return the `speed` table."""
-        return {
+    def finish(self, exported: ExportedModel | None = None) -> SpeedTable:
+        """Return the `speed` table. An exported model is also timed in float32, in its runtime."""
+        forward = exported.forward if exported else self._prober.forward
+        table: SpeedTable = {
             "original": self._before,
-            "quantized": measure_latency(self._prober, self._batch),
+            "quantized": measure_latency(forward, self._batch),
             "examples": len(self._batch.numbers),
             "setup": self._setup,
         }
+        if exported is not None:
+            table["onnx_float32"] = measure_latency(exported.load_float32(), self._batch)
+        return table
 
 
 def build_speed_metrics(table: SpeedTable) -> dict[str, Metric]:
     """Convert the `speed` table to result metrics."""
     before, after = table["original"], table["quantized"]
-    return {
+    metrics = {
         "latency_ms_before": Metric(before["median_ms"], "ms", before["repeats"]),
         "latency_ms": Metric(after["median_ms"], "ms", after["repeats"]),
         "latency_ratio": Metric(
             after["median_ms"] / before["median_ms"], "fraction of the original latency", 1
         ),
     }
+    if row := table.get("onnx_float32"):
+        metrics["latency_ms_onnx_float32"] = Metric(row["median_ms"], "ms", row["repeats"])
+    return metrics

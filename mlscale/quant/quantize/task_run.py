@@ -55,6 +55,7 @@ class TaskRun:
     def __init__(self, task: EvalTask[Any], prober: Prober, export_format: ExportFormat) -> None:
         self._task = task
         self._prober = prober
+        self._export_format = export_format
         self._checkpoint = export_format.checkpoint
         self._config = export_format.config
         self._run = run = export_format.run
@@ -125,6 +126,10 @@ class TaskRun:
             count = f"{done:,} of {total:,}" if total else f"{done:,}"
             self._run.reporter.progress(done, total, f"task, {state} model: {count} {unit}")
 
+        if (exported := self._export_format.exported) is not None:
+            return TaskModel(
+                module=exported.module, forward=exported.task_forward, on_progress=report
+            )
         return TaskModel(
             module=self._prober.model,
             forward=self._prober.forward,

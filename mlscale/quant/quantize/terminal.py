@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.report.numbers import format_count, format_significant
 from mlscale.core.report.summary import (
@@ -29,7 +29,7 @@ from mlscale.quant.terminal import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from mlscale.quant.quantize.rows import SpeedTable, TaskTable, VerificationTable
+    from mlscale.quant.quantize.rows import OnnxTable, SpeedTable, TaskTable, VerificationTable
 
 INT8_ACTIVATION_SCHEMES = ("w8a8", "smoothquant")
 INT8_MATMUL_SCHEMES = (*INT8_ACTIVATION_SCHEMES, "llm-int8")
@@ -83,14 +83,18 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
             "bold red",
         )
     if findings := tables.get("severe_degradation"):
-        yield from _summarize_degradation(findings)
+        yield from _summarize_degradation(findings, protocol["format"])
 
 
 def _summarize_layers(
     tables: Mapping[str, Any], metrics: Mapping[str, Any]
 ) -> Iterator[SummaryBlock]:
     unquantized = [*tables["kept"], *tables["heads"]]
-    if gguf := tables.get("gguf"):
+    if onnx := tables.get("onnx"):
+        yield f"{format_count(len(tables['layers']), 'layer')} quantized"
+        yield from summarize_float_layers(onnx)
+        unquantized = []
+    elif gguf := tables.get("gguf"):
         counts = Counter(row["type"] for row in gguf["tensors"]).most_common()
         yield (
             f"{metrics['bits_per_weight']['value']:.2f} bits per weight; matrices by type: "
@@ -108,6 +112,12 @@ def _summarize_layers(
             f"quantized weights that compute in floating point, which saves disk space but no "
             f"time: {format_name_list(names, MAX_LISTED_NAMES)}"
         )
+
+
+def summarize_float_layers(table: OnnxTable) -> Iterator[str]:
+    """Yield the layers of an ONNX model that have float32 weights, by the reason."""
+    for reason, names in table["float_layers"].items():
+        yield f"in float32 ({reason}): {format_name_list(names, MAX_LISTED_NAMES)}"
 
 
 def _describe_size(metrics: Mapping[str, Any]) -> str:
@@ -133,9 +143,11 @@ def _summarize_task(task: TaskTable | None) -> Iterator[SummaryBlock]:
         yield f"  {describe_output_error(error)}"
 
 
-def is_within_noise(table: SpeedTable) -> bool:
-    """Return whether the interquartile ranges of the two latencies overlap."""
-    quartiles = (table["original"]["quartiles_ms"], table["quantized"]["quartiles_ms"])
+def is_within_noise(
+    table: SpeedTable, baseline: Literal["original", "onnx_float32"] = "original"
+) -> bool:
+    """Return whether the interquartile ranges of a baseline and the quantized model overlap."""
+    quartiles = (table[baseline]["quartiles_ms"], table["quantized"]["quartiles_ms"])
     lows, highs = zip(*quartiles, strict=True)
     return bool(max(lows) <= min(highs))
 
@@ -147,13 +159,34 @@ def summarize_speed(table: SpeedTable | None) -> Iterator[str]:
     before, after = table["original"], table["quantized"]
     ratio = after["median_ms"] / before["median_ms"]
     yield f"latency of {format_count(table['examples'], 'example')}, {table['setup']}:"
-    for label, row in (("original", before), ("quantized", after)):
+    rows = {"original": before, "quantized": after}
+    if float32 := table.get("onnx_float32"):
+        rows = {"PyTorch, float32": before, "ONNX Runtime, float32": float32, "ONNX Runtime, int8": after}
+    for label, row in rows.items():
         median, low, high = (
             format_significant(x) for x in (row["median_ms"], *row["quartiles_ms"])
         )
         yield f"  {label}: {median} ms (quartiles {low} to {high})"
     caveat = ", which is within the noise" if is_within_noise(table) else ""
-    yield f"  with load_quantized, the quantized model takes {ratio:.2f} times as long{caveat}"
+    if not float32:
+        yield f"  with load_quantized, the quantized model takes {ratio:.2f} times as long{caveat}"
+        return
+    yield f"  int8 takes {ratio:.2f} times as long as PyTorch{caveat}"
+    caveat = ", which is within the noise" if is_within_noise(table, "onnx_float32") else ""
+    ratio = after["median_ms"] / float32["median_ms"]
+    yield f"  int8 takes {ratio:.2f} times as long as ONNX Runtime in float32{caveat}"
+
+
+def _describe_onnx_export(table: OnnxTable) -> list[str]:
+    inputs = (f"{name} ({', '.join(map(str, shape))})" for name, shape in table["inputs"].items())
+    return [
+        "saved to model/model.onnx in the run directory; model/usage.py runs it",
+        f"  inputs: {', '.join(inputs)}",
+        f"  outputs: {', '.join(table['outputs'])}",
+        f"verified with onnxruntime {table['onnxruntime']} on "
+        f"{format_count(table['checked_shapes'], 'batch', 'batches')}: before quantization, the "
+        f"graph differs from PyTorch by at most {table['float32_error']:.1g}",
+    ]
 
 
 def _describe_loaders(protocol: Mapping[str, Any], tables: Mapping[str, Any]) -> list[str]:
@@ -162,6 +195,8 @@ def _describe_loaders(protocol: Mapping[str, Any], tables: Mapping[str, Any]) ->
         return [
             "saved to model/model.gguf in the run directory, for llama.cpp and compatible runtimes"
         ]
+    if onnx := tables.get("onnx"):
+        return _describe_onnx_export(onnx)
     module = protocol.get("module")
     arguments = "DIRECTORY, YourModule()" if module == "custom" else "DIRECTORY"
     floats = set(tables.get("float_compute", ()))
@@ -181,6 +216,8 @@ def _describe_loaders(protocol: Mapping[str, Any], tables: Mapping[str, Any]) ->
     if not module:
         call = FROM_PRETRAINED_CALLS[protocol["format"]]
         lines.append(f"  {call}, which computes in floating point and is no faster")
+    if tables.get("suggests_onnx") and (not module or num_int8 < len(tables["layers"])):
+        lines.append("for int8 inference on a CPU with ONNX Runtime alone, use --format onnx")
     return lines
 
 
@@ -212,11 +249,14 @@ def _summarize_vllm(tables: Mapping[str, Any]) -> Iterator[SummaryBlock]:
         yield "on Blackwell GPUs (B200, RTX 50), vLLM needs --scheme fp8 instead of int8"
 
 
-def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
+def _summarize_degradation(findings: list[str], export_format: str) -> Iterator[SummaryBlock]:
     yield ""
     yield StyledText("WARNING: severe degradation compared with the original model", "bold red")
     for finding in findings:
         yield StyledText(f"  {finding}", "red")
+    if export_format == "onnx":
+        yield "Try more typical calibration data, or --keep with the advice of `mlscale quant probe`."
+        return
     yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 
 

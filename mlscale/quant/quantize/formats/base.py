@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.layers import QuantizedLayers
     from mlscale.quant.quantize.resources import DiskSpace
-    from mlscale.quant.quantize.rows import GgufTable, VerificationTable
+    from mlscale.quant.quantize.rows import GgufTable, OnnxTable, VerificationTable
     from mlscale.quant.quantize.transforms import ReferenceOutput
     from mlscale.quant.quantize.unfuse import FusedExperts
     from mlscale.quant.runtime.convert import QuantizedLayerInfo
@@ -116,6 +116,7 @@ class QuantizationSummary(NamedTuple):
         experts: The experts and routers of a mixture-of-experts model; None for other models.
         gguf: The types and predicted errors of the matrices, if mlscale's GGUF encoders ran.
         float_compute: The quantized layers that have no integer kernel.
+        onnx: The interface of an ONNX model, and its layers in floating point.
     """
 
     export_format: ExportFormat
@@ -129,6 +130,7 @@ class QuantizationSummary(NamedTuple):
     experts: ExpertsTable | None = None
     gguf: GgufTable | None = None
     float_compute: Sequence[str] = ()
+    onnx: OnnxTable | None = None
 
     def describe_calibration(self) -> dict[str, Any] | None:
         """Return the source and token count of the calibration data, or None if none was used."""
@@ -147,6 +149,22 @@ class ExportSize(NamedTuple):
     bytes_per_token: int | None = None
 
 
+class ExportedModel(NamedTuple):
+    """A quantized model that another runtime than PyTorch computes.
+
+    Attributes:
+        module: Has the inputs and outputs of the original module.
+        forward: Runs it on a batch.
+        task_forward: The same, but an embedding model returns its pooled output.
+        load_float32: Returns `forward` for the unquantized model in that runtime.
+    """
+
+    module: Callable[..., Any]
+    forward: Callable[[ModelInputs], ForwardOutput]
+    task_forward: Callable[[ModelInputs], ForwardOutput]
+    load_float32: Callable[[], Callable[[ModelInputs], ForwardOutput]]
+
+
 class ExportFormat(ABC):
     """Checks, quantizes, writes and verifies one checkpoint. The methods are in calling order.
 
@@ -159,6 +177,8 @@ class ExportFormat(ABC):
         name: The format in the result.
         verification_hint: What to try if the written files fail verification.
         copies_unused_tensors: Whether the export can have tensors that the model does not use.
+        stores_blocks: Whether a resumed run reuses the layers that are already quantized.
+        exported: Set by `quantize` if it leaves `model` unchanged, and all evaluations use this.
         bind_forward: Returns the function that runs the model, or a reloaded export.
         has_comparable_outputs: Whether the outputs of two models can be paired value by value.
 
@@ -169,6 +189,7 @@ class ExportFormat(ABC):
     name: ClassVar[FormatName]
     verification_hint: ClassVar[str] = "try another --format or --scheme"
     copies_unused_tensors: ClassVar[bool] = False
+    stores_blocks: ClassVar[bool] = True
 
     @classmethod  # noqa: B027 - optional
     def check_installed(cls) -> None:
@@ -181,6 +202,7 @@ class ExportFormat(ABC):
         self.run = run
         self.bind_forward: ForwardBinder = make_forward
         self.has_comparable_outputs = True
+        self.exported: ExportedModel | None = None
 
     def prepare(self, examples: CalibrationData) -> dict[str, FusedExperts]:
         """Make the model ready for analysis on its examples, and return its unfused experts."""
@@ -231,9 +253,9 @@ class ExportFormat(ABC):
         """
         return ExportPlan(self, self.config.scheme)
 
-    @abstractmethod
     def quantize_layers(self, job: QuantizationJob, plan: QuantizationPlan) -> QuantizedLayers:
         """Quantize the planned layers in place, and round the remaining weights to 16 bits."""
+        raise NotImplementedError(f"{type(self).__name__} does not quantize layer by layer")
 
     @abstractmethod
     def write(self, directory: Path, summary: QuantizationSummary) -> None:

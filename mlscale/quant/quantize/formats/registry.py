@@ -8,6 +8,7 @@ from mlscale.quant.quantize.formats.compressed import CompressedTensorsFormat
 from mlscale.quant.quantize.formats.safetensors import MlscaleFormat
 from mlscale.quant.quantize.gguf.format import GgufFormat, TypedGgufFormat
 from mlscale.quant.quantize.gguf.template.format import TemplateGgufFormat
+from mlscale.quant.quantize.onnx.format import OnnxFormat
 
 if TYPE_CHECKING:
     from mlscale.quant.quantize.config import QuantizeConfig
@@ -18,6 +19,7 @@ FORMAT_CLASSES: dict[str, type[ExportFormat]] = {
     "compressed-tensors": CompressedTensorsFormat,
     "gguf": GgufFormat,
     "mlscale": MlscaleFormat,
+    "onnx": OnnxFormat,
 }
 
 

@@ -69,6 +69,7 @@ class QuantizedGraph(NamedTuple):
         float_layers: The names of the layers with float32 weights, by the reason.
         unfused: Layers with int8 weights for which this ONNX Runtime uses no integer kernel.
         num_weight_bytes: The size of all initializers.
+        has_static_scales: Whether any convolution is quantized.
     """
 
     content: bytes
@@ -76,6 +77,7 @@ class QuantizedGraph(NamedTuple):
     float_layers: dict[str, list[str]]
     unfused: list[str]
     num_weight_bytes: int
+    has_static_scales: bool
 
 
 def quantize_graph(
@@ -118,6 +120,7 @@ def quantize_graph(
     rewriter.rewrite_linear_layers()
     rewriter.rewrite_embeddings()
     rewriter.editor.finish()
+    prevent_layer_norm_fusion(copy.model.graph)
 
     initializers = copy.model.graph.initializers.values()
     num_bytes = sum(value.const_value.nbytes for value in initializers if value.const_value)
@@ -135,7 +138,20 @@ def quantize_graph(
             names += [name for name in layer.names if name not in names]
     unfused = [name for codes, name in rewriter.layer_names.items() if codes in dequantized]
     records = [record for layer in selected for record in rewriter.records[layer]]
-    return QuantizedGraph(content, records, float_layers, unfused, num_bytes)
+    has_static_scales = any(layer.op_type == "Conv" for layer in selected)
+    return QuantizedGraph(content, records, float_layers, unfused, num_bytes, has_static_scales)
+
+
+def prevent_layer_norm_fusion(graph: ir.Graph) -> None:
+    """Write each addition before a layer norm as the equivalent `Sum`.
+
+    ONNX Runtime fuses an `Add` into `SkipLayerNormalization`, which in version 1.32 takes several
+    times as long on a CPU as the two operators.
+    """
+    for node in graph:
+        producer = get_input(node, 0).producer() if node.op_type == "LayerNormalization" else None
+        if producer is not None and producer.op_type == "Add":
+            producer.op_type = "Sum"
 
 
 def _find_float_reason(

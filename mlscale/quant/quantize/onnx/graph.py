@@ -91,6 +91,7 @@ class GraphEditor:
         self.model = model
         self.graph = model.graph
         self._names = set(ir.convenience.create_value_mapping(self.graph))
+        self._names.update(str(node.name) for node in self.graph.all_nodes())
         self._counter = itertools.count()
 
     def constant(self, values: Any, name: str = "constant") -> ir.Value:
@@ -104,7 +105,7 @@ class GraphEditor:
     def op(self, op_type: str, *inputs: ir.Value, **attributes: Any) -> ir.Value:
         """Add a node, and return its output."""
         name = self._make_name(op_type)
-        node = ir.node(op_type, inputs, attributes, name=f"node_{name}")
+        node = ir.node(op_type, inputs, attributes, name=name)
         node.outputs[0].name = name
         self.graph.append(node)
         return node.outputs[0]

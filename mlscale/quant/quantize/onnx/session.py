@@ -49,6 +49,8 @@ class Session:
         SessionError: The model is invalid, or has an operator that the CPU provider lacks.
     """
 
+    version: str = onnxruntime.__version__
+
     def __init__(
         self,
         model: bytes | Path,
@@ -70,7 +72,8 @@ class Session:
             self._session = onnxruntime.InferenceSession(model, options, ["CPUExecutionProvider"])
         except Exception as error:
             raise SessionError(str(error)) from error
-        self.input_names: list[str] = [item.name for item in self._session.get_inputs()]
+        inputs = self._session.get_inputs()
+        self.input_shapes: dict[str, list[int | str]] = {item.name: item.shape for item in inputs}
         self.output_names: list[str] = [item.name for item in self._session.get_outputs()]
 
     @classmethod
@@ -98,7 +101,7 @@ class Session:
         Raises:
             SessionError: The graph fails on these inputs.
         """
-        arrays = {name: feeds[name].detach().cpu().numpy() for name in self.input_names}
+        arrays = {name: feeds[name].detach().cpu().numpy() for name in self.input_shapes}
         try:
             outputs = self._session.run(None, arrays)
         except Exception as error:

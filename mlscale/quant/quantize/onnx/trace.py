@@ -47,10 +47,16 @@ EXPORT_HINT = "change that part of forward(), or omit --format onnx for a PyTorc
 
 
 class TracedModel(NamedTuple):
-    """The float32 graph, the inputs on which it was checked, and its largest error on them."""
+    """The float32 graph, and the outcome of its check.
+
+    Attributes:
+        graph: The graph.
+        checked: The inputs of the check, each with whether PyTorch's outputs are finite, by name.
+        error: The largest relative error of an output.
+    """
 
     graph: FloatGraph
-    checked: list[Feeds]
+    checked: list[tuple[Feeds, dict[str, bool]]]
     error: float
 
 
@@ -90,11 +96,17 @@ def trace_model(interface: ModuleInterface, batches: Sequence[Feeds]) -> TracedM
 
 
 def _select_example(interface: ModuleInterface, batches: Sequence[Feeds]) -> Feeds:
-    """Return a batch with few axes of size 1, which the exporter would fix, and of little work."""
-    example = min(batches, key=lambda feeds: sum(x.shape.count(1) for x in feeds.values()))
-    first = next((x for x in example.values() if x.dim()), None)
-    if first is not None and (len(first) == 1 or interface.takes_text or first.dim() > 3):
-        resized = _resize(example, {n: {0} for n, x in example.items() if x.shape[:1] == first.shape[:1]}, 2)
+    """Return a small batch with few axes of size 1, which the exporter would fix."""
+
+    def rank(feeds: Feeds) -> tuple[int, int]:
+        num_ones = sum(x.shape[1:].count(1) for x in feeds.values())
+        return num_ones, sum(x.shape[1:].numel() for x in feeds.values())
+
+    example = min(batches, key=rank)
+    first = next(iter(example.values()))
+    if first.shape[:1] == (1,) or interface.takes_text or first.dim() > 3:
+        axes = {name: {0} for name, x in example.items() if x.shape[:1] == first.shape[:1]}
+        resized = _resize(example, axes, 2)
         if _try_module(interface, resized) is not None:
             example = resized
     return _add_padding(example) if interface.takes_text else example
@@ -221,7 +233,7 @@ def _check_graph(
         for feeds in (example, *real, *_vary_shapes(graph.model.graph, example)):
             if (expected := _try_module(interface, feeds)) is not None:
                 errors.append(_compare_outputs(session.run(feeds), expected))
-                checked.append(feeds)
+                checked.append((feeds, {n: bool(x.isfinite().all()) for n, x in expected.items()}))
     except (SessionError, _GraphMismatchError) as error:
         reason = sanitize_for_display(summarize_error(error), MAX_CAUSE_LENGTH)
         raise _GraphMismatchError(f"for {_format_shapes(feeds)}, {reason}") from None

@@ -16,7 +16,7 @@ from mlscale.quant.quantize.tasks.embeddings import EmbeddingTask
 from mlscale.quant.quantize.tasks.function import FunctionTask
 from mlscale.quant.quantize.tasks.images import list_class_labels, read_image_task
 from mlscale.quant.quantize.tasks.metrics import is_function_task
-from mlscale.quant.quantize.tasks.pooling import Pooling, read_pooling
+from mlscale.quant.quantize.tasks.pooling import find_embedding_pooling
 from mlscale.quant.quantize.tasks.speech import SpeechTask, is_speech_recognizer
 from mlscale.quant.quantize.tasks.tables import OWN_FUNCTION_HINT, read_text_task
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.tasks.base import EvalTask
 
-DEFAULT_POOLING = replace(Pooling(), description="mean pooling, as the model has no modules.json")
 
 
 def load_task(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> EvalTask[Any] | None:
@@ -83,12 +82,8 @@ def _load_text_task(path: Path, config: QuantizeConfig, checkpoint: Checkpoint) 
         )
     columns = select_columns(config)
     length = min(config.seq_len, get_max_length(checkpoint))
-    name = type(model).__name__
-    is_backbone = model.base_model is model or name.endswith("EncoderModel")
-    if not name.endswith("Classification") and not is_encoder_decoder(model):
-        pooling = read_pooling(checkpoint) or (DEFAULT_POOLING if is_backbone else None)
-        if pooling is not None:
-            return EmbeddingTask(path, tokenizer, pooling, length, columns)
+    if (pooling := find_embedding_pooling(checkpoint)) is not None:
+        return EmbeddingTask(path, tokenizer, pooling, length, columns)
     if is_causal_lm(model) and has_answers(path, tokenizer, columns):
         return ChatTask(path, checkpoint, config.seq_len, columns)
     return read_text_task(path, checkpoint, length, columns)

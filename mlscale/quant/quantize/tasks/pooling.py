@@ -22,6 +22,8 @@ from torch.nn import functional as F
 
 from mlscale.core.data.model_files import MODULE_LIST_FILE
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
+from mlscale.quant.loading.checkpoint import takes_text
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 
 if TYPE_CHECKING:
@@ -94,6 +96,28 @@ class Pooling:
         for layer in self.layers:
             x_BD = layer(x_BD)
         return x_BD
+
+
+DEFAULT_POOLING = Pooling(description="mean pooling, as the model has no modules.json")
+
+
+def is_backbone(model: Any) -> bool:
+    """Return whether a Transformers model has no head."""
+    return model.base_model is model or type(model).__name__.endswith("EncoderModel")
+
+
+def find_embedding_pooling(checkpoint: Checkpoint) -> Pooling | None:
+    """Return the pooling of a text model that computes embeddings, or None for any other model.
+
+    Raises:
+        UserError: Its sentence-transformers modules are unknown or invalid.
+    """
+    model: Any = checkpoint.model
+    if checkpoint.module is not None or not takes_text(model):
+        return None
+    if type(model).__name__.endswith("Classification") or is_encoder_decoder(model):
+        return None
+    return read_pooling(checkpoint) or (DEFAULT_POOLING if is_backbone(model) else None)
 
 
 def read_pooling(checkpoint: Checkpoint) -> Pooling | None:

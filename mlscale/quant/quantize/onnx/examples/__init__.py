@@ -1,0 +1,1 @@
+"""The usage examples, one of which is copied into an export as `usage.py`."""

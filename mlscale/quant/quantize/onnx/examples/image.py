@@ -1,0 +1,60 @@
+"""Run the model on images. Requires onnxruntime, Pillow and NumPy.
+
+python usage.py first.jpg second.png
+"""
+
+import argparse
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
+
+import numpy as np
+import onnxruntime
+from PIL import Image, ImageOps
+
+DIRECTORY = Path(__file__).parent
+
+
+def preprocess(image: Image.Image, settings: dict[str, Any]) -> Any:
+    """Resize, crop and normalize an image to a float32 array (channels, height, width)."""
+    image = ImageOps.exif_transpose(image).convert("RGB").convert(settings["mode"])
+    resample = Image.Resampling[settings["resample"]]
+    width, height = settings["crop"]
+    resize = settings["resize"]
+    if resize is None:  # crop first, and then resize
+        image = ImageOps.fit(image, (width, height), resample)
+    elif isinstance(resize, int):  # the shorter side
+        scaled_width, scaled_height = (resize * side // min(image.size) for side in image.size)
+        image = image.resize((scaled_width, scaled_height), resample)
+    else:
+        image = image.resize(resize, resample)
+    to_offset = round if settings["crop_rounding"] == "nearest" else int
+    left, top = to_offset((image.width - width) / 2), to_offset((image.height - height) / 2)
+    pixels = np.atleast_3d(image.crop((left, top, left + width, top + height))) / 255
+    return ((pixels - settings["mean"]) / settings["std"]).transpose(2, 0, 1).astype(np.float32)
+
+
+def main() -> None:
+    """Print a line of JSON for each image: its five highest logits, or its features."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("images", nargs="+")
+    paths = parser.parse_args().images
+    settings = json.loads((DIRECTORY / "preprocessing.json").read_bytes())
+    labels_file = DIRECTORY / "labels.json"
+    labels = json.loads(labels_file.read_bytes()) if labels_file.exists() else None
+    session = onnxruntime.InferenceSession(str(DIRECTORY / "model.onnx"))
+    pixels = np.stack([preprocess(Image.open(path), settings) for path in paths])
+    outputs = session.run(None, {session.get_inputs()[0].name: pixels})[0]
+    for path, row in zip(paths, outputs, strict=True):
+        if labels:
+            result: Any = [[labels[index], float(row[index])] for index in np.argsort(-row)[:5]]
+        else:
+            result = row.tolist() if row.ndim == 1 else {"shape": row.shape}
+        print(json.dumps({path: result}))  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,77 @@
+"""Run the model on texts. Requires onnxruntime, tokenizers and NumPy.
+
+python usage.py "A first text." "A second one."
+python usage.py --pair "A query" "A first passage." "A second one."
+"""
+
+import argparse
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
+
+import numpy as np
+import onnxruntime
+from tokenizers import Encoding, Tokenizer
+
+DIRECTORY = Path(__file__).parent
+
+
+class Model:
+    """The tokenizer and the ONNX Runtime session."""
+
+    def __init__(self, directory: Path = DIRECTORY) -> None:
+        self.settings = json.loads((directory / "preprocessing.json").read_text(encoding="utf-8"))
+        self.session = onnxruntime.InferenceSession(str(directory / "model.onnx"))
+        self.tokenizer = Tokenizer.from_file(str(directory / "tokenizer.json"))
+        self.tokenizer.enable_padding(**self.settings["padding"])
+        if self.settings["truncation"]:
+            self.tokenizer.enable_truncation(**self.settings["truncation"])
+
+    def encode(self, texts: list[Any]) -> list[Encoding]:
+        """Tokenize texts or pairs of texts, and pad them to one length."""
+        if "prompt" in self.settings:  # as in sentence-transformers
+            texts = [self.settings["prompt"] + text.strip() for text in texts]
+            texts = [text.lower() if self.settings["lowercase"] else text for text in texts]
+        return list(self.tokenizer.encode_batch(texts))
+
+    def __call__(self, encodings: list[Encoding]) -> dict[str, Any]:
+        """Return the output arrays by name."""
+        inputs = {
+            "input_ids": [encoding.ids for encoding in encodings],
+            "attention_mask": [encoding.attention_mask for encoding in encodings],
+            "token_type_ids": [encoding.type_ids for encoding in encodings],
+        }
+        feeds = {x.name: np.array(inputs[x.name], np.int64) for x in self.session.get_inputs()}
+        names = [output.name for output in self.session.get_outputs()]
+        return dict(zip(names, self.session.run(names, feeds), strict=True))
+
+
+def main() -> None:
+    """Print a line of JSON for each text: its embedding, its logits or its tokens' labels."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("texts", nargs="+")
+    parser.add_argument("--pair", help="the first text of each pair, such as a reranker's query")
+    args = parser.parse_args()
+    model = Model()
+    if args.pair and "prompt" in model.settings:
+        parser.error("an embedding model takes no pairs")
+    encodings = model.encode([(args.pair, text) if args.pair else text for text in args.texts])
+    name, values = next(iter(model(encodings).items()))
+    labels_file = DIRECTORY / "labels.json"
+    labels = json.loads(labels_file.read_bytes()) if labels_file.exists() else None
+    for encoding, row in zip(encodings, values, strict=True):
+        if labels and row.ndim == 2:
+            tagged = zip(encoding.tokens, row.argmax(1), encoding.special_tokens_mask, strict=True)
+            result: Any = [[token, labels[index]] for token, index, skip in tagged if not skip]
+        elif labels:
+            result = dict(zip(labels, row.tolist(), strict=True))
+        else:
+            result = row.tolist() if row.ndim == 1 else {"shape": row.shape}
+        print(json.dumps({name: result}))  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()

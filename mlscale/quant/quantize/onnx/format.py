@@ -1,0 +1,270 @@
+"""The ONNX format. The module stays unchanged, and ONNX Runtime computes all quantized outputs."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import inspect
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from mlscale.core.data.tokenizer_files import align_auto_tokenizer
+from mlscale.core.data.transformers_models import quiet_transformers
+from mlscale.core.errors import UserError, WorkFailed, summarize_error
+from mlscale.core.runs.reporter import WarningNote
+from mlscale.core.system.files import translate_write_errors, write_atomic
+from mlscale.core.system.shell import format_install_command
+from mlscale.quant.analysis.forward import ForwardOutput, run_on_device
+from mlscale.quant.calibration.examples import INPUT_IDS_KEY, to_truncated_batch
+from mlscale.quant.custom.batches import ForwardArguments, UserBatches
+from mlscale.quant.custom.forward import inspect_module_output
+from mlscale.quant.evidence import is_default_data
+from mlscale.quant.export_schemes import W8A8
+from mlscale.quant.quantize.auxiliary_files import copy_files, find_auxiliary_files
+from mlscale.quant.quantize.formats.base import (
+    ExportedModel,
+    ExportFormat,
+    ExportSize,
+    QuantizationSummary,
+)
+from mlscale.quant.quantize.onnx.support import (
+    ONNX_FILE,
+    check_model,
+    resolve_kept_names,
+)
+from mlscale.quant.quantize.tasks.pooling import find_embedding_pooling, is_backbone
+from mlscale.quant.quantize.resources import DiskSpace
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    from mlscale.core.runs.run import Run
+    from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
+    from mlscale.quant.loading.checkpoint import Checkpoint
+    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.formats.base import QuantizationJob
+    from mlscale.quant.quantize.onnx.session import Feeds, Session
+    from mlscale.quant.quantize.rows import VerificationTable
+    from mlscale.quant.quantize.unfuse import FusedExperts
+
+REQUIRED_PACKAGES = ("onnx", "onnxruntime", "onnxscript")
+TRACED_TOKENS = 24
+MAX_CALIBRATION_VALUES = 2**20
+"""Larger batches are split, because calibration holds the inputs of all layers at once."""
+
+
+class OnnxFormat(ExportFormat):
+    """One int8 `model.onnx`, with its tokenizer or preprocessing, its labels and an example."""
+
+    name = "onnx"
+    verification_hint = "exclude layers with --keep, or omit --format onnx"
+    stores_blocks = False
+
+    @classmethod
+    def check_installed(cls) -> None:
+        """Require the `onnx` extra."""
+        if missing := [name for name in REQUIRED_PACKAGES if not importlib.util.find_spec(name)]:
+            raise UserError(
+                f"--format onnx requires the 'onnx' extra, but {missing[0]} is not installed",
+                format_install_command("onnx"),
+            )
+
+    def __init__(self, config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
+        model: Any = checkpoint.model
+        self._pooling = find_embedding_pooling(checkpoint)
+        # The config of all-mpnet-base-v2 names a language modeling head, which it does not use.
+        has_head = self._pooling is not None and not is_backbone(model)
+        exported = model.base_model if has_head else model
+        checkpoint = replace(checkpoint, model=exported)
+        check_model(checkpoint)
+        if config.images and config.sampling == "auto":
+            # The first images of a sorted directory have one class, and static scales would clip
+            # the others.
+            config = replace(config, sampling="spread")
+        super().__init__(config, checkpoint, run)
+        self._kept = resolve_kept_names(config.keep, model, exported)
+
+    def estimate_disk_space(self) -> DiskSpace:
+        """Return one byte for each weight of a matrix, and four for the others."""
+        parameters = self.model.parameters()
+        return DiskSpace(0, sum(x.numel() * (1 if x.dim() > 1 else 4) for x in parameters))
+
+    def prepare(self, examples: CalibrationData) -> dict[str, FusedExperts]:
+        """Export the float32 graph, and check it against PyTorch."""
+        from mlscale.quant.quantize.onnx.interface import ModuleInterface
+        from mlscale.quant.quantize.onnx.trace import trace_model
+
+        config = self.config
+        self.run.reporter.progress(0, None, "exporting and checking the float32 graph")
+        first = to_truncated_batch(examples.inputs[0], TRACED_TOKENS)
+        if self.checkpoint.module is None:
+            with torch.no_grad():  # it explains why a model does not run
+                self.bind_forward(self.model)(first)
+        else:
+            forward = inspect_module_output(
+                self.model, examples, config.model_output, self.run, allows_detections=bool(config.task)
+            )
+            self.bind_forward = forward.bind
+            self.has_comparable_outputs = forward.is_comparable
+        if self._pooling is not None:
+            self.run.note(f"the output sentence_embedding has {self._pooling.description}")
+        batches = [first, *(batch.inputs for batch in examples.batches(config.batch_tokens))]
+        calls = [self._to_call(examples, inputs) for inputs in batches]
+        with self._use_eager_attention():
+            self._interface = ModuleInterface(
+                self.model, calls[0], self._pooling, takes_text=INPUT_IDS_KEY in first
+            )
+            feeds = [self._interface.to_feeds(call.args, call.kwargs) for call in calls]
+            self._traced = trace_model(self._interface, feeds)
+        self._batches = feeds[1:]
+        return {}
+
+    def quantize(self, job: QuantizationJob) -> QuantizationSummary:
+        """Quantize the graph, and open the very bytes that will be written."""
+        from mlscale.quant.quantize.onnx.convert import REASON_KEPT, quantize_graph
+        from mlscale.quant.quantize.onnx.session import Session
+        from mlscale.quant.quantize.onnx.usage import build_usage_files
+
+        examples = job.prober.examples
+        self.run.note(examples.source.format_summary())
+        self._quantized = quantized = quantize_graph(
+            self._traced.graph,
+            [part for feeds in self._batches for part in self._split(feeds)],
+            kept=self._kept,
+            routers=job.prober.coverage.routers,
+            on_progress=self.run.reporter.progress,
+        )
+        if quantized.has_static_scales and is_default_data(self.config):
+            self.run.note(
+                WarningNote(
+                    "the scales of the convolutions fit the built-in images, and clip larger "
+                    "values; calibrate on your own with --images DIR"
+                )
+            )
+        self._session = Session(quantized.content)
+        self._files = build_usage_files(self.checkpoint, examples.kind, self._pooling, self.run)
+        self.exported = self._describe_exported(self._session)
+        return QuantizationSummary(
+            export_format=self,
+            schemes={record.name: W8A8.name for record in quantized.records},
+            replaced=quantized.records,
+            kept=quantized.float_layers.get(REASON_KEPT, []),
+            heads=(),
+            calibration=examples,
+            rtn_baseline=None,
+            skipped=(),
+            float_compute=quantized.unfused,
+            onnx={
+                "inputs": self._session.input_shapes,
+                "outputs": self._session.output_names,
+                "float_layers": quantized.float_layers,
+                "float32_error": self._traced.error,
+                "checked_shapes": len(self._traced.checked),
+                "onnxruntime": Session.version,
+            },
+        )
+
+    def write(self, directory: Path, summary: QuantizationSummary) -> None:
+        """Write the model and the files that its users need."""
+        if self.checkpoint.module is None:
+            copy_files(find_auxiliary_files(self.checkpoint), directory)
+            write_atomic(directory / "config.json", self.model.config.to_json_string())
+            align_auto_tokenizer(directory)
+        with translate_write_errors(directory):
+            directory.mkdir(parents=True, exist_ok=True)
+            (directory / ONNX_FILE).write_bytes(self._quantized.content)
+        for name, text in self._files.items():
+            write_atomic(directory / name, text.rstrip("\n") + "\n")
+
+    def verify(
+        self, directory: Path, inputs: ModelInputs, on_progress: Callable[[str], None]
+    ) -> VerificationTable:
+        """Run the file on the shapes of the float32 check. It must equal the evaluated model."""
+        from mlscale.quant.quantize.onnx.session import Session, SessionError
+
+        self.run.reporter.progress(0, None, f"verifying {ONNX_FILE}")
+        path = directory / ONNX_FILE
+        if path.read_bytes() != self._quantized.content:
+            raise WorkFailed(f"{ONNX_FILE} differs from the evaluated model")
+        try:
+            session = Session(path)
+            for feeds, expected in self._traced.checked:
+                for name, output in session.run(feeds).items():
+                    if expected[name] and not output.isfinite().all():
+                        raise WorkFailed(f"the quantized model's output {name} is NaN or infinite")
+        except SessionError as error:
+            raise WorkFailed(f"ONNX Runtime fails on {ONNX_FILE}: {summarize_error(error)}") from None
+        return {
+            "status": "passed",
+            "loaders": [
+                {"loader": "onnxruntime", "status": "passed", "output_error": None, "reason": None}
+            ],
+        }
+
+    def measure(self, summary: QuantizationSummary, num_weights: int) -> ExportSize:
+        """Return the size of the initializers, and that of the file."""
+        num_bytes = self._quantized.num_weight_bytes
+        return ExportSize(num_bytes, len(self._quantized.content), 8 * num_bytes / num_weights)
+
+    def _to_call(self, examples: CalibrationData, inputs: ModelInputs) -> ForwardArguments:
+        if isinstance(examples, UserBatches):
+            return examples.get_call(inputs)
+        if self.checkpoint.module is not None:
+            return ForwardArguments((inputs["pixel_values"],), {})
+        accepted = inspect.signature(self.model.forward).parameters
+        kwargs: dict[str, Any] = dict(inputs)
+        if INPUT_IDS_KEY in inputs:
+            ids_BN = inputs[INPUT_IDS_KEY]
+            kwargs = {INPUT_IDS_KEY: ids_BN}
+            if "attention_mask" in accepted:
+                kwargs["attention_mask"] = torch.ones_like(ids_BN)
+            if "token_type_ids" in accepted and getattr(self.model.config, "type_vocab_size", 0) > 1:
+                kwargs["token_type_ids"] = inputs.get("token_type_ids", torch.zeros_like(ids_BN))
+        if "use_cache" in accepted:
+            kwargs["use_cache"] = False
+        return ForwardArguments((), kwargs)
+
+    @contextlib.contextmanager
+    def _use_eager_attention(self) -> Iterator[None]:
+        """Export attention without the checks for NaN that come with the fused function."""
+        if self.checkpoint.module is not None:
+            yield
+            return
+        original = self.model.config._attn_implementation
+        with quiet_transformers():
+            self.model.set_attn_implementation("eager")
+            try:
+                yield
+            finally:
+                self.model.set_attn_implementation(original)
+
+    def _split(self, feeds: Feeds) -> list[Feeds]:
+        graph = self._traced.graph.model.graph
+        if not all(value.shape and str(value.shape[0]) == "batch" for value in graph.inputs):
+            return [feeds]
+        count = len(next(iter(feeds.values())))
+        size = max(1, count * MAX_CALIBRATION_VALUES // sum(x.numel() for x in feeds.values()))
+        return [
+            {name: x[start : start + size] for name, x in feeds.items()}
+            for start in range(0, count, size)
+        ]
+
+    def _describe_exported(self, session: Session) -> ExportedModel:
+        from mlscale.quant.quantize.onnx.interface import EMBEDDING_OUTPUT, OnnxModule
+
+        def bind(module: OnnxModule) -> Callable[[ModelInputs], ForwardOutput]:
+            return run_on_device(self.bind_forward(module), torch.device("cpu"))
+
+        def embed(inputs: ModelInputs) -> ForwardOutput:
+            embeddings_BD = module.compute_outputs(**inputs)[EMBEDDING_OUTPUT]
+            return ForwardOutput("hidden states", embeddings_BD)
+
+        def load_float32() -> Callable[[ModelInputs], ForwardOutput]:
+            return bind(OnnxModule(self._interface, session.from_graph(self._traced.graph.model)))
+
+        module = OnnxModule(self._interface, session)
+        forward = bind(module)
+        return ExportedModel(module, forward, embed if self._pooling else forward, load_float32)
