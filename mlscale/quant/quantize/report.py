@@ -11,7 +11,12 @@ from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.gguf.report import build_gguf_sections
 from mlscale.quant.quantize.tasks import wording
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows
-from mlscale.quant.quantize.terminal import describe_output_error, summarize_float_layers, summarize_export, summarize_speed
+from mlscale.quant.quantize.terminal import (
+    describe_output_error,
+    summarize_export,
+    summarize_float_layers,
+    summarize_speed,
+)
 from mlscale.quant.terminal import describe_compared_examples
 
 if TYPE_CHECKING:

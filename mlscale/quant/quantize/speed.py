@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.quant.analysis.forward import ForwardOutput
-    from mlscale.quant.quantize.formats.base import ExportedModel
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
+    from mlscale.quant.quantize.formats.base import ExportedModel
     from mlscale.quant.quantize.rows import LatencyRow, SpeedTable
 
 MIN_REPEATS = 5
@@ -25,7 +25,9 @@ MIN_DURATION_S = 1.0
 
 
 @torch.inference_mode()
-def measure_latency(forward: Callable[[ModelInputs], ForwardOutput], batch: CalibrationBatch) -> LatencyRow:
+def measure_latency(
+    forward: Callable[[ModelInputs], ForwardOutput], batch: CalibrationBatch
+) -> LatencyRow:
     """Time the model in its current state on one batch. The first call, which packs, is omitted."""
     forward(batch.inputs)
     times_ms: list[float] = []

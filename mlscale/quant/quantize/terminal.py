@@ -161,7 +161,11 @@ def summarize_speed(table: SpeedTable | None) -> Iterator[str]:
     yield f"latency of {format_count(table['examples'], 'example')}, {table['setup']}:"
     rows = {"original": before, "quantized": after}
     if float32 := table.get("onnx_float32"):
-        rows = {"PyTorch, float32": before, "ONNX Runtime, float32": float32, "ONNX Runtime, int8": after}
+        rows = {
+            "PyTorch, float32": before,
+            "ONNX Runtime, float32": float32,
+            "ONNX Runtime, int8": after,
+        }
     for label, row in rows.items():
         median, low, high = (
             format_significant(x) for x in (row["median_ms"], *row["quartiles_ms"])

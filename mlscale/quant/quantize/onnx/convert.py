@@ -10,17 +10,17 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 import onnx_ir as ir
-import torch
 
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.quant.metrics.outputs import sqnr_db
-from mlscale.quant.quantize.onnx.convolution import ConvolutionInputs, MapRanges, RegionWriter
+from mlscale.quant.quantize.onnx.convolution import ConvolutionInputs, RegionWriter
 from mlscale.quant.quantize.onnx.graph import GraphEditor, get_constant, get_input, read_weight
 from mlscale.quant.quantize.onnx.linear import (
     LinearGroup,
     group_linear_layers,
     rewrite_linear_group,
 )
+from mlscale.quant.quantize.onnx.ranges import MapRanges
 from mlscale.quant.quantize.onnx.regions import find_integer_regions
 from mlscale.quant.quantize.onnx.session import Session, SessionError, list_dequantized_weights
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
@@ -116,8 +116,11 @@ def quantize_graph(
         )
 
     rewriter = _Rewriter(copy.model, calibrator, selected, on_progress)
-    rewriter.rewrite_convolutions()  # first, since its plan refers to the values of the graph
-    rewriter.rewrite_linear_layers()
+    try:
+        rewriter.rewrite_convolutions()
+        rewriter.rewrite_linear_layers()
+    except HessianError as error:
+        raise WorkFailed(f"GPTQ failed: {error}", "check the checkpoint for divergence") from None
     rewriter.rewrite_embeddings()
     rewriter.editor.finish()
     prevent_layer_norm_fusion(copy.model.graph)
@@ -130,7 +133,13 @@ def quantize_graph(
             "omit --format onnx",
         )
     content = ir.to_proto(copy.model).SerializeToString()
-    dequantized = list_dequantized_weights(content)
+    try:
+        dequantized = list_dequantized_weights(content)
+    except SessionError as error:
+        raise WorkFailed(
+            f"ONNX Runtime cannot load the quantized graph: {summarize_error(error)}",
+            "exclude layers with --keep, or omit --format onnx",
+        ) from None
     float_layers: dict[str, list[str]] = {}
     for layer in layers:
         if reason := reasons[layer]:
@@ -162,13 +171,17 @@ def _find_float_reason(
         return REASON_KEPT
     if any(name in routers for name in layer.names):
         return REASON_ROUTER
-    is_matrix = len(layer.weight.const_value.shape) == 2
+    is_matrix = len(layer.shape) == 2
 
     def is_supported(node: ir.Node) -> bool:
         if node.graph is not graph.model.graph:  # in the body of a loop or a condition
             return False
         if node.op_type == "MatMul":
-            return is_matrix and node.inputs[1] is layer.weight and get_constant(node.inputs[0]) is None
+            return (
+                is_matrix
+                and node.inputs[1] is layer.weight
+                and get_constant(node.inputs[0]) is None
+            )
         if node.op_type == "Conv":  # an integer kernel needs a constant bias
             return all(value is None or value.is_initializer() for value in node.inputs[2:])
         return node.op_type == "Gather" and is_matrix and node.attributes.get_int("axis", 0) == 0
@@ -200,11 +213,16 @@ class _Calibrator:
 
 def _measure_convolution_work(layers: Sequence[GraphLayer], calibrator: _Calibrator) -> float:
     """Return the fraction of the layers' multiplications that convolutions do."""
-    calls = [(layer, node) for layer in layers for node in layer.nodes if layer.op_type in ("Conv", "MatMul") and node.graph is layer.weight.graph]
-    values = next(calibrator.iter_values([str(node.outputs[0].name) for _, node in calls]))
     work = {"Conv": 0, "MatMul": 0}
+    calls = [
+        (layer, node)
+        for layer in layers
+        for node in layer.nodes
+        if layer.op_type in work and node.graph is layer.weight.graph
+    ]
+    values = next(calibrator.iter_values([str(node.outputs[0].name) for _, node in calls]))
     for layer, node in calls:
-        shape = layer.weight.const_value.shape.numpy()
+        shape = layer.shape
         per_output = math.prod(shape[1:]) if layer.op_type == "Conv" else shape[0]
         work[layer.op_type] += values[str(node.outputs[0].name)].numel() * per_output
     return work["Conv"] / max(1, sum(work.values()))
@@ -265,7 +283,9 @@ class _Rewriter:
             scales = editor.constant(rows.scale, f"{layer.weight.name}.scale")
             for node in layer.nodes:
                 indices = get_input(node, 1)
-                levels = editor.op("Cast", editor.op("Gather", codes, indices), to=ir.DataType.FLOAT)
+                levels = editor.op(
+                    "Cast", editor.op("Gather", codes, indices), to=ir.DataType.FLOAT
+                )
                 vectors = editor.op("Mul", levels, editor.op("Gather", scales, indices))
                 editor.replace(node.outputs[0], vectors)
             self._record(layer, table_VD, rows.dequantize())
@@ -282,7 +302,7 @@ class _Rewriter:
         self._report("calibrating")
         for index, values in enumerate(self._calibrator.iter_values(names)):
             self._report(f"calibrating: batch {index + 1} of {count}")
-            if not all(bool(values[name].sum().isfinite()) for name in names):
+            if not all(bool(values[name].sum().isfinite()) for name in set(names)):
                 raise WorkFailed(
                     "the input of a layer is NaN or infinite before any quantization",
                     "check the checkpoint for divergence, and the data for missing values",

@@ -1,19 +1,16 @@
 """Convolutions with int8 weights and static uint8 activations, in the QDQ form.
 
-ONNX Runtime fuses `DequantizeLinear`, an operator and `QuantizeLinear` into an integer kernel,
-which takes one scale for a whole feature map. The channels of a map can differ by orders of
-magnitude, so each is first divided by its own constant. That costs no time between integer
-convolutions: the one that writes the map and those that read it absorb the divisors.
+ONNX Runtime fuses `DequantizeLinear`, an operator and `QuantizeLinear` into an integer kernel.
 
 Shape letters: B examples; C channels; G groups; T patches; I values per patch; O output channels.
 
-Source: Nagel et al. 2019 (equalization of channels, and bias correction).
+Source: Nagel et al. 2019 (bias correction).
 """
 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 import onnx_ir as ir
@@ -21,11 +18,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from mlscale.quant.quantize.onnx.graph import get_constant, get_input, read_weight
+from mlscale.quant.quantize.onnx.graph import get_constant, get_input, get_shape, read_weight
 from mlscale.quant.quantize.onnx.regions import list_map_inputs
 from mlscale.quant.quantize.onnx.rounding import (
-    MAX_ACTIVATION_CODE,
-    MIN_SCALE,
     Moments,
     RoundedWeight,
     round_weight,
@@ -35,81 +30,14 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.quant.quantize.onnx.graph import GraphEditor, GraphLayer
+    from mlscale.quant.quantize.onnx.ranges import MapQuantization
     from mlscale.quant.quantize.onnx.regions import IntegerRegions
 
-MAX_PATCHES_PER_EXAMPLE = 1024
+MAX_PATCHES_PER_EXAMPLE = 512
+DAMPING = 0.01
+"""Less than for linear layers, since neighboring pixels are strongly correlated."""
 MAX_BIAS_CODE = 2**30
 """Leaves half of the int32 accumulator for the products."""
-ALPHA = 0.5
-BETA = 0.0
-FLOOR = 0.5
-CLIP = 1.0
-CENTER = True
-ELEMENTWISE_OPERATORS = ("Add", "Mul", "Sigmoid", "HardSigmoid", "HardSwish", "Gelu", "LeakyRelu")
-
-
-class MapQuantization(NamedTuple):
-    """A feature map is stored as round(x / divisor_C / scale) + zero_point."""
-
-    scale: float
-    zero_point: int
-    divisor_C: Tensor
-    num_dims: int
-
-
-class MapRanges:
-    """Accumulates the least and the greatest value of each channel of the quantized maps."""
-
-    def __init__(self, regions: IntegerRegions) -> None:
-        self._regions = regions
-        self.inputs = [str(value.name) for value in regions.maps]
-        self._extremes: dict[str, Tensor] = {}
-        self._num_dims: dict[str, int] = {}
-
-    def observe(self, values: Mapping[str, Tensor], num_batches: int) -> None:
-        """Add the maps of one calibration batch."""
-        for name in self.inputs:
-            x_BCN = values[name].flatten(2)
-            if x_BCN.numel():
-                low_C, high_C = self._extremes.get(name, torch.zeros(2, x_BCN.shape[1]))
-                low_C = low_C.minimum(x_BCN.amin(dim=(0, 2)))
-                self._extremes[name] = torch.stack([low_C, high_C.maximum(x_BCN.amax(dim=(0, 2)))])
-            else:
-                self._extremes.setdefault(name, torch.zeros(2, x_BCN.shape[1]))
-            self._num_dims[name] = values[name].dim()
-
-    def choose(self) -> dict[ir.Value, MapQuantization]:
-        """Return the scale, the zero point and the divisors of each map."""
-        chosen: dict[ir.Value, MapQuantization] = {}
-        for value, linked in self._regions.maps.items():
-            divisor_C = self._choose_divisors(linked)
-            extremes_2C = self._extremes[str(value.name)] / divisor_C
-            low, high = CLIP * float(extremes_2C.min()), CLIP * float(extremes_2C.max())
-            scale = max((high - low) / MAX_ACTIVATION_CODE, MIN_SCALE**0.5)
-            num_dims = self._num_dims[str(value.name)]
-            chosen[value] = MapQuantization(scale, round(-low / scale), divisor_C, num_dims)
-        for node, output in self._regions.outputs.items():
-            if node.op_type == "MaxPool":  # it only selects among the codes of its input
-                chosen[output] = chosen[get_input(node, 0)]
-        return chosen
-
-    def _choose_divisors(self, linked: Sequence[ir.Value]) -> Tensor:
-        maxima_MC = torch.stack([self._extremes[str(v.name)].abs().amax(dim=0) for v in linked])
-        if not self._regions.unscaled.isdisjoint(linked) or not maxima_MC.any():
-            return torch.ones(maxima_MC.shape[1])
-        maxima_C = (maxima_MC / maxima_MC.amax(dim=1, keepdim=True).clamp_min(MIN_SCALE)).amax(dim=0)
-        d = (maxima_C / maxima_C[maxima_C > 0].median()).clamp_min(FLOOR) ** ALPHA
-        ws = []
-        for v in linked:
-            for use in v.uses():
-                if use.node.op_type == "Conv" and use.node.attributes.get_int("group", 1) == 1:
-                    w = get_constant(use.node.inputs[1]).abs()
-                    w = (w / w.flatten(1).amax(1).clamp_min(1e-20).view(-1, *[1] * (w.dim() - 1))).transpose(0, 1).flatten(1).square().mean(1)
-                    ws.append(w / w.mean())
-        if ws and BETA:
-            w = torch.stack(ws).mean(0).sqrt()
-            d = d / (w / w.median()).clamp_min(0.25) ** BETA
-        return d
 
 
 class ConvolutionInputs:
@@ -118,7 +46,7 @@ class ConvolutionInputs:
     def __init__(self, layer: GraphLayer) -> None:
         self.layer = layer
         self.inputs = [str(get_input(node, 0).name) for node in layer.nodes]
-        self._shape = tuple(layer.weight.const_value.shape.numpy())
+        self._shape = layer.shape
         self._num_groups = layer.nodes[0].attributes.get_int("group", 1)
         self._moments = Moments()
         self._rng = torch.Generator().manual_seed(0)
@@ -135,7 +63,9 @@ class ConvolutionInputs:
                 x_TI = sample_patches(values[name], node, self._shape[2:], self._rng)
                 self._moments.add(x_TI.unflatten(1, (self._num_groups, -1)).transpose(0, 1))
 
-    def quantize(self, maps: Mapping[ir.Value, MapQuantization]) -> list[tuple[RoundedWeight, Tensor]]:
+    def quantize(
+        self, maps: Mapping[ir.Value, MapQuantization]
+    ) -> list[tuple[RoundedWeight, Tensor]]:
         """Return the weight and the corrected bias (O,) for each call of the layer.
 
         Raises:
@@ -144,32 +74,36 @@ class ConvolutionInputs:
         w_GOI = read_weight(self.layer).flatten(1).unflatten(0, (self._num_groups, -1))
         if not self._moments.count:
             self._moments.add(torch.zeros(self._num_groups, 1, w_GOI.shape[2]))
-        factors = [self._moments.factor(g, is_centered=CENTER) for g in range(self._num_groups)]
+        factors = [
+            self._moments.factor(g, DAMPING, is_centered=True) for g in range(self._num_groups)
+        ]
         mean_GI = torch.stack([self._moments.get_mean(g) for g in range(self._num_groups)])
         self._moments = Moments()
         results = []
         for node in self.layer.nodes:  # each call's input has its own scale and divisors
             x = maps[get_input(node, 0)]
             bias_O = get_constant(node.inputs[2]) if len(node.inputs) > 2 else None
-            bias_GO = torch.zeros(w_GOI.shape[:2]) if bias_O is None else bias_O.view(len(w_GOI), -1)
+            bias_GO = (
+                torch.zeros(w_GOI.shape[:2]) if bias_O is None else bias_O.view(len(w_GOI), -1)
+            )
             divisor_GI = x.divisor_C.repeat_interleave(math.prod(self._shape[2:])).view_as(mean_GI)
             # A channel that batch norm has turned off has tiny weights next to its bias.
             min_scale_GO = bias_GO.abs() / (x.scale * MAX_BIAS_CODE)
             parts = list(map(round_weight, w_GOI, divisor_GI, factors, min_scale_GO))
             errors_GOI = w_GOI - torch.stack([part.dequantize() for part in parts])
-            bias_O = (bias_GO + CENTER * (errors_GOI @ mean_GI[:, :, None])[:, :, 0]).flatten()
+            bias_O = (bias_GO + (errors_GOI @ mean_GI[:, :, None])[:, :, 0]).flatten()
             weight = RoundedWeight(
                 torch.cat([part.codes_OI for part in parts]),
                 torch.cat([part.scale_O for part in parts]),
-                divisor_GI.repeat_interleave(w_GOI.shape[1], dim=0) if len(parts) > 1 else divisor_GI,
+                divisor_GI.repeat_interleave(w_GOI.shape[1], dim=0)
+                if len(parts) > 1
+                else divisor_GI,
             )
             results.append((weight, bias_O))
         return results
 
 
-def sample_patches(
-    x: Tensor, node: ir.Node, kernel: Sequence[int], rng: torch.Generator
-) -> Tensor:
+def sample_patches(x: Tensor, node: ir.Node, kernel: Sequence[int], rng: torch.Generator) -> Tensor:
     """Return patches (T, I) of the input (B, C, ...) of a convolution in any dimension."""
     num_axes = len(kernel)
     strides = node.attributes.get_ints("strides", [1] * num_axes)
@@ -249,10 +183,23 @@ class RegionWriter:
         scale_O = weight.scale_O / self._maps[output].divisor_C
         bias_codes_O = (bias_O.double() / (input_scale * weight.scale_O.double())).round()
         bias_codes_O = bias_codes_O.clamp(-1.5 * MAX_BIAS_CODE, 1.5 * MAX_BIAS_CODE).int()
-        codes = constant(weight.codes_OI.reshape(original.const_value.shape.numpy()).contiguous(), f"{original.name}.codes")
+        codes = constant(
+            weight.codes_OI.reshape(get_shape(original)).contiguous(), f"{original.name}.codes"
+        )
         zeros = constant(torch.zeros(len(scale_O), dtype=torch.int8), "zero_point")
         return (
             codes,
-            op("DequantizeLinear", codes, constant(scale_O, f"{original.name}.scale"), zeros, axis=0),
-            op("DequantizeLinear", constant(bias_codes_O, "bias"), constant(input_scale * scale_O), axis=0),
+            op(
+                "DequantizeLinear",
+                codes,
+                constant(scale_O, f"{original.name}.scale"),
+                zeros,
+                axis=0,
+            ),
+            op(
+                "DequantizeLinear",
+                constant(bias_codes_O, "bias"),
+                constant(input_scale * scale_O),
+                axis=0,
+            ),
         )

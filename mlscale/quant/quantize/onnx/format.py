@@ -34,8 +34,8 @@ from mlscale.quant.quantize.onnx.support import (
     check_model,
     resolve_kept_names,
 )
-from mlscale.quant.quantize.tasks.pooling import find_embedding_pooling, is_backbone
 from mlscale.quant.quantize.resources import DiskSpace
+from mlscale.quant.quantize.tasks.pooling import find_embedding_pooling, is_backbone
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -105,7 +105,11 @@ class OnnxFormat(ExportFormat):
                 self.bind_forward(self.model)(first)
         else:
             forward = inspect_module_output(
-                self.model, examples, config.model_output, self.run, allows_detections=bool(config.task)
+                self.model,
+                examples,
+                config.model_output,
+                self.run,
+                allows_detections=bool(config.task),
             )
             self.bind_forward = forward.bind
             self.has_comparable_outputs = forward.is_comparable
@@ -196,7 +200,9 @@ class OnnxFormat(ExportFormat):
                     if expected[name] and not output.isfinite().all():
                         raise WorkFailed(f"the quantized model's output {name} is NaN or infinite")
         except SessionError as error:
-            raise WorkFailed(f"ONNX Runtime fails on {ONNX_FILE}: {summarize_error(error)}") from None
+            raise WorkFailed(
+                f"ONNX Runtime fails on {ONNX_FILE}: {summarize_error(error)}"
+            ) from None
         return {
             "status": "passed",
             "loaders": [
@@ -221,7 +227,10 @@ class OnnxFormat(ExportFormat):
             kwargs = {INPUT_IDS_KEY: ids_BN}
             if "attention_mask" in accepted:
                 kwargs["attention_mask"] = torch.ones_like(ids_BN)
-            if "token_type_ids" in accepted and getattr(self.model.config, "type_vocab_size", 0) > 1:
+            if (
+                "token_type_ids" in accepted
+                and getattr(self.model.config, "type_vocab_size", 0) > 1
+            ):
                 kwargs["token_type_ids"] = inputs.get("token_type_ids", torch.zeros_like(ids_BN))
         if "use_cache" in accepted:
             kwargs["use_cache"] = False

@@ -60,6 +60,11 @@ class GraphLayer:
         """The type of the operators."""
         return self.nodes[0].op_type
 
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of the weight."""
+        return get_shape(self.weight)
+
 
 @dataclass(frozen=True, slots=True)
 class FloatGraph:
@@ -137,6 +142,12 @@ def get_input(node: ir.Node, index: int) -> ir.Value:
     return value
 
 
+def get_shape(initializer: ir.Value) -> tuple[int, ...]:
+    """Return the shape of an initializer."""
+    assert initializer.const_value is not None  # noqa: S101 - for the type checker
+    return initializer.const_value.shape.numpy()
+
+
 def get_constant(value: ir.Value | None) -> Tensor | None:
     """Return a copy of an initializer or a constant, or None for any other value."""
     tensor = None if value is None else ir.convenience.get_const_tensor(value)
@@ -200,7 +211,9 @@ def _split_gemm(editor: GraphEditor, node: ir.Node, names: dict[str, tuple[str, 
 
     def scale(value: ir.Value, attribute: str) -> ir.Value:
         factor = attributes.get_float(attribute, 1.0)
-        return value if factor == 1 else editor.op("Mul", value, editor.constant(np.float32(factor)))
+        return (
+            value if factor == 1 else editor.op("Mul", value, editor.constant(np.float32(factor)))
+        )
 
     y = scale(editor.op("MatMul", x, weight), "alpha")
     if len(node.inputs) > 2 and node.inputs[2] is not None:

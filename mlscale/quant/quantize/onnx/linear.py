@@ -29,6 +29,7 @@ from mlscale.quant.quantize.onnx.graph import (
     get_constant,
     get_input,
     get_only_consumer,
+    get_shape,
     read_weight,
 )
 from mlscale.quant.quantize.onnx.rounding import (
@@ -51,8 +52,8 @@ ZERO_POINTS = (128, 96, 160, 64, 32, 16, 8)
 MIGRATION_STRENGTHS = (0.25, 0.5, 0.75)
 PASS_PENALTY = 1.15
 """The factor by which a shift or a divisor must lower the predicted squared error."""
-USE_SHIFT = True
-USE_GPTQ = True
+MIN_RELATIVE_MAXIMUM = 0.25
+DAMPING = 0.1
 
 
 class InputTransform(NamedTuple):
@@ -81,7 +82,7 @@ class LinearGroup:
     @property
     def hessian_bytes(self) -> int:
         """The memory for the statistics."""
-        return 4 * int(self.layers[0].weight.const_value.shape[0]) ** 2
+        return 4 * self.layers[0].shape[0] ** 2
 
     def observe(self, values: Mapping[str, Tensor], num_batches: int) -> None:
         """Add the inputs of one of the calibration batches."""
@@ -90,7 +91,7 @@ class LinearGroup:
             x_TI = values[name].reshape(-1, values[name].shape[-1])
             if len(x_TI):
                 self._moments.add(x_TI[None])
-                self._extremes = [torch.stack(torch.cat([*self._extremes, x_TI]).aminmax(dim=0))]
+                self._extremes += [x_TI.amin(dim=0), x_TI.amax(dim=0)]
                 self._samples.append(x_TI[torch.randperm(len(x_TI), generator=self._rng)[:count]])
 
     def quantize(self) -> tuple[InputTransform, list[RoundedWeight], Tensor]:
@@ -104,19 +105,20 @@ class LinearGroup:
         if not self._moments.count:  # e.g. a branch for objects that no example has
             self._moments.add(torch.zeros(1, 1, w_OI.shape[1]))
         has_biases = all(_find_bias(node) for layer in self.layers for node in layer.nodes)
-        factor = self._moments.factor(is_centered=has_biases)
-        if not USE_GPTQ:
-            factor.feedback_II.zero_()
+        factor = self._moments.factor(0, DAMPING, is_centered=has_biases)
         mean_I = self._moments.get_mean()
         transform = InputTransform(ZERO_POINTS[0], None, None)
         if self._samples:
-            transform = self._search(w_OI, factor.compute_importance(), mean_I if has_biases and USE_SHIFT else None)
+            transform = self._search(
+                w_OI, factor.compute_importance(), mean_I if has_biases else None
+            )
         divisor_I = torch.ones_like(mean_I) if transform.divisor_I is None else transform.divisor_I
         codes_OI, scale_O, _ = round_weight(w_OI, divisor_I, factor)
         sizes = [len(weight) for weight in weights]
         parts = zip(codes_OI.split(sizes), scale_O.split(sizes), strict=True)
         self._moments = Moments()
         self._samples = []
+        self._extremes = []
         return transform, [RoundedWeight(*part, divisor_I) for part in parts], mean_I
 
     def _search(self, w_OI: Tensor, importance_I: Tensor, mean_I: Tensor | None) -> InputTransform:
@@ -126,9 +128,10 @@ class LinearGroup:
         """
         sample_TI = torch.cat(self._samples)
         magnitudes_OI = w_OI.abs()
+        weight_maxima_I = _normalize(magnitudes_OI.amax(dim=0))
         norms_I = w_OI.square().sum(dim=0)
         best = (torch.inf, InputTransform(ZERO_POINTS[0], None, None))
-        for shift_I, divisor_I in self._list_candidates(magnitudes_OI.amax(dim=0), mean_I):
+        for shift_I, divisor_I in self._list_candidates(weight_maxima_I, mean_I):
             d_I = torch.ones_like(norms_I) if divisor_I is None else divisor_I
             low_T, high_T = ((sample_TI - (0 if shift_I is None else shift_I)) / d_I).aminmax(dim=1)
             steps = {
@@ -151,18 +154,23 @@ class LinearGroup:
     ) -> Iterator[tuple[Tensor | None, Tensor | None]]:
         for shift_I in (None,) if mean_I is None else (None, mean_I):
             yield shift_I, None
-            maxima_I = (self._extremes[0] - (0 if shift_I is None else shift_I)).abs().amax(dim=0)
+            shifted_TI = torch.stack(self._extremes) - (0 if shift_I is None else shift_I)
+            maxima_I = _normalize(shifted_TI.abs().amax(dim=0))
             for alpha in MIGRATION_STRENGTHS:
-                yield shift_I, raise_floor(maxima_I) ** alpha / raise_floor(weight_maxima_I) ** (1 - alpha)
+                yield shift_I, maxima_I**alpha / weight_maxima_I ** (1 - alpha)
 
 
-def raise_floor(maxima_I: Tensor) -> Tensor:
-    """Return maxima relative to their median, and at least half of it.
+def _normalize(maxima_I: Tensor) -> Tensor:
+    """Return maxima relative to their median, and at least `MIN_RELATIVE_MAXIMUM`.
 
-    A feature that was quiet in calibration may not be on other data, so it must not be amplified.
+    A feature that was quiet in calibration may not be on other data, so its gain is limited.
     """
     positive = maxima_I[maxima_I > 0]
-    return (maxima_I / positive.median()).clamp_min(0.5) if len(positive) else maxima_I + 1
+    return (
+        (maxima_I / positive.median()).clamp_min(MIN_RELATIVE_MAXIMUM)
+        if len(positive)
+        else maxima_I + 1
+    )
 
 
 def _list_inputs(layers: Sequence[GraphLayer]) -> list[str]:
@@ -187,9 +195,9 @@ def _find_bias(node: ir.Node) -> tuple[ir.Node, int, Tensor] | None:
         return None
     index = 1 - add.inputs.index(node.outputs[0])
     bias = get_constant(add.inputs[index])
-    weight = get_input(node, 1).const_value
-    is_bias = bias is not None and weight is not None and list(bias.shape) == [weight.shape[1]]
-    return (add, index, bias) if is_bias and bias is not None else None
+    if bias is None or bias.shape != get_shape(get_input(node, 1))[1:]:
+        return None
+    return add, index, bias
 
 
 def rewrite_linear_group(
@@ -212,8 +220,8 @@ def rewrite_linear_group(
         # The bias takes the shift, and the mean error of the rounded weight.
         offset_I = mean_I if transform.shift_I is None else mean_I - transform.shift_I
         correction_O = mean_I @ read_weight(layer) - weight.dequantize() @ offset_I
-        biases = [_find_bias(node) for item in group.layers for node in item.nodes if item is layer]
-        for node, bias in zip(layer.nodes, biases, strict=True):
+        for node in layer.nodes:
+            bias = _find_bias(node)
             x = get_input(node, 0)
             if x not in tokens:
                 tokens[x] = _quantize_tokens(editor, x, transform, len(mean_I))
@@ -237,7 +245,9 @@ def _quantize_tokens(
         x = op("Mul", x, constant(1 / transform.divisor_I, "smoothing"))
     last_axis = constant(np.array([-1], np.int64))
     zero = transform.zero_point
-    above = op("Mul", op("ReduceMax", x, last_axis), constant(np.float32(1 / (MAX_ACTIVATION_CODE - zero))))
+    above = op(
+        "Mul", op("ReduceMax", x, last_axis), constant(np.float32(1 / (MAX_ACTIVATION_CODE - zero)))
+    )
     below = op("Mul", op("ReduceMin", x, last_axis), constant(np.float32(-1 / zero)))
     scales = op("Max", above, below, constant(np.float32(MIN_SCALE)))
     zero_point = constant(np.uint8(zero))

@@ -50,7 +50,9 @@ def list_map_inputs(node: ir.Node) -> list[ir.Value]:
 def find_integer_regions(graph: ir.Graph, convolutions: Collection[ir.Node]) -> IntegerRegions:
     """Find the operators around some int8 convolutions that can also compute in integers."""
     needed = {get_input(node, 0) for node in convolutions}
-    regions = IntegerRegions(maps={get_input(node, 0): [get_input(node, 0)] for node in convolutions})
+    regions = IntegerRegions(
+        maps={get_input(node, 0): [get_input(node, 0)] for node in convolutions}
+    )
     for node in reversed(graph):
         if _has_integer_kernel(node) and _skip_activation(node) in needed:
             needed.update(list_map_inputs(node))
@@ -66,8 +68,11 @@ def find_integer_regions(graph: ir.Graph, convolutions: Collection[ir.Node]) -> 
         regions.link([*list_map_inputs(node), output] if is_linked else [output])
         if node.op_type == "Concat":
             regions.unscaled.update([*list_map_inputs(node), output])
-        if (producer := output.producer()) and producer.op_type == "Clip":
-            regions.unscaled.add(output)
+    for value in regions.maps:
+        producer = value.producer()
+        is_image = value.is_graph_input() and len(value.shape or ()) > 3
+        if is_image or (producer is not None and producer.op_type == "Clip"):
+            regions.unscaled.add(value)  # all of their channels have about the same bounds
     return regions
 
 

@@ -16,7 +16,6 @@ from torch import Tensor
 
 from mlscale.quant.schemes.gptq import (
     HessianFactor,
-    compute_relative_damping,
     factor_hessian,
     select_levels,
 )
@@ -54,8 +53,10 @@ class Moments:
         """Return the mean (I,)."""
         return (self._origin_G1I[group] + self._sum_G1I[group] / self.count)[0]
 
-    def factor(self, group: int = 0, *, is_centered: bool) -> HessianFactor:
+    def factor(self, group: int, damping: float, *, is_centered: bool) -> HessianFactor:
         """Factor the covariance if a bias will correct the mean error, or else the second moment.
+
+        Each diagonal entry grows by the fraction `damping` of itself and of the median entry.
 
         Raises:
             HessianError: The inputs are not finite.
@@ -65,7 +66,7 @@ class Moments:
         hessian_II.diagonal().clamp_min_(0)
         if not is_centered:
             hessian_II.addr_(self.get_mean(group), self.get_mean(group))
-        return factor_hessian(hessian_II, compute_relative_damping)
+        return factor_hessian(hessian_II, lambda d_I: damping * (d_I + d_I.median()))
 
 
 class RoundedWeight(NamedTuple):

@@ -66,7 +66,9 @@ def resolve_kept_names(keep: Sequence[str], model: nn.Module, exported: nn.Modul
     prefix = next(f"{name}." for name, module in model.named_modules() if module is exported)
     own = [name for names in name_layers(exported).values() for name in names]
     # The probe names the layers within the whole model, and lists its head.
-    known = dict.fromkeys([*own, *(name for names in name_layers(model).values() for name in names)])
+    known = dict.fromkeys(
+        [*own, *(name for names in name_layers(model).values() for name in names)]
+    )
     return {name.removeprefix(prefix) for name in resolve_kept_layers(keep, list(known), ())}
 
 

@@ -11,9 +11,7 @@ from __future__ import annotations
 import contextlib
 import io
 import logging
-import math
 import warnings
-from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 import onnx_ir as ir

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.columns import select_columns
-from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
 from mlscale.quant.calibration.sampling import is_causal_lm
 from mlscale.quant.calibration.sequences import get_max_length
 from mlscale.quant.loading.checkpoint import takes_text
@@ -27,7 +25,6 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.tasks.base import EvalTask
-
 
 
 def load_task(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> EvalTask[Any] | None:
