@@ -63,8 +63,8 @@ class SpeedTable(TypedDict):
 class OnnxTable(TypedDict):
     """The "onnx" table. `inputs` has their shapes, with names for the dynamic axes.
 
-    `float_layers` has the layers with float32 weights, by the reason. `float32_error` is the largest
-    relative difference between the unquantized graph and PyTorch, on `checked_shapes` batches.
+    `float_layers` has the layers with float32 weights, by the reason. `float32_error` is the
+    largest relative error of the unquantized graph, on `checked_shapes` batches.
     """
 
     inputs: dict[str, list[int | str]]

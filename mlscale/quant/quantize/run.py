@@ -100,11 +100,6 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     model = export_format.model
     task = load_task(config, checkpoint, run)
     placement.load_if_fits(model, describe_workload(config, task))
-    if placement.is_streaming and config.format == "onnx":
-        raise UserError(
-            "not enough memory for --format onnx, which cannot stream the weights from disk",
-            "free some memory, or omit --format onnx",
-        )
     loaded, held_out, calibration = _load_examples(config, checkpoint, batches, run)
     placement.move_to_device(model, describe_workload(config, task, (held_out, calibration)))
     space = check_disk_space(export_format.estimate_disk_space, run)

@@ -259,7 +259,7 @@ def _summarize_degradation(findings: list[str], export_format: str) -> Iterator[
     for finding in findings:
         yield StyledText(f"  {finding}", "red")
     if export_format == "onnx":
-        yield "Try more typical calibration data, or --keep with the advice of `mlscale quant probe`."
+        yield "Try other calibration data, or --keep with the advice of `mlscale quant probe`."
         return
     yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 

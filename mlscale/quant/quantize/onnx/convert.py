@@ -129,7 +129,7 @@ def quantize_graph(
     num_bytes = sum(value.const_value.nbytes for value in initializers if value.const_value)
     if num_bytes > MAX_FILE_BYTES:
         raise UserError(
-            f"the quantized model takes {num_bytes / 1e9:.1f} GB, but an ONNX file holds only 2 GiB",
+            f"the quantized model takes {num_bytes / 1e9:.1f} GB, but an ONNX file holds 2 GiB",
             "omit --format onnx",
         )
     content = ir.to_proto(copy.model).SerializeToString()

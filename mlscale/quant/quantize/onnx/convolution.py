@@ -13,7 +13,6 @@ import math
 from typing import TYPE_CHECKING
 
 import numpy as np
-import onnx_ir as ir
 import torch
 from torch import Tensor
 from torch.nn import functional as F
@@ -28,6 +27,8 @@ from mlscale.quant.quantize.onnx.rounding import (
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+
+    import onnx_ir as ir
 
     from mlscale.quant.quantize.onnx.graph import GraphEditor, GraphLayer
     from mlscale.quant.quantize.onnx.ranges import MapQuantization

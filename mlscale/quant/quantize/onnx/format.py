@@ -14,6 +14,7 @@ from mlscale.core.data.tokenizer_files import align_auto_tokenizer
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.runs.reporter import WarningNote
+from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.core.system.files import translate_write_errors, write_atomic
 from mlscale.core.system.shell import format_install_command
 from mlscale.quant.analysis.forward import ForwardOutput, run_on_device
@@ -97,6 +98,11 @@ class OnnxFormat(ExportFormat):
         from mlscale.quant.quantize.onnx.interface import ModuleInterface
         from mlscale.quant.quantize.onnx.trace import trace_model
 
+        if has_lazy_tensors(self.model):
+            raise UserError(
+                "not enough memory for --format onnx, which cannot stream the weights from disk",
+                "free some memory, or omit --format onnx",
+            )
         config = self.config
         self.run.reporter.progress(0, None, "exporting and checking the float32 graph")
         first = to_truncated_batch(examples.inputs[0], TRACED_TOKENS)

@@ -144,7 +144,7 @@ class ModuleInterface(nn.Module):
         for name in sorted({*leaves, *self.example, *self._required_constants}):
             if problem := self._check_argument(name, leaves):
                 raise UserError(
-                    f"the ONNX model cannot run this call of {type(self.model).__name__}: {problem}",
+                    f"the ONNX model cannot run a call of {type(self.model).__name__}: {problem}",
                     f"pass the same arguments in every call; its inputs are "
                     f"{', '.join(self.example)}",
                 )

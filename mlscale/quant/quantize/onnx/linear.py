@@ -21,7 +21,6 @@ import itertools
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
-import onnx_ir as ir
 import torch
 from torch import Tensor
 
@@ -43,6 +42,8 @@ from mlscale.quant.quantize.onnx.rounding import (
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
+
+    import onnx_ir as ir
 
     from mlscale.quant.quantize.onnx.graph import GraphEditor, GraphLayer
 
