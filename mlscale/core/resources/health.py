@@ -60,7 +60,7 @@ OPTIONAL_EXTRAS = {
     "accelerate": ("accelerate", "gossip in Accelerate and the Transformers Trainer"),
     "lightning": ("lightning", "gossip in Lightning"),
     "elastic": ("torchft", "machines that leave and join: --elastic"),
-    "onnx": ("onnx", "ONNX export of robot policies: mlscale walk export"),
+    "onnx": ("onnxscript", "ONNX export: mlscale quant quantize, walk export"),
     "sentencepiece": ("sentencepiece", "SentencePiece models"),
     "hunspell": ("spylls", "morphological evaluation of tokenizers (Hunspell)"),
     "excel": ("openpyxl", "Excel workbooks (.xlsx)"),
