@@ -21,6 +21,7 @@ STARTUP_ENVIRONMENT = pytest.StashKey[dict[str, str]]()
 # Tests never download. pytest-xdist already runs one worker per core, so more threads would only
 # compete for them; where a command asks for several, idle ones must sleep instead of spinning.
 os.environ["HF_HUB_OFFLINE"] = "1"
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 for name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ.setdefault(name, "1")
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
