@@ -9,7 +9,7 @@ export HF_HUB_OFFLINE=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 export PIP_COMPILE=false
 unset PYTHONDONTWRITEBYTECODE
 
-readonly TEST_EXTRAS=ray,sb3,tensorboard,wandb,mlflow,video,gguf,compressed,lora,qlora,hunspell,sentencepiece,fast,lightning,elastic,speech
+readonly TEST_EXTRAS=ray,sb3,tensorboard,wandb,mlflow,video,gguf,compressed,lora,qlora,hunspell,sentencepiece,fast,lightning,elastic,speech,onnx
 readonly LLAMA_CPP_PACKAGE='llama.cpp=9222=cpu*'
 readonly LLAMA_CPP_DIR=$PWD/build/llama.cpp
 readonly UV_PACKAGE=uv==0.14.0

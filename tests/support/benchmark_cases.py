@@ -275,6 +275,15 @@ CASES = [
         peer_rows={"torchao": "| torchao, eager | # |"},
     ),
     Case("quant_monitor.py", ["| tiny, #M | # | # | # | ~ |"]),
+    Case(
+        "quant_onnx.py all models",
+        [
+            "| BERT | # / # | # / # | # / # |",
+            "| ResNet | 16 | # | # | # | # | ~ |",
+            "mlscale: 32,640",
+        ],
+        modules=["onnxscript"],
+    ),
     Case("quant_probe.py --full", ["| probe | ~ | ~ | # |", "| probe --full | ~ | ~ | # |"]),
     Case(
         "quant_ranking.py",
