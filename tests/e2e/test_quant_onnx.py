@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 import transformers
-from onnx_cases import add_pooling, make_texts, save_bert, save_image_model, save_images
+from onnx_cases import SIZES, add_pooling, make_texts, save_bert, save_image_model, save_images
 from PIL import Image
 
 from mlscale.cli.main import run_command
@@ -182,6 +182,30 @@ def test_masked_language_model_with_a_tied_head_is_exported(tmp_path):
     names = {row["name"] for row in result["tables"]["layers"]}
     assert {"cls.predictions.decoder", "bert.embeddings.word_embeddings"} <= names
     assert 0 < result["metrics"]["kl"]["value"] < 0.001
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("class_name", "settings"),
+    [
+        ("DebertaV2ForTokenClassification", {"relative_attention": True, "position_buckets": 8}),
+        ("ModernBertModel", {"num_hidden_layers": 2, "local_attention": 8, "cls_token_id": 2}),
+        ("MPNetModel", {}),
+        ("Qwen3ForSequenceClassification", {"num_key_value_heads": 1, "head_dim": 16}),
+    ],
+)
+def test_other_architecture_is_exported_with_its_padding(class_name, settings, tmp_path, run_usage):
+    save_bert(tmp_path / "ckpt", "BertModel")  # for its tokenizer
+    model_class = getattr(transformers, class_name)
+    config = model_class.config_class(vocab_size=65, pad_token_id=0, **SIZES | settings)
+    model_class(config).save_pretrained(tmp_path / "ckpt")
+    result = quantize(tmp_path, *write_texts(tmp_path))
+    assert 0 < result["tables"]["model"]["quantization_error"] < 0.002
+    (alone,) = run_usage(tmp_path, TEXTS[0])
+    assert run_usage(tmp_path, *TEXTS)[0] == {
+        name: row if class_name.endswith("TokenClassification") else pytest.approx(row, abs=0.02)
+        for name, row in alone.items()
+    }
 
 
 def test_export_error_quotes_the_cause(tmp_path, capsys):

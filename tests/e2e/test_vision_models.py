@@ -6,6 +6,8 @@
 import argparse
 import json
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -228,3 +230,24 @@ def test_timm_model_saved_by_transformers_has_its_preprocessing_in_the_config():
     with torch.no_grad():
         expected = model(**inputs).logits
         assert (load_quantized("int8")(**inputs).logits - expected).norm() < 0.1 * expected.norm()
+
+
+@pytest.mark.parametrize("name", ["torchvision/mobilenet_v3_small", "timm/convnext_atto"])
+def test_onnx_export_has_the_preprocessing_and_outputs_of_the_library(name):
+    pytest.importorskip("onnxscript")
+    torch.manual_seed(0)
+    model = make_model(name)
+    torch.save(model.state_dict(), "model.pt")
+    arguments = ["--ckpt", "model.pt", "--base-model", name, "--format", "onnx", "--out", "run"]
+    assert run_command(["quant", "quantize", *arguments, "--num-sequences", "4"]) == 0
+
+    image = Image.fromarray(crop_sample_photographs(1)[0])
+    image.save("photo.png")
+    command = [sys.executable, "run/model/usage.py", "photo.png"]
+    (rows,) = json.loads(subprocess.check_output(command)).values()
+    with torch.no_grad():
+        expected = model(create_transform(name, model, {}, {})[0](image)[None])[0]
+    actual = torch.tensor([logit for _, logit in rows])
+    expected = expected[[int(label) for label, _ in rows]]
+    assert (actual - expected).norm() < 0.1 * expected.norm()
+    assert json.loads(Path("run/result.json").read_text())["tables"]["float_compute"] == []
