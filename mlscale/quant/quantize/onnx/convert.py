@@ -140,15 +140,24 @@ def quantize_graph(
             f"ONNX Runtime cannot load the quantized graph: {summarize_error(error)}",
             "exclude layers with --keep, or omit --format onnx",
         ) from None
-    float_layers: dict[str, list[str]] = {}
-    for layer in layers:
-        if reason := reasons[layer]:
-            names = float_layers.setdefault(reason, [])
-            names += [name for name in layer.names if name not in names]
+    float_layers = _group_float_layers(reasons, graph.used_layers)
     unfused = [name for codes, name in rewriter.layer_names.items() if codes in dequantized]
     records = [record for layer in selected for record in rewriter.records[layer]]
     has_static_scales = any(layer.op_type == "Conv" for layer in selected)
     return QuantizedGraph(content, records, float_layers, unfused, num_bytes, has_static_scales)
+
+
+def _group_float_layers(
+    reasons: Mapping[GraphLayer, str], used_layers: Sequence[str]
+) -> dict[str, list[str]]:
+    """Return the names of the layers with float32 weights, by the reason."""
+    found = {name for layer in reasons for name in layer.names}
+    pairs = [(reason, name) for layer, reason in reasons.items() if reason for name in layer.names]
+    pairs += [(REASON_NO_KERNEL, name) for name in used_layers if name not in found]
+    groups: dict[str, list[str]] = {}
+    for reason, name in dict.fromkeys(pairs):
+        groups.setdefault(reason, []).append(name)
+    return groups
 
 
 def prevent_layer_norm_fusion(graph: ir.Graph) -> None:

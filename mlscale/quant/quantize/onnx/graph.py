@@ -74,10 +74,13 @@ class FloatGraph:
     Args:
         model: The graph, in which each `Gemm` is a `MatMul` and an `Add`.
         layer_names: The names in the module, by the name of a weight's initializer.
+        used_layers: All layers of the module whose weights the graph reads. `find_layers` misses
+            some, such as an LSTM whose weights are sliced by the shape of its input.
     """
 
     model: ir.Model
     layer_names: Mapping[str, tuple[str, ...]]
+    used_layers: tuple[str, ...]
 
     def find_layers(self) -> list[GraphLayer]:
         """Return the layers in the order of their first use."""
@@ -174,6 +177,7 @@ def simplify_graph(model: ir.Model, interface: ModuleInterface) -> FloatGraph:
     optimizer.inline(model)
     editor = GraphEditor(model)
     folder = _WeightFolder(editor, interface)
+    used_layers = folder.list_used_layers()
     for node in list(model.graph.all_nodes()):
         for index, value in _list_weight_inputs(node).items():
             node.replace_input_with(index, folder.fold(value, is_table=node.op_type == "Gather"))
@@ -189,7 +193,7 @@ def simplify_graph(model: ir.Model, interface: ModuleInterface) -> FloatGraph:
     ClearMetadataAndDocStringPass()(model)
     for value in ir.convenience.create_value_mapping(model.graph).values():
         value.metadata_props.clear()
-    return FloatGraph(model, layer_names)
+    return FloatGraph(model, layer_names, used_layers)
 
 
 def _list_weight_inputs(node: ir.Node) -> dict[int, ir.Value]:
@@ -240,6 +244,14 @@ class _WeightFolder:
         self.layer_names: dict[str, tuple[str, ...]] = {}
         for node in editor.graph.all_nodes():
             self._record(node)
+
+    def list_used_layers(self) -> tuple[str, ...]:
+        """Return a name for each weight that the graph reads, except e.g. a ViT's class token."""
+        values = (value for value in self._editor.graph.initializers.values() if value.uses())
+        names = (name for value in values for name in self._find_names(value, is_table=False)[:1])
+        return tuple(
+            name for name in names if f"model.{name}" not in self._parameters or "weight" in name
+        )
 
     def fold(self, value: ir.Value, *, is_table: bool) -> ir.Value:
         """Return the initializer for a layer's weight, or any other value unchanged."""

@@ -84,7 +84,8 @@ def trace_model(interface: ModuleInterface, batches: Sequence[Feeds]) -> TracedM
     name = type(interface.model).__name__
     problem = ""
     for axes in (candidates, varying) if candidates != varying else (varying,):
-        graph = simplify_graph(_export(interface, example, axes), interface)
+        with _silence_exporter():
+            graph = simplify_graph(_export(interface, example, axes), interface)
         _name_axes(graph.model.graph, interface.takes_text)
         try:
             return _check_graph(graph, interface, example, batches)
@@ -155,18 +156,17 @@ def _silence_exporter() -> Iterator[None]:
 def _export(interface: ModuleInterface, example: Feeds, axes: Axes) -> ir.Model:
     shapes = tuple(dict.fromkeys(sorted(axes[name]), torch.export.Dim.AUTO) for name in example)
     try:
-        with _silence_exporter():
-            program = torch.onnx.export(
-                interface,
-                tuple(tensor.clone() for tensor in example.values()),
-                input_names=list(example),
-                output_names=interface.output_names,
-                dynamic_shapes=(shapes,),
-                opset_version=OPSET_VERSION,
-                dynamo=True,
-                optimize=False,  # it would lose the names of the weights
-                verbose=False,
-            )
+        program = torch.onnx.export(
+            interface,
+            tuple(tensor.clone() for tensor in example.values()),
+            input_names=list(example),
+            output_names=interface.output_names,
+            dynamic_shapes=(shapes,),
+            opset_version=OPSET_VERSION,
+            dynamo=True,
+            optimize=False,  # it would lose the names of the weights
+            verbose=False,
+        )
     except Exception as error:  # noqa: BLE001 - the exporter runs the user's code
         cause: BaseException = error
         while cause.__cause__ is not None:  # the outer errors only name the exporter's step
