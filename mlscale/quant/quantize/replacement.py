@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -44,6 +44,8 @@ class FloatStandInLinear(nn.Module):
         hide_weight: Whether `weight` is NaN. A parent may read its dtype, as T5 does, but
             computing with it would bypass the integer layer.
     """
+
+    input_rounding = "none"
 
     def __init__(self, w_OI: Tensor, bias: Tensor | None, *, hide_weight: bool) -> None:
         super().__init__()
@@ -170,5 +172,6 @@ def _make_stand_in(module: nn.Module, w_OI: Tensor) -> nn.Module:
     bias = getattr(module, "bias", None)
     if isinstance(module, nn.Conv1d | nn.Conv2d):
         # An integer convolution computes with the `weight` of its inner layer
-        return QuantizedConv.from_conv(module, FloatStandInLinear(w_OI, bias, hide_weight=False))
+        matrix: Any = FloatStandInLinear(w_OI, bias, hide_weight=False)
+        return QuantizedConv.from_conv(module, matrix)
     return FloatStandInLinear(w_OI, bias, hide_weight=True)

@@ -120,7 +120,7 @@ def restore_module(
     model: nn.Module,
     metadata: Mapping[str, Any],
     state: Mapping[str, Tensor],
-    layers: Mapping[str, nn.Module],
+    layers: Mapping[str, QuantizedLinear],
 ) -> None:
     """Install the quantized layers and the other tensors, and switch to evaluation on the CPU.
 

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.quant.quantize.onnx.graph import FloatGraph, GraphLayer
+    from mlscale.quant.quantize.onnx.rounding import RoundedWeight
     from mlscale.quant.quantize.onnx.session import Feeds
 
 MAX_HESSIAN_BYTES = 10**9
@@ -264,7 +265,7 @@ class _Rewriter:
         ranges = MapRanges(regions)
         self._observe([ranges])
         maps = ranges.choose()
-        weights = {}
+        weights: dict[ir.Node, tuple[RoundedWeight, Tensor]] = {}
         for inputs in self._iter_calibrated([ConvolutionInputs(layer) for layer in layers]):
             layer = inputs.layer
             results = inputs.quantize(maps)

@@ -62,7 +62,7 @@ class ConvolutionInputs:
         for name, node in zip(self.inputs, self.layer.nodes, strict=True):
             if values[name].numel():
                 x_TI = sample_patches(values[name], node, self._shape[2:], self._rng)
-                self._moments.add(x_TI.unflatten(1, (self._num_groups, -1)).transpose(0, 1))
+                self._moments.add(x_TI.reshape(len(x_TI), self._num_groups, -1).transpose(0, 1))
 
     def quantize(
         self, maps: Mapping[ir.Value, MapQuantization]
@@ -72,7 +72,7 @@ class ConvolutionInputs:
         Raises:
             HessianError: The inputs are not finite.
         """
-        w_GOI = read_weight(self.layer).flatten(1).unflatten(0, (self._num_groups, -1))
+        w_GOI = read_weight(self.layer).view(self._num_groups, -1, math.prod(self._shape[1:]))
         if not self._moments.count:
             self._moments.add(torch.zeros(self._num_groups, 1, w_GOI.shape[2]))
         factors = [

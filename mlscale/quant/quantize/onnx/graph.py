@@ -149,7 +149,7 @@ def get_input(node: ir.Node, index: int) -> ir.Value:
 def get_shape(initializer: ir.Value) -> tuple[int, ...]:
     """Return the shape of an initializer."""
     assert initializer.const_value is not None  # noqa: S101 - for the type checker
-    return initializer.const_value.shape.numpy()
+    return tuple(initializer.const_value.shape.numpy())
 
 
 def get_constant(value: ir.Value | None) -> Tensor | None:

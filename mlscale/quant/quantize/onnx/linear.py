@@ -116,7 +116,7 @@ class LinearGroup:
         divisor_I = torch.ones_like(mean_I) if transform.divisor_I is None else transform.divisor_I
         codes_OI, scale_O, _ = round_weight(w_OI, divisor_I, factor)
         sizes = [len(weight) for weight in weights]
-        parts = zip(codes_OI.split(sizes), scale_O.split(sizes), strict=True)
+        parts = zip(torch.split(codes_OI, sizes), torch.split(scale_O, sizes), strict=True)
         self._moments = Moments()
         self._samples = []
         self._extremes = []

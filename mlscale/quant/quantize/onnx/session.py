@@ -91,7 +91,12 @@ class Session:
             if tensor is not None and tensor.nbytes > MAX_INLINE_BYTES and value.uses():
                 weights[name] = np.ascontiguousarray(tensor.numpy())
                 value.const_value = ir.ExternalTensor(
-                    "weights", 0, tensor.nbytes, tensor.dtype, shape=tensor.shape, name=name
+                    "weights",
+                    0,
+                    tensor.nbytes,
+                    tensor.dtype,
+                    shape=ir.Shape(tensor.shape.numpy()),
+                    name=name,
                 )
         return cls(ir.to_proto(model).SerializeToString(), weights)
 

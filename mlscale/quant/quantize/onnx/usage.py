@@ -138,7 +138,7 @@ def _list_resize_candidates(checkpoint: Checkpoint) -> Iterator[int | list[int]]
                 yield size if isinstance(size, int) else list(reversed(size))
         return
     processor = load_processor(checkpoint)
-    size = getattr(processor, "size", None) or {}
+    size: Any = getattr(processor, "size", None) or {}
     if side := size.get("shortest_edge"):
         yield side
         yield int(side / (getattr(processor, "crop_pct", None) or 1))  # ConvNeXt and ResNet

@@ -33,7 +33,8 @@ def preprocess(image: Image.Image, settings: dict[str, Any]) -> Any:
         image = image.resize(resize, resample)
     to_offset = round if settings["crop_rounding"] == "nearest" else int
     left, top = to_offset((image.width - width) / 2), to_offset((image.height - height) / 2)
-    pixels = np.atleast_3d(image.crop((left, top, left + width, top + height))) / 255
+    image = image.crop((left, top, left + width, top + height))
+    pixels = np.atleast_3d(np.asarray(image)) / 255
     return ((pixels - settings["mean"]) / settings["std"]).transpose(2, 0, 1).astype(np.float32)
 
 
