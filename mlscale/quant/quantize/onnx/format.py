@@ -268,6 +268,7 @@ class OnnxFormat(ExportFormat):
         ]
 
     def _describe_exported(self, session: Session) -> ExportedModel:
+        from mlscale.quant.quantize.onnx.convert import prevent_layer_norm_fusion
         from mlscale.quant.quantize.onnx.interface import EMBEDDING_OUTPUT, OnnxModule
 
         def bind(module: OnnxModule) -> Callable[[ModelInputs], ForwardOutput]:
@@ -278,7 +279,9 @@ class OnnxFormat(ExportFormat):
             return ForwardOutput("hidden states", embeddings_BD)
 
         def load_float32() -> Callable[[ModelInputs], ForwardOutput]:
-            return bind(OnnxModule(self._interface, session.from_graph(self._traced.graph.model)))
+            model = self._traced.graph.model.clone()
+            prevent_layer_norm_fusion(model.graph)  # so that the speedup is that of int8 alone
+            return bind(OnnxModule(self._interface, session.from_graph(model)))
 
         module = OnnxModule(self._interface, session)
         forward = bind(module)

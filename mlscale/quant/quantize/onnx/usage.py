@@ -134,8 +134,8 @@ def _list_resize_candidates(checkpoint: Checkpoint) -> Iterator[int | list[int]]
         transform = checkpoint.module.transform
         yield from getattr(transform, "resize_size", ())  # torchvision
         for step in getattr(transform, "transforms", ()):  # timm
-            if size := getattr(step, "size", None):
-                yield size if isinstance(size, int) else list(reversed(size))
+            if target := getattr(step, "size", None):
+                yield target if isinstance(target, int) else list(reversed(target))
         return
     processor = load_processor(checkpoint)
     size: Any = getattr(processor, "size", None) or {}
