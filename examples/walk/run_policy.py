@@ -12,10 +12,14 @@ setup: omit it to train a robot that walks.
 
 import argparse
 import math
+import os
 import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+
+# ONNX Runtime reads this when it is imported, and otherwise sends usage data.
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
 import mujoco
 import numpy as np
