@@ -41,6 +41,8 @@ _UNAMBIGUOUS = {
         r"[+-]?(\d{1,3}(\.\d{3})+,\d*|\d{1,3}(\.\d{3}){2,}|0?,\d+|\d+,(\d{1,2}|\d{4,})?|\d{4,},\d*)"
     ),
 }
+_COMMA_EVIDENCE = re.compile(r",|\.\d{3}\.")
+"""Part of every number that identifies a decimal comma."""
 
 
 def is_nan(cell: Any) -> bool:
@@ -62,6 +64,9 @@ def detect_decimal_separator(cells: Iterable[str], *, semicolons: bool) -> Decim
         cells: Sample of cells in any order. Non-numeric cells are ignored.
         semicolons: Whether the delimiter is a semicolon, as is usual with decimal commas.
     """
+    cells = list(cells)
+    if not semicolons and not _COMMA_EVIDENCE.search("\n".join(cells).translate(_SIGNS)):
+        return "."
     votes = {".": 0, ",": 0}
     for cell in cells:
         text = cell.strip().translate(_SIGNS)

@@ -180,13 +180,20 @@ def compute_iqm_band(
     return _bootstrap_band(frames_P, ratios, stats.iqm_rows, method, num_resamples, seed)
 
 
+def sort_distinct(frames: FramesArray) -> FramesArray:
+    """Return the distinct training frames in ascending order. `np.unique` is much slower."""
+    frames = np.sort(frames)
+    distinct: FramesArray = frames[np.append(True, frames[1:] != frames[:-1])]
+    return distinct
+
+
 def find_shared_frames(curves: Sequence[LearningCurve]) -> FramesArray:
     """Return the (P,) training frames that lie within the range of every run of the curves."""
     runs = [curve.frames[~np.isnan(row_P)] for curve in curves for row_P in curve.scores]
     if not runs:
         return np.array([], dtype=np.int64)
     start, end = max(frames[0] for frames in runs), min(frames[-1] for frames in runs)
-    all_frames: FramesArray = np.unique(np.concatenate(runs))
+    all_frames = sort_distinct(np.concatenate(runs))
     shared_P: FramesArray = all_frames[(all_frames >= start) & (all_frames <= end)]
     if shared_P.size > MAX_CURVE_POINTS:
         shared_P = shared_P[np.linspace(0, shared_P.size - 1, MAX_CURVE_POINTS).round().astype(int)]

@@ -1,86 +1,62 @@
 """Aggregate scores by agent, game, seed and training step, for tables larger than memory.
 
-Large, well-formed tables are read by column, and others row by row. Memory use is about 30 bytes
-per run, plus 8 bytes per row if the table has an episode column.
+Well-formed tables are read by column, and others row by row. Memory use is about 50 bytes per run
+and step, plus 8 bytes per row if the table has an episode column.
 
-Shape suffixes: R rows, K distinct runs.
+Shape suffixes: R rows, K distinct runs and steps, V distinct values.
 """
 
 from __future__ import annotations
 
 import array
-import itertools
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from mlscale.core.data.columns import IrregularTableError, iter_column_blocks
-from mlscale.core.errors import UserError
+from mlscale.core.data.columns import IrregularTableError
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.scores.cells import MAX_ABS_SCORE, UNKNOWN_FRAMES, CellParser
-from mlscale.rl.atari.scores.vocabulary import clean_name
+from mlscale.rl.atari.scores.row_batches import iter_entry_batches
+from mlscale.rl.atari.scores.step_means import StepMeans
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterable
+
+    from numpy.typing import NDArray
 
     from mlscale.core.data.tables import InputTable
-    from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
+    from mlscale.rl.atari.scores.cells import CellParser
+    from mlscale.rl.atari.scores.entries import TableLayout
+    from mlscale.rl.atari.scores.row_batches import Int64Array, ScoreRowBatch
 
 MAX_TABLE_AGENTS = 10_000
 MAX_DISTINCT_SEEDS_OR_STEPS = 1 << 22
 """Maximum number of distinct seeds or training steps. Each gets 22 bits of a 64-bit key."""
 MIN_PENDING_ROWS_TO_MERGE = 1 << 20
 
-Int64Array = NDArray[np.int64]
-MIN_COLUMNAR_READ_BYTES = 4_000_000  # smaller files parse faster than pyarrow imports
-ROWS_PER_CHUNK = 65_536
 
-
-class ScoreRowBatch(NamedTuple):
-    """A batch of validated score table rows, as (R,) arrays.
+class _IntegerEncoder:
+    """Maps arbitrary integers to small consecutive codes, which later calls do not change.
 
     Attributes:
-        agents: Agent codes below `MAX_TABLE_AGENTS`.
-        games: Indices into `get_benchmark_games()`.
-        seeds: Integer seeds.
-        frames: Training frames, or a negative value if unknown.
-        episodes: Episode indices, or None if the table has no episode column.
-        scores: Finite raw scores.
+        value_V: The integer of each code.
     """
 
-    agents: Int64Array
-    games: Int64Array
-    seeds: Int64Array
-    frames: Int64Array
-    episodes: Int64Array | None
-    scores: NDArray[np.float64]
-
-
-class MeanScoreAtStep(NamedTuple):
-    """The mean score and episode count of one run at one training step."""
-
-    agent: int
-    game: int
-    seed: int
-    frames: int
-    mean: float
-    num_episodes: int
-
-
-@dataclass(slots=True)
-class _IntegerEncoder:
-    """Maps arbitrary integers to small consecutive codes in order of first appearance."""
-
-    code_by_value: dict[int, int] = field(default_factory=dict)
+    def __init__(self) -> None:
+        self.value_V = np.empty(0, np.int64)
+        self._sorted_V = np.empty(0, np.int64)
+        self._code_V = np.empty(0, np.int64)
 
     def encode(self, value_R: Int64Array) -> Int64Array:
         distinct, inverse_R = np.unique(value_R, return_inverse=True)
-        codes = [
-            self.code_by_value.setdefault(int(value), len(self.code_by_value)) for value in distinct
-        ]
-        return np.array(codes, np.int64)[inverse_R]
+        positions = np.searchsorted(self._sorted_V, distinct)
+        is_new = positions == np.searchsorted(self._sorted_V, distinct, side="right")
+        if is_new.any():
+            new_codes = len(self.value_V) + np.arange(is_new.sum())
+            self.value_V = np.concatenate([self.value_V, distinct[is_new]])
+            self._sorted_V = np.insert(self._sorted_V, positions[is_new], distinct[is_new])
+            self._code_V = np.insert(self._code_V, positions[is_new], new_codes)
+            positions += np.cumsum(is_new) - is_new
+        return self._code_V[positions][inverse_R]
 
 
 class TooManySeedsOrStepsError(ValueError):
@@ -108,7 +84,7 @@ class ScoreAccumulator:
         seed_R = self._seeds.encode(rows.seeds)
         frames_R = self._frames.encode(rows.frames)
         for quantity, codes in (("seeds", self._seeds), ("training steps", self._frames)):
-            if len(codes.code_by_value) > MAX_DISTINCT_SEEDS_OR_STEPS:
+            if len(codes.value_V) > MAX_DISTINCT_SEEDS_OR_STEPS:
                 raise TooManySeedsOrStepsError(
                     f"the table has more than {MAX_DISTINCT_SEEDS_OR_STEPS:,} distinct {quantity}"
                 )
@@ -121,18 +97,16 @@ class ScoreAccumulator:
         With an episode column these are hashes, so equal keys indicate only a possible duplicate.
         """
         key_R = self.encode_keys(rows)
-        if rows.episodes is None:
-            return key_R
-        return _splitmix64(_splitmix64(key_R) + rows.episodes.astype(np.uint64))
+        return key_R if rows.episodes is None else _hash_with_episodes(key_R, rows.episodes)
 
     def add(self, rows: ScoreRowBatch) -> None:
         """Add a non-empty batch of rows to the running sums."""
-        ones_R = np.ones(len(rows.scores), np.int64)
-        self._parts.append(_sum_by_key(self.encode_keys(rows), rows.scores, ones_R))
+        key_R = self.encode_keys(rows)
+        self._parts.append(_sum_by_key(key_R, rows.scores, np.ones(len(rows), np.int64)))
         self._num_pending += len(self._parts[-1][0])
         if rows.episodes is not None:
             self.has_episodes = True
-            self._row_keys.frombytes(self.encode_row_keys(rows).tobytes())
+            self._row_keys.frombytes(_hash_with_episodes(key_R, rows.episodes).tobytes())
         # Merging only once the pending rows are a fraction of the merged ones keeps this O(n log
         # n).
         if self._num_pending >= max(MIN_PENDING_ROWS_TO_MERGE, self._num_merged // 4):
@@ -155,24 +129,22 @@ class ScoreAccumulator:
         key_R.sort()  # in place: a copy would double the memory
         return np.unique(key_R[1:][key_R[1:] == key_R[:-1]])
 
-    def iter_means(self) -> Iterator[MeanScoreAtStep]:
-        """Yield each run's mean score at each step, sorted by agent, game, seed and frames."""
+    def compute_means(self) -> StepMeans:
+        """Return each run's mean score at each step."""
         self._merge()
         if not self._parts:
-            return
+            empty = np.empty(0, np.int64)
+            return StepMeans(empty, empty, empty, empty, np.empty(0), empty)
         keys, sums, counts = self._parts[0]
-        num_games = len(get_benchmark_games())
-        seeds = np.array(list(self._seeds.code_by_value), np.int64)
-        frames = np.array(list(self._frames.code_by_value), np.int64)
         bits = MAX_DISTINCT_SEEDS_OR_STEPS - 1
         pair_K = (keys >> np.uint64(44)).astype(np.int64)
-        seed_K = seeds[(keys.astype(np.int64) >> 22) & bits]
-        frames_K = frames[keys.astype(np.int64) & bits]
-        for k in np.lexsort((frames_K, seed_K, pair_K)):
-            agent, game = divmod(int(pair_K[k]), num_games)
-            mean = float(sums[k] / counts[k])
-            count = int(counts[k])
-            yield MeanScoreAtStep(agent, game, int(seed_K[k]), int(frames_K[k]), mean, count)
+        seed_K = self._seeds.value_V[(keys.astype(np.int64) >> 22) & bits]
+        frames_K = self._frames.value_V[keys.astype(np.int64) & bits]
+        agent_K, game_K = np.divmod(pair_K, len(get_benchmark_games()))
+        means = StepMeans(agent_K, game_K, seed_K, frames_K, sums / counts, counts)
+        if all((np.diff(codes.value_V) > 0).all() for codes in (self._seeds, self._frames)):
+            return means  # the keys are in the order of the values
+        return means[np.lexsort((frames_K, seed_K, pair_K))]
 
 
 def _sum_by_key(
@@ -187,6 +159,10 @@ def _sum_by_key(
         np.add.reduceat(sum_R[order_R], starts_K),
         np.add.reduceat(count_R[order_R], starts_K),
     )
+
+
+def _hash_with_episodes(key_R: NDArray[np.uint64], episode_R: Int64Array) -> NDArray[np.uint64]:
+    return _splitmix64(_splitmix64(key_R) + episode_R.astype(np.uint64))
 
 
 def _splitmix64(key_R: NDArray[np.uint64]) -> NDArray[np.uint64]:
@@ -228,106 +204,28 @@ def accumulate_table_scores(
 ) -> tuple[list[str], ScoreAccumulator]:
     """Read a table and return its agent names and accumulated scores.
 
+    If the table cannot be read by column, `layout.batches` is set to None.
+
     Raises:
         UserError: A row is malformed.
         TooManySeedsOrStepsError: The table has too many distinct seeds or training steps.
     """
-    num_bytes = table.text.path.stat().st_size if table.text else 0
-    if layout.long is not None and num_bytes >= MIN_COLUMNAR_READ_BYTES:
+    if layout.batches is not None:
         agents = AgentNameEncoder(table)
-        totals = ScoreAccumulator()
         try:
-            for rows in _read_columnar_batches(table, layout.long, agents, cells):
-                cells.rollovers.add(rows.games, rows.scores)
-                totals.add(rows)
+            totals = _accumulate(layout.batches(agents.encode, ()), cells)
         except IrregularTableError:
-            pass  # the row-by-row reader handles irregular rows and reports errors
+            layout.batches = None  # the row-by-row reader handles rare cells and reports errors
         else:
             return agents.get_names(), totals
     agents = AgentNameEncoder(table)
-    totals = ScoreAccumulator()
-    for _, rows in iter_row_batches(layout, agents):
-        cells.rollovers.add(rows.games, rows.scores)
-        totals.add(rows)
+    totals = _accumulate((rows for _, rows in iter_entry_batches(layout, agents.encode)), cells)
     return agents.get_names(), totals
 
 
-def iter_row_batches(
-    layout: TableLayout, agents: AgentNameEncoder
-) -> Iterator[tuple[list[ScoreEntry], ScoreRowBatch]]:
-    """Yield a table's entries in chunks, each with the equivalent batch of arrays."""
-    entries = layout.entries()
-    while chunk := list(itertools.islice(entries, ROWS_PER_CHUNK)):
-        _, agent, game, seed, frames, episode, score, *_ = zip(*chunk, strict=True)
-        yield (
-            chunk,
-            ScoreRowBatch(
-                agents=np.array([agents.encode(name) for name in agent], np.int64),
-                games=np.array(game, np.int64),
-                seeds=np.array(seed, np.int64),
-                frames=np.array(frames, np.int64),
-                episodes=np.array(episode, np.int64) if layout.has_episodes else None,
-                scores=np.array(score, np.float64),
-            ),
-        )
-
-
-def _read_columnar_batches(
-    table: InputTable, roles: dict[str, int], agents: AgentNameEncoder, cells: CellParser
-) -> Iterator[ScoreRowBatch]:
-    """Read a long-format table by column and yield batches of rows.
-
-    Raises:
-        IrregularTableError: A row is irregular and requires the row-by-row reader.
-    """
-
-    def encode_game(name: str) -> int:
-        try:
-            game = cells.parse_game(name, 0)
-        except UserError as error:
-            raise IrregularTableError from error
-        if game is None:
-            raise IrregularTableError
-        return game
-
-    texts = {roles[role] for role in ("agent", "game") if role in roles}
-    numbers = set(roles.values()) - texts
-    for block in iter_column_blocks(table, texts=texts, numbers=numbers):
-        column = {role: block[index] for role, index in roles.items()}
-        score_R = _to_bounded_floats(column["score"], MAX_ABS_SCORE)
-        zero_R = np.zeros(len(score_R), np.int64)
-        yield ScoreRowBatch(
-            agents=_encode_text_column(column["agent"], agents.encode)
-            if "agent" in roles
-            else zero_R + agents.encode(""),
-            games=_encode_text_column(column["game"], encode_game),
-            seeds=_to_integers(column["seed"]) if "seed" in roles else zero_R,
-            frames=_to_integers(column["frames"]) if "frames" in roles else zero_R + UNKNOWN_FRAMES,
-            episodes=_to_integers(column["episode"]) if "episode" in roles else None,
-            scores=score_R,
-        )
-
-
-def _encode_text_column(column: Any, encode: Callable[[str], int]) -> NDArray[np.int64]:
-    """Return (R,) codes of a dictionary-encoded text column."""
-    names = [clean_name(name) for name in column.dictionary.to_pylist()]
-    if not all(names):
-        raise IrregularTableError
-    codes = np.array([encode(name) for name in names], np.int64)
-    return codes[np.asarray(np.from_dlpack(column.indices), np.int32)]
-
-
-def _to_bounded_floats(column: Any, limit: float) -> NDArray[np.float64]:
-    """Convert a column to (R,) finite floats whose magnitude is at most `limit`."""
-    value_R = np.asarray(np.from_dlpack(column), np.float64)  # Arrow's to_numpy imports pandas
-    if not (np.abs(value_R) <= limit).all():  # written this way to also reject NaN
-        raise IrregularTableError
-    return value_R
-
-
-def _to_integers(column: Any) -> NDArray[np.int64]:
-    value_R = _to_bounded_floats(column, 2**53)
-    int_R = value_R.astype(np.int64)
-    if not (int_R == value_R).all():
-        raise IrregularTableError
-    return int_R
+def _accumulate(batches: Iterable[ScoreRowBatch], cells: CellParser) -> ScoreAccumulator:
+    totals = ScoreAccumulator()
+    for rows in batches:
+        cells.rollovers.add(rows.games, rows.scores)
+        totals.add(rows)
+    return totals

@@ -9,7 +9,7 @@ import numpy as np
 
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.metrics.curves import LearningCurve, get_final_scores
+from mlscale.rl.atari.metrics.curves import LearningCurve, get_final_scores, sort_distinct
 from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.pooling import SAME_BUDGET_TOLERANCE
@@ -32,16 +32,16 @@ def build_agent_runs(
     ends: list[int] = []
     for game, seeds in sorted(games.items()):
         rom_id = get_benchmark_games()[game].rom_id
-        steps = sorted({total.frames for run in seeds for total in run.totals})
-        if not all(run.has_frames for run in seeds):
-            steps = [UNKNOWN_FRAMES]
+        steps = np.array([UNKNOWN_FRAMES])
+        if all(run.has_frames for run in seeds):
+            steps = sort_distinct(np.concatenate([run.step_means.frames for run in seeds]))
         if len(steps) > 1:
             curve = _build_curve(agent, rom_id, steps, seeds)
             curves.append(curve)
             scores[rom_id] = get_final_scores(curve)
         else:
             scores[rom_id] = np.array([_compute_final_score(run) for run in seeds])
-        ends += [run.evaluated_frames or steps[-1] for run in seeds]
+        ends += [run.evaluated_frames or int(steps[-1]) for run in seeds]
     truncated = {
         rom_id
         for game, seeds in games.items()
@@ -71,16 +71,17 @@ def build_agent_runs(
 
 def _compute_final_score(run: ScoredRun) -> float:
     """Return the mean over the episodes at a run's last training step."""
-    totals = [total for total in run.totals if total.frames == run.totals[-1].frames]
-    return sum(total.mean * total.num_episodes for total in totals) / sum(
-        total.num_episodes for total in totals
-    )
+    totals = run.step_means
+    is_last = totals.frames == totals.frames[-1]
+    counts = totals.num_episodes[is_last]
+    return float(sum((totals.means[is_last] * counts).tolist()) / counts.sum())
 
 
-def _build_curve(agent: str, game: str, steps: list[int], seeds: list[ScoredRun]) -> LearningCurve:
-    step_index = {frames: index for index, frames in enumerate(steps)}
-    score_SP = np.full((len(seeds), len(steps)), np.nan)
-    for seed, run in enumerate(seeds):
-        for total in run.totals:
-            score_SP[seed, step_index[total.frames]] = total.mean
-    return LearningCurve(agent=agent, game=game, frames=np.array(steps, np.int64), scores=score_SP)
+def _build_curve(
+    agent: str, game: str, step_P: NDArray[np.int64], seeds: list[ScoredRun]
+) -> LearningCurve:
+    score_SP = np.full((len(seeds), len(step_P)), np.nan)
+    for score_P, run in zip(score_SP, seeds, strict=True):
+        totals = run.step_means
+        score_P[np.searchsorted(step_P, totals.frames)] = totals.means
+    return LearningCurve(agent=agent, game=game, frames=step_P, scores=score_SP)

@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+from mlscale.core.data.columns import IrregularTableError
 from mlscale.core.data.numbers import is_missing, is_number
 from mlscale.core.data.tables import InputTable
+from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import (
     find_game,
     get_benchmark_games,
@@ -19,6 +23,9 @@ from mlscale.rl.atari.scores.frame_skip import infer_agent_frame_skip
 from mlscale.rl.atari.scores.iterations import IterationLength, find_iteration_length
 from mlscale.rl.atari.scores.rollover import ScoreRolloverDetector
 from mlscale.rl.atari.scores.vocabulary import clean_name
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
 
 UNKNOWN_FRAMES = -1
 """Placeholder for training frames that a table does not specify."""
@@ -160,6 +167,47 @@ class CellParser:
         if factor is None:
             self.inferred_frame_skips.add(factor := infer_agent_frame_skip(env_id))
         return round(value * factor)
+
+    def parse_frames_column(
+        self, unit: str, step_R: NDArray[np.float64], env_id: str
+    ) -> NDArray[np.int64]:
+        """Apply `parse_frames` to (R,) numbers, in which NaN is an empty cell.
+
+        Raises:
+            IrregularTableError: A number is invalid.
+        """
+        frames_R = np.full(len(step_R), UNKNOWN_FRAMES, np.int64)
+        is_known_R = ~np.isnan(step_R)
+        steps = step_R[is_known_R]
+        if not len(steps):
+            return frames_R
+        try:  # this checks the range, and records the assumptions
+            self.parse_frames(unit, float(steps.min()), 0, env_id)
+            self.parse_frames(unit, float(steps.max()), 0, env_id)
+        except UserError as error:
+            raise IrregularTableError from error
+        length = self.iteration_length if unit == "iteration" else None
+        if length is None:
+            frames_R[is_known_R] = np.rint(steps * self.parse_frames(unit, 1, 0, env_id))
+        elif length.frames is None:
+            frames_R[is_known_R] = convert_to_integers(steps)
+        else:
+            frames_R[is_known_R] = np.rint((steps + length.offset) * length.frames)
+        return frames_R
+
+
+def check_scores(score_R: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return (R,) scores, or raise `IrregularTableError` if `parse_score` would reject one."""
+    if (np.abs(score_R) > MAX_ABS_SCORE).any():
+        raise IrregularTableError
+    return score_R
+
+
+def convert_to_integers(value_R: NDArray[np.float64]) -> NDArray[np.int64]:
+    """Convert (R,) numbers, or raise `IrregularTableError` if `parse_int` would reject one."""
+    if not ((np.abs(value_R) < 2**53) & (np.rint(value_R) == value_R)).all():
+        raise IrregularTableError
+    return value_R.astype(np.int64)
 
 
 def strip_spread(cell: str) -> str:

@@ -11,6 +11,9 @@ import itertools
 import re
 from typing import TYPE_CHECKING
 
+import numpy as np
+
+from mlscale.core.data.columns import IrregularTableError, iter_column_blocks
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import is_missing
 from mlscale.core.errors import UserError
@@ -231,13 +234,29 @@ def _find_better_score_column(table: InputTable, roles: dict[str, int]) -> int:
     if not better:
         return roles["score"]
     keys = [roles[role] for role in ("agent", "game", "seed") if role in roles]
-    runs: dict[int, set[tuple[str, ...]]] = {index: set() for index in (roles["score"], *better)}
-    for _, row in table.rows():
-        for index, column_runs in runs.items():
-            if not is_missing(row[index]) and is_numeric_column(table, [row[index]]):
-                column_runs.add(tuple(str(row[key]) for key in keys))
+    runs = _find_scored_runs(table, keys, [roles["score"], *better])
     complete = [table.names[index] for index in better if runs[index] >= runs[roles["score"]]]
     return _choose_score_column(table, complete) if complete else roles["score"]
+
+
+def _find_scored_runs(
+    table: InputTable, keys: Sequence[int], indices: Sequence[int]
+) -> dict[int, set[tuple[str, ...]]]:
+    """Return for each column the cells in `keys` of the rows in which it has a number."""
+    runs: dict[int, set[tuple[str, ...]]] = {index: set() for index in indices}
+    try:
+        for block in iter_column_blocks(table, cells=keys, numbers=indices):
+            for index, column_runs in runs.items():
+                has_number_R = ~np.isnan(block.numbers[index])
+                cells = [map(str, block.cells[key].select(has_number_R).to_list()) for key in keys]
+                if has_number_R.any():
+                    column_runs.update(zip(*cells, strict=True) if keys else [()])
+    except IrregularTableError:
+        for _, row in table.rows():
+            for index, column_runs in runs.items():
+                if not is_missing(row[index]) and is_numeric_column(table, [row[index]]):
+                    column_runs.add(tuple(str(row[key]) for key in keys))
+    return runs
 
 
 def _choose_score_column(table: InputTable, names: Sequence[str]) -> int:

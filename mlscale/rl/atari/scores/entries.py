@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from mlscale.rl.atari.scores.row_batches import ScoreRowBatch
+
+BatchReader = Callable[[Callable[[str], int], Collection[int]], Iterator["ScoreRowBatch"]]
+"""Takes a function that encodes agent names, and the indices of other columns to include."""
 
 
 class ScoreEntry(NamedTuple):
@@ -42,7 +47,7 @@ class TableLayout:
 
     Attributes:
         entries: Yields every score; can be called repeatedly.
-        long: Column indices by role, if the table can be read column by column.
+        batches: Yields the same scores much faster, or raises `IrregularTableError`.
         unused: Indices of columns that are not used for scoring.
         has_seeds: Whether the file states the seeds.
         has_episodes: Whether entries have episode numbers.
@@ -52,7 +57,7 @@ class TableLayout:
     """
 
     entries: Callable[[], Iterator[ScoreEntry]]
-    long: dict[str, int] | None = None
+    batches: BatchReader | None = None
     unused: tuple[int, ...] = ()
     has_seeds: bool = False
     has_episodes: bool = False

@@ -6,23 +6,27 @@
 The run's score is 280, the mean of the episodes in the last tenth of its steps. A fixed number of
 episodes would give a short run the average of its whole training. Each point of the learning curve
 is the score that the run would have had if it had ended there.
+
+Shape suffixes: P training steps, E episodes.
 """
 
 from __future__ import annotations
 
-import bisect
-import itertools
+from dataclasses import replace
 from typing import TYPE_CHECKING
+
+import numpy as np
 
 from mlscale.core.data.header import normalize_column_name
 from mlscale.rl.atari.scores.dreamer import DREAMER_CURVE_KEY, DREAMER_SCORE_TAG
 from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from numpy.typing import NDArray
 
-    from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep
     from mlscale.rl.atari.scores.cells import CellParser
+    from mlscale.rl.atari.scores.row_batches import Int64Array
+    from mlscale.rl.atari.scores.step_means import StepMeans
 
 FINAL_STEPS_PERCENT = 10
 _EPISODE_METRICS = frozenset(
@@ -48,41 +52,44 @@ def describe_window(name: str, last_episodes: int | None) -> str:
 
 
 def compute_running_means(
-    steps: Sequence[int], returns: Sequence[Sequence[float]], last_episodes: int | None
-) -> list[float]:
-    """Return a run's score at each step.
+    step_P: Int64Array,
+    start_P: Int64Array,
+    return_E: NDArray[np.float64],
+    last_episodes: int | None,
+) -> NDArray[np.float64]:
+    """Return a run's (P,) score at each step.
 
     Args:
-        steps: Training steps in ascending order.
-        returns: The returns of the episodes that ended at each step.
+        step_P: Training steps in ascending order.
+        start_P: Index of the first episode that ended at each step.
+        return_E: The returns of all episodes.
         last_episodes: A fixed number of episodes to average, 0 for all, or None for the default.
     """
-    sums = [0.0, *itertools.accumulate(itertools.chain.from_iterable(returns))]
-    offsets = [0, *itertools.accumulate(map(len, returns))]
-    means = []
-    for index, end in enumerate(offsets[1:]):
-        if last_episodes is None:
-            cutoff = steps[index] * (100 - FINAL_STEPS_PERCENT) // 100
-            first = bisect.bisect_right(steps, cutoff, hi=index)
-            start = max(offsets[first], end - TRAINING_WINDOW_EPISODES)
-        else:
-            start = max(0, end - last_episodes) if last_episodes else 0
-        means.append((sums[end] - sums[start]) / (end - start))
-    return means
+    sums = np.cumsum(np.append(0.0, return_E))
+    end_P = np.append(start_P, len(return_E))[1:]
+    if last_episodes is None:
+        percent = 100 - FINAL_STEPS_PERCENT
+        cutoff_P = step_P // 100 * percent + step_P % 100 * percent // 100  # without overflow
+        first_P = np.minimum(
+            np.searchsorted(step_P, cutoff_P, side="right"), np.arange(len(step_P))
+        )
+        begin_P = np.maximum(start_P[first_P], end_P - TRAINING_WINDOW_EPISODES)
+    else:
+        begin_P = np.maximum(0, end_P - min(last_episodes or len(return_E), len(return_E)))
+    mean_P: NDArray[np.float64] = (sums[end_P] - sums[begin_P]) / (end_P - begin_P)
+    return mean_P
 
 
 def average_logged_episodes(
-    name: str, cells: CellParser, totals: list[MeanScoreAtStep], notes: list[str]
-) -> list[MeanScoreAtStep]:
+    name: str, cells: CellParser, totals: StepMeans, notes: list[str]
+) -> StepMeans:
     """Replace the episode returns in a table of several runs with their running means."""
-    runs = [list(run) for _, run in itertools.groupby(totals, lambda total: total[:3])]
-    if len(runs) == len(totals):
+    if len(totals.find_run_starts()) == len(totals):
         return totals
     cells.applicable_flags.add("--last-episodes")
     notes.append(describe_window(name, cells.last_episodes))
-    averaged = []
-    for run in runs:
-        steps = [total.frames for total in run]
-        means = compute_running_means(steps, [[total.mean] for total in run], cells.last_episodes)
-        averaged += [total._replace(mean=mean) for total, mean in zip(run, means, strict=True)]
-    return averaged
+    means = [
+        compute_running_means(run.frames, np.arange(len(run)), run.means, cells.last_episodes)
+        for run in totals.iter_runs()
+    ]
+    return replace(totals, means=np.concatenate(means))

@@ -11,7 +11,7 @@ The first has a score column. Without one, game names in the header select the t
 otherwise a game column selects the second. pandas leaves the header of its index empty, so an
 unnamed first column also counts as a game column.
 
-The files of some tools are recognized first, in this order. `logs` and `dreamer` read most of them.
+The files of some tools are recognized first, in this order. Most have a module of their own.
 
     Header                              Written by                   A row has
     r,l,t                               Stable-Baselines3's Monitor  an episode
@@ -33,6 +33,7 @@ from mlscale.core.data.numbers import is_missing
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game
 from mlscale.rl.atari.scores.agent_columns import find_statistic_names
 from mlscale.rl.atari.scores.cells import STEP_UNITS, UNKNOWN_FRAMES, CellParser
+from mlscale.rl.atari.scores.columnar import RunColumn, iter_long_batches, iter_wide_batches
 from mlscale.rl.atari.scores.columns import (
     COLUMN_NAMES_BY_ROLE,
     choose_score_metric,
@@ -46,7 +47,8 @@ from mlscale.rl.atari.scores.columns import (
 )
 from mlscale.rl.atari.scores.dreamer import DREAMER_COLUMNS, read_dreamer_layout
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
-from mlscale.rl.atari.scores.logs import is_scalar_log, read_monitor_layout, read_scalar_log_layout
+from mlscale.rl.atari.scores.logs import is_scalar_log, read_scalar_log_layout
+from mlscale.rl.atari.scores.monitors import read_monitor_layout
 from mlscale.rl.atari.scores.names import find_game_in_name, match_cleanrl_name
 from mlscale.rl.atari.scores.seed_names import find_possible_seed_names, find_seed_names
 from mlscale.rl.atari.scores.sources import is_event_file
@@ -191,14 +193,12 @@ def _read_long_layout(
             )
             yield ScoreEntry(line, agent, game, seed, frames, episode, score, env_id, row)
 
-    # Columnar reading is possible only if no row depends on earlier rows.
     used = {role: index for role, index in roles.items() if role not in STEP_UNITS}
     if steps:
         used[steps[0]] = steps[1]
-    by_column = "game" in roles and (seed_index is not None or steps is None)
     return TableLayout(
         entries,
-        long=used if by_column and (steps is None or steps[0] == "frames") else None,
+        batches=functools.partial(iter_long_batches, cells, roles, steps, file_game),
         unused=tuple(index for index in range(len(table.names)) if index not in used.values()),
         has_seeds=seed_index is not None,
         has_episodes=episode_index is not None,
@@ -309,9 +309,13 @@ def _read_agent_columns_layout(
                 if score is not None:
                     yield ScoreEntry(line, agent, game, seed, frames, episode, score, env_id, row)
 
+    is_log = file_game and not roles.keys() & {"agent", "seed", "episode"}
+    runs = {index: RunColumn(name, file_game, 0) for index, name in agents.items()}
+    batches = functools.partial(iter_wide_batches, cells, runs, steps) if is_log and steps else None
     unused = tuple(index for index in others if index not in agents)
     return TableLayout(
         entries,
+        batches=batches,
         unused=unused,
         has_seeds=seed_index is not None,
         has_episodes=episode_index is not None,
@@ -375,7 +379,8 @@ def _read_run_columns_layout(
 ) -> TableLayout:
     """Read a Weights & Biases chart export, with one row per step and one column per run."""
     steps = _find_step_column(table.find_columns(COLUMN_NAMES_BY_ROLE))
-    runs: dict[int, tuple[str, str, int, int]] = {}
+    runs: dict[int, RunColumn] = {}
+    games: dict[int, int] = {}
     names: dict[tuple[str, int, int], str] = {}
     for index, column in columns.items():
         name = column["run"]
@@ -394,21 +399,25 @@ def _read_run_columns_layout(
                 "remove one of them, or give them different agent names",
             )
         names[agent, game, seed] = name
-        runs[index] = agent, env_id, game, seed
+        runs[index] = RunColumn(agent, env_id, seed)
+        games[index] = game
 
     def entries() -> Iterator[ScoreEntry]:
         for line, row in table.rows():
-            for index, (agent, env_id, game, seed) in runs.items():
+            for index, (agent, env_id, seed) in runs.items():
                 score = cells.parse_score(row[index], line)
                 if score is not None:
                     frames = UNKNOWN_FRAMES
                     if steps:
                         frames = cells.parse_frames(steps[0], row[steps[1]], line, env_id)
-                    yield ScoreEntry(line, agent, game, seed, frames, 0, score, env_id)
+                    yield ScoreEntry(line, agent, games[index], seed, frames, 0, score, env_id)
 
     metric = next(iter(columns.values()))["metric"]
     return TableLayout(
         entries,
+        batches=functools.partial(iter_wide_batches, cells, runs, steps)
+        if runs and steps
+        else None,
         has_seeds=all(map(match_cleanrl_name, names.values())),
         score_name=metric,
         notes=(f"scores are from {metric}",),

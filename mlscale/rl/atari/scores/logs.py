@@ -1,22 +1,24 @@
-"""Logs of a single training run: TensorBoard scalars, and the files of RL libraries."""
+"""Logs of a single training run: TensorBoard scalars, and the files of RL libraries.
+
+Shape suffixes: R rows, E episodes, P training steps.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import itertools
-import re
+import bisect
 import zipfile
+from dataclasses import replace
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.data.columns import IrregularTableError, read_number_columns
 from mlscale.core.data.expansion import check_zip_expansion
 from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.tables import InputTable
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
+from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser, check_scores
 from mlscale.rl.atari.scores.columns import (
     NoScoresError,
     choose_score_metric,
@@ -26,7 +28,6 @@ from mlscale.rl.atari.scores.columns import (
 )
 from mlscale.rl.atari.scores.dreamer import DREAMER_SCORE_TAG
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
-from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES
 from mlscale.rl.atari.scores.episode_windows import (
     average_logged_episodes,
     compute_running_means,
@@ -34,16 +35,20 @@ from mlscale.rl.atari.scores.episode_windows import (
     is_episode_metric,
 )
 from mlscale.rl.atari.scores.events import read_tensorboard_events
-from mlscale.rl.atari.scores.frame_skip import infer_monitor_frame_skip
 from mlscale.rl.atari.scores.iterations import get_consecutive_step_length, is_dopamine_tag
 from mlscale.rl.atari.scores.rllib import RLLIB_SCORE_COLUMNS
+from mlscale.rl.atari.scores.row_batches import ScoreRowBatch
+from mlscale.rl.atari.scores.step_means import find_group_starts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
     from pathlib import Path
 
-    from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep
+    from numpy.typing import NDArray
+
+    from mlscale.rl.atari.scores.row_batches import Int64Array
     from mlscale.rl.atari.scores.sources import ScoreSource
+    from mlscale.rl.atari.scores.step_means import StepMeans
 
 CLEANRL_EVALUATION_TAG = "eval/episodic_return"
 """With `--save-model`, CleanRL evaluates the final model and logs episode i at step i."""
@@ -51,17 +56,11 @@ CLEANRL_EVALUATION_NOTE = (
     f"{CLEANRL_EVALUATION_TAG} has the episodes of one final evaluation, which are averaged"
 )
 MONITOR_SCORE_NAME = "training episodes"
-MAX_MONITOR_GAP_S = 600.0
-"""A monitor that starts this long after another one has ended belongs to a different run."""
 GAME_IN_PATH_HINT = (
     "pass one game with --games, or put the game in the file or directory name, e.g. dqn_pong.csv "
     "or pong/PPO_1/"
 )
 SEPARATE_RUNS_HINT = "give each training run its own directory"
-UNKNOWN_FRAME_SKIP_NOTE = (
-    "the frame skip is not recorded, so training frames and the learning curve are omitted; pass "
-    "--frame-skip 1 if the monitor wraps the bare emulator, or 4 if it counts agent steps"
-)
 NOTES_BY_LOGGED_METRIC = {
     normalize_column_name("rollout/ep_rew_mean"): (
         "rollout/ep_rew_mean averages training episodes; it is the game score only if Monitor "
@@ -137,23 +136,22 @@ def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -
 
 
 def average_final_evaluation(
-    layout: TableLayout, cells: CellParser, totals: list[MeanScoreAtStep], notes: list[str]
-) -> list[MeanScoreAtStep]:
+    layout: TableLayout, cells: CellParser, totals: StepMeans, notes: list[str]
+) -> StepMeans:
     """Average the exported episodes of CleanRL's evaluation, whose steps are their indices."""
     if normalize_column_name(layout.score_name) != normalize_column_name(CLEANRL_EVALUATION_TAG):
         return totals
     frames_per_step = cells.frame_skip or max(cells.inferred_frame_skips, default=0)
-    runs = [list(run) for _, run in itertools.groupby(totals, lambda total: total[:3])]
-    gaps = [late.frames - early.frames for run in runs for early, late in itertools.pairwise(run)]
-    if not gaps or max(gaps) > frames_per_step:
+    gaps = totals.compute_gaps()
+    if not len(gaps) or gaps.max() > frames_per_step:
         return totals
     notes.append(CLEANRL_EVALUATION_NOTE)
-    return [total._replace(frames=UNKNOWN_FRAMES) for total in totals]
+    return replace(totals, frames=np.full_like(totals.frames, UNKNOWN_FRAMES))
 
 
 def renumber_consecutive_steps(
-    layout: TableLayout, cells: CellParser, totals: list[MeanScoreAtStep], notes: list[str]
-) -> list[MeanScoreAtStep]:
+    layout: TableLayout, cells: CellParser, totals: StepMeans, notes: list[str]
+) -> StepMeans:
     """Read steps such as 0, 1, 2 as iterations. They count episodes, since no game takes one step.
 
     The frames are then unknown, unless `--frames-per-iteration` gives them. Without it, whole
@@ -164,24 +162,20 @@ def renumber_consecutive_steps(
     if not is_converted or layout.score_name == MONITOR_SCORE_NAME:
         return totals
     (frame_skip,) = frame_skips
-    gaps = {
-        late.frames - early.frames
-        for early, late in itertools.pairwise(totals)
-        if early[:3] == late[:3]
-    }
-    if gaps != {frame_skip}:
+    gaps = totals.compute_gaps()
+    if not len(gaps) or (gaps != frame_skip).any():
         return totals
     cells.inferred_frame_skips.clear()
     cells.applicable_flags.remove("--frame-skip")
     cells.applicable_flags.add("--frames-per-iteration")
-    starts_at_zero = any(total.frames == 0 for total in totals)
+    starts_at_zero = bool((totals.frames == 0).any())
     length = get_consecutive_step_length(cells.frames_per_iteration, starts_at_zero=starts_at_zero)
     cells.iteration_length = length
-    totals = [
-        total._replace(frames=(total.frames // frame_skip + length.offset) * (length.frames or 1))
-        for total in totals
-    ]
-    is_per_game = length.frames is None and all(float(total.mean).is_integer() for total in totals)
+    iterations = totals.frames // frame_skip + length.offset
+    if int(iterations.max()) * (length.frames or 1) >= 2**60:
+        raise cells.table.error(f"--frames-per-iteration {length.frames} is implausibly large")
+    totals = replace(totals, frames=iterations * (length.frames or 1))
+    is_per_game = length.frames is None and (np.rint(totals.means) == totals.means).all()
     if is_per_game and not layout.has_episodes and not is_episode_metric(layout.score_name):
         return average_logged_episodes(layout.score_name, cells, totals, notes)
     return totals
@@ -217,144 +211,98 @@ def read_scalar_log_layout(
         steps = steps if cells.frame_skip else ("frames", steps[1])
     elif is_dopamine_tag(cells.tag):
         steps = "iteration", steps[1]
-    points = [] if game is None else _read_points(table, cells, score_index, steps, env_id)
+    frames_E = np.empty(0, np.int64)
+    score_E = np.empty(0)
     if game is not None:
-        cells.rollovers.add(game, np.array([score for *_, scores in points for score in scores]))
+        try:
+            frames_E, score_E = _read_points_by_column(table, cells, score_index, steps, env_id)
+        except IrregularTableError:
+            frames_E, score_E = _read_points(table, cells, score_index, steps, env_id)
+        cells.rollovers.add(game, score_E)
+    start_P = find_group_starts(frames_E)
+    frames_P = frames_E[start_P]
 
     metric = normalize_column_name(name)
     notes = [NOTES_BY_LOGGED_METRIC[metric]] if metric in NOTES_BY_LOGGED_METRIC else []
-    means = [fmean(scores) for *_, scores in points]
     if is_episode_metric(name):
         cells.applicable_flags.add("--last-episodes")
         notes.append(describe_window(name, cells.last_episodes))
-        means = compute_running_means(
-            [frames for _, frames, _ in points],
-            [scores for *_, scores in points],
-            cells.last_episodes,
-        )
-
-    def entries() -> Iterator[ScoreEntry]:
-        for (line, frames, _), mean in zip(points, means, strict=True):
-            if game is not None:
-                yield ScoreEntry(line, "", game, 0, frames, 0, mean, env_id)
+        mean_P = compute_running_means(frames_P, start_P, score_E, cells.last_episodes)
+    else:
+        mean_P = _average_by_step(start_P, score_E)
 
     notes += describe_score_choice(table, name)
-    return TableLayout(entries, score_name=name, is_averaged=True, notes=tuple(notes))
+    layout = _make_curve_layout(env_id, game or 0, frames_P, mean_P)
+    return replace(layout, score_name=name, is_averaged=True, notes=tuple(notes))
+
+
+def _make_curve_layout(
+    env_id: str, game: int, frames_P: Int64Array, mean_P: NDArray[np.float64]
+) -> TableLayout:
+    def entries() -> Iterator[ScoreEntry]:
+        for frames, mean in zip(frames_P.tolist(), mean_P.tolist(), strict=True):
+            yield ScoreEntry(0, "", game, 0, frames, 0, mean, env_id)
+
+    def batches(encode_agent: Callable[[str], int], _: Collection[int]) -> Iterator[ScoreRowBatch]:
+        zero_P = np.zeros_like(frames_P)
+        if len(frames_P):
+            yield ScoreRowBatch(
+                zero_P + encode_agent(""), zero_P + game, zero_P, frames_P, None, mean_P
+            )
+
+    return TableLayout(entries, batches)
+
+
+def _average_by_step(start_P: Int64Array, score_E: NDArray[np.float64]) -> NDArray[np.float64]:
+    mean_P = score_E[start_P]
+    end_P = np.append(start_P, len(score_E))[1:]
+    for index in np.flatnonzero(end_P - start_P > 1):
+        mean_P[index] = fmean(score_E[start_P[index] : end_P[index]].tolist())
+    return mean_P
 
 
 def _read_points(
     table: InputTable, cells: CellParser, score_index: int, steps: tuple[str, int], env_id: str
-) -> list[tuple[int, int, list[float]]]:
-    """Return the line, training frames and scores of each step of a log."""
-    points: list[tuple[int, int, list[float]]] = []
+) -> tuple[Int64Array, NDArray[np.float64]]:
+    """Return the (E,) training frames and scores of a log, without the steps that it repeats."""
+    all_frames: list[int] = []
+    scores: list[float] = []
     for line, row in table.rows():
         score = cells.parse_score(row[score_index], line)
         if score is None:  # the logger writes a row whenever any metric is dumped
             continue
         frames = cells.parse_frames(steps[0], row[steps[1]], line, env_id)
-        if points and frames < points[-1][1]:
+        if all_frames and frames < all_frames[-1]:
             # A run that resumes from a checkpoint repeats only its most recent steps
-            if frames <= (points[0][1] + points[-1][1]) / 2:
+            if 2 * frames <= all_frames[0] + all_frames[-1]:
                 raise table.error(
                     f"{table.names[steps[1]]} goes back to {row[steps[1]]}, so the log contains "
                     "several runs",
                     SEPARATE_RUNS_HINT,
                     line=line,
                 )
-            points = [point for point in points if point[1] < frames]
-        if not points or frames != points[-1][1]:
-            points.append((line, frames, []))
-        points[-1][2].append(score)
-    return points
+            num_kept = bisect.bisect_left(all_frames, frames)
+            del all_frames[num_kept:], scores[num_kept:]
+        all_frames.append(frames)
+        scores.append(score)
+    return np.array(all_frames, np.int64), np.array(scores)
 
 
-def read_monitor_layout(
-    tables: Sequence[InputTable], cells: CellParser, source: ScoreSource
-) -> TableLayout:
-    """Read a run's Stable-Baselines3 monitor files, one per parallel environment.
-
-    A row is a training episode: its return, length in steps, and end time. A score is the mean of
-    `TRAINING_WINDOW_EPISODES` consecutive episodes, aligned so that the last window ends with the
-    run. If the frame skip is unknown, only that window is read.
-
-    Raises:
-        UserError: The game is unknown, or the files are from different runs.
-    """
-    first = tables[0]
-    headers = [_read_monitor_header(table) for table in tables]
-    saved_ids = (header.get("env_id") for header in headers)
-    env_ids = {(source.game if saved in (None, "None") else saved) or "" for saved in saved_ids}
-    if "" in env_ids:
-        raise first.error(
-            "cannot determine the game: the first line has no env_id", GAME_IN_PATH_HINT
-        )
-    if len(env_ids) > 1:
-        raise first.error(
-            f"the directory contains monitor files for several games: {', '.join(sorted(env_ids))}",
-            SEPARATE_RUNS_HINT,
-        )
-    env_id = env_ids.pop()
-    game = cells.parse_game(env_id, 1)
-
-    episodes = read_monitor_episodes(tables, cells)
-    scores = [score for *_, score in episodes]
-    steps = list(itertools.accumulate(length for _, length, _ in episodes))
-    cells.applicable_flags.update(["--frame-skip", "--last-episodes"])
-    window = TRAINING_WINDOW_EPISODES
-    if cells.last_episodes is not None:
-        window = cells.last_episodes or max(len(scores), 1)
-    frame_skip = cells.frame_skip
-    if frame_skip is None:
-        frame_skip = infer_monitor_frame_skip(str(headers[0].get("env_id")), source.settings)
-        cells.inferred_frame_skips.update(filter(None, [frame_skip]))
-    if game is not None:
-        cells.rollovers.add(game, np.array(scores))
-
-    def entries() -> Iterator[ScoreEntry]:
-        first_end = len(scores) % window or window
-        ends = range(first_end, len(scores) + 1, window)
-        for end in ends if frame_skip else ends[-1:]:
-            if game is not None:
-                score = fmean(scores[max(0, end - window) : end])
-                frames = frame_skip * steps[end - 1] if frame_skip else UNKNOWN_FRAMES
-                yield ScoreEntry(end, "", game, 0, frames, 0, score, env_id)
-
-    notes = () if frame_skip else (UNKNOWN_FRAME_SKIP_NOTE,)
-    return TableLayout(entries, score_name=MONITOR_SCORE_NAME, notes=notes)
-
-
-def read_monitor_episodes(
-    tables: Sequence[InputTable], cells: CellParser
-) -> list[tuple[float, int, float]]:
-    """Return the end time, length and return of all episodes, in the order in which they ended."""
-    headers = [_read_monitor_header(table) for table in tables]
-    episodes: list[tuple[float, int, float]] = []
-    last_start = max(header.get("t_start", 0.0) for header in headers)
-    for table, header in zip(tables, headers, strict=True):
-        parser = CellParser(table)
-        end_time = None
-        for line, row in table.rows():
-            length = parser.parse_int("length", row[1], line)
-            score = parser.parse_score(row[0], line)
-            end_time = header.get("t_start", 0.0) + (
-                table.parse_number(row[2], "time", line) or 0.0
-            )
-            if score is None:
-                cells.num_missing += 1
-            else:
-                episodes.append((end_time, length, score))
-        if end_time is not None and last_start > end_time + MAX_MONITOR_GAP_S:
-            raise table.error(
-                "this monitor file ended before another one in its directory started",
-                SEPARATE_RUNS_HINT,
-            )
-    return sorted(episodes)
-
-
-def _read_monitor_header(monitor: InputTable) -> dict[str, Any]:
-    """Parse the JSON header line of a Stable-Baselines3 monitor file."""
-    for line in monitor.preamble:
-        if match := re.search(r"\{.*\}", line):
-            with contextlib.suppress(ValueError):
-                return dict(parse_json(match[0]))
-    return {}
+def _read_points_by_column(
+    table: InputTable, cells: CellParser, score_index: int, steps: tuple[str, int], env_id: str
+) -> tuple[Int64Array, NDArray[np.float64]]:
+    """Return the result of `_read_points`, or raise `IrregularTableError` instead of its errors."""
+    score_R, step_R = read_number_columns(table, [score_index, steps[1]])
+    has_score_R = ~np.isnan(score_R)
+    score_E = check_scores(score_R[has_score_R])
+    frames_E = cells.parse_frames_column(steps[0], step_R[has_score_R], env_id)
+    resumes = np.flatnonzero(np.diff(frames_E) < 0) + 1
+    if not len(resumes):
+        return frames_E, score_E
+    if (2 * frames_E[resumes] <= frames_E[0] + frames_E[resumes - 1]).any():
+        raise IrregularTableError
+    # A row is kept if it precedes the step of every later resumption.
+    limit_E = np.full_like(frames_E, np.iinfo(np.int64).max)
+    limit_E[resumes - 1] = frames_E[resumes]
+    is_kept_E = frames_E < np.minimum.accumulate(limit_E[::-1])[::-1]
+    return frames_E[is_kept_E], score_E[is_kept_E]

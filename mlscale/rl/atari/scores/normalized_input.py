@@ -44,5 +44,6 @@ def restore_raw_scores(
 def _restore_run(run: ScoredRun, reference: ReferenceScores) -> ScoredRun:
     game = get_benchmark_games()[run.game].rom_id
     random, human = reference.random[game], reference.human[game]
-    totals = [total._replace(mean=random + total.mean * (human - random)) for total in run.totals]
+    means = random + run.step_means.means * (human - random)
+    totals = dataclasses.replace(run.step_means, means=means)
     return dataclasses.replace(run, totals=totals)

@@ -7,14 +7,13 @@ algorithms or hyperparameters become separate agents. Any other difference is an
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.columns import get_score_kind
 from mlscale.rl.atari.scores.names import (
@@ -29,10 +28,11 @@ from mlscale.rl.atari.scores.settings import (
     find_settings_conflict,
 )
 from mlscale.rl.atari.scores.sources import ScoreSource
+from mlscale.rl.atari.scores.step_means import MeanScoreAtStep, StepMeans
 from mlscale.rl.atari.scores.vocabulary import ALGORITHM_WORDS, split_words
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterator, Sequence
+    from collections.abc import Hashable, Iterator
 
     from mlscale.rl.atari.scores.settings import CellValue
 
@@ -71,12 +71,17 @@ class ScoredRun:
     agent: str
     game: int
     seed: int | None
-    totals: list[MeanScoreAtStep]
+    totals: Sequence[MeanScoreAtStep]
     progress_unit: str = "frames"
     env_ids: Collection[str] = ()
     score_name: str = ""
     columns: dict[str, ColumnValues] = field(default_factory=dict)
     evaluated_frames: int | None = None
+
+    @property
+    def step_means(self) -> StepMeans:
+        """The `totals` as arrays."""
+        return StepMeans.from_rows(self.totals)
 
     @property
     def has_frames(self) -> bool:
@@ -337,12 +342,12 @@ def _get_notes(subject: str, runs: Sequence[ScoredRun]) -> Iterator[tuple[str, s
             f"seeds end at different training steps, e.g. {min(ends):,} and {max(ends):,} {unit} "
             f"for {subject}; each seed's last score is used",
         )
-    curves: dict[tuple[tuple[int, float], ...], ScoredRun] = {}
+    curves: dict[int, ScoredRun] = {}
     for run in runs if other is not None else ():
-        curve = tuple((total.frames, total.mean) for total in run.totals)
-        first = curves.setdefault(curve, run)
+        totals = run.step_means
+        first = curves.setdefault(hash((totals.frames.tobytes(), totals.means.tobytes())), run)
         if (
             first.source is not run.source
-            and len({mean for _, mean in curve}) >= MIN_SCORES_TO_DETECT_COPY
+            and len(set(totals.means.tolist())) >= MIN_SCORES_TO_DETECT_COPY
         ):
             yield "copy", f"{first.file} and {run.file} have identical scores; one may be a copy"

@@ -22,7 +22,6 @@ from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.episode_notes import TRUNCATION_NOTES
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game
-from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep
 from mlscale.rl.atari.scores.agent_runs import build_agent_runs
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES, describe_trend
@@ -30,6 +29,7 @@ from mlscale.rl.atari.scores.names import parse_score_path
 from mlscale.rl.atari.scores.pooling import ScoredRun, assign_runs, group_runs
 from mlscale.rl.atari.scores.saved_settings import read_settings
 from mlscale.rl.atari.scores.sources import ScoreSource, is_score_file
+from mlscale.rl.atari.scores.step_means import MeanScoreAtStep
 from mlscale.rl.atari.user_env import games as played
 from mlscale.rl.atari.user_env.settings import EnvSettings, match_protocol
 

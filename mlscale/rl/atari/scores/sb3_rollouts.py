@@ -19,7 +19,7 @@ from mlscale.rl.atari.scores.cells import CellParser
 from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES
 from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES
 from mlscale.rl.atari.scores.events import read_tensorboard_events
-from mlscale.rl.atari.scores.logs import read_monitor_episodes
+from mlscale.rl.atari.scores.monitors import MonitorEpisodes, read_monitor_episodes
 from mlscale.rl.atari.scores.sources import is_event_file
 
 if TYPE_CHECKING:
@@ -32,23 +32,21 @@ ROLLOUT_TAGS = ("rollout/ep_rew_mean", "rollout/ep_len_mean")
 MAX_COMPARED_POINTS = 20
 
 
-def load_monitor_episodes(files: Sequence[Path]) -> list[tuple[float, int, float]]:
-    """Return the end time, length and return of each episode, or none if a file is malformed."""
-    try:
-        with contextlib.ExitStack() as stack:
-            tables = [
-                stack.enter_context(open_table(file, known=KNOWN_COLUMN_NAMES)) for file in files
-            ]
-            is_monitor = all(table.names[:3] == ("r", "l", "t") for table in tables)
-            return read_monitor_episodes(tables, CellParser(tables[0])) if is_monitor else []
-    except UserError:  # reported when the log is read
-        return []
+def load_monitor_episodes(files: Sequence[Path]) -> MonitorEpisodes:
+    """Return the episodes of a run's monitor files, or none if a file is malformed."""
+    # An error is reported when the log is read.
+    with contextlib.suppress(UserError), contextlib.ExitStack() as stack:
+        tables = [stack.enter_context(open_table(file, known=KNOWN_COLUMN_NAMES)) for file in files]
+        if all(table.names[:3] == ("r", "l", "t") for table in tables):
+            return read_monitor_episodes(tables, CellParser(tables[0]))
+    return MonitorEpisodes(np.empty(0), np.empty(0, np.int64), np.empty(0))
 
 
 def read_monitor_rollouts(files: Sequence[Path]) -> FloatArray:
     """Return the (E, 2) means that the logger would record after each episode of a run."""
     episodes = load_monitor_episodes(files)
-    sums_E2 = np.cumsum([(0.0, 0), *((score, length) for _, length, score in episodes)], axis=0)
+    values_E2 = np.column_stack([episodes.scores, episodes.lengths])
+    sums_E2 = np.cumsum(np.vstack([np.zeros(2), values_E2]), axis=0)
     end_E = np.arange(1, len(sums_E2))
     start_E = np.maximum(end_E - TRAINING_WINDOW_EPISODES, 0)
     means_E2: FloatArray = (sums_E2[end_E] - sums_E2[start_E]) / (end_E - start_E)[:, None]

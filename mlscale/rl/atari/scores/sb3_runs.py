@@ -96,7 +96,7 @@ def _select_monitors(monitors: list[ScoreSource], root: Path) -> list[ScoreSourc
     if not evaluation or not training:
         return monitors
     evaluation_ends, training_ends = (
-        [end for log in logs for end, _, _ in load_monitor_episodes(log.files)]
+        [end for log in logs for end in load_monitor_episodes(log.files).end_times.tolist()]
         for logs in (evaluation, training)
     )
     is_final = min(evaluation_ends, default=-np.inf) >= max(training_ends, default=0.0)

@@ -8,16 +8,18 @@ are classified by name, and by their values if the name is unknown.
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import re
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from mlscale.core.data.columns import IrregularTableError, iter_column_blocks
+import numpy as np
+
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import is_missing, parse_number
-from mlscale.rl.atari.scores import accumulate, vocabulary
+from mlscale.rl.atari.scores import vocabulary
 from mlscale.rl.atari.scores.columns import COLUMN_NAMES_BY_ROLE
 from mlscale.rl.atari.scores.names import (
     RUN_NUMBER_PATTERN,
@@ -25,6 +27,8 @@ from mlscale.rl.atari.scores.names import (
     TIMESTAMP_PATTERN,
     match_cleanrl_name,
 )
+from mlscale.rl.atari.scores.row_batches import merge_small_batches, reread_batches
+from mlscale.rl.atari.scores.step_means import find_group_starts
 from mlscale.rl.atari.scores.vocabulary import (
     NORMALIZED_SCORE_PATTERN,
     clean_name,
@@ -33,19 +37,21 @@ from mlscale.rl.atari.scores.vocabulary import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from mlscale.core.data.tables import InputTable
-    from mlscale.rl.atari.scores.cells import CellParser
     from mlscale.rl.atari.scores.entries import TableLayout
+    from mlscale.rl.atari.scores.row_batches import Int64Array, ScoreRowBatch
 
 ColumnKind = Literal["measurement", "run", "progress", "scheduled", "setting", "unknown"]
 CellValue = float | str
-RunKey = tuple[str, int, int | None]
+RunKey = tuple[str, int, int]
 """Agent, game and seed."""
 
 MAX_SETTING_VALUES = 32
 """An unknown column with more distinct values than this in one run is a measurement."""
+MIN_BATCH_ROWS = 1 << 19
+"""Each run costs Python code once per batch, and the runs of a table may be interleaved."""
 _RUN_ID = re.compile(r"[a-z]+-[a-z]+-\d+|(?=.*\d)[0-9a-f-]{8,}|\d+:\d\d(:\d\d)?|\d+/\d+/\d+.*")
 """Weights & Biases' generated run names, hashes, clock times and dates."""
 _SETTING_NAME = re.compile(
@@ -110,6 +116,16 @@ def classify_column(name: str) -> ColumnKind:
     return next((kind for kind, known in kinds.items() if words & known), "unknown")
 
 
+class _Segment(NamedTuple):
+    """Consecutive rows of a run with the same cell in some column."""
+
+    cell: Any
+    num_rows: int
+    first_frames: int
+    last_frames: int
+    is_ordered: bool
+
+
 @dataclass(slots=True)
 class ColumnValues:
     """The values that one score table column takes within a run, used to detect settings.
@@ -130,6 +146,11 @@ class ColumnValues:
     is_ordered: bool = True
     counts: Counter[CellValue] = field(default_factory=Counter)
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the column has too many values for a setting, so that no more are added."""
+        return len(self.counts) > MAX_SETTING_VALUES
+
     def add(self, value: CellValue, frames: int) -> None:
         """Add the value of the run's next row."""
         if self.last is not None:
@@ -138,17 +159,23 @@ class ColumnValues:
         self.last = frames, value
         self.counts[value] += 1
 
+    def add_segment(self, value: CellValue, segment: _Segment) -> None:
+        """Add consecutive rows of the run that have the same value."""
+        self.add(value, segment.first_frames)
+        if not self.is_full:
+            self.is_ordered &= segment.is_ordered
+            self.last = segment.last_frames, value
+            self.counts[value] += segment.num_rows - 1
+
 
 def collect_setting_columns(
-    cells: CellParser, layout: TableLayout, ignore_columns: Collection[str]
+    table: InputTable, layout: TableLayout, agents: Sequence[str], ignore_columns: Collection[str]
 ) -> dict[RunKey, dict[str, ColumnValues]]:
     """Collect each run's values in the non-score columns that may hold hyperparameters.
 
     Returns:
-        Each run's columns by folded name. In a large table, columns that are constant for every
-        agent and game are stored once, with the seed None.
+        Each run's columns by folded name.
     """
-    table = cells.table
     ignored = set(map(normalize_column_name, ignore_columns))
     names = {
         index: name
@@ -157,62 +184,57 @@ def collect_setting_columns(
         and classify_column(name) != "measurement"
     }
     by_run: dict[RunKey, dict[str, ColumnValues]] = {}
-    for index, triples in _scan_large_table(cells, layout, names).items():
-        name = names[index]
-        if len(triples) == len({triple[:2] for triple in triples}):
-            for agent, game, cell in triples:
-                values = ColumnValues(name, counts=Counter([_parse_value(table, cell, None)]))
-                by_run.setdefault((agent, game, None), {})[normalize_column_name(name)] = values
-            del names[index]
-        elif len(triples) > accumulate.ROWS_PER_CHUNK and classify_column(name) == "unknown":
-            del names[index]
-    keys = {index: normalize_column_name(name) for index, name in names.items()}
-    for entry in layout.entries() if names else ():
-        columns = by_run.setdefault((entry.agent, entry.game, entry.seed), {})
+    batches = reread_batches(layout, agents, names) if names else ()
+    for batch in merge_small_batches(batches, MIN_BATCH_ROWS):
+        rows, run_starts = batch.sort_by_run()
+        runs = [rows.get_run(start) for start in run_starts.tolist()]
         for index, name in names.items():
-            column = columns.get(keys[index])
-            if column is None:
-                column = columns[keys[index]] = ColumnValues(name, entry.frames)
-            if len(column.counts) <= MAX_SETTING_VALUES:
-                cell = entry.row[index]
-                if classify_column(name) == "run":
-                    column.add(str(cell), entry.frames)
-                    continue
-                seed = r"\d+" if "run" in split_words(name) else str(entry.seed)
-                seed_pattern = seed if classify_column(name) == "unknown" else None
-                column.add(_parse_value(table, cell, seed_pattern), entry.frames)
+            key = normalize_column_name(name)
+            run_segments = _split_segments(rows, index, run_starts)
+            for (agent, game, seed), segments in zip(runs, run_segments, strict=True):
+                columns = by_run.setdefault((agents[agent], game, seed), {})
+                for segment in segments:
+                    if key not in columns:
+                        columns[key] = ColumnValues(name, segment.first_frames)
+                    if columns[key].is_full:
+                        break
+                    value = _parse_setting(table, name, segment.cell, seed)
+                    columns[key].add_segment(value, segment)
     return by_run
 
 
-def _scan_large_table(
-    cells: CellParser, layout: TableLayout, names: Mapping[int, str]
-) -> dict[int, set[tuple[str, int, str]]]:
-    """Return each column's distinct (agent, game, cell), without reading the table row by row."""
-    table = cells.table
-    roles = layout.long
-    is_large = (
-        table.text is not None
-        and table.text.path.stat().st_size >= accumulate.MIN_COLUMNAR_READ_BYTES
-    )
-    if not names or roles is None or not is_large:
-        return {}
-    import pyarrow as pa  # type: ignore[import-untyped]
+def _split_segments(
+    rows: ScoreRowBatch, index: int, run_starts: Int64Array
+) -> Iterator[Iterator[_Segment]]:
+    """Yield each run's segments in one column. The rows must be sorted by run."""
+    column = rows.cells[index]
+    starts = find_group_starts(rows.agents, rows.games, rows.seeds, column.codes)
+    lasts = np.append(starts[1:], len(rows)) - 1
+    num_descents = np.cumsum(np.diff(rows.frames, prepend=rows.frames[0]) < 0)
 
-    keys = {role: roles[role] for role in ("agent", "game") if role in roles}
-    distinct: dict[int, set[tuple[str, int, str]]] = {index: set() for index in names}
-    try:
-        for block in iter_column_blocks(table, texts=[*keys.values(), *names], numbers=()):
-            for index, triples in distinct.items():
-                if len(triples) > accumulate.ROWS_PER_CHUNK:
-                    continue
-                columns = {role: block[key] for role, key in keys.items()} | {"cell": block[index]}
-                for row in pa.table(columns).group_by(list(columns)).aggregate([]).to_pylist():
-                    game = cells.parse_game(row["game"], 0) if row["game"].strip() else None
-                    if game is not None:
-                        triples.add((clean_name(row.get("agent")), game, row["cell"]))
-    except IrregularTableError:
-        return {}
-    return distinct
+    def get_segment(number: int) -> _Segment:
+        first = starts.item(number)
+        last = lasts.item(number)
+        return _Segment(
+            cell=column.values[column.codes.item(first)],
+            num_rows=last - first + 1,
+            first_frames=rows.frames.item(first),
+            last_frames=rows.frames.item(last),
+            is_ordered=num_descents.item(first) == num_descents.item(last),
+        )
+
+    bounds = [*np.searchsorted(starts, run_starts).tolist(), len(starts)]
+    for start, end in itertools.pairwise(bounds):
+        yield map(get_segment, range(start, end))
+
+
+def _parse_setting(table: InputTable, name: str, cell: Any, seed: int) -> CellValue:
+    kind = classify_column(name)
+    if kind == "run":
+        return str(cell)
+    if kind != "unknown":
+        return _parse_value(table, cell, None)
+    return _parse_value(table, cell, r"\d+" if "run" in split_words(name) else str(seed))
 
 
 def _parse_value(table: InputTable, cell: Any, seed: str | None) -> CellValue:

@@ -21,7 +21,6 @@ from mlscale.rl.atari.scores.accumulate import (
     AgentNameEncoder,
     TooManySeedsOrStepsError,
     accumulate_table_scores,
-    iter_row_batches,
 )
 from mlscale.rl.atari.scores.agent_columns import find_statistic_names
 from mlscale.rl.atari.scores.agent_runs import build_agent_runs
@@ -42,6 +41,7 @@ from mlscale.rl.atari.scores.opening import open_source
 from mlscale.rl.atari.scores.pooling import ScoredRun, group_runs
 from mlscale.rl.atari.scores.precedence import find_common_scores, prefer_evaluations
 from mlscale.rl.atari.scores.recorded_games import find_recorded_files, read_recorded_agents
+from mlscale.rl.atari.scores.row_batches import iter_entry_batches
 from mlscale.rl.atari.scores.sb3_runs import drop_repeated_logs
 from mlscale.rl.atari.scores.seed_names import merge_seed_names, restore_agent_names
 from mlscale.rl.atari.scores.settings import classify_column, collect_setting_columns
@@ -285,12 +285,14 @@ def _read_runs(
         raise table.error(str(error), "check that the seed and step columns are correct") from None
     notes = list(_get_reader_notes(layout, cells, agents))
     _reject_duplicate_rows(table, layout, totals, source)
-    all_totals = list(totals.iter_means())  # sorted by code, so agents keep the order of the file
+    all_totals = totals.compute_means()  # sorted by code, so agents keep the order of the file
     statistics = find_statistic_names(agents)  # a table with one row per agent can have them too
     if statistics and len(statistics) < len(agents):
-        all_totals = [total for total in all_totals if agents[total[0]] not in statistics]
+        all_totals = all_totals[
+            np.array([name not in statistics for name in agents])[all_totals.agents]
+        ]
         notes.append(f"not used, because they are not agents: {', '.join(sorted(statistics))}")
-    columns = collect_setting_columns(cells, layout, ignore_columns)
+    columns = collect_setting_columns(table, layout, agents, ignore_columns)
     if layout.has_episodes and not cells.iteration_length and not source.is_evaluation:
         all_totals, is_training_log = select_episodes(layout, cells, agents, all_totals, notes)
         columns = drop_changing_columns(columns) if is_training_log else columns
@@ -308,7 +310,8 @@ def _read_runs(
             key = entry.agent, entry.game, entry.seed
             env_ids_by_run.setdefault(key, set()).add(clean_name(entry.env_id))
     runs = []
-    for (agent, game, seed), run_totals in itertools.groupby(all_totals, lambda total: total[:3]):
+    for run_totals in all_totals.iter_runs():
+        agent, game, seed, *_ = run_totals[0]
         key = agents[agent], game, seed
         runs.append(
             ScoredRun(
@@ -317,11 +320,11 @@ def _read_runs(
                 agent=agents[agent],
                 game=game,
                 seed=seed if layout.has_seeds else None,
-                totals=list(run_totals),
+                totals=run_totals,
                 progress_unit=cells.progress_unit,
                 env_ids=sorted(env_ids_by_run.get(key, env_ids[game])),
                 score_name=layout.score_name,
-                columns=columns.get((agents[agent], game, None), {}) | columns.get(key, {}),
+                columns=columns.get(key, {}),
             )
         )
     if not layout.has_seeds:
@@ -374,7 +377,7 @@ def _reject_duplicate_rows(
         candidates = suspects[start : start + MAX_DUPLICATE_CANDIDATES]
         agents = AgentNameEncoder(table)
         seen: dict[tuple[Any, ...], ScoreEntry] = {}
-        for chunk, rows in iter_row_batches(layout, agents):
+        for chunk, rows in iter_entry_batches(layout, agents.encode):
             for index in np.flatnonzero(np.isin(totals.encode_row_keys(rows), candidates)):
                 entry = chunk[index]
                 first = seen.setdefault(entry[1:6], entry)

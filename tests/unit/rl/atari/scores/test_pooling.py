@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from platforms import native
 
+from mlscale.core.data import columns
 from mlscale.core.errors import UserError
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
 from mlscale.rl.atari.config import EvalConfig, ScoreConfig
-from mlscale.rl.atari.scores import accumulate
 from mlscale.rl.atari.scores.table import read_scores
 
 Write = Callable[[Mapping[str, str]], Path]
@@ -354,7 +354,7 @@ def test_read_scores_pools_seeds_that_differ_in_non_setting_columns(
 def test_columnar_reader_applies_rollover_and_pooling_checks(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accumulate, "MIN_COLUMNAR_READ_BYTES", 0)
+    monkeypatch.setattr(columns, "MIN_ARROW_FILE_BYTES", 0)
     header = "agent,game,seed,lr,score\n"
     root = write({"a.csv": f"{header}a,qbert,0,0.1,-990000\na,qbert,1,0.1,2\n"})
     assert "rollover" in read_scores(root).notes[0]

@@ -8,9 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from mlscale.core.data import columns
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores import accumulate
+from mlscale.rl.atari.scores.row_batches import ScoreRowBatch
 from mlscale.rl.atari.scores.table import ScoreTable, read_scores
 
 ScoresByAgent = dict[str, tuple[dict[str, list[float]], int | None]]
@@ -248,10 +250,10 @@ def test_columnar_reader_matches_row_reader(
     by_rows = to_dict(write_and_read(tmp_path, make_large_table()))
     assert by_rows["a1"][0]["alien"] == [1.0, 2.0]
     assert by_rows["a1"][1] == 2_000_000
-    monkeypatch.setattr(accumulate, "MIN_COLUMNAR_READ_BYTES", 0)
+    monkeypatch.setattr(columns, "MIN_ARROW_FILE_BYTES", 0)
     monkeypatch.setattr(accumulate, "MIN_PENDING_ROWS_TO_MERGE", 1)
     with monkeypatch.context() as patch:
-        patch.setattr(accumulate, "iter_row_batches", None)  # nothing is read row by row
+        patch.setattr(accumulate, "iter_entry_batches", None)  # nothing is read row by row
         assert list(to_dict(write_and_read(tmp_path, make_large_table())).items()) == list(
             by_rows.items()
         )
@@ -280,12 +282,12 @@ def test_score_accumulator_matches_python_loop(
     totals = accumulate.ScoreAccumulator()
     for chunk in chunks:
         agent, game, seed, score = np.array(chunk, np.int64).T
-        rows = accumulate.ScoreRowBatch(agent, game, seed, seed * 0, None, score.astype(float))
+        rows = ScoreRowBatch(agent, game, seed, seed * 0, None, score.astype(float))
         totals.add(rows)
         for *key, value in chunk:
             expected.setdefault((*key,), []).append(value)  # type: ignore[arg-type]
     actual = {
-        mean_row[:3]: (mean_row.mean, mean_row.num_episodes) for mean_row in totals.iter_means()
+        mean_row[:3]: (mean_row.mean, mean_row.num_episodes) for mean_row in totals.compute_means()
     }
     assert actual == {key: (sum(x) / len(x), len(x)) for key, x in expected.items()}
     assert len(totals.find_duplicate_keys()) == sum(len(x) > 1 for x in expected.values())

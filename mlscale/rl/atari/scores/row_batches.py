@@ -1,0 +1,142 @@
+"""Batches of the rows of a score table, as arrays.
+
+Shape suffixes: R rows, N groups of rows.
+"""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mlscale.core.data.columns import ROWS_PER_BLOCK, CellColumn, encode_cells
+from mlscale.rl.atari.scores.step_means import find_group_starts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+
+    from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
+
+Int64Array = NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ScoreRowBatch:
+    """A batch of validated score table rows, as (R,) arrays.
+
+    Attributes:
+        agents: Agent codes.
+        games: Indices into `get_benchmark_games()`.
+        seeds: Integer seeds.
+        frames: Training frames, or a negative value if unknown.
+        episodes: Episode indices, or None if the table has no episode column.
+        scores: Finite raw scores.
+        cells: The other columns that were requested, by index.
+    """
+
+    agents: Int64Array
+    games: Int64Array
+    seeds: Int64Array
+    frames: Int64Array
+    episodes: Int64Array | None
+    scores: NDArray[np.float64]
+    cells: dict[int, CellColumn] = field(default_factory=dict)
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+        return len(self.scores)
+
+    def select(self, index: NDArray[Any] | slice) -> ScoreRowBatch:
+        """Return some rows, given by their indices or by a mask."""
+        return ScoreRowBatch(
+            self.agents[index],
+            self.games[index],
+            self.seeds[index],
+            self.frames[index],
+            None if self.episodes is None else self.episodes[index],
+            self.scores[index],
+            {key: column.select(index) for key, column in self.cells.items()},
+        )
+
+    def sort_by_run(self) -> tuple[ScoreRowBatch, Int64Array]:
+        """Return the rows stably sorted by agent, game and seed, and each run's first index."""
+        rows = self.select(np.lexsort((self.seeds, self.games, self.agents)))
+        return rows, find_group_starts(rows.agents, rows.games, rows.seeds)
+
+    def get_run(self, index: int) -> tuple[int, int, int]:
+        """Return the agent code, game and seed of a row."""
+        return self.agents.item(index), self.games.item(index), self.seeds.item(index)
+
+
+def concatenate_batches(batches: Sequence[ScoreRowBatch]) -> ScoreRowBatch:
+    """Join one or more batches of the same table."""
+    if len(batches) == 1:
+        return batches[0]
+    episodes = [rows.episodes for rows in batches if rows.episodes is not None]
+    return ScoreRowBatch(
+        np.concatenate([rows.agents for rows in batches]),
+        np.concatenate([rows.games for rows in batches]),
+        np.concatenate([rows.seeds for rows in batches]),
+        np.concatenate([rows.frames for rows in batches]),
+        np.concatenate(episodes) if episodes else None,
+        np.concatenate([rows.scores for rows in batches]),
+        {
+            key: _concatenate_cells([rows.cells[key] for rows in batches])
+            for key in batches[0].cells
+        },
+    )
+
+
+def _concatenate_cells(columns: Sequence[CellColumn]) -> CellColumn:
+    values: list[Any] = []
+    codes = []
+    for column in columns:
+        codes.append(column.codes + len(values))
+        values += column.values
+    return CellColumn(values, np.concatenate(codes))
+
+
+def merge_small_batches(batches: Iterable[ScoreRowBatch], min_rows: int) -> Iterator[ScoreRowBatch]:
+    """Yield the same rows in batches of at least `min_rows`, except for the last one."""
+    pending: list[ScoreRowBatch] = []
+    for rows in batches:
+        pending.append(rows)
+        if sum(map(len, pending)) >= min_rows:
+            yield concatenate_batches(pending)
+            pending = []
+    if pending:
+        yield concatenate_batches(pending)
+
+
+def iter_entry_batches(
+    layout: TableLayout, encode_agent: Callable[[str], int], columns: Collection[int] = ()
+) -> Iterator[tuple[list[ScoreEntry], ScoreRowBatch]]:
+    """Read a table row by row, and yield its entries in chunks, each with the equivalent batch."""
+    entries = layout.entries()
+    while chunk := list(itertools.islice(entries, ROWS_PER_BLOCK)):
+        _, agent, game, seed, frames, episode, score, _, rows = zip(*chunk, strict=True)
+        yield (
+            chunk,
+            ScoreRowBatch(
+                agents=np.array([encode_agent(name) for name in agent], np.int64),
+                games=np.array(game, np.int64),
+                seeds=np.array(seed, np.int64),
+                frames=np.array(frames, np.int64),
+                episodes=np.array(episode, np.int64) if layout.has_episodes else None,
+                scores=np.array(score, np.float64),
+                cells={index: encode_cells([row[index] for row in rows]) for index in columns},
+            ),
+        )
+
+
+def reread_batches(
+    layout: TableLayout, agents: Sequence[str], columns: Collection[int] = ()
+) -> Iterator[ScoreRowBatch]:
+    """Read a table again after `accumulate_table_scores` has validated it and found its agents."""
+    encode_agent = {name: code for code, name in enumerate(agents)}.__getitem__
+    if layout.batches is not None:
+        return layout.batches(encode_agent, columns)
+    return (rows for _, rows in iter_entry_batches(layout, encode_agent, columns))
