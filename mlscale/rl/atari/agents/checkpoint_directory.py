@@ -13,6 +13,7 @@ from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.size_checks import check_sizes, estimate_job_list
 from mlscale.rl.atari.agents.checkpoint_paths import (
     ONE_AGENT_HINT,
+    RunDirectories,
     check_one_agent,
     choose_checkpoints,
     list_series,
@@ -156,13 +157,14 @@ def _find_checkpoints(root: Path, games: str, run: Run) -> dict[str, list[Checkp
     requested = [game.rom_id for game in parse_games(games)] if games else []
     by_game: dict[str, list[Checkpoint]] = {}
     skipped = []
+    saved = RunDirectories()
     for path in _list_policy_files(root):
         is_other_archive = path.suffix == SB3_SUFFIX and read_sb3_metadata(path) is None
         is_other_state = split_words(path.stem) & _OTHER_FILE_WORDS and "actor" not in path.stem
         if is_other_archive or is_other_state:
             skipped.append(path)
             continue
-        checkpoint = parse_checkpoint(path, root)
+        checkpoint = parse_checkpoint(path, root, saved)
         if checkpoint.env_id is None and len(requested) != 1:
             raise UserError(
                 f"cannot determine the game of {path}",

@@ -12,6 +12,7 @@ seed that a Stable-Baselines3 file stores takes precedence over the path.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 import zipfile
@@ -97,6 +98,24 @@ class Checkpoint:
     settings: dict[str, Any]
 
 
+class RunDirectories:
+    """Reads the files that a training script saved with its checkpoints, once per directory.
+
+    Attributes:
+        read_settings: Returns the settings in a directory.
+        read_env_id: Returns the environment ID in a directory's monitor files, if any.
+    """
+
+    def __init__(self) -> None:
+        self.read_settings = functools.cache(read_settings)
+        self.read_env_id = functools.cache(_read_env_id)
+
+
+def _read_env_id(directory: Path) -> str | None:
+    monitor = min(directory.glob("*monitor.csv"), default=None)
+    return None if monitor is None else read_monitor_env_id(monitor)
+
+
 def read_sb3_metadata(path: Path) -> dict[str, Any] | None:
     """Return the JSON settings of a Stable-Baselines3 model, or None for another archive.
 
@@ -122,7 +141,7 @@ def is_policy_file(path: Path) -> bool:
     return zipfile.is_zipfile(path) and read_sb3_metadata(path) is not None
 
 
-def parse_checkpoint(path: Path, root: Path) -> Checkpoint:
+def parse_checkpoint(path: Path, root: Path, saved: RunDirectories) -> Checkpoint:
     """Read the game, seed and training progress of a policy file below `root`."""
     directories = list(path.relative_to(root).parent.parts)
     stem = get_policy_stem(path)
@@ -141,9 +160,8 @@ def parse_checkpoint(path: Path, root: Path) -> Checkpoint:
     env_id = name.game
     ancestors = [other for other in path.parents if other.is_relative_to(root)]
     for ancestor in ancestors:  # RL Zoo's args.yml; `CheckpointCallback` may use a subdirectory
-        settings = settings or read_settings(ancestor)
-        monitors = sorted(ancestor.glob("*monitor.csv"))
-        env_id = env_id or next(filter(None, map(read_monitor_env_id, monitors[:1])), None)
+        settings = settings or saved.read_settings(ancestor)
+        env_id = env_id or saved.read_env_id(ancestor)
     saved_seed = str(settings.get("seed"))
     seed = int(saved_seed) if name.seed is None and saved_seed.isdecimal() else name.seed
     if name.seed is None and (name.numbers, name.run_numbers) != (
@@ -261,10 +279,12 @@ def _check_numbers_are_seeds(runs: Sequence[Checkpoint]) -> None:
 
 
 def _choose_from_run(run: Sequence[Checkpoint], choice: CheckpointChoice) -> Checkpoint:
-    for first, second in itertools.combinations(run, 2):
-        words = set(first.file_words) ^ set(second.file_words)
-        if first.file_words and second.file_words and any(map(_is_agent_word, words)):
-            raise UserError(f"{first.path} and {second.path} are different agents", ONE_AGENT_HINT)
+    named = [checkpoint for checkpoint in run if checkpoint.file_words]
+    for other in named[1:]:
+        if any(map(_is_agent_word, set(named[0].file_words) ^ set(other.file_words))):
+            raise UserError(
+                f"{named[0].path} and {other.path} are different agents", ONE_AGENT_HINT
+            )
     candidates = [checkpoint for checkpoint in run if checkpoint.is_best == (choice == "best")]
     if not candidates and choice == "best":
         raise UserError(

@@ -12,7 +12,9 @@ from torch import nn
 from mlscale.core.errors import UserError
 from mlscale.core.runs.opening import open_run
 from mlscale.rl.atari import evaluate
+from mlscale.rl.atari.agents import checkpoint_paths
 from mlscale.rl.atari.agents.checkpoint_paths import (
+    RunDirectories,
     check_one_agent,
     choose_checkpoints,
     parse_checkpoint,
@@ -30,7 +32,7 @@ def workdir(tmp_path, monkeypatch):
 
 def choose(names, choice="last"):
     root = Path("logs")
-    checkpoints = [parse_checkpoint(root / name, root) for name in names.split()]
+    checkpoints = [parse_checkpoint(root / name, root, RunDirectories()) for name in names.split()]
     chosen = choose_checkpoints(checkpoints, choice)
     check_one_agent(list(chosen.values()))
     return {seed: item.path.relative_to(root).as_posix() for seed, item in chosen.items()}
@@ -200,3 +202,14 @@ def test_tianshou_state_dict_is_recognized_by_content_and_points_to_env(is_legac
     Path("page.dat").write_text("<html>")
     with pytest.raises(UserError, match="web page"):
         run_eval("page.dat", "out2")
+
+
+def test_parse_checkpoint_reads_each_directory_once(monkeypatch):
+    directories = []
+    monkeypatch.setattr(
+        checkpoint_paths, "read_settings", lambda path: directories.append(path.as_posix()) or {}
+    )
+    saved = RunDirectories()
+    for step in range(1, 6):
+        parse_checkpoint(Path(f"logs/pong/step_{step}.pt"), Path("logs"), saved)
+    assert directories == ["logs/pong", "logs"]
