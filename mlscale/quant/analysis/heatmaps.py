@@ -5,14 +5,17 @@ Shape letters: N positions; I features; T, C rows and columns of a heatmap.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
+import torch
+from torch import Tensor
 from torch.nn import functional as F
+
+from mlscale.quant.analysis.layer_inputs import LayerInput
 
 if TYPE_CHECKING:
     from collections.abc import Collection
-
-    from torch import Tensor
 
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.rows import ActivationHeatmap
@@ -36,24 +39,30 @@ class HeatmapRecorder:
     def __call__(self, product: MatmulCall) -> Tensor:
         """Record the input heatmap if needed and return the unquantized output."""
         name = product.linear.name
-        if name in self._names and name not in self.by_name and len(product.rows):
-            self.by_name[name] = pool_activation_heatmap(product.rows)
+        if name in self._names and name not in self.by_name and len(product.inputs):
+            self.by_name[name] = pool_activation_heatmap(product.inputs)
         return product.exact()
 
 
-def pool_activation_heatmap(x_NI: Tensor) -> ActivationHeatmap:
+def pool_activation_heatmap(x_NI: Tensor | LayerInput) -> ActivationHeatmap:
     """Max-pool the magnitudes of a layer input (N, I) into a heatmap of bounded size.
 
     Returns:
         A dict with `tokens_per_cell`, `channels_per_cell` and `values`, a nested (T, C) list.
     """
-    tokens, channels = (
-        -(-size // max_cells)
-        for size, max_cells in zip(
-            x_NI.shape, (MAX_HEATMAP_TOKEN_CELLS, MAX_HEATMAP_CHANNEL_CELLS), strict=True
-        )
-    )
-    pooled_TC = F.max_pool2d(x_NI.abs()[None], (tokens, channels), ceil_mode=True)[0]
+    inputs = LayerInput(x_NI) if isinstance(x_NI, Tensor) else x_NI
+    tokens = math.ceil(len(inputs) / MAX_HEATMAP_TOKEN_CELLS)
+    channels = math.ceil(inputs.shape[-1] / MAX_HEATMAP_CHANNEL_CELLS)
+    maxima: dict[int, Tensor] = {}
+    start = 0
+    for tile in inputs.iter_tiles():
+        for cell in range(start // tokens, math.ceil((start + len(tile)) / tokens)):
+            part = tile[max(0, cell * tokens - start) : (cell + 1) * tokens - start]
+            maxima_I = part.abs().amax(dim=0)
+            maxima[cell] = torch.maximum(maxima.get(cell, maxima_I), maxima_I)
+        start += len(tile)
+    pooled_TI = torch.stack(list(maxima.values()))
+    pooled_TC = F.max_pool2d(pooled_TI[None], (1, channels), ceil_mode=True)[0]
     values = [
         [float(f"{value:.{HEATMAP_SIGNIFICANT_DIGITS}g}") for value in row]
         for row in pooled_TC.tolist()

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor
 
+from mlscale.quant.analysis.layer_inputs import LayerInput
 from mlscale.quant.metrics.values import (
     OUTLIER_MIN_POSITION_FRACTION,
     OutlierFeatureCounter,
@@ -30,7 +31,6 @@ from mlscale.quant.metrics.values import (
     predict_int8_activation_sqnr,
     std_per_token,
 )
-from mlscale.quant.schemes.quantizers import absmax
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -82,13 +82,17 @@ class InputStatistics:
     kurtosis_sum: float = 0.0
     num_kurtosis: int = 0
 
-    def add(self, x_RI: Tensor) -> Tensor:
+    def add(self, x_RI: Tensor | LayerInput) -> Tensor:
         """Update the statistics with input rows and return the sampled rows (S, I)."""
-        self.maxima_I = torch.maximum(self.maxima_I.to(x_RI.device), absmax(x_RI, dim=0))
-        x_SI = x_RI
-        if self.max_rows is not None:
-            x_SI = x_RI[sample_row_indices(len(x_RI), self.max_rows, self.num_calls)]
-        self.num_rows += len(x_RI)
+        inputs = LayerInput(x_RI) if isinstance(x_RI, Tensor) else x_RI
+        self.maxima_I = torch.maximum(self.maxima_I.to(inputs.source.device), inputs.maxima)
+        if self.max_rows is None:
+            x_SI = inputs.rows
+        else:
+            x_SI = inputs.select_rows(
+                sample_row_indices(len(inputs), self.max_rows, self.num_calls)
+            )
+        self.num_rows += len(inputs)
         self.num_sampled += len(x_SI)
         self.num_calls += 1
         self.outliers_I = self.outliers_I.cpu() + (x_SI.abs() >= OUTLIER_THRESHOLD).sum(dim=0).cpu()
@@ -168,8 +172,8 @@ class InputStatisticsPass:
     def __call__(self, product: MatmulCall) -> Tensor:
         """Record the layer's inputs and return the unquantized output."""
         name = product.linear.name
-        if name in self._group_leaders and len(product.rows):
-            x_SI = self.by_name[name].add(product.rows)
+        if name in self._group_leaders and len(product.inputs):
+            x_SI = self.by_name[name].add(product.inputs)
             call = self._calls[name] = self._calls.get(name, 0) + 1
             if name in self.sites:
                 for counter in self.outliers.values():
@@ -323,7 +327,7 @@ def sample_row_indices(num_rows: int, max_rows: int, seed: int) -> Tensor:
     return torch.randperm(num_rows, generator=rng)[:max_rows].sort().values
 
 
-def sample_rows_stratified(x_RI: Tensor, max_rows: int, seed: int) -> WeightedSample:
+def sample_rows_stratified(x_RI: Tensor | LayerInput, max_rows: int, seed: int) -> WeightedSample:
     """Sample rows in two strata: all of the largest rows, and a uniform sample of the rest.
 
     Weighted sums over the sample are unbiased estimates of sums over all rows.
@@ -339,10 +343,13 @@ def sample_rows_stratified(x_RI: Tensor, max_rows: int, seed: int) -> WeightedSa
     if num_rows <= max_rows:
         return WeightedSample(torch.arange(num_rows), torch.ones(num_rows))
     num_largest = int(LARGEST_ROWS_SAMPLE_FRACTION * max_rows)
-    norm_R = torch.linalg.vector_norm(x_RI, dim=1).cpu().nan_to_num_(float("inf"))
-    order_R = norm_R.argsort(descending=True, stable=True)
-    largest = order_R[:num_largest]
-    others = order_R[num_largest:].sort().values
+    inputs = LayerInput(x_RI) if isinstance(x_RI, Tensor) else x_RI
+    norm_R = inputs.compute_row_norms().cpu().nan_to_num_(float("inf"))
+    # Sorting only the candidates gives the same rows, including the first ones among ties.
+    cutoff = norm_R.topk(max(num_largest, 1)).values[-1]
+    candidates = (norm_R >= cutoff).nonzero()[:, 0]
+    largest = candidates[norm_R[candidates].argsort(descending=True, stable=True)[:num_largest]]
+    others = torch.ones(num_rows, dtype=torch.bool).index_fill_(0, largest, False).nonzero()[:, 0]
     sampled = others[sample_row_indices(len(others), max_rows - num_largest, seed)]
     index_S, order_S = torch.cat((largest, sampled)).sort()
     weight_S = torch.ones(max_rows)

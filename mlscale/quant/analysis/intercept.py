@@ -17,7 +17,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -26,6 +25,7 @@ from torch.overrides import TorchFunctionMode
 from mlscale.core.data.transformers_models import EXPERTS_ATTRIBUTE, select_eager_experts
 from mlscale.core.streaming.tensor import materialize
 from mlscale.quant.analysis.attention import unfused_multi_head_attention
+from mlscale.quant.analysis.layer_inputs import ConvPatches, LayerInput
 from mlscale.quant.analysis.recurrent import UNFUSED_RECURRENT_FUNCTIONS
 from mlscale.quant.linears import LinearRef
 
@@ -42,26 +42,28 @@ class MatmulCall:
 
     Args:
         linear: Layer that owns the weight.
-        x: (..., I) input in the model's own shape, or the patches of a convolution.
+        inputs: The layer's input, or the patches of a convolution.
         exact: Computes the original, unquantized result.
         shaped: Adds the bias to an (R, O) result, possibly in place, and reshapes it as the model
             expects.
-        conv_input: (B, channels, *spatial) input of a convolution. With a stride, the patches may
-            omit some of its values.
         is_plain_product: Whether `exact` is known to return `x @ weight.T`, without a bias.
     """
 
     linear: LinearRef
-    x: Tensor
+    inputs: LayerInput
     exact: Callable[[], Tensor]
     shaped: Callable[[Tensor], Tensor]
-    conv_input: Tensor | None = None
     is_plain_product: bool = False
 
     @property
+    def x(self) -> Tensor:
+        """The input (..., I) in the model's own shape. This unfolds all patches at once."""
+        return self.inputs.values
+
+    @property
     def rows(self) -> Tensor:
-        """The input flattened to (R, I), in float32."""
-        return self.x.reshape(-1, self.x.shape[-1]).float()
+        """The input flattened to (R, I), in float32. This unfolds all patches at once."""
+        return self.inputs.rows
 
     def load_weight(self) -> Tensor:
         """Return the weight (O, I) in float32, reading it from disk if it is streamed."""
@@ -148,14 +150,15 @@ class _InterceptionMode(TorchFunctionMode):
 
     def _call_handler(self, product: MatmulCall) -> Tensor:
         """Call the handler without autocast, and cast its result to the model's dtype."""
-        device_type = product.x.device.type
+        x = product.inputs.source
+        device_type = x.device.type
         if not torch.is_autocast_enabled(device_type):
-            return self._handler(product).to(product.x.dtype)
+            return self._handler(product).to(x.dtype)
         dtype = torch.get_autocast_dtype(device_type)
         exact = torch.autocast(device_type, dtype)(product.exact)
         with torch.autocast(device_type, enabled=False):
             y = self._handler(replace(product, exact=exact))
-        return y.to(torch.float64 if product.x.dtype == torch.float64 else dtype)
+        return y.to(torch.float64 if x.dtype == torch.float64 else dtype)
 
     def _find(self, tensor: Any, *, transposed: bool) -> LinearRef | None:
         """Return the layer whose weight a tensor views as (O, I), or as (I, O) if `transposed`."""
@@ -178,7 +181,7 @@ class _InterceptionMode(TorchFunctionMode):
         return self._call_handler(
             MatmulCall(
                 linear,
-                input,
+                LayerInput(input),
                 lambda: func(input, weight, bias),
                 lambda y_RO: _with_bias(y_RO, bias).view(*input.shape[:-1], -1),
                 is_plain_product=bias is None,
@@ -193,7 +196,9 @@ class _InterceptionMode(TorchFunctionMode):
         if linear is None:
             return None
         exact = lambda: func(*args)  # noqa: E731
-        return self._call_handler(MatmulCall(linear, x_RI, exact, lambda y_RO: y_RO.add_(bias)))
+        return self._call_handler(
+            MatmulCall(linear, LayerInput(x_RI), exact, lambda y_RO: y_RO.add_(bias))
+        )
 
     def _matmul(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
         """Handle `x @ weight.T`, as in Falcon, and `weight @ x`, as in Mamba's `dt_proj`."""
@@ -235,17 +240,15 @@ class _InterceptionMode(TorchFunctionMode):
             return None
         is_batch = input.dim() == weight.dim()
         images = input if is_batch else input[None]
-        patches = _extract_patches(images, weight.shape[2:], stride, padding, dilation)
-        patches_BLI = patches.flatten(1, -2)
-        size = patches.shape[1:-1]
+        patches = ConvPatches(images, weight.shape[2:], stride, padding, dilation)
         exact = lambda: func(input, weight, bias, stride, padding, dilation, groups)  # noqa: E731
 
         def shaped(y_RO: Tensor) -> Tensor:
             y_BOL = _with_bias(y_RO, bias).view(len(images), -1, len(weight)).transpose(1, 2)
-            y = y_BOL.reshape(len(images), len(weight), *size)
+            y = y_BOL.reshape(len(images), len(weight), *patches.output_size)
             return y if is_batch else y[0]
 
-        y = self._call_handler(MatmulCall(linear, patches_BLI, exact, shaped, images))
+        y = self._call_handler(MatmulCall(linear, patches, exact, shaped))
         return _match_strides(y, func, input, weight, bias, stride, padding, dilation, groups)
 
 
@@ -295,32 +298,12 @@ def _get_layout(matrix: Tensor) -> list[tuple[int, int]]:
 
 
 def _make_unbiased_call(linear: LinearRef, x: Tensor, exact: Callable[[], Tensor]) -> MatmulCall:
-    return MatmulCall(linear, x, exact, lambda y_RO: y_RO.view(*x.shape[:-1], -1))
+    return MatmulCall(linear, LayerInput(x), exact, lambda y_RO: y_RO.view(*x.shape[:-1], -1))
 
 
 def _make_expert_call(linear: LinearRef, x_RI: Tensor, w_IO: Tensor) -> MatmulCall:
-    return MatmulCall(linear, x_RI, lambda: x_RI @ w_IO, lambda y_RO: y_RO)
+    return MatmulCall(linear, LayerInput(x_RI), lambda: x_RI @ w_IO, lambda y_RO: y_RO)
 
 
 def _with_bias(y_RO: Tensor, bias: Tensor | None) -> Tensor:
     return y_RO if bias is None else y_RO.add_(bias)
-
-
-def _extract_patches(
-    x: Tensor, kernel: Sequence[int], stride: Any, padding: Any, dilation: Any
-) -> Tensor:
-    """Unfold audio or images (B, channels, *spatial) into convolution patches (B, *spatial, I)."""
-    strides, dilations = (
-        np.broadcast_to(item, len(kernel)).tolist() for item in (stride, dilation)
-    )
-    if padding == "same":
-        totals = [step * (width - 1) for step, width in zip(dilations, kernel, strict=True)]
-    else:
-        totals = (2 * np.broadcast_to(0 if padding == "valid" else padding, len(kernel))).tolist()
-    pads = [pad for total in reversed(totals) for pad in (total // 2, total - total // 2)]
-    x = F.pad(x, pads).movedim(1, -1)
-    for dim, (width, step, dim_dilation) in enumerate(
-        zip(kernel, strides, dilations, strict=True), start=1
-    ):
-        x = x.unfold(dim, dim_dilation * (width - 1) + 1, step)[..., ::dim_dilation]
-    return x.flatten(1 + len(kernel))

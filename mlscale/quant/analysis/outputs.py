@@ -28,7 +28,7 @@ from mlscale.quant.schemes.llm_int8 import (
     add_outlier_matmul_,
     find_outlier_features,
 )
-from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 from mlscale.quant.schemes.registry import SCHEMES
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
 
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.inputs import InputStatistics
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
+    from mlscale.quant.analysis.layer_inputs import LayerInput
     from mlscale.quant.analysis.wiring import LayerConnectivity
 
 
@@ -87,13 +88,13 @@ class SampledCall:
 
 def sample_call(product: MatmulCall, y: Tensor, seed: int) -> SampledCall:
     """Sample the rows of a call, given its unquantized output."""
-    x_RI = product.rows
-    sample = sample_rows_stratified(x_RI, MAX_OUTPUT_SAMPLE_ROWS, seed)
+    inputs = product.inputs
+    sample = sample_rows_stratified(inputs, MAX_OUTPUT_SAMPLE_ROWS, seed)
     y_SO = None
     if product.is_plain_product and y.dtype == torch.float32:
-        y_SO = y.reshape(len(x_RI), -1)[sample.index_S]
-    x_SI = x_RI[sample.index_S]
-    return SampledCall(product.linear, x_SI, sample.weight_S, absmax(x_RI, dim=0), y_SO)
+        y_SO = y.reshape(len(inputs), -1)[sample.index_S]
+    x_SI = inputs.select_rows(sample.index_S)
+    return SampledCall(product.linear, x_SI, sample.weight_S, inputs.maxima, y_SO)
 
 
 class ReferenceCache:
@@ -123,7 +124,7 @@ class ReferenceCache:
     def __call__(self, product: MatmulCall) -> Tensor:
         """Call the handler, and sample the layer's rows."""
         y = self._handler(product)
-        if self.is_complete and len(product.rows):
+        if self.is_complete and len(product.inputs):
             call = sample_call(product, y, self._num_calls[product.linear.name])
             self.calls.append(call)
             self._num_calls[product.linear.name] += 1
@@ -171,7 +172,7 @@ class OutputSqnrPass:
     def __call__(self, product: MatmulCall) -> Tensor:
         """Measure each scheme's error on sampled rows and return the unquantized output."""
         y = product.exact()
-        if len(product.rows):  # an expert may receive no tokens
+        if len(product.inputs):  # an expert may receive no tokens
             self.add(sample_call(product, y, self.by_name[product.linear.name].num_calls))
         return y
 
@@ -302,24 +303,29 @@ class QuantizingHandler:
     def __call__(self, product: MatmulCall) -> Tensor:
         """Return the layer's quantized output."""
         name = product.linear.name
-        if name in self._kept or not len(product.rows):  # an expert may receive no tokens
+        if name in self._kept or not len(product.inputs):  # an expert may receive no tokens
             return product.exact()
         w_OI = product.linear.weight.float()  # it is not read if its codes are cached
-        return product.shaped(self._quantized_matmul(name, product.rows, w_OI))
+        matmul = self._prepare_matmul(name, product.inputs, w_OI)
+        return product.shaped(product.inputs.map_rows(matmul))
 
-    def _quantized_matmul(self, name: str, x_TI: Tensor, w_OI: Tensor) -> Tensor:
+    def _prepare_matmul(
+        self, name: str, inputs: LayerInput, w_OI: Tensor
+    ) -> Callable[[Tensor], Tensor]:
+        """Return the quantized product (T, I) -> (T, O) for any rows of one call."""
         if self._scheme == "w8a8":
-            return self._weights.quantize(name, w_OI).matmul(x_TI)
+            return self._weights.quantize(name, w_OI).matmul
         if self._scheme == "smoothquant":
             scale_I = self._scales[name]
-            return self._weights.quantize(name, w_OI, scale_I).matmul(x_TI / scale_I)
+            smoothed = self._weights.quantize(name, w_OI, scale_I)
+            return lambda x_TI: smoothed.matmul(x_TI / scale_I)
         if self._scheme == "llm-int8":
-            outliers_K = find_outlier_features(x_TI)
+            outliers_K = find_outlier_features(inputs.maxima[None])
             if not len(outliers_K):
-                return self._weights.quantize(name, w_OI).matmul(x_TI)
+                return self._weights.quantize(name, w_OI).matmul
             w_OI = load_unless_chunked(w_OI)
             weight = self._weights.quantize(name, w_OI)
-            y_TO = weight.matmul(x_TI.index_fill(1, outliers_K, 0.0))
-            return add_outlier_matmul_(y_TO, x_TI, w_OI, outliers_K)
-        layer = SCHEMES[self._scheme].prepare(materialize(w_OI), self._inputs[name].maxima_I)
-        return layer.output(x_TI)
+            return lambda x_TI: add_outlier_matmul_(
+                weight.matmul(x_TI.index_fill(1, outliers_K, 0.0)), x_TI, w_OI, outliers_K
+            )
+        return SCHEMES[self._scheme].prepare(materialize(w_OI), self._inputs[name].maxima_I).output

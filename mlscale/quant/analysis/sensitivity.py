@@ -17,7 +17,7 @@ predicts their squared error: relative to the signal for hidden states, absolute
 sequences are short, because the backward pass stores all activations.
 
 Shape letters: B examples; R rows (positions); N positions; V vocabulary, classes or features; O
-output features; K outlier features; S schemes.
+output features; K outlier features; S schemes; T rows of a tile; I input features.
 
 Source: Kullback 1959, for the KL divergence as a quadratic form of the Fisher information.
 """
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
+    from mlscale.quant.analysis.layer_inputs import LayerInput
     from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
     from mlscale.quant.linears import LinearRef
 
@@ -250,15 +251,16 @@ class SensitivityEstimator(GradientPass):
 
     def _register_error_hook(self, product: MatmulCall) -> Tensor:
         y = product.exact()
-        if not len(product.rows):
+        if not len(product.inputs):
             return y
         name = product.linear.name
         with torch.no_grad():
-            x_RI = product.rows
             w_OI = load_unless_chunked(product.linear.weight).float()
             # The rounding error of a 16-bit output would be as large as the quantization error.
-            exact = y if y.dtype == torch.float32 else product.shaped(x_RI @ w_OI.T)
-            outputs = self._simulate(name, x_RI, w_OI)
+            exact = y
+            if y.dtype != torch.float32:
+                exact = product.shaped(product.inputs.map_rows(lambda x_TI: x_TI @ w_OI.T))
+            outputs = self._simulate(name, product.inputs, w_OI)
             errors = [self._save(product.shaped(y_RO) - exact) for y_RO in outputs]
 
         def accumulate(gradient: Tensor) -> None:
@@ -271,16 +273,21 @@ class SensitivityEstimator(GradientPass):
 
         return watch_gradient(y, accumulate)
 
-    def _simulate(self, name: str, x_RI: Tensor, w_OI: Tensor) -> list[Tensor]:
+    def _simulate(self, name: str, inputs: LayerInput, w_OI: Tensor) -> list[Tensor]:
         """Return the output (R, O) under the scheme, and under bitsandbytes if that differs."""
         if self._scheme.name != W8A8.name:
-            return [self._scheme.prepare(materialize(w_OI), None).output(x_RI)]
+            # Some schemes compute a scale or find outliers over all rows of a call.
+            return [self._scheme.prepare(materialize(w_OI), None).output(inputs.rows)]
         weight = self._weights.quantize(name, w_OI)
         outliers_K = self._outliers.get(name)
         if outliers_K is None or not len(outliers_K):
-            return [weight.matmul(x_RI)]
-        inliers_RO = weight.matmul(x_RI.index_fill(1, outliers_K, 0.0))
-        return [weight.matmul(x_RI), weight.add_outlier_matmul_(inliers_RO, x_RI, outliers_K)]
+            return [inputs.map_rows(weight.matmul)]
+
+        def multiply_as_bitsandbytes(x_TI: Tensor) -> Tensor:
+            inliers_TO = weight.matmul(x_TI.index_fill(1, outliers_K, 0.0))
+            return weight.add_outlier_matmul_(inliers_TO, x_TI, outliers_K)
+
+        return [inputs.map_rows(weight.matmul), inputs.map_rows(multiply_as_bitsandbytes)]
 
 
 def watch_gradient(y: Tensor, hook: Callable[[Tensor], None]) -> Tensor:

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
+from mlscale.quant.analysis.layer_inputs import ConvPatches, LayerInput
 from mlscale.quant.fused import FusedGroup, find_fused_groups
 from mlscale.quant.linears import is_expert
 from mlscale.quant.multimodal import find_vision_prefixes
@@ -96,11 +97,14 @@ def trace_connectivity(
             written[_get_feature_view_key(output)] = names[module]
 
     def handler(product: MatmulCall) -> Tensor:
-        x = product.x
         name = product.linear.name
         calls[name] += 1
         order[name] = None
-        row_counts.add(x.shape[:-1].numel())
+        row_counts.add(len(product.inputs))
+        if _is_unrelated_copy(product.inputs, norm_outputs):
+            same_input_as.setdefault(name, name)
+            return product.exact()
+        x = product.x
         # An expert may receive all tokens of the trace by chance, but it usually sees a subset.
         if not fed_by[name] and not is_expert(product.linear):
             fed_by[name] = written.get(_get_feature_view_key(x), "")
@@ -120,14 +124,6 @@ def trace_connectivity(
     finally:
         for handle in handles:
             handle.remove()
-    used_norms = set(fed_by.values())
-    gains = {
-        name: gain.detach()
-        for name, module in norms.items()
-        if name in used_norms
-        and (gain := dict(module.named_parameters()).get("weight")) is not None
-    }
-    fused = tuple(find_fused_groups(linears, same_input_as))
     vision_prefixes = find_vision_prefixes(model)
     stacks = tuple(
         stack
@@ -136,8 +132,30 @@ def trace_connectivity(
         or any(name.startswith(f"{stack[0]}.") for name in order)  # text alone never reaches it
     )
     return LayerConnectivity(
-        fed_by, calls, gains, stacks, tuple(order), fused, vision_prefixes, frozenset(row_counts)
+        fed_by,
+        calls,
+        _find_gains(norms, set(fed_by.values())),
+        stacks,
+        tuple(order),
+        tuple(find_fused_groups(linears, same_input_as)),
+        vision_prefixes,
+        frozenset(row_counts),
     )
+
+
+def _is_unrelated_copy(inputs: LayerInput, norm_outputs: Sequence[tuple[str, Tensor]]) -> bool:
+    """Return whether an input is patches that cannot equal the last norm's output."""
+    has_norm_shape = bool(norm_outputs) and inputs.shape == norm_outputs[-1][1].shape
+    return isinstance(inputs, ConvPatches) and not has_norm_shape
+
+
+def _find_gains(norms: dict[str, nn.Module], used_norms: set[str]) -> dict[str, Tensor]:
+    return {
+        name: gain.detach()
+        for name, module in norms.items()
+        if name in used_norms
+        and (gain := dict(module.named_parameters()).get("weight")) is not None
+    }
 
 
 def _get_feature_view_key(x: Tensor) -> tuple[int, int, int]:

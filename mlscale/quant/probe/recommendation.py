@@ -19,6 +19,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_percent
 from mlscale.core.system.shell import format_shell_command
 from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.layer_inputs import ConvPatches
 from mlscale.quant.analysis.output_error import OutputComparison
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, CalibrationStats, Prober
 from mlscale.quant.calibration.load import load_calibration_data
@@ -259,10 +260,11 @@ class RecommendationEvaluator:
         quantize = self.prober.make_quantizing_handler(self.calibration, PRIMARY_SCHEME, kept)
 
         def handle(product: MatmulCall) -> torch.Tensor:
-            if product.conv_input is None or product.linear.name in kept:
+            patches = product.inputs
+            if not isinstance(patches, ConvPatches) or product.linear.name in kept:
                 return quantize(product)
-            x_RI = fake_quantize_conv_input(product.x, product.conv_input).flatten(0, 1)
-            return product.shaped(x_RI @ fake_quantize_rows(product.load_weight()).T)
+            x = fake_quantize_conv_input(patches.source, patches.source)
+            return product.shaped(patches.convolve(x, fake_quantize_rows(product.load_weight())))
 
         return handle if self.layout.is_exportable else quantize
 

@@ -1,0 +1,205 @@
+"""The input of a matmul as rows, which for a convolution are unfolded only a tile at a time.
+
+The patches of a 5 x 5 kernel take 25 times the memory of its input, and simulating a scheme copies
+them several times. Tiles also stay in the processor's cache.
+
+Shape letters: R rows; S selected rows; T rows of a tile; I, O input and output features; B batch; C
+input channels.
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from mlscale.quant.schemes.quantizers import absmax
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+CPU_TILE_NUMEL = 1 << 18
+ACCELERATOR_TILE_NUMEL = 1 << 24
+"""Larger than on a CPU, because each tile launches several kernels."""
+MIN_TILE_ROWS = 256
+"""With fewer rows, reading a wide layer's weight for each tile would take most of the time."""
+
+
+class LayerInput:
+    """The input (..., I) of a linear layer. All methods return float32.
+
+    Attributes:
+        source: The tensor that the model passed.
+    """
+
+    def __init__(self, source: Tensor) -> None:
+        self.source = source
+
+    @property
+    def shape(self) -> torch.Size:
+        """The shape (..., I) of `values`."""
+        return self.source.shape
+
+    @property
+    def values(self) -> Tensor:
+        """The whole input (..., I) in the model's dtype."""
+        return self.source
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+        return self.shape[:-1].numel()
+
+    @functools.cached_property
+    def rows(self) -> Tensor:
+        """All rows (R, I) at once."""
+        return self.values.reshape(-1, self.shape[-1]).float()
+
+    def iter_tiles(self) -> Iterator[Tensor]:
+        """Yield the rows in consecutive tiles (T, I)."""
+        yield self.rows
+
+    def select_rows(self, index_S: Tensor) -> Tensor:
+        """Return some rows (S, I)."""
+        return self.rows[index_S]
+
+    @functools.cached_property
+    def maxima(self) -> Tensor:
+        """The maximum magnitude (I,) of each feature. There must be at least one row."""
+        return absmax(self.rows, dim=0)
+
+    def compute_row_norms(self) -> Tensor:
+        """Return the L2 norm (R,) of each row."""
+        norm_R: Tensor = torch.linalg.vector_norm(self.rows, dim=1)
+        return norm_R
+
+    def map_rows(self, function: Callable[[Tensor], Tensor]) -> Tensor:
+        """Apply a function (T, I) -> (T, O) that treats each row separately. Returns (R, O)."""
+        y_RO = None
+        start = 0
+        for x_TI in self.iter_tiles():
+            y_TO = function(x_TI)
+            if len(y_TO) == len(self):
+                return y_TO
+            if y_RO is None:
+                y_RO = y_TO.new_empty(len(self), y_TO.shape[1])
+            y_RO[start : start + len(y_TO)] = y_TO
+            start += len(y_TO)
+        assert y_RO is not None  # noqa: S101 - there is at least one tile
+        return y_RO
+
+
+@dataclass(frozen=True, slots=True)
+class _Axis:
+    """The geometry of a convolution along one spatial dimension."""
+
+    width: int
+    stride: int
+    dilation: int
+    padding: int
+    """The sum of both sides."""
+
+    @property
+    def span(self) -> int:
+        return self.dilation * (self.width - 1) + 1
+
+    def unfold(self, x: Tensor, dim: int) -> Tensor:
+        """Return a view in which `dim` counts output positions, with the kernel's taps last."""
+        return x.unfold(dim, self.span, self.stride)[..., :: self.dilation]
+
+
+class ConvPatches(LayerInput):
+    """The patches of audio or images (B, C, *spatial), as the input (B, positions, I) of a layer.
+
+    The other arguments are those of `torch.conv1d` or `torch.conv2d`.
+    """
+
+    def __init__(
+        self, source: Tensor, kernel: Sequence[int], stride: Any, padding: Any, dilation: Any
+    ) -> None:
+        super().__init__(source)
+        self._options = stride, padding, dilation
+        strides, dilations = (
+            np.broadcast_to(item, len(kernel)).tolist() for item in (stride, dilation)
+        )
+        if padding == "same":
+            totals = [step * (width - 1) for step, width in zip(dilations, kernel, strict=True)]
+        else:
+            totals = (
+                2 * np.broadcast_to(0 if padding == "valid" else padding, len(kernel))
+            ).tolist()
+        self._axes = [_Axis(*item) for item in zip(kernel, strides, dilations, totals, strict=True)]
+        self.output_size = torch.Size(
+            (length + axis.padding - axis.span) // axis.stride + 1
+            for length, axis in zip(source.shape[2:], self._axes, strict=True)
+        )
+        self._num_features = source.shape[1] * torch.Size(kernel).numel()
+
+    @property
+    def shape(self) -> torch.Size:
+        """The shape (B, positions, I) of `values`."""
+        return torch.Size((len(self.source), self.output_size.numel(), self._num_features))
+
+    @functools.cached_property
+    def values(self) -> Tensor:
+        """All patches (B, positions, I), in the model's dtype."""
+        return self._unfold(self._pad(self.source)).reshape(self.shape)
+
+    def _pad(self, x: Tensor) -> Tensor:
+        totals = [axis.padding for axis in reversed(self._axes)]
+        return F.pad(x, [pad for total in totals for pad in (total // 2, total - total // 2)])
+
+    def _unfold(self, padded: Tensor) -> Tensor:
+        """Return the view (B, *output_size, C, *kernel) of a padded tensor (B, C, *spatial)."""
+        x = padded.movedim(1, -1)
+        for dim, axis in enumerate(self._axes, start=1):
+            x = axis.unfold(x, dim)
+        return x
+
+    @functools.cached_property
+    def _padded(self) -> Tensor:
+        return self._pad(self.source.float())
+
+    def iter_tiles(self) -> Iterator[Tensor]:
+        """Yield tiles (T, I) of whole examples, or of slices of an example's first dimension."""
+        max_numel = CPU_TILE_NUMEL if self.source.is_cpu else ACCELERATOR_TILE_NUMEL
+        max_rows = max(MIN_TILE_ROWS, max_numel // self._num_features)
+        patches = self._unfold(self._padded)
+        if self.output_size.numel() <= max_rows:
+            tiles = list(patches.split(max_rows // self.output_size.numel()))  # type: ignore[no-untyped-call]
+        else:
+            num_lines = max(1, max_rows // self.output_size[1:].numel())
+            tiles = [tile for example in patches for tile in example.split(num_lines)]  # type: ignore[no-untyped-call]
+        for tile in tiles:
+            yield tile.reshape(-1, self._num_features)
+
+    def select_rows(self, index_S: Tensor) -> Tensor:
+        """Return some patches (S, I)."""
+        position = np.unravel_index(index_S.numpy(), (len(self.source), *self.output_size))
+        return self._unfold(self._padded)[tuple(map(torch.tensor, position))].flatten(1)
+
+    @functools.cached_property
+    def maxima(self) -> Tensor:
+        """The maximum magnitude (I,) of each feature. There must be at least one row."""
+        x = absmax(self._padded, dim=0)
+        for axis in self._axes:  # each replaces a spatial dimension with the kernel's taps
+            taps = axis.unfold(x, 1).unbind(-1)
+            x = torch.stack([tap.amax(dim=1) for tap in taps], dim=-1)
+        return x.flatten()
+
+    def compute_row_norms(self) -> Tensor:
+        """Return the L2 norm (R,) of each patch."""
+        x = self._padded.square().sum(dim=1)
+        for dim, axis in enumerate(self._axes, start=1):
+            x = axis.unfold(x, dim).sum(dim=-1)
+        return x.flatten().sqrt()
+
+    def convolve(self, x: Tensor, w_OI: Tensor) -> Tensor:
+        """Return the product (R, O) of a weight with the patches of another input like `source`."""
+        convolve = F.conv1d if len(self._axes) == 1 else F.conv2d
+        weight = w_OI.reshape(len(w_OI), -1, *(axis.width for axis in self._axes))
+        return convolve(x, weight, None, *self._options).movedim(1, -1).flatten(0, -2)
