@@ -10,8 +10,6 @@ import inspect
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-import transformers
-
 from mlscale.quant.linears import ExcludedWeight
 
 if TYPE_CHECKING:
@@ -25,6 +23,8 @@ def is_vision_language_class(model_class: type) -> bool:
     config_class: Any = getattr(model_class, "config_class", None)
     if not {"text_config", "vision_config"} <= set(getattr(config_class, "sub_configs", ())):
         return False
+    import transformers
+
     accepted = inspect.signature(getattr(model_class, "forward", dict)).parameters
     return (
         config_class in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING

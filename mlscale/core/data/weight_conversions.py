@@ -10,9 +10,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from transformers.conversion_mapping import get_model_conversion_mapping
-from transformers.core_model_loading import PrefixChange
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -21,6 +18,9 @@ class WeightConversions:
     """Transformers' rules for loading the checkpoints of a model."""
 
     def __init__(self, model: Any) -> None:
+        from transformers.conversion_mapping import get_model_conversion_mapping
+        from transformers.core_model_loading import PrefixChange
+
         transforms = get_model_conversion_mapping(model)
         self._renamings = [item for item in transforms if not hasattr(item, "operations")]
         self._converters = [item for item in transforms if hasattr(item, "operations")]

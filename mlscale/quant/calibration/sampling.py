@@ -13,7 +13,6 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 
 import torch
-from transformers import GenerationConfig
 
 from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.data.transformers_models import quiet_transformers
@@ -140,6 +139,8 @@ def sample_responses(
 @contextlib.contextmanager
 def _seeded_sampling(model: Any, seed: int) -> Iterator[None]:
     """Temporarily seed torch and disable the model's own generation settings."""
+    from transformers import GenerationConfig
+
     original = model.generation_config
     model.generation_config = GenerationConfig()  # type: ignore[no-untyped-call]
     try:

@@ -7,8 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import transformers
-
 from mlscale.core.data.model_files import CLASSIFIER_CONFIG_FILE
 from mlscale.core.data.model_names import parse_hub_model_id, qualify_model_name
 from mlscale.core.data.transformers_models import quiet_transformers
@@ -174,6 +172,8 @@ def _get_base_name(source: WeightsFile, adapter: LoraAdapter, base_model: str) -
 @disable_hub_kernels()
 def _find_model_class(adapter: LoraAdapter, settings: Any) -> Any:
     """Return the class that the adapter was trained with, or None if its config does not say."""
+    import transformers
+
     task = adapter.settings.get("task_type")
     mapping = adapter.settings.get("auto_mapping")
     if task in PEFT_TASK_MAPPINGS:
@@ -196,6 +196,8 @@ def _find_model_class(adapter: LoraAdapter, settings: Any) -> Any:
 
 
 def _get_task_class(task: str, settings: Any) -> Any:
+    import transformers
+
     mapping: Any = getattr(transformers, PEFT_TASK_MAPPINGS[task])
     config = make_config(settings)
     model_class = mapping.get(type(config), None)

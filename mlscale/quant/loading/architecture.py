@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from transformers.activations import ACT2FN
 
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.reporter import InfoNote
@@ -198,6 +197,10 @@ def _make_unknown_architecture(
 
 def _drop_unknown_activation(hints: ArchitectureHints) -> ArchitectureHints:
     """Clear the activation hint if Transformers does not support that activation."""
+    if hints.activation is None:
+        return hints
+    from transformers.activations import ACT2FN
+
     return hints if hints.activation in ACT2FN else replace(hints, activation=None)
 
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.data.transformers_models import quiet_transformers, select_eager_experts
 from mlscale.core.errors import UserError, summarize_error
@@ -42,6 +41,8 @@ from mlscale.quant.loading.tensor_names import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
+
+    from transformers import PreTrainedConfig, PreTrainedModel  # noqa: TC004 - slow to import
 
     from mlscale.quant.loading.architecture import Architecture
 

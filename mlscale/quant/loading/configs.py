@@ -11,8 +11,6 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-import transformers
-
 from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.resources.allocations import format_bytes
@@ -197,6 +195,8 @@ def _make_config_info(
 
 def _describe_custom_code(auto_map: Any, source: str) -> str:
     """Return a note on an `auto_map`, which is a `CustomModelCodeNote` if it names a model."""
+    import transformers
+
     text = f"{source} refers to custom code (auto_map), which is not run"
     entries = auto_map.items() if isinstance(auto_map, dict) else ()
     names = [str(path).rpartition(".")[2] for key, path in entries if "AutoModel" in str(key)]

@@ -9,9 +9,7 @@ import tempfile
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
-
-from transformers import PreTrainedConfig, PreTrainedModel
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
@@ -39,6 +37,9 @@ from mlscale.quant.loading.model_classes import (
 )
 from mlscale.quant.loading.tensor_names import describe_shape_mismatch, find_shape_mismatch
 from mlscale.quant.options import parse_memory_size
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel  # noqa: TC004 - slow to import
 
 GGUF_REQUIRED_PACKAGES = ("gguf", "accelerate")
 """Packages that Transformers needs to read GGUF. The `gguf` extra installs both."""

@@ -10,9 +10,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 import torch
-import transformers
 from torch import Tensor
-from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.system.hub_kernels import disable_hub_kernels
@@ -22,6 +20,8 @@ from mlscale.quant.multimodal import is_vision_language_class
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 
 class NoModelClassError(Exception):
@@ -39,6 +39,8 @@ def make_config(settings: Mapping[str, Any]) -> PreTrainedConfig:
         NoModelClassError: The model type is unknown or the values are invalid.
         ConfigMismatchError: The config asks for an implausible number of layers.
     """
+    import transformers
+
     model_type = settings["model_type"]
     if model_type not in transformers.CONFIG_MAPPING:
         version = transformers.__version__
@@ -79,6 +81,8 @@ def list_candidate_classes(config: PreTrainedConfig) -> list[type[PreTrainedMode
     Raises:
         NoModelClassError: No class takes text, images or audio, or is a vision-language model.
     """
+    import transformers
+
     config_class = type(config)
     names = config.architectures if isinstance(config.architectures, list) else []
     named = [getattr(transformers, str(name), None) for name in names]
@@ -132,6 +136,8 @@ SUPPORTED_MODEL_INPUT_NAMES = ("input_ids", "pixel_values", "input_features", "i
 
 
 def _is_supported_class(candidate: Any, config_class: type) -> bool:
+    from transformers import PreTrainedModel
+
     return (
         isinstance(candidate, type)
         and issubclass(candidate, PreTrainedModel)
@@ -186,6 +192,8 @@ def check_layer_count(config: PreTrainedConfig) -> None:
     Raises:
         ConfigMismatchError: A count exceeds `MAX_CONFIG_LAYERS`.
     """
+    from transformers import PreTrainedConfig
+
     for key in config.sub_configs:
         if isinstance(nested := getattr(config, key, None), PreTrainedConfig):
             check_layer_count(nested)

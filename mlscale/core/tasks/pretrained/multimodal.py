@@ -12,7 +12,6 @@ import re
 from typing import TYPE_CHECKING, Any
 
 import torch
-import transformers
 
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 
@@ -30,6 +29,8 @@ MODULE_DICT_KEYS = ("trainable_token_indices", "rank_pattern", "alpha_pattern")
 
 def find_whole_class(config: Any) -> Any:
     """Return the class that generates text from all modalities, or None for a text-only model."""
+    import transformers
+
     if config.get_text_config() is config:
         return None
     mapping: Any = transformers.MODEL_FOR_MULTIMODAL_LM_MAPPING
@@ -194,6 +195,8 @@ def _replace_prefix(name: str, replacements: Mapping[str, str]) -> str:
 @disable_hub_kernels()
 def find_class_names(config: Any) -> ClassNames | None:
     """Return the names of a checkpoint's two classes, or None if it loads with only one."""
+    import transformers
+
     whole_class = find_whole_class(config)
     causal_classes: Any = transformers.MODEL_FOR_CAUSAL_LM_MAPPING
     if whole_class is None or causal_classes.get(type(config), whole_class) is whole_class:

@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from importlib import resources
 from typing import TYPE_CHECKING, Any
 
-import transformers
-
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.quant.loading.build import POOLER_PATTERN
@@ -128,6 +126,8 @@ def _count_added_tokens(base: BaseModelEntry, vocab_size: int | None) -> int | N
 @disable_hub_kernels()
 def _list_required_shapes(base: BaseModelEntry) -> Counter[tuple[int, ...]]:
     """Return the shapes of a base model's parameters, without token embeddings and pooler."""
+    import transformers
+
     try:
         with quiet_transformers():
             config = make_config(base.config)

@@ -6,8 +6,6 @@ import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-import transformers
-
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.system.hub_kernels import disable_hub_kernels
@@ -152,6 +150,8 @@ def _select_classes(
 
 @disable_hub_kernels()
 def _list_classes(config: PreTrainedConfig) -> list[type[PreTrainedModel]]:
+    import transformers
+
     mappings: list[Any] = [
         getattr(transformers, f"MODEL_FOR_{task}_MAPPING") for task in FINE_TUNING_TASKS
     ]
