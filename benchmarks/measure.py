@@ -10,8 +10,10 @@ Source: Linux man-pages, PR_SET_CHILD_SUBREAPER(2const) and proc_pid_smaps(5).
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
+import functools
 import json
 import os
 import signal
@@ -21,8 +23,9 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -96,6 +99,41 @@ def run_command(
     if check and measurement.returncode:
         sys.exit(f"{process.stderr}exit code {measurement.returncode}: {' '.join(arguments)}")
     return measurement
+
+
+def start_fork(function: Callable[..., object], *args: Any) -> int:
+    """Call a function in a child process that ends like a script, and return its ID."""
+    sys.stdout.flush()
+    if pid := os.fork():
+        return pid
+    atexit._clear()  # the parent's handlers would remove its temporary files
+    code = 0
+    try:
+        function(*args)
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else int(error.code is not None)
+        print("" if isinstance(error.code, int | None) else f"{error}\n", end="", file=sys.stderr)
+    except BaseException:  # noqa: BLE001 - nothing may return to the parent's code
+        traceback.print_exc()
+        code = 1
+    finally:
+        atexit._run_exitfuncs()
+        sys.stdout.flush()
+        os._exit(code)
+
+
+def call_in_fork(function: Callable[..., object], *args: Any) -> int:
+    """Call a function in a child process, and return its exit code."""
+    return os.waitstatus_to_exitcode(os.waitpid(start_fork(function, *args), 0)[1])
+
+
+def measure_in_fork(function: Callable[..., object], *args: Any) -> Measurement:
+    """Like `run_command`, for a function in a child process that keeps this one's imports."""
+    with tempfile.NamedTemporaryFile("r") as report:
+        start = functools.partial(start_fork, function, *args)
+        if call_in_fork(_supervise, Path(report.name), float("inf"), start):
+            sys.exit(f"cannot measure {function.__name__}")
+        return Measurement(**json.load(report), stdout="")
 
 
 def measure_cpu_seconds(function: Callable[[], object]) -> float:
@@ -190,37 +228,44 @@ class _Monitor(threading.Thread):
             time.sleep(max(MIN_SAMPLE_INTERVAL_S, cost_s / MAX_SAMPLING_LOAD))
 
 
-def _supervise(report: Path, timeout_s: float, command: list[str]) -> None:
-    """Run a command, wait for all of its descendants, and write their usage as JSON."""
+def _supervise(report: Path, timeout_s: float, start: Callable[[], int]) -> None:
+    """Start a process, wait for all of its descendants, and write their usage as JSON."""
     libc = ctypes.CDLL(None, use_errno=True)
     for option, value in ((PR_SET_CHILD_SUBREAPER, 1), (PR_SET_PDEATHSIG, signal.SIGTERM)):
         if libc.prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))):
             raise OSError(ctypes.get_errno(), "prctl failed")
     start_s = time.perf_counter()
     monitor = _Monitor(start_s + timeout_s)
+    first_pid = start()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: setattr(monitor, "deadline_s", 0.0))
-    process = subprocess.Popen(command)
     monitor.start()
     wall_s, cpu_s, max_process_bytes = 0.0, 0.0, 0
+    returncode = None
     with contextlib.suppress(ChildProcessError):
         while True:
             pid, status, usage = os.wait4(-1, 0)
             cpu_s += usage.ru_utime + usage.ru_stime
             max_process_bytes = max(max_process_bytes, 1024 * usage.ru_maxrss)
-            if pid == process.pid:
+            if pid == first_pid:
                 wall_s = time.perf_counter() - start_s
-                process.returncode = os.waitstatus_to_exitcode(status)
+                returncode = os.waitstatus_to_exitcode(status)
                 monitor.deadline_s = min(monitor.deadline_s, start_s + wall_s + ORPHAN_TIMEOUT_S)
     fields = {
         "wall_s": wall_s,
         "cpu_s": cpu_s,
         "peak_bytes": max(monitor.peak_bytes, max_process_bytes),
         "max_process_bytes": max_process_bytes,
-        "returncode": process.returncode,
+        "returncode": returncode,
     }
     report.write_text(json.dumps(fields))
 
 
 if __name__ == "__main__":
-    _supervise(Path(sys.argv[1]), float(sys.argv[2]), sys.argv[3:])
+    # Python ignores these signals, and `subprocess` would also restore them for the command.
+    ignored = (signal.SIGPIPE, signal.SIGXFSZ)
+    _supervise(
+        Path(sys.argv[1]),
+        float(sys.argv[2]),
+        lambda: os.posix_spawnp(sys.argv[3], sys.argv[3:], os.environ, setsigdef=ignored),
+    )

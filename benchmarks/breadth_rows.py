@@ -1,0 +1,161 @@
+"""The definition of a row of `breadth.py`, and its measurement."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import shlex
+import shutil
+import socket
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from measure import call_in_fork, measure_in_fork, start_fork
+from tiny_mode import IS_TINY
+
+InputWriter = Callable[[int], None]
+"""Writes an input of some size into the working directory."""
+Job = str | Callable[[int], object]
+"""The arguments of `mlscale`, in which `{size}` is replaced, or a function of the size."""
+
+WORKLOADS = Path(__file__).resolve().with_name("breadth_workloads.py")
+SIZE_FILE = "size.txt"
+OUTPUT_DIR = "out"
+BASE_LIBRARIES = ("numpy", "matplotlib.figure")
+TORCH_LIBRARIES = (*BASE_LIBRARIES, "torch", "torch._dynamo")
+TRANSFORMERS_LIBRARIES = (
+    *TORCH_LIBRARIES,
+    "transformers.models.llama.modeling_llama",
+    "transformers.models.auto.modeling_auto",
+    "transformers.trainer",
+)
+
+
+def write_nothing(size: int) -> None:
+    """The input of a job that generates its data in memory."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """A job of mlscale and its plain script. Both run in the directory of their input.
+
+    Attributes:
+        name: Names the row in the table and for `--only`.
+        job: The job of mlscale.
+        unit: What the size counts.
+        usual: The size of the usual input, which takes at least a second more than the smallest.
+        smallest: The size of the smallest input.
+        write: Writes the input.
+        plain: The script that a user would write, if a few lines can do the job.
+        plain_job: What that script does, and what it omits.
+        libraries: Modules that are imported before the fork, which saves time and noise.
+    """
+
+    name: str
+    job: Job
+    unit: str
+    usual: int
+    smallest: int = 1
+    write: InputWriter = write_nothing
+    plain: Callable[[int], object] | None = None
+    plain_job: str = ""
+    libraries: tuple[str, ...] = BASE_LIBRARIES
+
+
+def import_libraries(names: tuple[str, ...]) -> None:
+    """Import modules, and keep the garbage collector from copying their pages after a fork."""
+    for name in names:
+        importlib.import_module(name)
+    gc.freeze()
+
+
+def prepare_input(write: InputWriter, size: int, root: Path) -> Path:
+    """Return the directory of an input, which is written only once."""
+    directory = root / f"{write.__name__.removeprefix('write_')}-{size}"
+    if not (directory / SIZE_FILE).exists():
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(parents=True)
+        if call_in_fork(_run_job, write, size, directory):
+            raise ChildProcessError(directory)
+        (directory / SIZE_FILE).write_text(str(size))
+    return directory
+
+
+def link_input(write: InputWriter, size: int, name: str) -> None:
+    """Make a file or directory of another input part of the one that is being written."""
+    Path(name).symlink_to(prepare_input(write, size, Path.cwd().parent) / name)
+
+
+def run_mlscale(arguments: str) -> None:
+    """Run a command in this process, as a step of writing an input."""
+    from mlscale.cli.main import run_command
+
+    if code := run_command(shlex.split(arguments)):
+        sys.exit(code)
+
+
+def run_on_two_ranks(function: Callable[[], object]) -> None:
+    """Run a function here and in a child process, with the variables that torchrun would set."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+
+    def run(rank: int) -> None:
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), WORLD_SIZE="2")
+        os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE="2")
+        function()
+
+    child = start_fork(run, 1)
+    run(0)
+    if os.waitpid(child, 0)[1]:
+        sys.exit("rank 1 failed")
+
+
+def _run_job(job: Job, size: int, directory: Path) -> None:
+    os.chdir(directory)
+    os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
+    with (directory.parent / f"{directory.name}.log").open("w") as log:
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(log.fileno(), stream.fileno())
+    if isinstance(job, str):
+        from mlscale.cli.main import main
+
+        sys.argv = [
+            "mlscale",
+            *(word.format(size=size, workloads=WORKLOADS) for word in job.split()),
+        ]
+        main()
+    else:
+        job(size)
+
+
+def measure_job(job: Job, size: int, directory: Path) -> dict[str, float]:
+    """Return the CPU time and peak memory of a job and its child processes."""
+    output = directory / OUTPUT_DIR
+    shutil.rmtree(output, ignore_errors=True)
+    output.mkdir()
+    measurement = measure_in_fork(_run_job, job, size, directory)
+    shutil.rmtree(output, ignore_errors=True)
+    if measurement.returncode:
+        raise ChildProcessError(directory)
+    return {"cpu_s": measurement.cpu_s, "peak_mb": measurement.peak_bytes / 1e6}
+
+
+def measure_row(row: Row, root: Path) -> dict[str, Any] | None:
+    """Return a row's sizes and the measurements at each, or print why a job failed."""
+    sizes = [row.smallest] * 3 if IS_TINY else [row.smallest, row.usual, 10 * row.usual]
+    result: dict[str, Any] = {"sizes": sizes}
+    try:
+        directories = {size: prepare_input(row.write, size, root) for size in sizes}
+        for key, job in (("mlscale", row.job), ("plain", row.plain)):
+            result[key] = None
+            if job is not None:
+                by_size = {size: measure_job(job, size, path) for size, path in directories.items()}
+                result[key] = [by_size[size] for size in sizes]
+    except ChildProcessError as error:
+        print(f"{row.name} failed:\n{Path(f'{error}.log').read_text()[-1500:]}", file=sys.stderr)
+        return None
+    return result
