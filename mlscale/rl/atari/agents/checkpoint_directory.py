@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,11 +15,10 @@ from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.size_checks import check_sizes, estimate_job_list
 from mlscale.rl.atari.agents.checkpoint_paths import (
     ONE_AGENT_HINT,
-    RunDirectories,
+    CheckpointParser,
     check_one_agent,
     choose_checkpoints,
     list_series,
-    parse_checkpoint,
     read_sb3_metadata,
 )
 from mlscale.rl.atari.agents.files import (
@@ -33,7 +34,7 @@ from mlscale.rl.atari.scores.names import match_cleanrl_name
 from mlscale.rl.atari.scores.vocabulary import split_words
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from mlscale.core.runs.run import Run
     from mlscale.rl.atari.agents.base import Agent, AgentEntry, Task
@@ -143,13 +144,25 @@ def _list_policy_files(root: Path) -> list[Path]:
 
     Next to the former, a file such as `training_args.bin` is no policy.
     """
-    files = [
-        path
-        for path in sorted(root.rglob("*"))
-        if path.is_file() and not any(part.startswith(".") for part in path.relative_to(root).parts)
-    ]
+    files = list(_iter_visible_files(root))
     named = [path for path in files if path.suffix in AGENT_FILE_SUFFIXES]
     return named or [path for path in files if find_file_format(path) in AGENT_FILE_SUFFIXES]
+
+
+def _iter_visible_files(directory: Path) -> Iterator[Path]:
+    """Yield the files of a tree in order, like `rglob` but without a system call for each."""
+    try:
+        with os.scandir(directory) as scan:
+            entries = sorted(scan, key=lambda entry: os.path.normcase(entry.name))
+    except PermissionError:
+        return
+    for entry in entries:
+        if entry.name.startswith("."):
+            continue
+        if entry.is_dir(follow_symlinks=False):
+            yield from _iter_visible_files(directory / entry.name)
+        elif os.path.isfile(entry) if entry.is_symlink() else entry.is_file():  # noqa: PTH113
+            yield directory / entry.name
 
 
 def _find_checkpoints(root: Path, games: str, run: Run) -> dict[str, list[Checkpoint]]:
@@ -157,22 +170,21 @@ def _find_checkpoints(root: Path, games: str, run: Run) -> dict[str, list[Checkp
     requested = [game.rom_id for game in parse_games(games)] if games else []
     by_game: dict[str, list[Checkpoint]] = {}
     skipped = []
-    saved = RunDirectories()
+    parser = CheckpointParser(root)
     for path in _list_policy_files(root):
         is_other_archive = path.suffix == SB3_SUFFIX and read_sb3_metadata(path) is None
         is_other_state = split_words(path.stem) & _OTHER_FILE_WORDS and "actor" not in path.stem
         if is_other_archive or is_other_state:
             skipped.append(path)
             continue
-        checkpoint = parse_checkpoint(path, root, saved)
+        checkpoint = parser.parse(path)
         if checkpoint.env_id is None and len(requested) != 1:
             raise UserError(
                 f"cannot determine the game of {path}",
                 "put the game in its path, e.g. pong/seed1/, or pass one game with --games",
             )
-        env_id = str(checkpoint.env_id or requested[0])
-        if is_benchmark_game(env_id):
-            by_game.setdefault(find_game(env_id).rom_id, []).append(checkpoint)
+        if rom_id := _find_rom_id(str(checkpoint.env_id or requested[0])):
+            by_game.setdefault(rom_id, []).append(checkpoint)
         else:
             skipped.append(path)
     if skipped:
@@ -186,6 +198,11 @@ def _find_checkpoints(root: Path, games: str, run: Run) -> dict[str, list[Checkp
             else f"expected files ending in {', '.join(AGENT_FILE_SUFFIXES)}",
         )
     return {game: by_game[game] for game in requested or sorted(by_game)}
+
+
+@functools.lru_cache(maxsize=256)
+def _find_rom_id(env_id: str) -> str | None:
+    return find_game(env_id).rom_id if is_benchmark_game(env_id) else None
 
 
 def _choose_name(root: Path, checkpoints: Sequence[Checkpoint]) -> str:

@@ -12,11 +12,12 @@ seed that a Stable-Baselines3 file stores takes precedence over the path.
 
 from __future__ import annotations
 
+import bisect
 import functools
 import itertools
 import re
 import zipfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.rl.atari.config import CheckpointChoice
+    from mlscale.rl.atari.scores.names import ParsedRunPath
 
 ONE_AGENT_HINT = "pass a directory with the runs of one agent"
 MAX_UNLABELED_SEED = 49
@@ -62,6 +64,8 @@ _STEP_PATTERNS = (
     re.compile(rf"(?<![a-z])(?:{_STEP_WORD})[_=-]?{_NUMBER}", re.IGNORECASE),
     re.compile(r"(?<![a-z\d.])(\d{2,}00|\d+(?=[km]))([km])?(?![a-z\d]|\.\d)", re.IGNORECASE),
 )
+_ROUND_STEP = re.compile(r"20\d{4}00")
+_STEP_UNIT = re.compile(r"step|frame", re.IGNORECASE)
 _UNLABELED_NUMBER = re.compile(r"(?<![a-z\d.])(\d+)()$", re.IGNORECASE)
 _SB3_HYPERPARAMETERS = make_word_set(
     "learning_rate gamma n_steps batch_size buffer_size n_envs n_epochs ent_coef vf_coef "
@@ -98,24 +102,6 @@ class Checkpoint:
     settings: dict[str, Any]
 
 
-class RunDirectories:
-    """Reads the files that a training script saved with its checkpoints, once per directory.
-
-    Attributes:
-        read_settings: Returns the settings in a directory.
-        read_env_id: Returns the environment ID in a directory's monitor files, if any.
-    """
-
-    def __init__(self) -> None:
-        self.read_settings = functools.cache(read_settings)
-        self.read_env_id = functools.cache(_read_env_id)
-
-
-def _read_env_id(directory: Path) -> str | None:
-    monitor = min(directory.glob("*monitor.csv"), default=None)
-    return None if monitor is None else read_monitor_env_id(monitor)
-
-
 def read_sb3_metadata(path: Path) -> dict[str, Any] | None:
     """Return the JSON settings of a Stable-Baselines3 model, or None for another archive.
 
@@ -141,70 +127,113 @@ def is_policy_file(path: Path) -> bool:
     return zipfile.is_zipfile(path) and read_sb3_metadata(path) is not None
 
 
-def parse_checkpoint(path: Path, root: Path, saved: RunDirectories) -> Checkpoint:
-    """Read the game, seed and training progress of a policy file below `root`."""
-    directories = list(path.relative_to(root).parent.parts)
-    stem = get_policy_stem(path)
-    is_best = any("best" in split_words(part) for part in (*directories[-1:], stem))
-    stem, step = _remove_step(stem, _STEP_PATTERNS)
-    if directories and step is None:  # checkpoints/step_1000/model.pt
-        directories[-1], step = _remove_step(directories[-1], _STEP_PATTERNS[:2])
-    directory = root.joinpath(*(part or "-" for part in directories))
-    parent = parse_score_path(directory / "-", root)
-    in_numbered_run = parent.seed is not None or parent.run_numbers or parent.numbers
-    if step is None and (in_numbered_run or SEED_PATTERN.search(stem)):  # seed1/model_20.pt
-        stem, step = _remove_step(stem, [_UNLABELED_NUMBER])
-    name = parse_score_path(directory / (stem or "-"), root)
+class CheckpointParser:
+    """Parses the paths of the policy files below a directory. Each directory is read only once."""
 
-    settings: dict[str, Any] = {}
-    env_id = name.game
-    ancestors = [other for other in path.parents if other.is_relative_to(root)]
-    for ancestor in ancestors:  # RL Zoo's args.yml; `CheckpointCallback` may use a subdirectory
-        settings = settings or saved.read_settings(ancestor)
-        env_id = env_id or saved.read_env_id(ancestor)
-    saved_seed = str(settings.get("seed"))
-    seed = int(saved_seed) if name.seed is None and saved_seed.isdecimal() else name.seed
-    if name.seed is None and (name.numbers, name.run_numbers) != (
-        parent.numbers,
-        parent.run_numbers,
-    ):
-        seed = None  # one configuration file cannot give the seeds of pong_1.pt and pong_2.pt
-    numbers = name.run_numbers + name.numbers
-    if path.suffix == SB3_SUFFIX and (data := read_sb3_metadata(path)):
-        seed = data["seed"] if isinstance(data.get("seed"), int) else seed
-        step = data.get("num_timesteps", step)
-        numbers = tuple(number for number in numbers if number != step)  # ppo_pong_4096.zip
-        settings = settings | {
-            key: data[key] for key in _SB3_HYPERPARAMETERS if isinstance(data.get(key), int | float)
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._read_settings = functools.cache(read_settings)
+        self._read_env_id = functools.cache(_read_env_id)
+        self._get_directories = functools.cache(self._list_directories)
+        self._parse_name = functools.cache(self._parse_path)
+        self._describe = functools.cache(self._describe_run)
+
+    def parse(self, path: Path) -> Checkpoint:
+        """Read the game, seed and training progress of a policy file."""
+        parent = path.parent
+        directories = self._get_directories(parent)
+        stem = get_policy_stem(path)
+        is_best = any("best" in split_words(part) for part in (*directories[-1:], stem))
+        stem, step = _remove_step(stem, _STEP_PATTERNS)
+        if directories and step is None:  # checkpoints/step_1000/model.pt
+            last, step = _remove_step(directories[-1], _STEP_PATTERNS[:2])
+            directories = (*directories[:-1], last)
+        run = self._parse_name(directories, "")
+        in_numbered_run = run.seed is not None or run.run_numbers or run.numbers
+        if step is None and (in_numbered_run or SEED_PATTERN.search(stem)):  # seed1/model_20.pt
+            stem, step = _remove_step(stem, [_UNLABELED_NUMBER])
+        facts = self._describe(parent, directories, stem)
+        checkpoint = Checkpoint(path=path, step=step, is_best=is_best, **facts)
+        if path.suffix == SB3_SUFFIX and (data := read_sb3_metadata(path)):
+            return _add_sb3_metadata(checkpoint, data)
+        return checkpoint
+
+    def _list_directories(self, parent: Path) -> tuple[str, ...]:
+        return parent.relative_to(self._root).parts
+
+    def _parse_path(self, directories: tuple[str, ...], stem: str) -> ParsedRunPath:
+        parts = (part or "-" for part in (*directories, stem))
+        return parse_score_path(self._root.joinpath(*parts), self._root)
+
+    def _describe_run(
+        self, parent: Path, directories: tuple[str, ...], stem: str
+    ) -> dict[str, Any]:
+        """Return the fields of a `Checkpoint` that follow from its path without the step."""
+        run = self._parse_name(directories, "")
+        name = self._parse_name(directories, stem)
+        settings: dict[str, Any] = {}
+        env_id = name.game
+        # RL Zoo saves args.yml with the run, and `CheckpointCallback` may use a subdirectory.
+        for ancestor in [parent, *parent.parents][: len(directories) + 1]:
+            settings = settings or self._read_settings(ancestor)
+            env_id = env_id or self._read_env_id(ancestor)
+        seed = name.seed
+        # One configuration file cannot give the seeds of pong_1.pt and pong_2.pt.
+        if seed is None and (name.numbers, name.run_numbers) == (run.numbers, run.run_numbers):
+            saved_seed = str(settings.get("seed"))
+            seed = int(saved_seed) if saved_seed.isdecimal() else None
+        return {
+            "env_id": env_id or settings.get("env_id") or settings.get("env"),
+            "seed": seed,
+            "numbers": name.run_numbers + name.numbers,
+            "timestamps": tuple(TIMESTAMP_PATTERN.findall("/".join(directories))),
+            "directory_words": _get_agent_words(run.words),
+            "file_words": _get_agent_words(name.words[len(run.words) :]),
+            "settings": settings,
         }
-    return Checkpoint(
-        path=path,
-        env_id=env_id or settings.get("env_id") or settings.get("env"),
-        seed=seed,
-        numbers=numbers,
-        timestamps=tuple(TIMESTAMP_PATTERN.findall("/".join(directories))),
-        directory_words=_get_agent_words(parent.words),
-        file_words=_get_agent_words(name.words[len(parent.words) :]),
+
+
+def _read_env_id(directory: Path) -> str | None:
+    monitor = min(directory.glob("*monitor.csv"), default=None)
+    return None if monitor is None else read_monitor_env_id(monitor)
+
+
+def _add_sb3_metadata(checkpoint: Checkpoint, data: dict[str, Any]) -> Checkpoint:
+    step = data.get("num_timesteps", checkpoint.step)
+    hyperparameters = {
+        key: data[key] for key in _SB3_HYPERPARAMETERS if isinstance(data.get(key), int | float)
+    }
+    return replace(
+        checkpoint,
+        seed=data["seed"] if isinstance(data.get("seed"), int) else checkpoint.seed,
         step=step,
-        is_best=is_best,
-        settings=settings,
+        numbers=tuple(number for number in checkpoint.numbers if number != step),  # ppo_4096.zip
+        settings=checkpoint.settings | hyperparameters,
     )
 
 
 def _remove_step(text: str, patterns: Sequence[re.Pattern[str]]) -> tuple[str, float | None]:
     """Return a name without its training step, and that step if it has one."""
-    labeled = [
-        match.span()
-        for pattern in (SEED_PATTERN, RUN_NUMBER_PATTERN, TIMESTAMP_PATTERN)
-        for match in pattern.finditer(text)
-    ]
     for pattern in patterns:
         for match in pattern.finditer(text):
-            if not any(start <= match.start(1) < end for start, end in labeled):
+            if not _has_other_label(match):
                 factor = {"k": 1e3, "m": 1e6}.get((match[2] or "").lower(), 1)
                 rest = text[: match.start()] + text[match.end() :]
                 return rest.strip("_-. "), float(match[1]) * factor
     return text, None
+
+
+def _has_other_label(step: re.Match[str]) -> bool:
+    """Return whether a number that looks like a step is a seed, a run number or a time."""
+    patterns = [SEED_PATTERN, RUN_NUMBER_PATTERN]
+    # 20000000 has the digits of a date, and 1500000000 those of a Unix time.
+    if not _ROUND_STEP.fullmatch(step[1]) and not _STEP_UNIT.search(step[0]):
+        patterns.append(TIMESTAMP_PATTERN)
+    return any(
+        match.start() <= step.start(1) < match.end()
+        for pattern in patterns
+        for match in pattern.finditer(step.string)
+    )
 
 
 def _get_agent_words(words: Sequence[str]) -> tuple[str, ...]:
@@ -292,7 +321,10 @@ def _choose_from_run(run: Sequence[Checkpoint], choice: CheckpointChoice) -> Che
             "use --select-checkpoint last",
         )
     label = "best" if choice == "best" else "last"
-    ranked = sorted(candidates or run, key=_rank_by_progress)
+    ranked = sorted(candidates or run, key=_get_progress)
+    # Telling checkpoints at the same step apart is slow, and matters only for the last ones.
+    first_tied = bisect.bisect_left(ranked, _get_progress(ranked[-1]), key=_get_progress)
+    ranked[first_tied:] = sorted(ranked[first_tied:], key=_rank_by_progress)
     if len(ranked) > 1 and _rank_by_progress(ranked[-1]) == _rank_by_progress(ranked[-2]):
         raise UserError(
             f"{ranked[-2].path} and {ranked[-1].path} could both be the {label} checkpoint",
@@ -313,11 +345,15 @@ def _is_agent_word(word: str) -> bool:
     return is_rl_algorithm_name(word) or is_hyperparameter_word(word)
 
 
+def _get_progress(checkpoint: Checkpoint) -> float:
+    return float("inf") if checkpoint.step is None else checkpoint.step
+
+
 def _rank_by_progress(checkpoint: Checkpoint) -> tuple[float, bool, bool]:
     """Order checkpoints by step. At one step, a final model follows `rl_model_N_steps.zip`."""
     stem = get_policy_stem(checkpoint.path)
-    step = float("inf") if checkpoint.step is None else checkpoint.step
-    return step, _remove_step(stem, _STEP_PATTERNS)[1] is None, "final" in split_words(stem)
+    has_no_step = _remove_step(stem, _STEP_PATTERNS)[1] is None
+    return _get_progress(checkpoint), has_no_step, "final" in split_words(stem)
 
 
 def check_one_agent(checkpoints: Sequence[Checkpoint]) -> None:

@@ -14,10 +14,9 @@ from mlscale.core.runs.opening import open_run
 from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents import checkpoint_paths
 from mlscale.rl.atari.agents.checkpoint_paths import (
-    RunDirectories,
+    CheckpointParser,
     check_one_agent,
     choose_checkpoints,
-    parse_checkpoint,
 )
 from mlscale.rl.atari.compare import run_compare
 from mlscale.rl.atari.config import CompareConfig, EvalConfig, ScoreConfig
@@ -32,7 +31,7 @@ def workdir(tmp_path, monkeypatch):
 
 def choose(names, choice="last"):
     root = Path("logs")
-    checkpoints = [parse_checkpoint(root / name, root, RunDirectories()) for name in names.split()]
+    checkpoints = [CheckpointParser(root).parse(root / name) for name in names.split()]
     chosen = choose_checkpoints(checkpoints, choice)
     check_one_agent(list(chosen.values()))
     return {seed: item.path.relative_to(root).as_posix() for seed, item in chosen.items()}
@@ -44,6 +43,9 @@ def choose(names, choice="last"):
         ({3: "pong/seed3/ckpt/epoch_20.pt"}, "pong/seed3/ckpt/epoch_9.pt pong/seed3/best.pt"),
         ({3: "pong/seed3/model_20.pt"}, "pong/seed3/model_9.pt"),
         ({3: "pong_s3/step_20/model.pt"}, "pong_s3/step_9/model.pt"),
+        ({0: "pong/step_50000000.pt"}, "pong/step_20000000.pt pong/step_20100101.pt"),
+        ({0: "pong/model_50000000.pt"}, "pong/model_20000000.pt"),
+        ({0: "pong/2000000000_frames.pt"}, "pong/1500000000_frames.pt"),
         ({1: "dqn_pong_1.pt", 2: "dqn_pong_2.pt"}, ""),
         ({0: "dqn_pong_1M.pt"}, "dqn_pong_500k.pt dqn_pong_20000.pt"),
         ({100: "pong_seed_100_final.pt"}, "pong_seed_100_5000_steps.pt"),
@@ -204,12 +206,12 @@ def test_tianshou_state_dict_is_recognized_by_content_and_points_to_env(is_legac
         run_eval("page.dat", "out2")
 
 
-def test_parse_checkpoint_reads_each_directory_once(monkeypatch):
+def test_checkpoint_parser_reads_each_directory_once(monkeypatch):
     directories = []
     monkeypatch.setattr(
         checkpoint_paths, "read_settings", lambda path: directories.append(path.as_posix()) or {}
     )
-    saved = RunDirectories()
+    parser = CheckpointParser(Path("logs"))
     for step in range(1, 6):
-        parse_checkpoint(Path(f"logs/pong/step_{step}.pt"), Path("logs"), saved)
+        parser.parse(Path(f"logs/pong/model{step}.pt"))
     assert directories == ["logs/pong", "logs"]
