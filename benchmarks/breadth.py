@@ -4,6 +4,9 @@ Next to each runs the plain script that a user would write instead, if there is 
 runs on its smallest input, whose CPU time and peak memory are subtracted. A job runs on one core,
 in a process that is forked after the libraries are imported, and its child processes count too.
 
+The usual input is sized to take at least a second more than the smallest. Jobs with a long report
+that does not depend on the size run with `--no-report`.
+
 The rows are defined in the other `breadth_*.py` files. Each is stored as soon as it is measured,
 so an interrupted run continues with the next row. The inputs need about 3 GB, and are kept.
 

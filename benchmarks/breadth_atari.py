@@ -228,7 +228,8 @@ def search_archive(size: int) -> None:
         search.tell(-(genomes**2).sum(axis=1), descriptors=genomes[:, :2])
 
 
-SCORE = "atari score logs --out out"
+SCORE = "atari score logs --no-report --out out"
+EVAL_FLAGS = "--workers 1 --no-report --out out"
 LAST_SCORES = "pandas: the mean of the last 100 scores"
 ROWS = [
     Row(
@@ -236,7 +237,8 @@ ROWS = [
         job=SCORE,
         write=write_csv_logs,
         unit="rows",
-        usual=2_000_000,
+        usual=2_500_000,
+        max_usual=2_500_000,
         smallest=1_000,
         plain=make_log_scorer("*.csv", "episode_return"),
         plain_job=LAST_SCORES,
@@ -246,7 +248,7 @@ ROWS = [
         job=SCORE,
         write=write_json_logs,
         unit="rows",
-        usual=300_000,
+        usual=250_000,
         smallest=1_000,
         plain=make_log_scorer("*.jsonl", "episode/score", lines=True),
         plain_job=LAST_SCORES,
@@ -266,36 +268,39 @@ ROWS = [
         job=SCORE,
         write=write_events,
         unit="events",
-        usual=100_000,
+        usual=130_000,
         smallest=200,
         plain=score_events,
         plain_job="TensorBoard's `EventAccumulator`",
     ),
     Row(
         name="atari-compare",
-        job="atari compare first.csv second.csv --out out",
+        job="atari compare first.csv second.csv --no-report --out out",
         write=write_episode_tables,
         unit="episodes",
-        usual=3_000_000,
+        usual=4_000_000,
+        max_usual=4_000_000,
         smallest=200,
         plain=compare_tables,
         plain_job="pandas: means, without a check for duplicates",
     ),
     Row(
         name="atari-eval-checkpoints",
-        job="atari eval --agent logs --episodes 1 --max-frames 100 --workers 1 --out out",
+        job=f"atari eval --agent logs --episodes 1 --max-frames 100 {EVAL_FLAGS}",
         write=write_checkpoints,
         unit="checkpoints",
-        usual=5_000,
+        usual=20_000,
+        max_usual=20_000,
         libraries=TORCH_LIBRARIES,
         plain=find_last_checkpoint,
         plain_job="The highest number in a file name",
     ),
     Row(
         name="atari-eval-env",
-        job="atari eval --env breadth_atari:make_env --agent breadth_atari:choose_action --episodes {size} --workers 1 --out out",
+        job="atari eval --env breadth_atari:make_env --agent breadth_atari:choose_action "
+        f"--episodes {{size}} {EVAL_FLAGS}",
         unit="episodes",
-        usual=10,
+        usual=6,
         plain=play_episodes,
         plain_job="Gymnasium loop",
     ),
@@ -303,7 +308,7 @@ ROWS = [
         name="RecordAtariScores",
         job=record_episodes,
         unit="episodes",
-        usual=10,
+        usual=18,
         plain=play_episodes,
         plain_job="The loop without the wrapper",
     ),
@@ -311,7 +316,7 @@ ROWS = [
         name="NetworkAgent",
         job=act_with_agent,
         unit="batches",
-        usual=600,
+        usual=1_500,
         libraries=TORCH_LIBRARIES,
         plain=lambda size: act_with_agent(size, is_plain=True),
         plain_job="The network itself",
@@ -329,8 +334,8 @@ ROWS = [
         job="rl eval run --episodes {size} --out out",
         write=link_cartpole_run,
         unit="episodes",
-        usual=2_000,
+        usual=3_600,
         libraries=TORCH_LIBRARIES,
     ),
-    Row(name="QdSearch", job=search_archive, unit="batches", usual=3_000),
+    Row(name="QdSearch", job=search_archive, unit="batches", usual=5_500),
 ]

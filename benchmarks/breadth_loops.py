@@ -238,14 +238,14 @@ ONE_STEP = "--controller fixed --epochs 1 --lr 1e-4"
 TRAINER = {"unit": "sequences", "smallest": 32, "libraries": TRANSFORMERS_LIBRARIES}
 ROWS = [
     make_loop_row(
-        "Gossip", on_two_ranks(train_replica, method="Gossip"), train_with_ddp, "DDP", 40_000
+        "Gossip", on_two_ranks(train_replica, method="Gossip"), train_with_ddp, "DDP", 20_000
     ),
     make_loop_row(
         "OverlappedGossip",
         on_two_ranks(train_replica, method="OverlappedGossip"),
         train_with_ddp,
         "DDP",
-        40_000,
+        20_000,
     ),
     make_loop_row(
         "Interlock", on_two_ranks(train_stage), train_alone, "Training loop in one process", 25_600
@@ -255,7 +255,7 @@ ROWS = [
         train_with_batching,
         accumulate_gradients,
         "Accumulation, without the noise scale",
-        40_000,
+        20_000,
     ),
     make_loop_row(
         "OutlierMonitor",
@@ -269,7 +269,7 @@ ROWS = [
         on_two_ranks(train_with_accelerate, is_plain=False),
         on_two_ranks(train_with_accelerate, is_plain=True),
         "`Accelerator` with DDP",
-        40_000,
+        20_000,
         libraries=TRANSFORMERS_LIBRARIES,
     ),
     make_loop_row(
@@ -302,6 +302,7 @@ ROWS = [
         write=write_trained_run,
         unit="layers",
         usual=30,
+        max_usual=30,
         libraries=TORCH_LIBRARIES,
         plain=load_state_dict,
         plain_job="`load_state_dict`",

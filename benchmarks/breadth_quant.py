@@ -315,7 +315,8 @@ ROWS = [
     ),
     Row(
         name="quant-survey",
-        job=f"quant survey --ckpts llama --text corpus.txt --seq-len {SEQ_LEN} --num-sequences {{size}} --out out",
+        job=f"quant survey --ckpts llama --text corpus.txt --seq-len {SEQ_LEN} "
+        "--num-sequences {size} --out out",
         write=link_llama,
         unit="sequences",
         usual=96,
@@ -328,6 +329,7 @@ ROWS = [
         write=write_two_checkpoints,
         unit="layers",
         usual=60,
+        max_usual=100,
         libraries=TRANSFORMERS_LIBRARIES,
         plain=diff_checkpoints,
         plain_job="Norm and maximum of each change",

@@ -23,6 +23,8 @@ Job = str | Callable[[int], object]
 """The arguments of `mlscale`, in which `{size}` is replaced, or a function of the size."""
 
 WORKLOADS = Path(__file__).resolve().with_name("breadth_workloads.py")
+USUAL_RANGE_S = (1.0, 1.6)
+MAX_SIZE_ATTEMPTS = 4
 SIZE_FILE = "size.txt"
 OUTPUT_DIR = "out"
 BASE_LIBRARIES = ("numpy", "matplotlib.figure")
@@ -47,7 +49,8 @@ class Row:
         name: Names the row in the table and for `--only`.
         job: The job of mlscale.
         unit: What the size counts.
-        usual: The size of the usual input, which takes at least a second more than the smallest.
+        usual: The first guess of the size that takes `USUAL_RANGE_S` more than the smallest job.
+        max_usual: The limit of that size, which memory or the disk sets.
         smallest: The size of the smallest input.
         write: Writes the input.
         plain: The script that a user would write, if a few lines can do the job.
@@ -59,6 +62,7 @@ class Row:
     job: Job
     unit: str
     usual: int
+    max_usual: int = sys.maxsize
     smallest: int = 1
     write: InputWriter = write_nothing
     plain: Callable[[int], object] | None = None
@@ -132,8 +136,9 @@ def _run_job(job: Job, size: int, directory: Path) -> None:
         job(size)
 
 
-def measure_job(job: Job, size: int, directory: Path) -> dict[str, float]:
+def measure_job(job: Job, write: InputWriter, size: int, root: Path) -> dict[str, float]:
     """Return the CPU time and peak memory of a job and its child processes."""
+    directory = prepare_input(write, size, root)
     output = directory / OUTPUT_DIR
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir()
@@ -144,18 +149,35 @@ def measure_job(job: Job, size: int, directory: Path) -> dict[str, float]:
     return {"cpu_s": measurement.cpu_s, "peak_mb": measurement.peak_bytes / 1e6}
 
 
+def _find_usual_size(row: Row, smallest_s: float, root: Path) -> tuple[int, dict[str, float]]:
+    """Return a size that takes a little over a second more than the smallest, and its usage."""
+    low_s, high_s = USUAL_RANGE_S
+    size = row.usual
+    for attempt in range(1, MAX_SIZE_ATTEMPTS + 1):
+        usage = measure_job(row.job, row.write, size, root)
+        added_s = usage["cpu_s"] - smallest_s
+        factor = (low_s + high_s) / 2 / max(added_s, low_s / 4)
+        next_size = round(float(f"{row.smallest + (size - row.smallest) * factor:.2g}"))
+        next_size = min(max(next_size, row.smallest + 1), row.max_usual)
+        if low_s <= added_s <= high_s or next_size == size or attempt == MAX_SIZE_ATTEMPTS:
+            break
+        size = next_size
+    return size, usage
+
+
 def measure_row(row: Row, root: Path) -> dict[str, Any] | None:
-    """Return a row's sizes and the measurements at each, or print why a job failed."""
-    sizes = [row.smallest] * 3 if IS_TINY else [row.smallest, row.usual, 10 * row.usual]
-    result: dict[str, Any] = {"sizes": sizes}
+    """Return a row's three sizes and the measurements at each, or print why a job failed."""
     try:
-        directories = {size: prepare_input(row.write, size, root) for size in sizes}
-        for key, job in (("mlscale", row.job), ("plain", row.plain)):
-            result[key] = None
-            if job is not None:
-                by_size = {size: measure_job(job, size, path) for size, path in directories.items()}
-                result[key] = [by_size[size] for size in sizes]
+        smallest = measure_job(row.job, row.write, row.smallest, root)
+        if IS_TINY:
+            plain = row.plain and [measure_job(row.plain, row.write, row.smallest, root)] * 3
+            return {"sizes": [row.smallest] * 3, "mlscale": [smallest] * 3, "plain": plain}
+        size, usual = _find_usual_size(row, smallest["cpu_s"], root)
+        # It is the part beyond the smallest input that is ten times as large.
+        sizes = [row.smallest, size, row.smallest + 10 * (size - row.smallest)]
+        large = measure_job(row.job, row.write, sizes[-1], root)
+        plain = row.plain and [measure_job(row.plain, row.write, size, root) for size in sizes]
     except ChildProcessError as error:
         print(f"{row.name} failed:\n{Path(f'{error}.log').read_text()[-1500:]}", file=sys.stderr)
         return None
-    return result
+    return {"sizes": sizes, "mlscale": [smallest, usual, large], "plain": plain}

@@ -70,7 +70,7 @@ def link_encoded_corpus(size: int) -> None:
 def write_labeled_texts(size: int) -> None:
     """Write a table of texts and labels."""
     with Path("texts.csv").open("w", newline="") as file:
-        rows = ((line, "ab"[len(line) % 2]) for line in generate_lines(size))
+        rows = ((line, "ab"[line.count("a") % 2]) for line in generate_lines(size))
         csv.writer(file).writerows(itertools.chain([("text", "label")], rows))
 
 
@@ -252,16 +252,18 @@ ROWS = [
         write=write_labeled_texts,
         unit="rows",
         usual=100_000,
+        max_usual=500_000,
         smallest=100,
         plain=inspect_table,
         plain_job="pandas: labels, lengths and duplicates",
     ),
     Row(
         name="tokenize-train",
-        job=f"tokenize train corpus.txt --model bpe --byte-level --vocab-size {VOCAB_SIZE} --out out",
+        job=f"tokenize train corpus.txt --model bpe --byte-level --vocab-size {VOCAB_SIZE} "
+        "--out out",
         write=write_corpus,
         unit="lines",
-        usual=30_000,
+        usual=45_000,
         smallest=500,
         plain=train_tokenizer,
         plain_job="The `tokenizers` trainer",
@@ -271,7 +273,7 @@ ROWS = [
         job="tokenize encode corpus.txt --tokenizer tokenizer.json --workers 1 --out out/ids.bin",
         write=write_corpus_and_tokenizer,
         unit="lines",
-        usual=30_000,
+        usual=55_000,
         smallest=500,
         plain=encode_corpus,
         plain_job="`encode_batch_fast`",
@@ -281,7 +283,7 @@ ROWS = [
         job="tokenize eval tokenizer.json --corpus corpus.txt --out out",
         write=write_corpus_and_tokenizer,
         unit="lines",
-        usual=30_000,
+        usual=33_000,
         smallest=500,
         plain=lambda _: print(sum(map(len, iter_encodings()))),
         plain_job="The number of tokens, without an interval",
@@ -291,7 +293,7 @@ ROWS = [
         job=f"tokenize compare corpus.txt --models bpe --vocab-size {VOCAB_SIZE} --out out",
         write=write_corpus,
         unit="lines",
-        usual=10_000,
+        usual=6_000,
         smallest=500,
     ),
     Row(
@@ -299,10 +301,10 @@ ROWS = [
         job=segment_words,
         write=write_corpus_and_tokenizer,
         unit="lines",
-        usual=30_000,
+        usual=5_000,
         smallest=500,
     ),
-    Row(name="open_ids", job=read_windows, write=link_encoded_corpus, unit="windows", usual=60_000),
+    Row(name="open_ids", job=read_windows, write=link_encoded_corpus, unit="windows", usual=20_000),
     Row(
         name="pretrain-run",
         job="pretrain run --corpus corpus.txt --init-from encoder --out out",
@@ -338,7 +340,8 @@ ROWS = [
         job="runs list runs",
         write=write_many_runs,
         unit="runs",
-        usual=5_000,
+        usual=10_000,
+        max_usual=10_000,
         plain=list_runs,
         plain_job="`json.loads` of each result",
     ),
@@ -347,7 +350,7 @@ ROWS = [
         job="runs compare first second --out out",
         write=write_long_runs,
         unit="records",
-        usual=60_000,
+        usual=36_000,
         smallest=20,
         plain=plot_runs,
         plain_job="pandas and Matplotlib",
