@@ -1,6 +1,6 @@
 """Read the columns of any table as arrays, without Python code for each row.
 
-Arrow parses large delimited files, about 20 times faster than the `csv` module. It reports neither
+Arrow parses large delimited files and JSON Lines many times faster than Python. It reports neither
 line numbers nor useful errors, and accepts broken quoting. So from the first block of lines that is
 not plain, the columns are collected from `InputTable.rows` instead, as for other formats. Either
 way, the blocks hold exactly the rows of `InputTable.rows`.
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.data.delimited import MAX_CELL_CHARS
+from mlscale.core.data.json_blocks import iter_json_blocks
 from mlscale.core.data.numbers import parse_number
 from mlscale.core.errors import UserError
 
@@ -86,13 +87,14 @@ def iter_column_blocks(
         IrregularTableError: A row is malformed, or a cell in `numbers` is not a number.
     """
     try:
-        next_line = 0
+        first_line: int | None = 0
         if _prefers_arrow(table):
-            irregular_line = yield from _iter_arrow_blocks(table, cells, numbers)
-            if irregular_line is None:
-                return
-            next_line = irregular_line
-        rows = itertools.dropwhile(lambda row: row[0] < next_line, table.rows())
+            first_line = yield from _iter_arrow_blocks(table, cells, numbers)
+        elif table.is_json_lines and not cells:
+            first_line = yield from _iter_json_numbers(table, numbers)
+        if first_line is None:
+            return
+        rows = itertools.dropwhile(lambda row: row[0] < first_line, table.rows())
         while block := [row for _, row in itertools.islice(rows, ROWS_PER_BLOCK)]:
             yield ColumnBlock(
                 {index: encode_cells([row[index] for row in block]) for index in cells},
@@ -165,6 +167,27 @@ def _iter_arrow_blocks(
             line += text.count("\n")
             if "\r" in text:
                 line += text.count("\r") - text.count("\r\n")
+    return None
+
+
+def _iter_json_numbers(
+    table: InputTable, numbers: Collection[int]
+) -> Generator[ColumnBlock, None, int | None]:
+    """Like `_iter_arrow_blocks`, for JSON Lines."""
+    assert table.text is not None  # noqa: S101 - checked by `is_json_lines`
+    line = 1
+    for batch in iter_json_blocks(table.text):
+        if batch is None:
+            return line
+        block = ColumnBlock({}, {index: np.full(batch.num_rows, np.nan) for index in numbers})
+        for index in numbers:
+            if table.names[index] in batch.schema.names:
+                column = batch.column(table.names[index])
+                if str(column.type) not in ("int64", "double"):
+                    return line
+                block.numbers[index] = _convert_numbers(column)
+        yield block
+        line += batch.num_rows
     return None
 
 
@@ -250,7 +273,7 @@ def _convert_cells(column: Any) -> CellColumn:
 def _convert_numbers(column: Any) -> NDArray[np.float64]:
     """Convert an Arrow array to (R,) values with NaN for null. Its `to_numpy` imports pandas."""
     validity, data = column.buffers()
-    value_R = np.frombuffer(data, np.float64, len(column))
+    value_R = np.frombuffer(data, str(column.type), len(column)).astype(np.float64, copy=False)
     if not column.null_count:
         return value_R
     bit_R = np.unpackbits(np.frombuffer(validity, np.uint8), count=len(column), bitorder="little")

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data import binary_tables, json_records
 from mlscale.core.data.delimited import CsvDialect, detect_dialect, iter_delimited_rows
 from mlscale.core.data.header import find_header, fit_rows_to_header, normalize_column_name
+from mlscale.core.data.json_blocks import find_json_keys
 from mlscale.core.data.numbers import DecimalSeparator, detect_decimal_separator, parse_number
 from mlscale.core.data.saved_datasets import is_saved_dataset, list_saved_shards, select_saved_split
 from mlscale.core.data.text_files import (
@@ -99,6 +100,11 @@ class InputTable:
         while stem.suffix.lower() in COMPRESSED_SUFFIXES | TABLE_SUFFIXES:
             stem = stem.with_suffix("")
         return stem.name
+
+    @property
+    def is_json_lines(self) -> bool:
+        """Whether each row is a line with a JSON object."""
+        return self.text is not None and self.dialect is None and self.unit == "line"
 
     @property
     def is_columnar(self) -> bool:
@@ -275,7 +281,8 @@ def _open_json_table(
     ):  # A column may first appear later.
         if max_bytes is not None:
             records = itertools.takewhile(lambda _: position[0] <= max_bytes, records)
-        columns |= dict.fromkeys(key for _, record in records for key in record)
+        keys = find_json_keys(text) if unit == "line" and max_bytes is None else None
+        columns |= dict.fromkeys(keys or (key for _, record in records for key in record))
     if not columns:
         raise UserError(f"{text.name} is empty")
     names = tuple(columns)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.core.data import columns
+from mlscale.core.data import columns, json_blocks
 from mlscale.core.data.columns import IrregularTableError, encode_cells, iter_column_blocks
 from mlscale.core.data.tables import InputTable, open_table
 from mlscale.core.errors import UserError
@@ -101,3 +101,29 @@ def test_encode_cells_distinguishes_types() -> None:
     column = encode_cells([1, "1", True, [1], 1, None])
     assert column.codes.tolist() == [0, 1, 2, 3, 0, 4]
     assert column.values == [1, "1", True, [1], None]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        '{"name": "a", "value": null, "late": 1}', '{"value": NaN}', '{"value": "2"}', "",
+        '{"value": true}', '{"value": [1]}', '{"value": 1, "value": 2}', '{"value": Inf}', "7",
+        '{"value": 1} {"value": 2}', '{"value": 1', '{"value": 1e400}', '{"name": "b"}',
+    ],
+)  # fmt: skip
+def test_iter_column_blocks_matches_json_lines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    def read() -> Any:
+        try:
+            with open_table(tmp_path / "t.jsonl") as table:
+                return table.names, repr(columns.read_number_columns(table, [1])[0].tolist())
+        except (UserError, IrregularTableError) as error:
+            return repr(error)
+
+    lines = [f'{{"name": "a", "value": {index}}}' for index in range(1_100)]
+    (tmp_path / "t.jsonl").write_text("\n".join([*lines, line, '{"value": 0.1}', ""]))
+    expected = read()
+    monkeypatch.setattr(json_blocks, "MIN_ARROW_JSON_BYTES", 0)
+    monkeypatch.setattr(json_blocks, "JSON_BLOCK_CHARS", 4_000)
+    assert read() == expected
