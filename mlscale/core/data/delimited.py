@@ -23,6 +23,8 @@ CSV_DELIMITERS = "\t;,|"
 """Candidate delimiters, in order of preference for breaking ties."""
 DIALECT_SAMPLE_CHARS = 1 << 16
 CSV_BATCH_ROWS = 1_024
+FIRST_CSV_BATCH_ROWS = 32
+"""Enough for the callers that only look for the header."""
 MAX_CELL_CHARS = 1 << 24
 """Cell size limit. Without it, an unclosed quote would read the whole file into memory."""
 _QUOTING_HINT = (
@@ -76,18 +78,15 @@ def detect_dialect(
     lines = sample.splitlines(keepends=True)
     lines = lines if is_complete or len(lines) == 1 else lines[:-1]
     delimiter = declared[1] if declared else _choose_delimiter(lines, known, quotes=quotes)
-    rules = [
-        line
-        for line in lines
-        if delimiter == "|" and "|" in line and _MARKDOWN_RULE.fullmatch(line)
-    ]
+    barred_lines = [line for line in lines if "|" in line] if delimiter == "|" else []
+    rules = [line for line in barred_lines if _MARKDOWN_RULE.fullmatch(line)]
     if rules:
         quotes = False  # Markdown has no quoting, and prose above a table may start with a quote.
-    spaces = quotes and re.search(rf'^[^#\n].*{re.escape(delimiter)} +"', sample, re.MULTILINE)
+    spaces = quotes and _has_space_before_quote(sample, delimiter)
     dialect = CsvDialect(
         delimiter=delimiter,
         quotes=quotes,
-        spaces=bool(spaces) and delimiter != "\t",
+        spaces=spaces and delimiter != "\t",
         skipped_lines=1 if declared else 0,
         leading_bar=bool(rules) and rules[0].lstrip().startswith("|"),
     )
@@ -96,11 +95,23 @@ def detect_dialect(
     return dialect
 
 
+def _has_space_before_quote(sample: str, delimiter: str) -> bool:
+    """Return whether spaces precede a quoted cell, in a line that is not a comment."""
+    for match in re.finditer(f'{re.escape(delimiter)} +"', sample):
+        line_start = sample.rfind("\n", 0, match.start()) + 1
+        if line_start < match.start() and sample[line_start] != "#":
+            return True
+    return False
+
+
 def _choose_delimiter(lines: list[str], known: Callable[[str], bool], *, quotes: bool) -> str:
     """Choose the delimiter that yields the most known column names, then the most uniform rows."""
+    sample = "".join(lines)
+    if not any(candidate in sample for candidate in CSV_DELIMITERS if candidate != ","):
+        return ","
 
     def score(delimiter: str) -> tuple[int, float]:
-        if not any(delimiter in line for line in lines):
+        if delimiter not in sample:
             return 0, 0.0
         try:
             rows = [
@@ -160,8 +171,10 @@ def iter_delimited_rows(
             strict=True,
         )
         error: csv.Error | None = None
+        max_rows = FIRST_CSV_BATCH_ROWS
         while error is None:
-            rows, line, error = _next_rows(reader)
+            rows, line, error = _next_rows(reader, max_rows)
+            max_rows = CSV_BATCH_ROWS
             for start, cells in rows:
                 if dialect.delimiter != "|" or not _MARKDOWN_RULE.fullmatch("".join(cells)):
                     has_bar = dialect.leading_bar and len(cells) > 1 and not cells[0].strip()
@@ -173,13 +186,13 @@ def iter_delimited_rows(
                 return
 
 
-def _next_rows(reader: Any) -> tuple[list[DelimitedRow], int, csv.Error | None]:
+def _next_rows(reader: Any, max_rows: int) -> tuple[list[DelimitedRow], int, csv.Error | None]:
     """Read the next batch of rows, and return it with the last line number and any parse error."""
     rows: list[DelimitedRow] = []
     line = 0
     previous_limit = csv.field_size_limit(MAX_CELL_CHARS)
     try:
-        while len(rows) < CSV_BATCH_ROWS:
+        while len(rows) < max_rows:
             line = reader.line_num + 1
             cells = next(reader, None)
             if cells is None:

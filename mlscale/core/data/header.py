@@ -6,6 +6,7 @@ delimiters, and R omits the header of its row-name column.
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -14,6 +15,7 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+MAX_CACHED_NAME_CHARS = 100
 NumberedRow = tuple[int, "Sequence[Any]"]
 """The line number of a row, and its cells."""
 
@@ -28,6 +30,13 @@ class TableHeader(NamedTuple):
 
 def normalize_column_name(name: str) -> str:
     """Normalize a column name for matching by keeping only its letters and digits, in lowercase."""
+    if len(name) > MAX_CACHED_NAME_CHARS:  # the search for the header also passes whole documents
+        return _normalize_name.__wrapped__(name)
+    return _normalize_name(name)
+
+
+@functools.lru_cache(maxsize=4096)
+def _normalize_name(name: str) -> str:
     return re.sub(r"[\W_]+", "", name).lower() or name.strip()
 
 

@@ -79,7 +79,8 @@ class _MarkdownTable:
 def has_markdown_table(text: TextFile) -> bool:
     """Return whether a text file has the delimiter row of a Markdown table near its start."""
     with text.open() as stream:
-        return _DELIMITER_ROW.search(stream.read(DETECTION_CHARS)) is not None
+        sample = stream.read(DETECTION_CHARS)
+    return "|" in sample and _DELIMITER_ROW.search(sample) is not None
 
 
 def read_markdown_table(
