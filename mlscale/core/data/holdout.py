@@ -10,8 +10,9 @@ For example, with a test fraction of 0.2 and a validation fraction of 0.1, keys 
 
 from __future__ import annotations
 
+import functools
 import hashlib
-from collections import Counter, defaultdict
+from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from mlscale.core.report.numbers import format_count
@@ -86,11 +87,11 @@ def assign_splits(
         sizes: The size of each example, e.g. in tokens. Default: 1.
         min_size: The smallest total size of a split.
     """
-    units = _Units(positions, classes, sizes)
-    for position in units.sizes:
-        split: SplitName = "dev" if position >= 1 - validation else "train"
-        units.move(position, "test" if position < test else split)
-    initial = dict(units.splits)
+    initial: dict[float, SplitName] = {
+        position: "test" if position < test else "dev" if position >= 1 - validation else "train"
+        for position in positions
+    }
+    units = _Units(positions, initial, classes, sizes)
 
     units.cover_classes()
     covered = dict(units.splits)
@@ -102,7 +103,7 @@ def assign_splits(
     notes = []
     for (before, split), count in Counter(
         (covered[position], units.splits[position])
-        for position in positions
+        for position in (positions if units.splits != initial else ())
         if units.splits[position] != initial[position]
     ).items():
         reason = "so that every class has one" if before == split else "which was too small"
@@ -117,19 +118,31 @@ class _Units:
     def __init__(
         self,
         positions: Sequence[float],
+        splits: Mapping[float, SplitName],
         classes: Sequence[Collection[str]] | None,
         sizes: Sequence[int] | None,
     ) -> None:
-        self.sizes: dict[float, int] = defaultdict(int)
-        self.splits: dict[float, SplitName] = {}
+        self.splits = dict(splits)
+        self.sizes = dict.fromkeys(splits, 0)
+        for position, size in zip(
+            positions, [1] * len(positions) if sizes is None else sizes, strict=True
+        ):
+            self.sizes[position] += size
         self._totals: Counter[SplitName] = Counter()
-        self._train_counts: Counter[str] = Counter()
-        unit_classes: dict[float, set[str]] = defaultdict(set)
-        for index, position in enumerate(positions):
-            self.sizes[position] += 1 if sizes is None else sizes[index]
-            if classes is not None:
-                unit_classes[position].update(classes[index])
-        self._classes: Mapping[float, set[str]] = dict(unit_classes)
+        for size, split in zip(self.sizes.values(), splits.values(), strict=True):
+            self._totals[split] += size
+        # Equal sets are shared, because one for each example would keep the garbage collector busy.
+        get_set = functools.cache(frozenset)
+        self._classes: dict[float, frozenset[str]] = {}
+        for position, names in zip(positions, () if classes is None else classes, strict=False):
+            earlier = self._classes.get(position, ())
+            self._classes[position] = get_set((*earlier, *names))
+        self._train_counts = Counter(
+            name
+            for position, names in self._classes.items()
+            if splits[position] == "train"
+            for name in names
+        )
 
     def move(self, position: float, split: SplitName) -> None:
         """Put a unit into a split."""
@@ -145,6 +158,8 @@ class _Units:
 
     def cover_classes(self) -> None:
         """Move one unit of each class without a training example, sparing the test split."""
+        if all(self._train_counts[name] for names in set(self._classes.values()) for name in names):
+            return
         for position in sorted(self._classes, reverse=True):
             if not all(self._train_counts[name] for name in self._classes[position]):
                 self.move(position, "train")
