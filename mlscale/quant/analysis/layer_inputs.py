@@ -175,7 +175,10 @@ class ConvPatches(LayerInput):
             num_lines = max(1, max_rows // self.output_size[1:].numel())
             tiles = [tile for example in patches for tile in example.split(num_lines)]  # type: ignore[no-untyped-call]
         for tile in tiles:
-            yield tile.reshape(-1, self._num_features)
+            # Copying whole lines of pixels and transposing is faster than gathering each patch.
+            feature_dims = tuple(range(-1 - len(self._axes), 0))
+            tile_IT = tile.movedim(feature_dims, tuple(range(len(feature_dims))))
+            yield tile_IT.reshape(self._num_features, -1).T.contiguous()
 
     def select_rows(self, index_S: Tensor) -> Tensor:
         """Return some patches (S, I)."""
@@ -185,7 +188,7 @@ class ConvPatches(LayerInput):
     @functools.cached_property
     def maxima(self) -> Tensor:
         """The maximum magnitude (I,) of each feature. There must be at least one row."""
-        x = absmax(self._padded, dim=0)
+        x = self._padded[0].abs() if len(self.source) == 1 else absmax(self._padded, dim=0)
         for axis in self._axes:  # each replaces a spatial dimension with the kernel's taps
             taps = axis.unfold(x, 1).unbind(-1)
             x = torch.stack([tap.amax(dim=1) for tap in taps], dim=-1)

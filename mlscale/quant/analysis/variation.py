@@ -30,6 +30,10 @@ MIN_PROBABILITY_STD = 0.01
 DISTRIBUTION_TOLERANCE = 1e-3
 MAX_EXAMPLE_VALUES = 1 << 18
 """Of a larger output, such as the logits of a custom language model, some positions are skipped."""
+MIN_FLOAT32_NUMEL = 1 << 14
+FLOAT32_RANGE = (1e-6, 1e12)
+"""A large batch is summed in float32 if its largest magnitude is in this range. Otherwise its
+squares could underflow or overflow. The running sums are always in float64."""
 MAX_SHAPES = 8
 """With more sequence lengths than this, positions are pooled."""
 
@@ -68,9 +72,9 @@ class _Moments:
     def __init__(self, origin: Tensor) -> None:
         self.count = 0
         self._origin = origin.clone()  # subtracting it avoids cancellation under a large mean
-        self._sums = torch.zeros_like(origin)
-        self._squares = torch.zeros_like(origin)
-        self._errors = torch.zeros_like(origin)
+        self._sums = torch.zeros_like(origin, dtype=torch.float64)
+        self._squares = torch.zeros_like(self._sums)
+        self._errors = torch.zeros_like(self._sums)
 
     def add(self, reference: Tensor, squared_errors: Tensor) -> None:
         shifted = reference - self._origin
@@ -115,28 +119,40 @@ class VariationAccumulator:
         self._num_examples += len(reference.values)
         self._num_rows += reference.values.shape[:-1].numel()
         p, q = (_sample_positions(output.values) for output in (reference, quantized))
+        low, high = float(p.amin()), float(p.amax())
+        largest = max(-low, high, float(q.amax()), -float(q.amin()))
+        is_large = p.numel() >= MIN_FLOAT32_NUMEL
+        if not (is_large and FLOAT32_RANGE[0] <= max(-low, high) and largest <= FLOAT32_RANGE[1]):
+            p, q = p.double(), q.double()
         if not self._by_shape:
             self._are_scores = reference.kind == "scores"
-            self._are_logits = reference.kind == "classes" or _is_distribution(p.exp())
-            self._are_probabilities = not self._are_logits and _is_distribution(p)
+            self._are_logits = reference.kind == "classes" or _is_distribution(p.double().exp())
+            self._are_probabilities = not self._are_logits and _is_distribution(p.double())
         self._add_decisions(p.flatten(0, -2), q.flatten(0, -2))
         if self._are_logits:
-            p, q = _center_logits(p, q)
+            p, q = _center_logits(p, q, may_be_masked=not low > -MASKED_LOGIT_MAGNITUDE)
         squared_errors = (q - p).square_()
         if len(self._by_shape) <= MAX_SHAPES:
-            self._by_shape.setdefault(p.shape[1:], _Moments(p[0])).add(p, squared_errors)
+            if p.shape[1:] not in self._by_shape:
+                self._by_shape[p.shape[1:]] = _Moments(p[0])
+            self._by_shape[p.shape[1:]].add(p, squared_errors)
         p_RV = p.flatten(0, -2)
-        pooled = self._by_width.setdefault(p.shape[-1], _Moments(p_RV[0]))
-        pooled.add(p_RV, squared_errors.flatten(0, -2))
-        self._low = min(self._low, float(p.min()))
-        self._high = max(self._high, float(p.max()))
+        if p.shape[-1] not in self._by_width:
+            self._by_width[p.shape[-1]] = _Moments(p_RV[0])
+        self._by_width[p.shape[-1]].add(p_RV, squared_errors.flatten(0, -2))
+        self._low = min(self._low, low)  # not used for logits, which have been centered
+        self._high = max(self._high, high)
         self._energy += float(p.square().sum())
         self._num_values += p.numel()
 
     def _add_decisions(self, p_RV: Tensor, q_RV: Tensor) -> None:
-        classes_R = p_RV.argmax(dim=1)
+        classes_R = p_RV.numpy().argmax(axis=1)  # several times faster than in torch
         self._classes.update(classes_R.tolist())
-        self._num_changed_classes += int((classes_R != q_RV.argmax(dim=1)).sum())
+        self._num_changed_classes += int((classes_R != q_RV.numpy().argmax(axis=1)).sum())
+        if self._are_logits or self._are_probabilities:
+            return
+        if p_RV.shape[1] > MAX_PREDICTION_WIDTH and not self._are_scores:
+            return  # an embedding
         for threshold in self._num_crossings:
             self._num_crossings[threshold] += int(((p_RV > threshold) != (q_RV > threshold)).sum())
         self._rectified.update((p_RV == 0).any(dim=0).nonzero().flatten().tolist())
@@ -199,10 +215,10 @@ class VariationAccumulator:
 
 
 def _sample_positions(values: Tensor) -> Tensor:
-    """Return (B, V) or evenly spaced positions of (B, N, V), in float64 on the CPU."""
+    """Return (B, V) or evenly spaced positions of (B, N, V), on the CPU."""
     if values.dim() > 2:
         values = values[:, :: math.ceil(values[0].numel() / MAX_EXAMPLE_VALUES)]
-    return values.detach().cpu().double()
+    return values.detach().cpu().to(torch.promote_types(values.dtype, torch.float32))
 
 
 def _is_distribution(values: Tensor) -> bool:
@@ -211,8 +227,14 @@ def _is_distribution(values: Tensor) -> bool:
     return bool(((values.sum(dim=-1) - 1).abs() <= DISTRIBUTION_TOLERANCE).all())
 
 
-def _center_logits(reference: Tensor, quantized: Tensor) -> tuple[Tensor, Tensor]:
+def _center_logits(
+    reference: Tensor, quantized: Tensor, *, may_be_masked: bool
+) -> tuple[Tensor, Tensor]:
     """Remove the offset that a softmax ignores, and zero the logits of masked classes."""
+    if not may_be_masked and not quantized.sum().isnan():
+        return reference - reference.mean(dim=-1, keepdim=True), quantized - quantized.mean(
+            dim=-1, keepdim=True
+        )
     is_masked = reference <= -MASKED_LOGIT_MAGNITUDE
     centered = []
     for logits in (reference, quantized):
