@@ -118,7 +118,7 @@ ROWS = [
         "--batch-size 8 --micro-batch-size 8 --epochs 1 --out out",
         write=write_text_and_llama,
         unit="lines",
-        usual=250,
+        usual=140,
         smallest=30,
         libraries=TRANSFORMERS_LIBRARIES,
         plain=finetune_llama,
