@@ -189,11 +189,16 @@ def sort_distinct(frames: FramesArray) -> FramesArray:
 
 def find_shared_frames(curves: Sequence[LearningCurve]) -> FramesArray:
     """Return the (P,) training frames that lie within the range of every run of the curves."""
-    runs = [curve.frames[~np.isnan(row_P)] for curve in curves for row_P in curve.scores]
-    if not runs:
+    if not curves:
         return np.array([], dtype=np.int64)
-    start, end = max(frames[0] for frames in runs), min(frames[-1] for frames in runs)
-    all_frames = sort_distinct(np.concatenate(runs))
+    starts, ends, steps = [], [], []
+    for curve in curves:
+        known_SP = ~np.isnan(curve.scores)
+        starts.append(curve.frames[known_SP.argmax(axis=1)].max())
+        ends.append(curve.frames[-1 - known_SP[:, ::-1].argmax(axis=1)].min())
+        steps.append(curve.frames[known_SP.any(axis=0)])
+    start, end = max(starts), min(ends)
+    all_frames = sort_distinct(np.concatenate(steps))
     shared_P: FramesArray = all_frames[(all_frames >= start) & (all_frames <= end)]
     if shared_P.size > MAX_CURVE_POINTS:
         shared_P = shared_P[np.linspace(0, shared_P.size - 1, MAX_CURVE_POINTS).round().astype(int)]

@@ -72,6 +72,7 @@ class ScoreAccumulator:
         self._parts: list[tuple[NDArray[Any], ...]] = []
         self._num_pending = self._num_merged = 0
         self._row_keys = array.array("Q")
+        self._only_curve: ScoreRowBatch | None = None
         self.has_episodes = False
 
     def encode_keys(self, rows: ScoreRowBatch) -> NDArray[np.uint64]:
@@ -101,6 +102,15 @@ class ScoreAccumulator:
 
     def add(self, rows: ScoreRowBatch) -> None:
         """Add a non-empty batch of rows to the running sums."""
+        if self._only_curve is not None:
+            self._add_sums(self._only_curve)
+            self._only_curve = None
+        if not self._parts and _is_one_curve(rows):
+            self._only_curve = rows  # the usual training log needs neither sorting nor sums
+        else:
+            self._add_sums(rows)
+
+    def _add_sums(self, rows: ScoreRowBatch) -> None:
         key_R = self.encode_keys(rows)
         self._parts.append(_sum_by_key(key_R, rows.scores, np.ones(len(rows), np.int64)))
         self._num_pending += len(self._parts[-1][0])
@@ -131,6 +141,11 @@ class ScoreAccumulator:
 
     def compute_means(self) -> StepMeans:
         """Return each run's mean score at each step."""
+        if (curve := self._only_curve) is not None:
+            agent_K, game_K, seed_K, one_K = (
+                np.broadcast_to(np.int64(value), len(curve)) for value in (*curve.get_run(0), 1)
+            )
+            return StepMeans(agent_K, game_K, seed_K, curve.frames, curve.scores, one_K)
         self._merge()
         if not self._parts:
             empty = np.empty(0, np.int64)
@@ -145,6 +160,13 @@ class ScoreAccumulator:
         if all((np.diff(codes.value_V) > 0).all() for codes in (self._seeds, self._frames)):
             return means  # the keys are in the order of the values
         return means[np.lexsort((frames_K, seed_K, pair_K))]
+
+
+def _is_one_curve(rows: ScoreRowBatch) -> bool:
+    """Return whether some rows are the ascending steps of a single run."""
+    if rows.episodes is not None or not (rows.frames[1:] > rows.frames[:-1]).all():
+        return False
+    return all((key_R == key_R[0]).all() for key_R in (rows.agents, rows.games, rows.seeds))
 
 
 def _sum_by_key(

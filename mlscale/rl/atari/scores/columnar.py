@@ -189,7 +189,7 @@ def _get_cells(block: ColumnBlock, index: int) -> CellColumn:
 
 def _number_repeated_steps(rows: ScoreRowBatch) -> ScoreRowBatch:
     """Assign the seeds 0, 1, ... to the rows of one agent, game and known training step."""
-    if (np.diff(rows.frames) > 0).all():
+    if (rows.frames[1:] > rows.frames[:-1]).all():
         return rows
     order_R = np.lexsort((rows.frames, rows.games, rows.agents))
     start_N = find_group_starts(rows.agents[order_R], rows.games[order_R], rows.frames[order_R])

@@ -72,14 +72,14 @@ class ScoreRowBatch:
 
 
 def concatenate_batches(batches: Sequence[ScoreRowBatch]) -> ScoreRowBatch:
-    """Join one or more batches of the same table."""
+    """Join one or more non-empty batches of the same table."""
     if len(batches) == 1:
         return batches[0]
     episodes = [rows.episodes for rows in batches if rows.episodes is not None]
     return ScoreRowBatch(
-        np.concatenate([rows.agents for rows in batches]),
-        np.concatenate([rows.games for rows in batches]),
-        np.concatenate([rows.seeds for rows in batches]),
+        _concatenate_keys([rows.agents for rows in batches]),
+        _concatenate_keys([rows.games for rows in batches]),
+        _concatenate_keys([rows.seeds for rows in batches]),
         np.concatenate([rows.frames for rows in batches]),
         np.concatenate(episodes) if episodes else None,
         np.concatenate([rows.scores for rows in batches]),
@@ -88,6 +88,13 @@ def concatenate_batches(batches: Sequence[ScoreRowBatch]) -> ScoreRowBatch:
             for key in batches[0].cells
         },
     )
+
+
+def _concatenate_keys(parts: Sequence[Int64Array]) -> Int64Array:
+    """Join arrays. A constant, such as the game of a long log, takes no memory."""
+    if all((part == parts[0][0]).all() for part in parts):
+        return np.broadcast_to(parts[0][0], sum(map(len, parts)))
+    return np.concatenate(parts)
 
 
 def _concatenate_cells(columns: Sequence[CellColumn]) -> CellColumn:
