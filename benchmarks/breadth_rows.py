@@ -136,12 +136,21 @@ def _run_job(job: Job, size: int, directory: Path) -> None:
         job(size)
 
 
+def _fill_page_cache(directory: Path) -> None:
+    """Read an input's top-level files, so that the first job does not pay for the disk."""
+    for path in filter(Path.is_file, directory.iterdir()):
+        with path.open("rb") as file:
+            while file.read(1 << 20):
+                pass
+
+
 def measure_job(job: Job, write: InputWriter, size: int, root: Path) -> dict[str, float]:
     """Return the CPU time and peak memory of a job and its child processes."""
     directory = prepare_input(write, size, root)
     output = directory / OUTPUT_DIR
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir()
+    _fill_page_cache(directory)
     measurement = measure_in_fork(_run_job, job, size, directory)
     shutil.rmtree(output, ignore_errors=True)
     if measurement.returncode:
