@@ -188,7 +188,7 @@ def train_with_trainer(size: int, method: str = "") -> None:
         save_strategy="no",
         report_to="none",
         disable_tqdm=True,
-        gradient_accumulation_steps=2,
+        gradient_accumulation_steps=1 if method == "batching" else 2,
     )
     model = LlamaForCausalLM(config)
     if method == "batching":
@@ -215,7 +215,7 @@ def load_trained_model(size: int) -> None:
     """Load the model of a run."""
     import mlscale
 
-    mlscale.load_model("run")
+    mlscale.load_model("run", trust=True)
 
 
 def load_state_dict(size: int) -> None:
