@@ -36,7 +36,8 @@ def _must_read_whole(tensor: Tensor) -> bool:
 
 
 def _iter_rows(tensor: Tensor, device: str) -> Iterator[Tensor]:
-    if _must_read_whole(tensor):
+    # Slicing a lazy tensor takes longer than reading a small one.
+    if _must_read_whole(tensor) or tensor.numel() <= READ_CHUNK_NUMEL:
         tensor = materialize(tensor)
     for rows in split_rows(tensor, READ_CHUNK_NUMEL):
         if rows.dim() > 2 and len(rows) == 1:  # e.g. one expert of a fused weight
