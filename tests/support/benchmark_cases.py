@@ -72,6 +72,11 @@ CASES = [
         "batch_forecast.py",
         ["| digits | constant | 16 | # |", "| text | cosine | 64 | # |", "median noise scale"],
     ),
+    Case(
+        "breadth.py runs --only atari-score-* --only quant-probe-image --only Gossip",
+        ["| `atari-score-csv` | # rows | #, # | # | #, # | # | #, # | # |", "| `Gossip` | "],
+        modules=["pandas", "tensorboard"],
+    ),
     Case("batching.py", ["measured every 1 steps: ~", "measured every 10 steps: ~"]),
     Case(
         "chat_base_model.py",
