@@ -213,9 +213,11 @@ def write_trained_run(size: int) -> None:
 
 def load_trained_model(size: int) -> None:
     """Load the model of a run."""
+    from breadth_workloads import make_deep_mlp
+
     import mlscale
 
-    mlscale.load_model("run", trust=True)
+    mlscale.load_model("run", make_deep_mlp(size))
 
 
 def load_state_dict(size: int) -> None:
