@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from mlscale.core.report.numbers import format_count
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from mlscale.core.data.splits import SplitName
 
@@ -132,7 +132,7 @@ class _Units:
         for size, split in zip(self.sizes.values(), splits.values(), strict=True):
             self._totals[split] += size
         # Equal sets are shared, because one for each example would keep the garbage collector busy.
-        get_set = functools.cache(frozenset)
+        get_set: Callable[[tuple[str, ...]], frozenset[str]] = functools.cache(frozenset)
         self._classes: dict[float, frozenset[str]] = {}
         for position, names in zip(positions, () if classes is None else classes, strict=False):
             earlier = self._classes.get(position, ())

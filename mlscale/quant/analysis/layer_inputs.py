@@ -173,7 +173,7 @@ class ConvPatches(LayerInput):
             tiles = list(patches.split(max_rows // self.output_size.numel()))  # type: ignore[no-untyped-call]
         else:
             num_lines = max(1, max_rows // self.output_size[1:].numel())
-            tiles = [tile for example in patches for tile in example.split(num_lines)]  # type: ignore[no-untyped-call]
+            tiles = [tile for example in patches for tile in example.split(num_lines)]
         for tile in tiles:
             # Copying whole lines of pixels and transposing is faster than gathering each patch.
             feature_dims = tuple(range(-1 - len(self._axes), 0))
