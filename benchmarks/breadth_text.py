@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import itertools
 import json
-import os
 import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -108,8 +107,8 @@ def write_many_runs(size: int) -> None:
     link_input(write_run, 1, "run")
     for index in range(size):
         Path(f"runs/{index}").mkdir(parents=True)
-        for path in Path("run").glob("*.json*"):
-            os.link(path, f"runs/{index}/{path.name}")
+        for path in Path("run").glob("*.json"):
+            shutil.copyfile(path, f"runs/{index}/{path.name}")
 
 
 def write_long_runs(size: int) -> None:
@@ -340,8 +339,8 @@ ROWS = [
         job="runs list runs",
         write=write_many_runs,
         unit="runs",
-        usual=10_000,
-        max_usual=10_000,
+        usual=5_000,
+        max_usual=5_000,
         plain=list_runs,
         plain_job="`json.loads` of each result",
     ),
