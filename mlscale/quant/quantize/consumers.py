@@ -14,13 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-import transformers
 from torch import nn
 from torch.overrides import TorchFunctionMode
-from transformers import dynamic_module_utils
-from transformers.utils.import_utils import is_compressed_tensors_available
 
-from mlscale.core.data.transformers_models import quiet_transformers, select_eager_experts
+from mlscale.core.data.transformers_models import (
+    quiet_transformers,
+    quiet_transformers_if_imported,
+    select_eager_experts,
+)
 from mlscale.core.streaming.sources import ZeroSource
 from mlscale.core.streaming.tensor import LazyTensor, defer_operations, has_lazy_tensors
 from mlscale.core.system.hub_kernels import disable_hub_kernels
@@ -118,7 +119,7 @@ def find_vllm_incompatibility(model: nn.Module) -> str:
 def silence_loaders() -> Iterator[None]:
     """Hide the progress bars and logs of transformers and compressed-tensors."""
     with contextlib.ExitStack() as stack:
-        stack.enter_context(quiet_transformers())
+        stack.enter_context(quiet_transformers_if_imported())
         stack.enter_context(contextlib.redirect_stderr(io.StringIO()))
         # compressed-tensors logs to stdout, which must hold nothing but the result
         logger = getattr(sys.modules.get("compressed_tensors"), "logger", None)
@@ -129,6 +130,8 @@ def silence_loaders() -> Iterator[None]:
 
 
 def _has_compressed_tensors() -> bool:
+    from transformers.utils.import_utils import is_compressed_tensors_available
+
     try:
         with quiet_transformers():
             importlib.import_module("compressed_tensors")
@@ -139,6 +142,8 @@ def _has_compressed_tensors() -> bool:
 
 def _get_loading_class(directory: Path) -> Any:
     """Return the AutoModel class for the export, or its model class if there is none."""
+    import transformers
+
     model_config = json.loads((directory / "config.json").read_text(encoding="utf-8"))
     class_name = model_config["architectures"][0]
     return getattr(transformers, (*find_auto_classes(class_name), class_name)[0])
@@ -181,6 +186,8 @@ class _LazyExpertBuffers(TorchFunctionMode):
 @disable_hub_kernels()
 def _stream_compressed(directory: Path) -> nn.Module:
     """Load an export with Transformers from lazy tensors, which decompress on every use."""
+    import transformers
+
     config = transformers.AutoConfig.from_pretrained(directory, trust_remote_code=False)
     with defer_operations(), _LazyExpertBuffers():
         model: Any = getattr(transformers, config.architectures[0]).from_pretrained(
@@ -216,6 +223,8 @@ def _load_remote_code(directory: Path) -> nn.Module:
 @contextlib.contextmanager
 def _temporary_module_cache() -> Iterator[None]:
     """Keep transformers from copying remote code into the user's Hugging Face cache."""
+    from transformers import dynamic_module_utils
+
     module_utils: Any = dynamic_module_utils
     original = module_utils.HF_MODULES_CACHE
     path = list(sys.path)

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import torch
 from torch import Tensor, nn
-from transformers.conversion_mapping import get_model_conversion_mapping
 
 from mlscale.core.data.weight_conversions import apply_transforms
 from mlscale.quant.linears import is_weight_transposed
@@ -118,6 +117,8 @@ def find_expert_layouts(model: Any) -> dict[str, ExpertsLayout]:
 
 def describe_layouts(model: Any, modules: Mapping[str, Iterable[str]]) -> dict[str, ExpertsLayout]:
     """Like `find_expert_layouts`, given the names of the fused parameters of some modules."""
+    from transformers.conversion_mapping import get_model_conversion_mapping
+
     if not modules:
         return {}
     transforms = get_model_conversion_mapping(model, add_legacy=False)

@@ -9,10 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-import transformers
 from torch import Tensor, nn
-from transformers import PreTrainedModel
-from transformers.initialization import no_init_weights
 
 from mlscale.core.data.settings_files import parse_json
 from mlscale.core.data.transformers_models import quiet_transformers
@@ -51,6 +48,8 @@ from mlscale.quant.runtime.standalone_module import expand_stored_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+    from transformers import PreTrainedModel
 
     from mlscale.quant.runtime.base import QuantizedLinear
 
@@ -343,6 +342,10 @@ def _skip_parameter_allocation() -> contextlib.AbstractContextManager[Any]:
 @disable_hub_kernels()
 def _build_empty_model(directory: Path, metadata: Mapping[str, Any]) -> PreTrainedModel:
     """Build the model without initializing its weights, so that they use no physical memory."""
+    import transformers
+    from transformers import PreTrainedModel
+    from transformers.initialization import no_init_weights
+
     model_config = _read_json_object(directory / "config.json")
     model_config.pop("quantization_config", None)
     if is_exported_as_opt(metadata, model_config):

@@ -19,9 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-import transformers
 from torch import nn
-from transformers.pytorch_utils import Conv1D
 
 from mlscale.core.streaming.files import write_safetensors
 from mlscale.core.streaming.shards import write_shards
@@ -176,6 +174,8 @@ def _set_dtype(model_config: dict[str, Any], dtype: str) -> None:
 @functools.cache
 def find_auto_classes(class_name: str) -> tuple[str, ...]:
     """Return the names of the AutoModel classes that can load a given Transformers model class."""
+    import transformers
+
     model_class = getattr(transformers, class_name, None)
     if model_class is None:
         return ()
@@ -200,6 +200,8 @@ def _convert_to_compressed_format(
     model_config: dict[str, Any],
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Give the tensors their names in the file, and add `quantization_config` to the config."""
+    from transformers.pytorch_utils import Conv1D
+
     tensors = to_stored_tensors(tensors, stored_names)
     float_layers = [
         name for name, module in model.named_modules() if isinstance(module, (nn.Linear, Conv1D))

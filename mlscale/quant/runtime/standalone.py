@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import transformers
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -211,6 +210,8 @@ def skip_initialization() -> Any:
 
 def load_generation_config(model: Any, directory: Path) -> None:
     """Give a model the generation settings and stop tokens in a directory, if there are any."""
+    import transformers
+
     if model.can_generate() and (directory / "generation_config.json").is_file():
         try:
             model.generation_config = transformers.GenerationConfig.from_pretrained(directory)
@@ -235,6 +236,8 @@ class QuantisedModel:
             config: The model config as read by Transformers.
             options: Other `from_pretrained` arguments, which are ignored.
         """
+        import transformers
+
         directory = Path(folder)
         metadata = json.loads((directory / "mlscale_quant.json").read_text(encoding="utf-8"))
         tensors = {

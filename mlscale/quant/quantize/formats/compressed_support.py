@@ -7,11 +7,6 @@ import math
 from typing import TYPE_CHECKING, Any
 
 import torch
-import transformers
-from transformers.conversion_mapping import (
-    get_model_conversion_mapping,
-)
-from transformers.quantizers import base as quantizers_base
 
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.streaming.tensor import defer_operations
@@ -105,6 +100,9 @@ def find_incompatibility(
 
 def _find_model_incompatibility(model: Any, scheme: str) -> str:
     """Return why compressed-tensors does not support this scheme or architecture, or ""."""
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.quantizers import base as quantizers_base
+
     if COMPRESSED_TENSORS not in EXPORT_SCHEMES[scheme].formats:
         return f"{scheme} {EXPORT_SCHEMES[scheme].limitation}"
     # transformers splits some weights while loading (e.g. DINOv2), which fails for quantized ones
@@ -142,6 +140,8 @@ def _find_unsupported_layers(
 
 def _convert_gpt2_to_opt(model: Any) -> Any:
     """Return a float GPT-2 converted to OPT as the export converts it, sharing its memory."""
+    import transformers
+
     config_dict = model.config.to_dict() | {"architectures": [type(model).__name__]}
     with defer_operations():
         tensors = to_opt_state_dict(model.state_dict(), map_gpt2_to_opt_names(config_dict))
