@@ -48,9 +48,11 @@ from mlscale.quant.quantize.onnx import convert
 from mlscale.quant.quantize.onnx.session import Session, SessionError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
-    from mlscale.quant.quantize.onnx.session import Feeds
+    from torch import Tensor
+
+    Feeds = Mapping[str, Tensor]
 
 
 class Model(NamedTuple):

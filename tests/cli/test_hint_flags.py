@@ -25,8 +25,12 @@ FOREIGN_FLAGS = {
     "--head", "--num-gpus",  # ray start
     "--porcelain", "--untracked-files",  # git
 }  # fmt: skip
-SKIPPED_MODULES = {"quant.quantize.gguf.llama_cpp", "rl.dqn.atari.ship"}
-"""The first builds llama.cpp's command lines, and the second has its own argument parser."""
+SKIPPED_MODULES = {
+    "quant.quantize.gguf.llama_cpp",
+    "rl.dqn.atari.ship",
+    "quant.quantize.onnx.examples.text",
+}
+"""The first builds llama.cpp's command lines, and the others have their own argument parsers."""
 OTHER_SUBJECTS = {
     "decentral.plan.report": ["decentral.train"],
     "pretrain.study.run": ["pretrain.finetune"],

@@ -8,11 +8,11 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.scores import pooling
-from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.merging import merge_evaluations
 from mlscale.rl.atari.scores.names import ParsedRunPath
 from mlscale.rl.atari.scores.sources import ScoreSource
+from mlscale.rl.atari.scores.step_means import MeanScoreAtStep
 
 
 def make_run(number, **settings):
