@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.commands.base import Command
-    from mlscale.commands.check import CheckConfig
+    from mlscale.commands.check_config import CheckConfig
     from mlscale.core.gates.declarations import Direction, MetricSet
     from mlscale.core.gates.noise import NoiseEstimate
     from mlscale.core.report.summary import Document

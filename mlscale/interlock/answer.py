@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from mlscale.core.report.summary import Document
-    from mlscale.interlock.bench.results import StrategyRow
+    from mlscale.interlock.bench.rows import StrategyRow
 
 
 def answer_train(document: Document) -> str:

@@ -6,7 +6,7 @@ import numpy as np
 
 from mlscale.commands.atari import EVAL_METRICS
 from mlscale.commands.baseline_check import BaselineCheck
-from mlscale.commands.check import CheckConfig
+from mlscale.commands.check_config import CheckConfig
 from mlscale.core.runs.results import Result, build_result_document
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari.config import ScoringOptions

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
@@ -16,16 +17,44 @@ from mlscale.decentral.bench.config import (
     ALGORITHMS_OR_GRAPHS_BY_OPTION,
     may_use_option,
 )
+from mlscale.decentral.bench.training_runs import TrainingRun
+from mlscale.decentral.training.config import TrainConfig
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.runs.run import Run
-    from mlscale.decentral.bench.stored import LoadedRun
-    from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
+    from mlscale.decentral.bench.training_runs import BenchCell
 
 LOSS_TOLERANCE = 1e-4
 """Relative difference up to which two test losses are equal, since machines round differently."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LoadedRun:
+    """A benchmark or training run loaded from its directory.
+
+    Attributes:
+        path: The run directory.
+        settings: The task and optimizer options, which distinguish runs.
+        training_runs: The training runs that it contains.
+        plotted_configs: The configurations whose topologies are plotted.
+        accuracy_name: What the task's accuracy is called.
+        test_set: Identifies its test examples, if its result does.
+        is_benchmark: Whether it is a run of `decentral bench`.
+        lrs: The learning rates that a benchmark has tried, if it was given `--lrs`.
+        names: The names that a benchmark's `--names` has assigned.
+    """
+
+    path: Path
+    settings: dict[str, Any]
+    training_runs: list[TrainingRun]
+    plotted_configs: list[TrainConfig]
+    accuracy_name: str
+    test_set: dict[str, Any]
+    is_benchmark: bool = False
+    lrs: tuple[float, ...] = ()
+    names: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 def list_option_values(stored: Sequence[LoadedRun], name: str) -> list[Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
@@ -14,7 +13,7 @@ from mlscale.core.runs.stored import read_run
 from mlscale.core.sweeps.names import name_methods
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.decentral.algorithms.names import uses_graph
-from mlscale.decentral.bench.combining import combine_training_runs, list_option_values
+from mlscale.decentral.bench.combining import LoadedRun, combine_training_runs, list_option_values
 from mlscale.decentral.bench.comparison import list_methods, make_comparison
 from mlscale.decentral.bench.config import (
     BenchConfig,
@@ -27,6 +26,7 @@ from mlscale.decentral.training.config import TrainConfig, TrainingRecipe
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
 
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
@@ -43,33 +43,6 @@ IGNORED_OPTIONS = {"seed", "data_dir", "device", "timeout"} | {
 }
 """Options in which two runs may differ and still count as seeds of one configuration."""
 SYNC_OPTIONS = ("sync_dtype", "overlap_sync", "round_seconds", "elastic")
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class LoadedRun:
-    """A benchmark or training run loaded from its directory.
-
-    Attributes:
-        path: The run directory.
-        settings: The task and optimizer options, which distinguish runs.
-        training_runs: The training runs that it contains.
-        plotted_configs: The configurations whose topologies are plotted.
-        accuracy_name: What the task's accuracy is called.
-        test_set: Identifies its test examples, if its result does.
-        is_benchmark: Whether it is a run of `decentral bench`.
-        lrs: The learning rates that a benchmark has tried, if it was given `--lrs`.
-        names: The names that a benchmark's `--names` has assigned.
-    """
-
-    path: Path
-    settings: dict[str, Any]
-    training_runs: list[TrainingRun]
-    plotted_configs: list[TrainConfig]
-    accuracy_name: str
-    test_set: dict[str, Any]
-    is_benchmark: bool = False
-    lrs: tuple[float, ...] = ()
-    names: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 def run(config: ReportConfig, run: Run) -> Result:

@@ -12,7 +12,7 @@ from mlscale.core.report.numbers import (
 )
 
 if TYPE_CHECKING:
-    from mlscale.interlock.bench.results import StrategyRow
+    from mlscale.interlock.bench.rows import StrategyRow
 
 
 class StrategyAssessment(NamedTuple):

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
     from mlscale.interlock.bench.costs import StrategyCostRow
-    from mlscale.interlock.bench.results import StrategyRow
+    from mlscale.interlock.bench.rows import StrategyRow
 
 LOG_TICKS_MIN_RATIO = 5
 """Ratio of largest to smallest loss above which the loss axis gets logarithmic ticks."""

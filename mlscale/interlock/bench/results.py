@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NotRequired
+from typing import TYPE_CHECKING
 
 from mlscale.core.report.answers import name_accuracy
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     REFERENCE_VERDICT,
-    MeanDifference,
     SeedSummary,
     assess_noninferiority,
     index_by_seed,
@@ -23,7 +22,6 @@ from mlscale.core.sweeps.lr_tuning import (
     warn_if_lr_at_edge,
 )
 from mlscale.core.sweeps.seed_sweep import (
-    LearningRateRow,
     SeedSweep,
     SeedValues,
     compare_paired,
@@ -49,6 +47,7 @@ if TYPE_CHECKING:
     from mlscale.core.sweeps.baselines import TrivialBaseline
     from mlscale.core.sweeps.seed_sweep import RecordsBySeed
     from mlscale.interlock.bench.costs import StrategyCostRow
+    from mlscale.interlock.bench.rows import StrategyRow
     from mlscale.interlock.config import BenchConfig
 
 BASELINE_STRATEGY = "end-to-end"
@@ -59,33 +58,6 @@ DEFAULT_TARGET_LOSS = (
 MIN_LOSS_CHANGE = 0.001
 """Fraction by which training must move the test loss. Not every task has a trivial baseline."""
 ACCURACY_UNIT = "fraction of test targets"
-
-
-class StrategyRow(LearningRateRow):
-    """A row of the `strategies` table: a training strategy at its best learning rate.
-
-    `curve` is the mean test loss after each of `epochs`. The comparison fields are present if
-    end-to-end training completed. `difference` is positive if the strategy is better: it is the
-    gain in accuracy or, for a task without accuracy, the reduction in test loss. `metrics` has the
-    task's custom metrics, and `activation_rms` is the largest final RMS of a stage's output.
-    `time_to_target` is the predicted time to the target loss, relative to a complete 1F1B run. It
-    is None unless every seed reaches the target. `loss_vs_local` is the reduction in test loss
-    relative to local training. With `--versus`, `difference` and `verdict` refer to that strategy.
-    """
-
-    strategy: str
-    missing_seeds: list[int]
-    curve: list[float]
-    epochs: NotRequired[list[float]]
-    time_to_target: NotRequired[SeedSummary | None]
-    loss_vs_local: NotRequired[MeanDifference | None]
-    metrics: NotRequired[dict[str, SeedSummary]]
-    activation_rms: NotRequired[float]
-    activation_blowup: NotRequired[bool]
-    speedup: NotRequired[float]
-    difference: NotRequired[MeanDifference | None]
-    verdict: NotRequired[str]
-    noninferiority: NotRequired[str | None]
 
 
 def make_sweep(config: BenchConfig) -> SeedSweep:

@@ -15,7 +15,7 @@ import numpy as np
 
 from mlscale.core.data.columns import IrregularTableError
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.scores.row_batches import iter_entry_batches
+from mlscale.rl.atari.scores.entries import iter_entry_batches
 from mlscale.rl.atari.scores.step_means import StepMeans
 
 if TYPE_CHECKING:

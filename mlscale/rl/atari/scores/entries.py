@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
+
+from mlscale.core.data.columns import ROWS_PER_BLOCK, encode_cells
+from mlscale.rl.atari.scores.row_batches import ScoreRowBatch
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.rl.atari.scores.row_batches import ScoreRowBatch
-
-BatchReader = Callable[[Callable[[str], int], Collection[int]], Iterator["ScoreRowBatch"]]
+BatchReader = Callable[[Callable[[str], int], Collection[int]], Iterator[ScoreRowBatch]]
 """Takes a function that encodes agent names, and the indices of other columns to include."""
 
 
@@ -64,3 +68,34 @@ class TableLayout:
     is_averaged: bool = False
     score_name: str = ""
     notes: tuple[str, ...] = ()
+
+
+def iter_entry_batches(
+    layout: TableLayout, encode_agent: Callable[[str], int], columns: Collection[int] = ()
+) -> Iterator[tuple[list[ScoreEntry], ScoreRowBatch]]:
+    """Read a table row by row, and yield its entries in chunks, each with the equivalent batch."""
+    entries = layout.entries()
+    while chunk := list(itertools.islice(entries, ROWS_PER_BLOCK)):
+        _, agent, game, seed, frames, episode, score, _, rows = zip(*chunk, strict=True)
+        yield (
+            chunk,
+            ScoreRowBatch(
+                agents=np.array([encode_agent(name) for name in agent], np.int64),
+                games=np.array(game, np.int64),
+                seeds=np.array(seed, np.int64),
+                frames=np.array(frames, np.int64),
+                episodes=np.array(episode, np.int64) if layout.has_episodes else None,
+                scores=np.array(score, np.float64),
+                cells={index: encode_cells([row[index] for row in rows]) for index in columns},
+            ),
+        )
+
+
+def reread_batches(
+    layout: TableLayout, agents: Sequence[str], columns: Collection[int] = ()
+) -> Iterator[ScoreRowBatch]:
+    """Read a table again after `accumulate_table_scores` has validated it and found its agents."""
+    encode_agent = {name: code for code, name in enumerate(agents)}.__getitem__
+    if layout.batches is not None:
+        return layout.batches(encode_agent, columns)
+    return (rows for _, rows in iter_entry_batches(layout, encode_agent, columns))

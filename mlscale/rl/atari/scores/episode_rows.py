@@ -31,11 +31,8 @@ from mlscale.rl.atari.scores.columns import (
     is_running_mean,
     is_score_name,
 )
-from mlscale.rl.atari.scores.row_batches import (
-    concatenate_batches,
-    merge_small_batches,
-    reread_batches,
-)
+from mlscale.rl.atari.scores.entries import reread_batches
+from mlscale.rl.atari.scores.row_batches import concatenate_batches, merge_small_batches
 from mlscale.rl.atari.scores.step_means import find_group_starts
 from mlscale.rl.atari.scores.vocabulary import EVALUATION_WORDS, MEAN_WORDS, split_words
 

@@ -5,20 +5,17 @@ Shape suffixes: R rows, N groups of rows.
 
 from __future__ import annotations
 
-import itertools
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.columns import ROWS_PER_BLOCK, CellColumn, encode_cells
+from mlscale.core.data.columns import CellColumn
 from mlscale.rl.atari.scores.step_means import find_group_starts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-
-    from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
+    from collections.abc import Iterable, Iterator, Sequence
 
 Int64Array = NDArray[np.int64]
 
@@ -116,34 +113,3 @@ def merge_small_batches(batches: Iterable[ScoreRowBatch], min_rows: int) -> Iter
             pending = []
     if pending:
         yield concatenate_batches(pending)
-
-
-def iter_entry_batches(
-    layout: TableLayout, encode_agent: Callable[[str], int], columns: Collection[int] = ()
-) -> Iterator[tuple[list[ScoreEntry], ScoreRowBatch]]:
-    """Read a table row by row, and yield its entries in chunks, each with the equivalent batch."""
-    entries = layout.entries()
-    while chunk := list(itertools.islice(entries, ROWS_PER_BLOCK)):
-        _, agent, game, seed, frames, episode, score, _, rows = zip(*chunk, strict=True)
-        yield (
-            chunk,
-            ScoreRowBatch(
-                agents=np.array([encode_agent(name) for name in agent], np.int64),
-                games=np.array(game, np.int64),
-                seeds=np.array(seed, np.int64),
-                frames=np.array(frames, np.int64),
-                episodes=np.array(episode, np.int64) if layout.has_episodes else None,
-                scores=np.array(score, np.float64),
-                cells={index: encode_cells([row[index] for row in rows]) for index in columns},
-            ),
-        )
-
-
-def reread_batches(
-    layout: TableLayout, agents: Sequence[str], columns: Collection[int] = ()
-) -> Iterator[ScoreRowBatch]:
-    """Read a table again after `accumulate_table_scores` has validated it and found its agents."""
-    encode_agent = {name: code for code, name in enumerate(agents)}.__getitem__
-    if layout.batches is not None:
-        return layout.batches(encode_agent, columns)
-    return (rows for _, rows in iter_entry_batches(layout, encode_agent, columns))

@@ -21,13 +21,14 @@ from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import is_missing, parse_number
 from mlscale.rl.atari.scores import vocabulary
 from mlscale.rl.atari.scores.columns import COLUMN_NAMES_BY_ROLE
+from mlscale.rl.atari.scores.entries import reread_batches
 from mlscale.rl.atari.scores.names import (
     RUN_NUMBER_PATTERN,
     SEED_PATTERN,
     TIMESTAMP_PATTERN,
     match_cleanrl_name,
 )
-from mlscale.rl.atari.scores.row_batches import merge_small_batches, reread_batches
+from mlscale.rl.atari.scores.row_batches import merge_small_batches
 from mlscale.rl.atari.scores.step_means import find_group_starts
 from mlscale.rl.atari.scores.vocabulary import (
     NORMALIZED_SCORE_PATTERN,

@@ -26,6 +26,7 @@ from mlscale.rl.atari.scores.agent_columns import find_statistic_names
 from mlscale.rl.atari.scores.agent_runs import build_agent_runs
 from mlscale.rl.atari.scores.cells import CellParser
 from mlscale.rl.atari.scores.columns import NoScoresError
+from mlscale.rl.atari.scores.entries import iter_entry_batches
 from mlscale.rl.atari.scores.episode_rows import drop_changing_columns, select_episodes
 from mlscale.rl.atari.scores.episode_windows import average_logged_episodes, is_episode_metric
 from mlscale.rl.atari.scores.frame_skip import describe_frame_skip
@@ -41,7 +42,6 @@ from mlscale.rl.atari.scores.opening import open_source
 from mlscale.rl.atari.scores.pooling import ScoredRun, group_runs
 from mlscale.rl.atari.scores.precedence import find_common_scores, prefer_evaluations
 from mlscale.rl.atari.scores.recorded_games import find_recorded_files, read_recorded_agents
-from mlscale.rl.atari.scores.row_batches import iter_entry_batches
 from mlscale.rl.atari.scores.sb3_runs import drop_repeated_logs
 from mlscale.rl.atari.scores.seed_names import merge_seed_names, restore_agent_names
 from mlscale.rl.atari.scores.settings import classify_column, collect_setting_columns
