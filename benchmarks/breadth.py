@@ -61,7 +61,7 @@ def measure_rows(rows: list[Row], directory: Path) -> None:
 
 
 def subtract_smallest(measurements: list[dict[str, float]], key: str) -> list[float]:
-    """Return what the usual and the large input add to the smallest job."""
+    """Return the costs of the usual and the large input beyond the smallest job."""
     return [max(0.0, item[key] - measurements[0][key]) for item in measurements[1:]]
 
 

@@ -44,7 +44,7 @@ DIGEST_MODULUS = 2**61 - 1
 
 
 class GraphRequirements(Protocol):
-    """What an algorithm needs from the graphs of a schedule."""
+    """An algorithm's requirements on the graphs of a schedule."""
 
     def check_graph(self, graph: Graph) -> list[str]:
         """Return warnings, or raise `UserError` if the algorithm cannot use a graph."""

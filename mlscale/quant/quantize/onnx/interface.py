@@ -230,5 +230,5 @@ class OnnxModule(nn.Module):
             raise UserError(f"ONNX Runtime cannot run a batch: {summarize_error(error)}") from None
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """Return what the original module would."""
+        """Return the outputs in the structure of the original module."""
         return self._to_result(self.compute_outputs(*args, **kwargs))

@@ -99,7 +99,7 @@ def _get_policy(run: ScoredRun) -> str:
 
 
 def _get_weights_entry(run: ScoredRun, name: str) -> Any:
-    """Return what an evaluation recorded about the weights for a run's game, or None."""
+    """Return an evaluation's record of the weights for a run's game, or None."""
     return run.source.settings.get(f"weights.{get_benchmark_games()[run.game].rom_id}.{name}")
 
 
