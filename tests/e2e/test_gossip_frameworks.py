@@ -188,6 +188,15 @@ def test_accelerate_saves_whole_mean_model_on_main_process(run_check):
 
 
 @pytest.mark.nightly
+def test_recomputed_statistics_survive_loading_and_failed_pass_only_warns(run_check):
+    first, second = run_check("accelerate", 2, "accelerate_statistics")
+    assert max(first["difference"], second["difference"]) < ROUNDING
+    (warning,) = first["warnings"]
+    assert "needs targets" in warning
+    assert second["warnings"] == []
+
+
+@pytest.mark.nightly
 def test_lightning_checkpoint_after_fit_is_tested_and_resumed(run_check):
     for result in run_check("lightning", 2, "lightning_after_fit"):
         assert result["weights"][0] == pytest.approx(result["weights"][1])

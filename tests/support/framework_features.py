@@ -409,3 +409,37 @@ def lightning_lr_finder(directory: Path) -> dict[str, Any]:
     finder = LearningRateFinder(1e-3, 0.1, num_training_steps=15, early_stop_threshold=None)
     _fit(module, GossipStrategy(**LOCAL), callbacks=finder, default_root_dir=directory)
     return {"spread": measure_spread(module), "is_trained": not initial.equal(module.layer.weight)}
+
+
+def accelerate_statistics(directory: Path) -> dict[str, Any]:
+    """Batch norm statistics after loading a final checkpoint, and if a pass cannot be repeated."""
+    from mlscale.decentral.integrations.accelerate import GossipAccelerator
+
+    accelerator = GossipAccelerator(cpu=True, **LOCAL)
+    model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3))
+    model, optimizer = accelerator.prepare(model, make_sgd(model))
+    batches = torch.randn(2, 3, 8, 3, generator=torch.Generator().manual_seed(0))
+
+    def train() -> None:
+        for batch in batches[dist.get_rank()]:
+            accelerator.backward(model(batch).pow(3).mean())
+            optimizer.step()
+            optimizer.zero_grad()
+
+    def fail_in_evaluation(module: nn.Module, _args: Any) -> None:
+        if not module.training:
+            raise ValueError("needs targets")
+
+    train()
+    accelerator.save_state(directory)
+    accelerator.load_state(directory)
+    accelerator.wait_for_everyone()
+    expected = copy.deepcopy(model)
+    torch.optim.swa_utils.update_bn(batches.flatten(0, 1), expected)
+    difference = float((model[1].running_var - expected[1].running_var).abs().max())
+    model.register_forward_pre_hook(fail_in_evaluation)
+    train()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        accelerator.wait_for_everyone()
+    return {"difference": difference, "warnings": [str(warning.message) for warning in caught]}

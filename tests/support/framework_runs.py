@@ -151,6 +151,15 @@ def run_plain(case: Case, framework: str, batches: list[dict[str, torch.Tensor]]
     optimizer, scheduler = make_optimizer(model)
     gossip = Gossip(model, optimizer, **case.options)
     scaler = make_scaler() if case.precision == "fp16" else None
+
+    def compute_mean(num_steps: int) -> dict[str, torch.Tensor]:
+        """With rounds of local steps, the statistics come from the batches since a checkpoint."""
+        if "inner_steps" not in case.options:
+            return gossip.mean_state()
+        first_step = (num_steps - 1) // case.interval * case.interval if case.interval else 0
+        with torch.autocast("cpu", DTYPES.get(case.precision), case.precision in DTYPES):
+            return gossip.mean_state(batches[first_step * ACCUMULATION : num_steps * ACCUMULATION])
+
     for step in range(STEPS):
         parts = batches[step * ACCUMULATION : (step + 1) * ACCUMULATION]
         num_labels = sum(part["labels"][:, 1:].ne(-100).sum() for part in parts)
@@ -171,11 +180,11 @@ def run_plain(case: Case, framework: str, batches: list[dict[str, torch.Tensor]]
             scheduler.step()
         optimizer.zero_grad()
         if case.interval and (step + 1) % case.interval == 0:
-            outcome.means.append(gossip.mean_state())
+            outcome.means.append(compute_mean(step + 1))
             outcome.distances.append(gossip.disagreement())
             outcome.eval_losses.append(_evaluate(model, outcome.means[-1]))
     gossip.finish()
-    outcome.final = gossip.mean_state()
+    outcome.final = compute_mean(STEPS)
     return outcome
 
 

@@ -261,6 +261,7 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         if self._replica is not None:
             self._final_state = capture_rank_state(self._replica)
             self._replica.end_training()
+            self._final_state["replica"]["mean_statistics"] = self._replica.get_mean_statistics()
             self._log_metrics(self._replica, max(0, self._trainer.global_step - 1))
         self._fit_scope.close()
 

@@ -21,6 +21,7 @@ from mlscale.core.training.sharding import find_sharding
 from mlscale.decentral.algorithms.base import overrides_hook
 from mlscale.decentral.algorithms.dsgd import AllReduce
 from mlscale.decentral.gossip import Gossip
+from mlscale.decentral.integrations.batch_norm import MeanStatistics
 from mlscale.decentral.integrations.model_tensors import (
     MeanModel,
     broadcast_differing_tensors,
@@ -32,7 +33,7 @@ from mlscale.decentral.user_loop.state import check_same_settings
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from torch import nn
+    from torch import Tensor, nn
 
 RANK_TIMEOUT_HINT = (
     "all ranks must take the same number of steps, and evaluate and save together; for slow ranks, "
@@ -90,9 +91,13 @@ class Replica(Gossip):
             broadcast_differing_tensors(model, self.join_device)
 
     def _register_hooks(self, num_ranks: int) -> None:
-        """Register nothing: the framework steps, and the integration begins each step in time."""
+        """Only record inputs: the framework steps, and the integration begins each step in time."""
         self._hooks = []
         self._modification_tracker = None
+        self._statistics: MeanStatistics | None = None
+        # Replicas that average in every step stay close, so their mean statistics fit the mean.
+        if self._mean_model.norms and self._algorithm_class.period_steps != 1 and num_ranks > 1:
+            self._statistics = MeanStatistics(self.model, self._mean_model, self.join_device)
 
     @property
     def averages_gradients(self) -> bool:
@@ -144,23 +149,30 @@ class Replica(Gossip):
         self._stepper.after_optimizer_step(self.optimizer)
         self._are_gradients_reduced = False
         self.has_diverged = True
+        if self._statistics is not None:
+            self._statistics.latest = {}
 
     @show_hints()
     def swap_in_mean(self) -> None:
         """Make the model compute with the mean. The first call after a step is a collective."""
-        if self._mean is None:
-            self._mean_model.warn_of_stale_statistics(
-                "call torch.optim.swa_utils.update_bn(loader, model) on the trained model"
-            )
-            buffers = get_persistent_buffers(self.model).values()
-            self._mean = MeanModel(
-                self._flat.parameters,
-                [buffer for buffer in buffers if buffer.is_floating_point()],
-                self._mixer,
-                parameters_differ=self.differs_from_mean,
-                buffers_differ=self.has_diverged,
-            )
+        if self._mean is not None:
+            self._mean.swap_in()
+            return
+        buffers = get_persistent_buffers(self.model).values()
+        self._mean = MeanModel(
+            self._flat.parameters,
+            [buffer for buffer in buffers if buffer.is_floating_point()],
+            self._mixer,
+            parameters_differ=self.differs_from_mean,
+            buffers_differ=self.has_diverged,
+        )
         self._mean.swap_in()
+        if self._statistics is not None and self.has_diverged:
+            self._statistics.update()
+
+    def get_mean_statistics(self) -> dict[str, Tensor]:
+        """Return the batch norm statistics that were recomputed for this step's mean, if any."""
+        return {} if self._statistics is None else self._statistics.latest
 
     def swap_out_mean(self) -> None:
         """Return to this rank's replica. The mean is kept, because other ranks may still use it."""
@@ -199,6 +211,8 @@ class Replica(Gossip):
     def release(self) -> None:
         """Detach the model without communicating, even within a step that has failed."""
         self._stepper.is_in_step = False
+        if self._statistics is not None:
+            self._statistics.inputs.release()
         super().release()
 
     def get_metrics(self) -> dict[str, float]:
@@ -215,9 +229,12 @@ class Replica(Gossip):
         buffers = {name: buffer.data for name, buffer in get_persistent_buffers(self.model).items()}
         if was_swapped_in:
             self.swap_in_mean()
+        if self._statistics is not None:  # A run that resumes from here lacks the earlier inputs.
+            self._statistics.inputs.expire()
         return {
             "parameters": self._flat.x,
             "buffers": buffers,
+            "mean_statistics": self.get_mean_statistics(),
             "gossip": super().state_dict(),
             "sent_bytes": float(self.traffic.sent_bytes),
             "num_replicas": dist.get_world_size(),
@@ -238,6 +255,9 @@ class Replica(Gossip):
         for name, buffer in get_persistent_buffers(self.model).items():
             buffer.copy_(state["buffers"][name])
         super().load_state_dict(state["gossip"])
+        if self._statistics is not None:
+            self._statistics.inputs.clear()
+            self._statistics.latest = state["mean_statistics"]
         self.traffic.sent_bytes = state["sent_bytes"]
         self.has_diverged = True
 

@@ -25,7 +25,7 @@ from mlscale.decentral.exchange.consensus import compute_mean_state
 from mlscale.decentral.exchange.group import all_reduce_mean
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from mlscale.core.training.sharding import Sharding
     from mlscale.decentral.algorithms.base import Algorithm
@@ -37,6 +37,7 @@ class LoopMeanModel:
     """The mean of the replicas of a `Gossip`. All ranks must call `compute_state` and `use`.
 
     Attributes:
+        norms: The batch norm layers that keep running statistics.
         is_in_use: Whether the model currently computes with the mean.
     """
 
@@ -53,7 +54,7 @@ class LoopMeanModel:
         self._mixer = mixer
         self._sharding = sharding
         self._algorithm_class = algorithm_class
-        self._norms = [
+        self.norms = [
             module
             for _, module in sorted(model.named_modules(), key=lambda item: item[0])
             if isinstance(module, BATCH_NORM_TYPES)
@@ -65,7 +66,7 @@ class LoopMeanModel:
 
     def record_modes(self) -> None:
         """Note the batch norm layers that train in this step. The others keep their statistics."""
-        self._trained_norms = [norm for norm in self._norms if norm.training]
+        self._trained_norms = [norm for norm in self.norms if norm.training]
 
     def compute_state(self, batches: Iterable[Any] | None) -> dict[str, Any]:
         """Return the result of `Gossip.mean_state`."""
@@ -74,8 +75,13 @@ class LoopMeanModel:
         num_shards = 1 if self._sharding is None else self._sharding.num_shards
         state = compute_mean_state(self._model, self._flat, self._mixer, num_shards)
         if batches is not None:
-            with _substitute_state(self._model, state):
-                self._recompute_statistics(batches)
+            with substitute_state(self._model, state):
+                is_updated = self.recompute_statistics(partial(self._run_batches, batches))
+            if is_updated and not any(is_updated):
+                raise UserError(
+                    "cannot recompute the batch norm statistics: no batch has reached such a layer",
+                    "pass a data loader or a list of training batches",
+                )
         elif self._sharding is None:
             self.warn_of_stale_statistics("pass training batches to mean_state() or use_mean()")
         return state
@@ -85,7 +91,7 @@ class LoopMeanModel:
         """Make the model compute with the mean inside the block."""
         self._check_not_sharded("use_mean()")
         with (
-            _substitute_state(self._model, self.compute_state(batches)),
+            substitute_state(self._model, self.compute_state(batches)),
             override_attribute(self, "is_in_use", True),
         ):
             yield
@@ -110,37 +116,44 @@ class LoopMeanModel:
                 f"{call} does not support FSDP", "load mean_state() into a sharded model instead"
             )
 
+    def _run_batches(self, batches: Iterable[Any]) -> None:
+        for batch in batches:
+            inputs, _ = split_targets(batch)
+            call_model(self._model, move_to_device(inputs, self.norms[0].running_mean.device))
+
     @torch.no_grad()
-    def _recompute_statistics(self, batches: Iterable[Any]) -> None:
-        """Replace the batch norm statistics with their mean over the batches of all ranks."""
+    def recompute_statistics(self, run_model: Callable[[], None]) -> list[bool]:
+        """Replace the batch norm statistics with their mean over the forward passes of all ranks.
+
+        Args:
+            run_model: Runs this rank's forward passes.
+
+        Returns:
+            For each layer that trains, whether a forward pass has reached it.
+        """
         compute_mean = partial(
             all_reduce_mean, monitor=self._mixer.monitor, group=self._mixer.group
         )
         norms = self._trained_norms
         if norms is None:
-            norms = [norm for norm in self._norms if norm.training]
+            norms = [norm for norm in self.norms if norm.training]
         if not norms:
-            return
+            return []
         counts_before = [norm.num_batches_tracked.clone() for norm in norms]
-        self._forward(norms, batches)
-        is_updated = False
+        self._forward(norms, run_model)
+        is_updated = []
         for norm, count_before in zip(norms, counts_before, strict=True):
             count = norm.num_batches_tracked.float()
             mean_count = compute_mean(count)
             norm.num_batches_tracked.copy_(count_before)
+            is_updated.append(bool(mean_count))
             if mean_count:  # a layer can be unused outside training
-                is_updated = True
                 for statistic in (norm.running_mean, norm.running_var):
                     statistic.copy_(compute_mean(statistic.float() * count) / mean_count)
-        if not is_updated:
-            raise UserError(
-                "cannot recompute the batch norm statistics: no batch has reached such a layer",
-                "pass a data loader or a list of training batches",
-            )
+        return is_updated
 
-    def _forward(self, norms: list[Any], batches: Iterable[Any]) -> None:
+    def _forward(self, norms: list[Any], run_model: Callable[[], None]) -> None:
         """Run the model as in evaluation, except that `norms` average their batch statistics."""
-        device = norms[0].running_mean.device
         # A loader that shuffles must not change the random numbers of the remaining training.
         with ExitStack() as stack, torch.random.fork_rng(devices=[]):
             for module in self._model.modules():
@@ -148,13 +161,11 @@ class LoopMeanModel:
             for norm in norms:  # a cumulative average, whose first batch replaces the statistics
                 stack.enter_context(override_attribute(norm, "momentum", None))
                 norm.num_batches_tracked.zero_()
-            for batch in batches:
-                inputs, _ = split_targets(batch)
-                call_model(self._model, move_to_device(inputs, device))
+            run_model()
 
 
 @contextmanager
-def _substitute_state(model: nn.Module, state: Mapping[str, Any]) -> Iterator[None]:
+def substitute_state(model: nn.Module, state: Mapping[str, Any]) -> Iterator[None]:
     """Make a model compute with the trainable parameters and buffers of a state dict.
 
     The model's tensors are redirected instead of overwritten, so an exchange in flight is
@@ -163,7 +174,8 @@ def _substitute_state(model: nn.Module, state: Mapping[str, Any]) -> Iterator[No
     replaced = {
         tensor: state[name]
         for name, tensor in model.state_dict(keep_vars=True).items()
-        if torch.is_tensor(tensor)
+        if name in state
+        and torch.is_tensor(tensor)
         and (tensor.requires_grad or not isinstance(tensor, nn.Parameter))
     }
     originals = {tensor: tensor.data for tensor in replaced}
