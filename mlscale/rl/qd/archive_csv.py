@@ -46,7 +46,7 @@ def elites_to_csv(elites: Elites) -> str:
     return "\n".join([*lines, ""])
 
 
-def read_archive_genomes(path: Path) -> NDArray[np.float64]:
+def read_archive_genomes(path: Path) -> NDArray[np.float32]:
     """Read the (F, D) genomes of a run directory, or of a table with the columns of pyribs.
 
     Raises:
@@ -76,17 +76,20 @@ def read_archive_genomes(path: Path) -> NDArray[np.float64]:
         return _read_by_row(table, columns)
 
 
-def _read_by_column(table: InputTable, columns: list[int]) -> NDArray[np.float64]:
-    blocks = [
-        np.stack([block.numbers[index] for index in columns], axis=1)
-        for block in iter_column_blocks(table, numbers=columns)
-    ]
-    if not blocks or not all(map(_are_finite, blocks)):
+def _read_by_column(table: InputTable, columns: list[int]) -> NDArray[np.float32]:
+    # One growing buffer needs half the memory of concatenated blocks.
+    data = bytearray()
+    for block in iter_column_blocks(table, numbers=columns):
+        genomes_RD = np.stack([block.numbers[index] for index in columns], axis=1)
+        if not _are_finite(genomes_RD):
+            raise IrregularTableError
+        data += genomes_RD.astype(np.float32).tobytes()
+    if not data:
         raise IrregularTableError
-    return np.concatenate(blocks)
+    return np.frombuffer(data, np.float32).reshape(-1, len(columns))
 
 
-def _read_by_row(table: InputTable, columns: list[int]) -> NDArray[np.float64]:
+def _read_by_row(table: InputTable, columns: list[int]) -> NDArray[np.float32]:
     """Read the genomes slowly, but report the line of an invalid gene."""
     genomes = []
     for number, cells in table.rows(columns):
@@ -99,7 +102,7 @@ def _read_by_row(table: InputTable, columns: list[int]) -> NDArray[np.float64]:
         genomes.append(genome_D)
     if not genomes:
         raise UserError(f"{table.name} contains no solutions")
-    return np.stack(genomes)
+    return np.stack(genomes, dtype=np.float32)
 
 
 def _are_finite(genes: NDArray[np.float64]) -> bool:

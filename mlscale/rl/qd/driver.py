@@ -100,7 +100,7 @@ def _build_result(
     return replace(result, protocol={**result.protocol, "init_from": str(config.init_from)})
 
 
-def _read_initial_genomes(config: RunConfig, run: Run) -> NDArray[np.float64] | None:
+def _read_initial_genomes(config: RunConfig, run: Run) -> NDArray[np.float32] | None:
     """Read the genomes of `--init-from`, unless a checkpoint already contains them."""
     if config.init_from is None or CheckpointManager(run).steps():
         return None
@@ -137,7 +137,7 @@ def _save_after_error(
 def make_search_loop(
     config: RunConfig,
     device: str,
-    initial_genomes: NDArray[np.float64] | None = None,
+    initial_genomes: NDArray[np.float32] | None = None,
     *,
     on_progress: Callable[[int], None] | None = None,
     on_note: Callable[[str], None] = lambda _: None,

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def make_search(
-    config: RunConfig, task: QdTask, device: str, initial_genomes: NDArray[np.float64] | None = None
+    config: RunConfig, task: QdTask, device: str, initial_genomes: NDArray[np.float32] | None = None
 ) -> QdSearch:
     """Create the `QdSearch` that a config describes."""
     settings = {

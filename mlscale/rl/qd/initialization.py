@@ -73,14 +73,20 @@ def convert_genomes(genomes: Any, num_genes: int, device: str, argument: str) ->
         UserError: The genomes are not finite numbers of the expected shape.
     """
     try:
-        if not isinstance(genomes, torch.Tensor):
-            genomes = torch.from_numpy(np.array(genomes, dtype=np.float64, order="C"))
-        genomes_ND: Tensor = genomes.detach().to(torch.get_default_dtype(), copy=True).to(device)
+        is_tensor = isinstance(genomes, torch.Tensor)
+        if not is_tensor:
+            is_single = isinstance(genomes, np.ndarray) and genomes.dtype == np.float32
+            dtype = np.float32 if is_single else np.float64
+            genomes = torch.from_numpy(np.array(genomes, dtype=dtype, order="C"))
+        # NumPy has already copied anything else.
+        genomes_ND: Tensor = genomes.detach().to(torch.get_default_dtype(), copy=is_tensor)
+        genomes_ND = genomes_ND.to(device)
     except (TypeError, ValueError, RuntimeError) as error:
         raise UserError(f"{argument} is not a numeric array: {summarize_error(error)}") from None
     shape = tuple(genomes_ND.shape)
     if len(shape) not in (1, 2) or shape[-1] != num_genes or not shape[0]:
         raise UserError(f"{argument} has shape {shape}, expected (N, {num_genes}) with N >= 1")
-    if not genomes_ND.isfinite().all():
+    # The extremes reveal any such value, without a temporary of the same size.
+    if not torch.stack(genomes_ND.aminmax()).isfinite().all():
         raise UserError(f"{argument} contains values that are not finite")
     return genomes_ND.reshape(-1, num_genes)
