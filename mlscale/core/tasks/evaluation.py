@@ -14,6 +14,7 @@ from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.loader import BatchLoader, BatchRequest
 from mlscale.core.tasks.metric_accumulator import MAX_STORED_OUTPUTS, MetricAccumulator
 from mlscale.core.tasks.objective import IGNORE_INDEX, ScoredTargets, get_logits
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.core.training.precision import autocast
 
 if TYPE_CHECKING:
@@ -143,9 +144,9 @@ class LossAccumulator:
 
     def __init__(self, objective: Objective) -> None:
         self._objective = objective
-        self._losses: list[Tensor] = []
+        self._losses = DeferredValues()
         self._weights: list[float] = []
-        self._label_counts: list[Tensor] = []
+        self._label_counts = DeferredValues()
 
     def update(
         self,
@@ -178,11 +179,11 @@ class LossAccumulator:
         """
         if not sum(self._weights):
             return {}
-        losses = torch.stack(self._losses).tolist()
+        losses = self._losses.tolist()
         total = sum(loss * weight for loss, weight in zip(losses, self._weights, strict=True))
         metrics = {"test_loss": total / sum(self._weights)}
         if self._label_counts:
-            num_correct, num_labels = torch.stack(self._label_counts).sum(0).tolist()
+            num_correct, num_labels = map(sum, zip(*self._label_counts.tolist(), strict=True))
             is_valid = num_labels and math.isfinite(total)
             metrics["accuracy"] = num_correct / num_labels if is_valid else math.nan
         return metrics

@@ -9,6 +9,7 @@ import torch
 
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.loader import BatchRequest
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.core.training.sampler import EpochSampler
 from mlscale.decentral.algorithms.outer_sync import OuterSync
 from mlscale.decentral.exchange.timed_rounds import gather_values
@@ -73,7 +74,7 @@ class RoundTrainer:
         num_done = schedule.num_done
         positions = assignment.batches_Q.tolist()
         last_index = first_index + len(schedule.is_done_B)
-        losses: list[Tensor] = []
+        losses = DeferredValues()
         batches = loader.iterate(map(self._make_request, positions))
         for position, batch in zip(positions, batches, strict=False):
             # A batch's augmentation and dropout do not depend on the replica that processes it.
@@ -87,7 +88,7 @@ class RoundTrainer:
             if assignment.limit_s is not None and time.monotonic() - start_s >= assignment.limit_s:
                 break
         self._trainer.check_state()
-        loss_sum = float(torch.cat(losses).sum()) if losses else 0.0
+        loss_sum = float(torch.tensor(losses.tolist()).sum())
         return RoundWork(len(losses), loss_sum, time.monotonic() - start_s)
 
     def _make_request(self, position: int) -> BatchRequest:

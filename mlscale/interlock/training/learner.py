@@ -20,6 +20,7 @@ from mlscale.core.streaming.modules import materialize_part
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.core.tasks.continuation import copy_weights
 from mlscale.core.tasks.user_optimizer import restrict_optimizer
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.core.training.divergence import LossMonitor
 from mlscale.core.training.modes import TrainingModes
 from mlscale.core.training.optimizers import (
@@ -124,7 +125,7 @@ class StageTrainer:
         )
         self.totals = EpochTotals()
         self._monitor = LossMonitor(suggest_remedy(config))
-        self._unread_losses: list[Tensor] = []
+        self._unread_losses = DeferredValues()
 
     def step(self, step: int) -> None:
         """Take a zero-based optimizer step at the scheduled learning rate.
@@ -160,8 +161,8 @@ class StageTrainer:
                 "training, so it would not be trained",
                 "create all trainable parameters in Task.model",
             )
-        losses, self._unread_losses = self._unread_losses, []
-        for loss in torch.stack(losses).tolist() if losses else ():
+        losses, self._unread_losses = self._unread_losses, DeferredValues()
+        for loss in losses.tolist():
             self.totals.loss += loss
 
     def use_eval_weights(self) -> AbstractContextManager[None]:
