@@ -197,16 +197,11 @@ def continue_training(size: int) -> None:
     torch.save(model.state_dict(), "out/model.pt")
 
 
-METRICS: dict[str, Any] = {
-    "write": write_run_with_metrics,
-    "unit": "metrics",
-    "usual": 2_000,
-    "max_usual": 2_000,
-}
+METRICS: dict[str, Any] = {"write": write_run_with_metrics, "unit": "metrics"}
 LAYERS: dict[str, Any] = {
     "unit": "layers",
-    "usual": 30,
-    "max_usual": 30,
+    "usual": 60,
+    "max_usual": 80,
     "libraries": TORCH_LIBRARIES,
 }
 ROWS = [
@@ -215,8 +210,7 @@ ROWS = [
         job="runs list runs",
         write=write_many_runs,
         unit="runs",
-        usual=5_000,
-        max_usual=5_000,
+        usual=11_000,
         plain=list_runs,
         plain_job="`json.loads` of each result",
     ),
@@ -233,6 +227,7 @@ ROWS = [
     Row(
         name="runs-show",
         job="runs show wide",
+        usual=80_000,
         plain=print_metrics,
         plain_job="`json.loads` and `print`",
         **METRICS,
@@ -240,6 +235,7 @@ ROWS = [
     Row(
         name="runs-check",
         job="runs check wide --baseline wide/result.json --only accuracy*:higher",
+        usual=20_000,
         plain=compare_metrics,
         plain_job="`json.loads` and a comparison",
         **METRICS,
@@ -247,6 +243,8 @@ ROWS = [
     Row(
         name="load_result",
         job=load_stored_result,
+        usual=300_000,
+        max_usual=400_000,
         plain=lambda _: read_metrics(),
         plain_job="`json.loads`",
         **METRICS,
@@ -273,8 +271,7 @@ ROWS = [
         job=report_seeds,
         write=write_decentral_seeds,
         unit="seeds",
-        usual=100,
-        max_usual=100,
+        usual=350,
         smallest=2,
         libraries=TORCH_LIBRARIES,
     ),
