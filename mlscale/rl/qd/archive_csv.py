@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from numpy.typing import NDArray
+    from numpy.typing import DTypeLike, NDArray
 
     from mlscale.core.data.tables import InputTable
     from mlscale.rl.qd.archive import Elites
@@ -46,7 +46,7 @@ def elites_to_csv(elites: Elites) -> str:
     return "\n".join([*lines, ""])
 
 
-def read_archive_genomes(path: Path) -> NDArray[np.float32]:
+def read_archive_genomes(path: Path, dtype: DTypeLike = np.float64) -> NDArray[Any]:
     """Read the (F, D) genomes of a run directory, or of a table with the columns of pyribs.
 
     Raises:
@@ -72,24 +72,24 @@ def read_archive_genomes(path: Path) -> NDArray[np.float32]:
             )
         if table.decimal == ".":
             with contextlib.suppress(IrregularTableError):
-                return _read_by_column(table, columns)
-        return _read_by_row(table, columns)
+                return _read_by_column(table, columns, dtype)
+        return _read_by_row(table, columns).astype(dtype)
 
 
-def _read_by_column(table: InputTable, columns: list[int]) -> NDArray[np.float32]:
+def _read_by_column(table: InputTable, columns: list[int], dtype: DTypeLike) -> NDArray[Any]:
     # One growing buffer needs half the memory of concatenated blocks.
     data = bytearray()
     for block in iter_column_blocks(table, numbers=columns):
         genomes_RD = np.stack([block.numbers[index] for index in columns], axis=1)
         if not _are_finite(genomes_RD):
             raise IrregularTableError
-        data += genomes_RD.astype(np.float32).tobytes()
+        data += genomes_RD.astype(dtype).tobytes()
     if not data:
         raise IrregularTableError
-    return np.frombuffer(data, np.float32).reshape(-1, len(columns))
+    return np.frombuffer(data, dtype).reshape(-1, len(columns))
 
 
-def _read_by_row(table: InputTable, columns: list[int]) -> NDArray[np.float32]:
+def _read_by_row(table: InputTable, columns: list[int]) -> NDArray[np.float64]:
     """Read the genomes slowly, but report the line of an invalid gene."""
     genomes = []
     for number, cells in table.rows(columns):
@@ -102,7 +102,7 @@ def _read_by_row(table: InputTable, columns: list[int]) -> NDArray[np.float32]:
         genomes.append(genome_D)
     if not genomes:
         raise UserError(f"{table.name} contains no solutions")
-    return np.stack(genomes, dtype=np.float32)
+    return np.stack(genomes)
 
 
 def _are_finite(genes: NDArray[np.float64]) -> bool:

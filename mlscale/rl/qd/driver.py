@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
+
+import torch
 
 from mlscale.core.errors import MlscaleError, UserError
 from mlscale.core.resources.allocator import keep_freed_memory
@@ -27,8 +30,7 @@ from mlscale.rl.qd.tasks.registry import make_task
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    import numpy as np
-    from numpy.typing import NDArray
+    from torch import Tensor
 
     from mlscale.core.runs.results import Result, RunStatus
     from mlscale.core.runs.run import Run
@@ -41,7 +43,6 @@ NUM_LOG_RECORDS = 100
 def run_search(config: RunConfig, run: Run) -> Result:
     """Run or resume the search, and write its archive and report."""
     run.device = resolve_task_device(config.task, config.device, run.note)
-    initial_genomes = _read_initial_genomes(config, run)
     log_every = max(1, math.ceil(config.evaluations / config.batch_size) // NUM_LOG_RECORDS)
 
     status = ""
@@ -57,8 +58,9 @@ def run_search(config: RunConfig, run: Run) -> Result:
             status = f"coverage {metrics['coverage']:.1%}, QD-score {metrics['qd_score']:,.0f}"
             report_progress(loop.step)
 
+    read_genomes = functools.partial(_read_initial_genomes, config, run)
     loop = make_search_loop(
-        config, run.device, initial_genomes, on_progress=report_progress, on_note=run.note
+        config, run.device, read_genomes, on_progress=report_progress, on_note=run.note
     )
     with contextlib.closing(loop):
         loop.on_generation = log
@@ -100,11 +102,12 @@ def _build_result(
     return replace(result, protocol={**result.protocol, "init_from": str(config.init_from)})
 
 
-def _read_initial_genomes(config: RunConfig, run: Run) -> NDArray[np.float32] | None:
+def _read_initial_genomes(config: RunConfig, run: Run) -> Tensor | None:
     """Read the genomes of `--init-from`, unless a checkpoint already contains them."""
     if config.init_from is None or CheckpointManager(run).steps():
         return None
-    genomes_FD = read_archive_genomes(config.init_from)
+    dtype = "float64" if torch.get_default_dtype() == torch.float64 else "float32"
+    genomes_FD = torch.from_numpy(read_archive_genomes(config.init_from, dtype))
     if len(genomes_FD) > config.evaluations:
         run.note(
             f"only the first {config.evaluations:,} of the {len(genomes_FD):,} solutions in "
@@ -137,14 +140,15 @@ def _save_after_error(
 def make_search_loop(
     config: RunConfig,
     device: str,
-    initial_genomes: NDArray[np.float32] | None = None,
+    read_genomes: Callable[[], Tensor | None] = lambda: None,
     *,
     on_progress: Callable[[int], None] | None = None,
     on_note: Callable[[str], None] = lambda _: None,
 ) -> QdSearchLoop:
     """Build the task, its evaluator and an empty search for a config on a resolved device.
 
-    The caller must close the loop. See `open_evaluator` for the callbacks.
+    The caller must close the loop. See `open_evaluator` for the callbacks. `read_genomes`
+    returns the initial genomes, after the task's code has had the chance to set the default dtype.
 
     Raises:
         UserError: The task is invalid, or the archive or a batch does not fit in memory.
@@ -155,12 +159,15 @@ def make_search_loop(
     task.set_device(device)
     check_cells(config.cells, len(task.descriptors))
     check_num_genes(config.search, task)
+    initial_genomes = read_genomes()
     if initial_genomes is not None and initial_genomes.shape[1] != task.num_genes:
         raise UserError(
             f"the solutions in {config.init_from} have {initial_genomes.shape[1]:,} genes, but "
             f"{task.name} has {task.num_genes:,}"
         )
     check_sizes(config, lambda candidate: estimate_search(candidate, task, device))
-    search = make_search(config, task, device, initial_genomes)
+    search = make_search(config, task, device)
+    if initial_genomes is not None:  # `QdSearch(initial_genomes=...)` would copy them
+        search.state.initial.set_queue(initial_genomes.to(device))
     evaluator = open_evaluator(config, task, device, on_progress=on_progress, on_note=on_note)
     return QdSearchLoop(config, task, search, evaluator)

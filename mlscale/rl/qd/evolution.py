@@ -15,8 +15,6 @@ from mlscale.rl.qd.search_state import COUNTER_NAMES
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    import numpy as np
-    from numpy.typing import NDArray
     from torch import Tensor
 
     from mlscale.rl.qd.archive import Archive
@@ -25,9 +23,7 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.tasks.base import QdTask
 
 
-def make_search(
-    config: RunConfig, task: QdTask, device: str, initial_genomes: NDArray[np.float32] | None = None
-) -> QdSearch:
+def make_search(config: RunConfig, task: QdTask, device: str) -> QdSearch:
     """Create the `QdSearch` that a config describes."""
     settings = {
         field.name: getattr(config, field.name) for field in dataclasses.fields(SearchSettings)
@@ -39,7 +35,6 @@ def make_search(
         algorithm=settings.pop("search"),
         cells=config.cells,
         batch_size=config.batch_size,
-        initial_genomes=initial_genomes,
         seed=config.seed,
         device=device,
         array_type="torch",

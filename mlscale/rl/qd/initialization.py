@@ -40,8 +40,11 @@ class InitialPopulation:
         self._start = start
         self.queue_ND: Tensor | None = None
         if genomes is not None:
-            genomes_ND = convert_genomes(genomes, space.num_genes, device, "initial_genomes")
-            self.queue_ND = space.clamp_(genomes_ND)
+            self.set_queue(convert_genomes(genomes, space.num_genes, device, "initial_genomes"))
+
+    def set_queue(self, genomes_ND: Tensor) -> None:
+        """Clip the user's solutions to the bounds in place, and evaluate them first."""
+        self.queue_ND = self._space.clamp_(genomes_ND)
 
     @property
     def num_remaining(self) -> int:
@@ -73,20 +76,14 @@ def convert_genomes(genomes: Any, num_genes: int, device: str, argument: str) ->
         UserError: The genomes are not finite numbers of the expected shape.
     """
     try:
-        is_tensor = isinstance(genomes, torch.Tensor)
-        if not is_tensor:
-            is_single = isinstance(genomes, np.ndarray) and genomes.dtype == np.float32
-            dtype = np.float32 if is_single else np.float64
-            genomes = torch.from_numpy(np.array(genomes, dtype=dtype, order="C"))
-        # NumPy has already copied anything else.
-        genomes_ND: Tensor = genomes.detach().to(torch.get_default_dtype(), copy=is_tensor)
-        genomes_ND = genomes_ND.to(device)
+        if not isinstance(genomes, torch.Tensor):
+            genomes = torch.from_numpy(np.array(genomes, dtype=np.float64, order="C"))
+        genomes_ND: Tensor = genomes.detach().to(torch.get_default_dtype(), copy=True).to(device)
     except (TypeError, ValueError, RuntimeError) as error:
         raise UserError(f"{argument} is not a numeric array: {summarize_error(error)}") from None
     shape = tuple(genomes_ND.shape)
     if len(shape) not in (1, 2) or shape[-1] != num_genes or not shape[0]:
         raise UserError(f"{argument} has shape {shape}, expected (N, {num_genes}) with N >= 1")
-    # The extremes reveal any such value, without a temporary of the same size.
-    if not torch.stack(genomes_ND.aminmax()).isfinite().all():
+    if not genomes_ND.isfinite().all():
         raise UserError(f"{argument} contains values that are not finite")
     return genomes_ND.reshape(-1, num_genes)

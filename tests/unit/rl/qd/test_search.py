@@ -215,7 +215,7 @@ def test_report_and_csv_contain_the_elites(tmp_path):
     html = (tmp_path / "new" / "report.html").read_text()
     assert "&lt;b&gt;mine" in html
     assert "set a lower offset" in html
-    genomes = read_archive_genomes(tmp_path / "new")
+    genomes = read_archive_genomes(tmp_path / "new").astype(np.float32)
     np.testing.assert_array_equal(genomes, search.elites().genomes)
 
 
@@ -225,7 +225,7 @@ def test_read_archive_genomes_reads_large_table_and_names_invalid_line(tmp_path,
     lines = ["solution_1,note,solution_0", *(f"{b!r},a,{a!r}" for a, b in genomes.tolist())]
     path = tmp_path / "archive.csv"
     path.write_text("\n".join(lines))
-    np.testing.assert_array_equal(read_archive_genomes(path), genomes.astype(np.float32))
+    np.testing.assert_array_equal(read_archive_genomes(path), genomes)
     path.write_text("\n".join([*lines[:500], f"{cell},a,0", *lines[500:]]))
     with pytest.raises(UserError, match="line 501: every gene"):
         read_archive_genomes(path)
