@@ -104,9 +104,9 @@ def test_sweeps_compare_custom_methods(run_cli, source):
     options += ["--graphs", "ring", "--algorithms", "mine.py:Irregular,mine:SavedOuterAdam"]
     bench = json.loads(assert_success(run_cli("decentral", "bench", *options)))
     assert [(row["algorithm"], row["graph"]) for row in bench["tables"]["cells"]] == [
-        ("allreduce", None),
+        ("allreduce", "none"),
         ("mine.py:Irregular", "ring"),
-        ("mine:SavedOuterAdam", None),
+        ("mine:SavedOuterAdam", "none"),
     ]
 
 

@@ -50,13 +50,15 @@ CASES_IN_CI = {
     ("qd.run", "overwrite"): 13,
     ("quant.quantize", "overwrite"): 11,
 }
-"""The distance between the failing writes in CI. The nightly tests fail every write."""
+"""The distance between the failing writes in CI."""
+NIGHTLY_STRIDES = dict.fromkeys(COMMANDS, 5) | {"atari.score": 1, "atari.eval": 1}
+"""Each failing write takes three runs, so only the fastest commands have every write fail."""
 CASES = [
     *((*case, stride) for case, stride in CASES_IN_CI.items()),
     *(
-        nightly(*case, 1)
-        for case in itertools.product(COMMANDS, MODES)
-        if CASES_IN_CI.get(case) != 1
+        nightly(name, mode, stride)
+        for (name, stride), mode in itertools.product(NIGHTLY_STRIDES.items(), MODES)
+        if CASES_IN_CI.get((name, mode)) != stride
     ),
 ]
 
@@ -149,7 +151,10 @@ def test_full_disk_at_any_write_leaves_a_whole_result(name, mode, stride):
     [
         ("atari.score", "new", 1),
         ("atari.score", "overwrite", 1),
-        *(nightly(*case, 1) for case in itertools.product(list(COMMANDS)[3:], MODES)),
+        *(
+            nightly(name, mode, NIGHTLY_STRIDES[name])
+            for name, mode in itertools.product(list(COMMANDS)[3:], MODES)
+        ),
     ],
 )
 def test_kill_at_any_write_allows_repeating_the_command(name, mode, stride):

@@ -43,7 +43,9 @@ def record_changes_to_open_files(monkeypatch):
             if affected and sys._getframe(2).f_code.co_name == "rename_path":
                 gc.collect()  # It does so before it tries again.
                 affected = [file for file in affected if file in list_open_files()]
-            if affected:
+            # `hold_lock` expects this to fail on Windows, where the release deletes the file.
+            is_lock = sys._getframe(2).f_code.co_name == "hold_lock"
+            if affected and not is_lock:
                 stack = traceback.extract_stack()
                 callers = [frame.name for frame in stack if frame.filename.startswith(PACKAGE_DIR)]
                 # `TemporaryFile` deletes its open file on POSIX, and lets Windows do so on closing.
