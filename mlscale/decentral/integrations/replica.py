@@ -229,7 +229,9 @@ class Replica(Gossip):
         buffers = {name: buffer.data for name, buffer in get_persistent_buffers(self.model).items()}
         if was_swapped_in:
             self.swap_in_mean()
-        if self._statistics is not None:  # A run that resumes from here lacks the earlier inputs.
+        # A run that resumes from here lacks the earlier inputs. Lightning saves again within the
+        # first step after resuming, which the uninterrupted run does not.
+        if self._statistics is not None and not self._stepper.is_in_step:
             self._statistics.inputs.expire()
         return {
             "parameters": self._flat.x,
