@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
+import torch
 import torch.distributed as dist
 from platforms import make_store
 
@@ -19,6 +20,7 @@ def list_policies(thread_name):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="scheduling policies require Linux")
+@pytest.mark.skipif(torch.__version__ < "2.11", reason="torch 2.10 does not name gloo's threads")
 def test_transport_stops_only_network_threads_from_preempting():
     own_policy = os.sched_getscheduler(0)
     dist.init_process_group("gloo", store=make_store(), rank=0, world_size=1)

@@ -19,7 +19,9 @@ from task_models import (
 
 import mlscale
 from mlscale.cli.main import run_command
+from mlscale.core.trees import list_tensors
 from mlscale.quant import load_quantized
+from mlscale.quant.probe import run as probe_run
 from mlscale.quant.quantize import run as quantize_run
 
 NET = """
@@ -110,12 +112,20 @@ def test_batches_of_a_factory_come_from_all_over_its_data(seen, factory):
     assert result.metrics["size_ratio"].value == result.metrics["output_bytes"].value / num_bytes
 
 
-def test_command_of_the_probe_evaluates_the_probes_examples():
+def test_command_of_the_probe_evaluates_the_probes_examples(seen, monkeypatch):
     save_vit(["a", "b", "c"])
     write_images("val", ["a", "b"], 10)
+    format_command = probe_run.format_quantize_command
+
+    def record(config, data, *options):
+        seen["probe"] = [data.examples.inputs[index] for index in data.indices]
+        return format_command(config, data, *options)
+
+    monkeypatch.setattr(probe_run, "format_quantize_command", record)
     probe = mlscale.run("quant.probe", ckpt="model", images="val", out="probe", quiet=True)
     assert run_command([*shlex.split(probe.protocol["quantize_command"])[1:], "--out", "run"]) == 0
     kl = json.loads(Path("run/result.json").read_text())["metrics"]["kl"]
     table = probe.tables["recommendation"]
     assert kl["n"] == table["examples"] == 4
-    assert kl["value"] == pytest.approx(table["models"]["recommended"]["error"], rel=0.3)
+    actual, expected = (list_tensors(items) for items in (seen["compared"].inputs, seen["probe"]))
+    assert torch.equal(torch.cat(actual), torch.cat(expected))
