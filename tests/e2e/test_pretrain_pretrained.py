@@ -81,6 +81,8 @@ def test_finetuned_hub_model_predictions_match_transformers_pipeline(
         "1",
         "--lr",
         "2e-4",
+        "--batch-size",
+        "4",
         "--device",
         "cpu",
         "--out",

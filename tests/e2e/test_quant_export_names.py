@@ -150,6 +150,8 @@ def test_export_has_the_tensors_and_files_of_its_source(name, option, tmp_path):
     else:
         options |= {"keep": "*vision_tower*"} if name in ("gemma3", "llava") else {}
         options |= {"text": str(tmp_path / "ids.npy"), "seq_len": 16}
+    if (name, option) == ("esm", "w4-streamed"):  # This layer would have a smaller group size.
+        options["keep"] = "*contact_head*"
     result = mlscale.run(
         "quant.quantize", ckpt=source, out=export.parent, format="compressed-tensors", **options
     )
