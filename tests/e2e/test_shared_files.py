@@ -75,8 +75,9 @@ CASES = {
 CASES_IN_CI = ("atari.score", "batch.train:adapter", "quant.quantize:gguf", "runs.check:junit")
 WITHOUT_RUN_DIR = ("pretrain.predict", "runs.show", "runs.check", "runs.resume")
 EXTRAS = {"rl.watch": "pygame", "walk.watch": "glfw", "gguf": "gguf", "--lora-rank": "peft"}
-LOCAL_RECORDS = ("result.json", "run_manifest.json")
-"""A run's own records, which say where it ran so that it can be resumed."""
+LOCAL_RECORDS = ("result.json", "run_manifest.json", "pretrain.study/models/*/config.json")
+"""A run's own records, which say where it ran so that it can be resumed. The last is that of a
+study's inner run, whose tokenizer the study gives by its absolute path."""
 
 
 @pytest.fixture(scope="module")
@@ -165,7 +166,7 @@ def find_leaks(path):
     )
     leaks = []
     for file in path.rglob("*"):
-        if file.is_file() and file.name not in LOCAL_RECORDS:
+        if file.is_file() and not any(map(file.match, LOCAL_RECORDS)):
             content = read_shared_content(file)
             if any(os.fsencode(text) in content for text in PRIVATE_TEXTS):
                 leaks += [f"{file}: {text!r}" for text in re.findall(pattern, content)]

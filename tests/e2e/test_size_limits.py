@@ -39,8 +39,8 @@ BOUNDED_BY_INPUT = {
     "seq_len",
     "learn.batch_size",
     "mbe.gate_samples",
-    "rl.train:mbe.batch",
-    "rl.study:mbe.batch",
+    "rl.train:mbe.batch_size",
+    "rl.study:mbe.batch_size",
     "walk.study:split",
 }
 """Settings whose absurd values exceed the model or the replay buffer, and so allocate nothing."""
