@@ -13,12 +13,14 @@ import platform
 import re
 import shutil
 import socket
+import string
 import sys
 import tempfile
 import zipfile
 from pathlib import Path
 
 import pytest
+import transformers
 from command_arguments import ARGUMENTS
 from matrix import nightly
 
@@ -35,6 +37,7 @@ MARKER = "zqprivate"
 """It has only letters, which no format escapes."""
 PRIVATE_TEXTS = (MARKER, sys.prefix, str(Path(mlscale.__file__).parent))
 HUB_MODEL = "owner/chat-model"
+HUB_ENCODER = "owner/encoder"
 CHATS = "--data in/chats.jsonl --epochs 1"
 TEXT = "--text in/texts/all.txt"
 ONE_PROCESS = "--stages 2 --config in/one_process.json"
@@ -64,7 +67,7 @@ VARIANTS = {
     "quant.recipe:models": f"{ARGUMENTS['quant.recipe']} --keep-models",
     "tokenize.eval:hub": f"{HUB_MODEL} --corpus in/text.txt",
     "tokenize.encode:hub": f"in/text.txt --tokenizer {HUB_MODEL} --no-words --workers 1",
-    "pretrain.finetune:hub": f"{HUB_MODEL} --task in/labels.csv",
+    "pretrain.finetune:hub": f"{HUB_ENCODER} --task in/labels.csv",
     "runs.check:junit": f"{ARGUMENTS['runs.check']} --junit out/runs.check-junit/junit.xml",
 }
 """Other formats and sources. `out/NAME-VARIANT` is the run directory of `NAME:VARIANT`."""
@@ -91,7 +94,9 @@ def project(tmp_path_factory):
         directory.mkdir(parents=True)
     write_inputs(project / "in")
     write_models(project / "in")
-    add_to_hub_cache(project / "in" / "chat-model", hub_cache)
+    add_to_hub_cache(HUB_MODEL, project / "in" / "chat-model", hub_cache)
+    write_encoder(root / "encoder")
+    add_to_hub_cache(HUB_ENCODER, root / "encoder", hub_cache)
     with pytest.MonkeyPatch.context() as patch:
         for name in ("HOME", "USERPROFILE"):
             patch.setenv(name, str(home))
@@ -106,9 +111,19 @@ def project(tmp_path_factory):
         yield project
 
 
-def add_to_hub_cache(model, hub_cache):
+def write_encoder(directory):
+    tokens = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *string.ascii_lowercase]
+    tokens += [f"##{letter}" for letter in string.ascii_lowercase]
+    vocab = {token: index for index, token in enumerate(tokens)}
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+    config = transformers.BertConfig(vocab_size=len(vocab), num_hidden_layers=1, **sizes)
+    transformers.BertForMaskedLM(config).save_pretrained(directory)
+    transformers.BertTokenizer(vocab=vocab).save_pretrained(directory)
+
+
+def add_to_hub_cache(name, model, hub_cache):
     commit = "0123456789" * 4
-    repository = hub_cache / f"models--{HUB_MODEL.replace('/', '--')}"
+    repository = hub_cache / f"models--{name.replace('/', '--')}"
     for subfolder in ("", "small"):
         shutil.copytree(model, repository / "snapshots" / commit / subfolder)
     (repository / "refs").mkdir()
