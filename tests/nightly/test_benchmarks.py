@@ -24,7 +24,8 @@ pytestmark = [
 
 NETWORK_GUARD = ROOT / "tests/e2e/network_guard"
 # In its own namespaces, a script needs no root, has no route out and cannot alter the host's links.
-UNSHARE = ["unshare", "-rnm", "sh", "-ec", 'mount -t tmpfs tmpfs /run; exec "$@"', "sh"]
+NAMESPACE_SETUP = 'mount -t tmpfs tmpfs /run; ip link set lo up; exec "$@"'
+UNSHARE = ["unshare", "-rnm", "sh", "-ec", NAMESPACE_SETUP, "sh"]
 NAMESPACE_CHECK = (
     "ip link add br0 type bridge; ip link add v0 type veth peer name v1; ip netns add n;"
     "tc qdisc add dev v0 root tbf rate 1mbit burst 20kb latency 1ms; ip netns exec n sysctl -V"
