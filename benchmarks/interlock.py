@@ -220,7 +220,7 @@ def compare_real_compute(num_rounds: int, strategies: list[str]) -> None:
         engine="one",
     )
     torch.set_num_threads(1)
-    load_text_task(single_process.batch)
+    load_text_task(single_process.batch_size)
     pipelined = dataclasses.replace(single_process, micro_batches=4, engine="processes")
     settings = {
         name: single_process if name == "one" else dataclasses.replace(pipelined, strategy=name)

@@ -63,20 +63,25 @@ class RouterWeightedInputs(ExpertInputs):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._totals: Counter[str] = Counter()
+        self._sums: Counter[str] = Counter()
 
-    def count_rows(self, product: Any) -> torch.Tensor:
-        """Return the weighted inputs."""
-        rows, linear = super().count_rows(product), product.linear
+    def count_rows(self, product: Any) -> None:
+        """Also sum the outer products of an expert's weighted inputs."""
+        super().count_rows(product)
+        linear = product.linear
         if linear.expert is None:
-            return rows
+            return
         weights = self._weights[self._indices == int(linear.expert.rpartition(".")[2])]
         self._totals[linear.name] += weights.square().sum()
-        return rows * weights[:, None]
+        rows = product.x.flatten(0, -2) * weights[:, None]
+        self._sums[linear.name] += rows.T @ rows
 
     def compute_mean(self, linear: Any, hessian: Any) -> Any:
         """Normalize the weights of an expert's tokens to a mean square of 1."""
         if hessian is not None:
-            hessian = hessian * (self.counts[linear.name] / self._totals[linear.name])
+            hessian = self._sums[linear.name] * (
+                self.counts[linear.name] / self._totals[linear.name]
+            )
         return super().compute_mean(linear, hessian)
 
     def _sample(self, module: Any, args: Any, kwargs: Any) -> None:

@@ -169,11 +169,12 @@ def _load_pretrained_directory(model: Any, directory: Path) -> nn.Module:
     if has_adapter and not is_adapter:  # the run saved the merged model
         model = model.merge_and_unload()
     try:
-        with quiet_transformers(), disable_hub_kernels():
-            if is_adapter:
+        with quiet_transformers():
+            if is_adapter:  # PEFT calls `eval()` on the caller's model, which may have Hub kernels.
                 _load_adapter(model, directory)
             else:  # only Transformers knows how the names in its files map to those of the module
-                saved = type(model).from_pretrained(directory, dtype=torch.float32)
+                with disable_hub_kernels():
+                    saved = type(model).from_pretrained(directory, dtype=torch.float32)
                 _copy_weights(model, saved.state_dict(), directory)
     except (OSError, RuntimeError, ValueError, safetensors.SafetensorError) as error:
         raise UserError(f"cannot load {directory}: {summarize_error(error)}") from error
