@@ -290,7 +290,8 @@ def test_peak_memory_stays_within_a_budget_smaller_than_the_model(tmp_path):
     model.save_pretrained("model")
     script = """
 import re, mlscale
-options = dict(ckpt="model", text="ids.npy", sequences=1, length=16, max_memory="1GB", device="cpu")
+options = dict(ckpt="model", text="ids.npy", num_sequences=1, seq_len=16, max_memory="1GB")
+options["device"] = "cpu"
 mlscale.run("quant.probe", out="probe", report=False, **options)
 mlscale.run("quant.quantize", out="quantize", num_eval_sequences=1, **options)
 print(re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[1])
