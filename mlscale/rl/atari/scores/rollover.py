@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.core.data.columns import ROWS_PER_BLOCK
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.play.episode_score import OVERFLOW_SYMBOL_SCORES
 
@@ -61,6 +62,12 @@ class ScoreRolloverDetector:
     def add(self, game_R: NDArray[np.int64] | int, score_R: NDArray[np.float64]) -> None:
         """Flag likely rollovers among (R,) scores. `game_R` indexes `get_benchmark_games()`."""
         game_R = np.broadcast_to(game_R, score_R.shape)
+        # The temporaries of a block stay in the cache, and reuse the same memory.
+        for start in range(0, len(score_R), ROWS_PER_BLOCK):
+            rows = slice(start, start + ROWS_PER_BLOCK)
+            self._add_block(game_R[rows], score_R[rows])
+
+    def _add_block(self, game_R: NDArray[np.int64], score_R: NDArray[np.float64]) -> None:
         min_scores, overflowed = _get_plausible_score_limits()
         suspect_R = (score_R < min_scores[game_R]) | (score_R == overflowed[game_R])
         for game in map(int, np.unique(game_R[suspect_R])):

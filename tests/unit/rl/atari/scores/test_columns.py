@@ -143,6 +143,14 @@ def test_read_scores_flags_score_counter_rollover(
     assert any("rollover" in note for note in read_scores(root).notes) == is_flagged
 
 
+def test_read_scores_flags_lowest_rollover_of_all_blocks(write: Write, monkeypatch) -> None:
+    monkeypatch.setattr("mlscale.rl.atari.scores.rollover.ROWS_PER_BLOCK", 2)
+    scores = [5, -900_000, 7, 8, -990_000]
+    rows = "".join(f"qbert,{episode},{score}\n" for episode, score in enumerate(scores))
+    notes = read_scores(write({"t.csv": f"game,episode,score\n{rows}"})).notes
+    assert any("score -990,000 is not possible" in note for note in notes)
+
+
 def test_read_scores_flags_only_overflowed_published_score(write: Write) -> None:
     rows = [f"random,{game.rom_id},{game.random}" for game in get_benchmark_games()]
     for agent in load_published_agents():
