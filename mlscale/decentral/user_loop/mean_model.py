@@ -54,7 +54,7 @@ class LoopMeanModel:
         self._mixer = mixer
         self._sharding = sharding
         self._algorithm_class = algorithm_class
-        self.norms = [
+        self.norms: list[Any] = [
             module
             for _, module in sorted(model.named_modules(), key=lambda item: item[0])
             if isinstance(module, BATCH_NORM_TYPES)
