@@ -12,7 +12,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, find_closest_match, summarize_error
+from mlscale.core.errors import (
+    DiskFullHint,
+    UserError,
+    WorkFailed,
+    find_closest_match,
+    summarize_error,
+)
 from mlscale.core.inputs import watch_user_code
 from mlscale.core.system.native_output import STDOUT_FD
 from mlscale.core.user_code.protection import protect_user_files
@@ -92,6 +98,9 @@ def translate_user_errors(action: str) -> Iterator[None]:
     except UserError:
         raise
     except (Exception, SystemExit) as error:  # a script may exit when it is imported
+        # The run records each file that the code opens, and that write is not the code's fault.
+        if isinstance(error, WorkFailed) and isinstance(error.hint, DiskFullHint):
+            raise
         hint = locate_user_error(error)
         raise UserError(f"{action} failed: {summarize_error(error)}", hint) from error
 
