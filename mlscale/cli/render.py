@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
+from rich.table import Column
 from rich.text import Text
 
 from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
@@ -225,13 +226,17 @@ class TerminalReporter:
 
     def _start_bar(self, total: float | None, text: str, count: str) -> Progress:
         bar = Progress(
-            BarColumn(bar_width=20),
+            BarColumn(bar_width=min(20, self._console.width // 8)),
             TextColumn("{task.fields[count]}"),
-            TextColumn("{task.description}", markup=False),
+            # In a narrow terminal, only this column is shortened.
+            TextColumn(
+                "{task.description}", markup=False, table_column=Column(ratio=1, no_wrap=True)
+            ),
             # Rich estimates from the last 30 s, in which no Atari episode may have ended.
             TextColumn("{task.fields[countdown]}", style="progress.remaining"),
             console=self._console,
             transient=True,
+            expand=True,
         )
         bar.add_task(text, total=total, count=count, countdown="")
         bar.start()
