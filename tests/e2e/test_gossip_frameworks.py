@@ -135,7 +135,7 @@ def test_gossip_rejects_ddp_over_its_own_ranks(run_check):
 def test_integration_rejects_unsupported_settings(run_check, framework, check):
     for errors in run_check(framework, 2, check):
         for name, error in errors.items():
-            assert ("gossip.attach()" if name == "plain_gossip" else name) in str(error)
+            assert name in str(error)
 
 
 @pytest.mark.nightly

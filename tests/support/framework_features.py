@@ -133,7 +133,7 @@ def trainer_misuse(directory: Path) -> dict[str, Any]:
     results: dict[str, Any] = {}
     trainer = make_trainer(directory)
     gossip = Gossip(trainer.model, make_sgd(trainer.model))
-    results["plain_gossip"] = catch(trainer.train)
+    results["use add_gossip"] = catch(trainer.train)
     gossip.release()
     for name, flag in {"DeepSpeed": "is_deepspeed_enabled", "FSDP": "is_fsdp_enabled"}.items():
         trainer = make_trainer(directory)
@@ -363,7 +363,8 @@ def lightning_misuse(directory: Path) -> dict[str, Any]:
     module = _make_regression()
     gossip = Gossip(module, make_sgd(module))
     results = {
-        "plain_gossip": catch(lambda: _fit(gossip.model, "ddp")),
+        # Lightning enters optimizer.step() before the forward pass, which it runs as a closure.
+        "gossip.attach()": catch(lambda: _fit(gossip.model, "ddp")),
         "inner_step": catch(lambda: GossipStrategy(inner_step=2)),
         "several optimizers": fit(_make_regression(automatic_optimization=False)),
         "unfreezes": fit(
