@@ -48,6 +48,7 @@ def decide(question: str, guess: Callable[[], Any], *, evidence: Any = None) -> 
     """
     if _is_guessing.get():
         return guess()
+    question = question.replace(os.sep, "/")  # a run from Windows may be resumed on Linux
     if evidence is not None:
         question += f" #{hashlib.sha256(json.dumps(evidence).encode()).hexdigest()[:8]}"
     stored = _read_stored_decisions()
