@@ -23,6 +23,7 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import threading
 import types
 from multiprocessing import util as multiprocessing_util
@@ -99,7 +100,10 @@ class Client:
 
     def __init__(self, env: dict[str, str], channel: socket.socket | None = None) -> None:
         self._env = env
-        self._package_roots = _find_package_roots(env)
+        # The site directory is followed by the entries of .pth files, e.g. an editable checkout.
+        site_index = sys.path.index(sysconfig.get_path("purelib"))
+        self._installed_path = list(map(Path, sys.path[site_index:]))
+        self._package_roots = self._find_package_roots(env)
         self._channel = channel
         self._is_nested = channel is not None
         self._server: subprocess.Popen[bytes] | None = None
@@ -113,7 +117,7 @@ class Client:
             and args[0] == sys.executable
             and _split_args(args) is not None
             and _startup_variables(env) == _startup_variables(self._env)
-            and _find_package_roots(env) == self._package_roots
+            and self._find_package_roots(env) == self._package_roots
             and not any(
                 (path / "sitecustomize.py").exists() and path != DEVICE_EMULATION_HOOK
                 for path in _python_path(env)
@@ -155,6 +159,20 @@ class Client:
             self._server.kill()
             self._server.wait()
             self._server = self._channel = None
+
+    def _find_package_roots(self, env: dict[str, str]) -> list[Path]:
+        """Return the entries of PYTHONPATH that replace a preloaded package, e.g. another checkout.
+
+        The engine passes all of `sys.path` to its workers, so an entry may also just repeat the
+        directory in which a package is installed.
+        """
+        python_path = _python_path(env)
+        roots = set()
+        for package in {name.partition(".")[0] for name in (*PRELOADED_MODULES, "mlscale")}:
+            root = _find_root(package, python_path)
+            if root != _find_root(package, self._installed_path):
+                roots.add(root)
+        return [path for path in dict.fromkeys(python_path) if path in roots]
 
     def _start_server(self) -> socket.socket:
         self._channel, server_channel = socket.socketpair()
@@ -235,14 +253,9 @@ def _python_path(env: dict[str, str]) -> list[Path]:
     return [Path(entry).absolute() for entry in entries if entry]
 
 
-def _find_package_roots(env: dict[str, str]) -> list[Path]:
-    """Return the entries of PYTHONPATH that provide a preloaded package, e.g. another checkout."""
-    packages = {name.partition(".")[0] for name in (*PRELOADED_MODULES, "mlscale")}
-    return [
-        path
-        for path in dict.fromkeys(_python_path(env))
-        if any((path / name / "__init__.py").is_file() for name in packages)
-    ]
+def _find_root(package: str, directories: list[Path]) -> Path | None:
+    """Return the first directory that provides a package."""
+    return next((path for path in directories if (path / package / "__init__.py").is_file()), None)
 
 
 def _split_args(args: list[str]) -> tuple[list[str], list[str]] | None:

@@ -112,6 +112,19 @@ def test_torchrun_ranks_are_forked_children_of_the_agent(tmp_path: Path) -> None
     assert sorted(stdout.splitlines()) == [f"{rank} {agent.pid} True" for rank in range(2)]
 
 
+def test_engine_workers_are_forked_with_the_preloaded_modules() -> None:
+    code = (
+        "import multiprocessing\n"
+        "from mlscale.core.engine.process import prepare_fork_server, start_worker_process\n"
+        "prepare_fork_server([], 1)\n"
+        "alive, lifeline = multiprocessing.Pipe(duplex=False)\n"
+        f"start_worker_process(exec, ({IS_FORKED!r},), alive, name='worker').join()\n"
+    )
+    # A worker's standard output goes to stderr.
+    assert run_python("-c", code).stderr == "True\n"
+    assert run_python("-c", code, fresh=True).stderr == "False\n"
+
+
 def test_run_python_imports_mlscale_from_pythonpath(tmp_path) -> None:
     (tmp_path / "other" / "mlscale").mkdir(parents=True)
     (tmp_path / "other" / "mlscale" / "__init__.py").touch()
