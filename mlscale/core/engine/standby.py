@@ -55,6 +55,9 @@ class StandbyWorker(process.WorkerProcess):
         Raises:
             OSError: The worker has exited.
         """
+        # On Windows, the pipe stays open if the worker has exited before it took over its end.
+        if not self._process.is_alive():
+            raise BrokenPipeError("the standby worker has exited")
         self.attempts = attempts
         job = (work, attempts.job.payload, attempts.records, self.num_threads, attempts.devices)
         with self._jobs:
