@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from platforms import IS_WINDOWS
 from torch.nn import functional as F
 
 from mlscale.core.resources import onednn_matmul
@@ -131,6 +132,7 @@ def test_keyboard_interrupt_in_backward_pass_keeps_its_type(shapes, monkeypatch)
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(IS_WINDOWS, reason="torch ignores disable(recursive=False) on Windows")
 def test_dynamo_does_not_compile_the_kernels(shapes):
     graphs = []
 
