@@ -237,7 +237,8 @@ def _spawnv_passfds(path, args, passfds) -> int:
 
 
 def _is_multiprocessing_server(args: list[str]) -> bool:
-    return "multiprocessing.forkserver" in args[-1]
+    # Python 3.14 appends the parent's `sys.argv`, so the code is not always the last argument.
+    return any("multiprocessing.forkserver" in arg for arg in args)
 
 
 def _startup_variables(env: dict[str, str]) -> dict[str, str]:
