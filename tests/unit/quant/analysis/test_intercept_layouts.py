@@ -79,8 +79,11 @@ def describe_outputs(model, x):
 @pytest.mark.parametrize("dtype", ["float32", "float64", "bfloat16", "autocast"])
 @pytest.mark.parametrize("layout", ["contiguous", "input", "weight"])
 @pytest.mark.parametrize("name", LAYERS)
-def test_intercepted_layer_has_the_real_strides_and_dtype(name, layout, dtype):
+def test_intercepted_layer_has_the_real_strides_and_dtype(name, layout, dtype, monkeypatch):
     make_layer, shape = LAYERS[name]
+    if dtype == "autocast" and not torch.ops.mkldnn._is_mkldnn_bf16_supported():
+        # On a CPU with only AVX2, torch still selects oneDNN's bfloat16 LSTM, which then fails.
+        monkeypatch.setattr(torch.backends.mkldnn, "enabled", False)
     stored = getattr(torch, dtype, torch.float32) if dtype != "autocast" else torch.float32
     model = nn.Sequential(make_layer()).eval().to(stored)
     x = torch.randn(shape, dtype=stored)
