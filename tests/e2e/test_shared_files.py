@@ -17,6 +17,7 @@ import string
 import sys
 import tempfile
 import zipfile
+from multiprocessing import forkserver
 from pathlib import Path
 
 import pytest
@@ -108,7 +109,11 @@ def project(tmp_path_factory):
         patch.setattr(socket, "gethostname", lambda: MARKER)
         patch.setattr(platform, "node", lambda: MARKER)
         patch.chdir(project)
+        # huggingface_hub reads HF_HOME when it is imported, so the engine's workers need a fork
+        # server that was started in this environment, and other tests must not inherit that one.
+        patch.setattr(forkserver._forkserver, "__dict__", vars(forkserver.ForkServer()))
         yield project
+        forkserver._forkserver._stop()
 
 
 def write_encoder(directory):
