@@ -26,6 +26,7 @@ from torch.serialization import get_unsafe_globals_in_checkpoint
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.streaming.files import attach_torch_file, wrap_state_dict
+from mlscale.core.system.legacy_checkpoints import describe_legacy_format, is_legacy_format_error
 from mlscale.core.user_code.loading import locate_user_error, search_for_modules
 from mlscale.core.user_code.protection import protect_user_files
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
@@ -218,6 +219,10 @@ def _make_unsafe_pickle_error(path: Path, names: list[str]) -> UserError:
 
 
 def _make_unpickling_error(path: Path, error: pickle.UnpicklingError) -> UserError:
+    if is_legacy_format_error(error):
+        return UntrustedPickleError(
+            describe_legacy_format(path), "pass --trust if you trust the file's source"
+        )
     match = UNPICKLER_ERROR_PATTERN.search(str(error))
     reason = match[1] if match else summarize_error(error)
     return UntrustedPickleError(

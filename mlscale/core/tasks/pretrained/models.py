@@ -32,6 +32,7 @@ from mlscale.core.errors import UserError, format_truncated_list, summarize_erro
 from mlscale.core.runs.reporter import get_active_reporter
 from mlscale.core.system.environment import override_environment
 from mlscale.core.system.hub_kernels import disable_hub_kernels, select_bitsandbytes_mps_kernel
+from mlscale.core.system.legacy_checkpoints import raise_if_legacy_format
 from mlscale.core.tasks.base import PRETRAINED_DIR
 from mlscale.core.tasks.pretrained.base import MAX_LISTED_CLASSES
 from mlscale.core.tasks.pretrained.lazy import (
@@ -427,6 +428,7 @@ def _load_component(
     except (torch.OutOfMemoryError, MemoryError):
         raise
     except Exception as error:  # Transformers and its backends raise many types
+        raise_if_legacy_format(error, f"the weights file of {name}")
         if cause := find_conversion_error(error):
             raise UserError(f"cannot quantize or convert the weights of {name}: {cause}") from error
         raise UserError(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import json
+import pickle
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,7 @@ from torch.nn import functional as F
 
 from mlscale.core.data.model_files import MODULE_LIST_FILE
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.system.legacy_checkpoints import raise_if_legacy_format
 from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
 from mlscale.quant.loading.checkpoint import takes_text
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
@@ -184,7 +186,7 @@ def _read_layer(kind: str, path: str, files: Mapping[str, Path]) -> Callable[[Te
     if f"{path}/model.safetensors" in files:
         stored = load_file(files[f"{path}/model.safetensors"])
     else:
-        stored = torch.load(files[f"{path}/pytorch_model.bin"], "cpu", weights_only=True)
+        stored = _read_pickled_weights(files[f"{path}/pytorch_model.bin"])
     state = {name: tensor.float() for name, tensor in stored.items()}
     if kind == "LayerNorm":
         weight, bias = state["norm.weight"], state["norm.bias"]
@@ -197,3 +199,11 @@ def _read_layer(kind: str, path: str, files: Mapping[str, Path]) -> Callable[[Te
     activation = getattr(nn, config.get("activation_function", "Tanh").rpartition(".")[2])()
     weight, optional_bias = state["linear.weight"], state.get("linear.bias")
     return lambda x_BD: activation(F.linear(x_BD, weight, optional_bias))
+
+
+def _read_pickled_weights(path: Path) -> Any:
+    try:
+        return torch.load(path, "cpu", weights_only=True)
+    except pickle.UnpicklingError as error:
+        raise_if_legacy_format(error, path)
+        raise ValueError(f"{path} is not a file of tensors") from None

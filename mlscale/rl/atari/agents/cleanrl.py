@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.system.legacy_checkpoints import raise_if_legacy_format
 from mlscale.rl.atari.agents.flax_checkpoint import decode_flax_checkpoint
 from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
 
@@ -95,6 +96,7 @@ def _load_torch_policy(path: Path, data: bytes, observation: str) -> SavedPolicy
     try:
         saved = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
+        raise_if_legacy_format(error, path)
         raise UserError(f"cannot load {path}: {summarize_error(error)}") from None
     settings = saved.get("args") if isinstance(saved, dict) else None
     weights = saved["model_weights"] if settings and "model_weights" in saved else saved

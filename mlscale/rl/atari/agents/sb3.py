@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mlscale.core.data.expansion import check_zip_expansion
 from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.system.legacy_checkpoints import raise_if_legacy_format
 from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.agents.network_agent import check_policy_outputs
 from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
@@ -174,6 +175,7 @@ def _read_zip(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
         weights = torch.load(content, map_location="cpu", weights_only=True)
         return data, dict(weights)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
+        raise_if_legacy_format(error, f"policy.pth in {path}")
         raise UserError(f"cannot load {path}: {summarize_error(error)}") from None
 
 

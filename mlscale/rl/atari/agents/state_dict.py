@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import CodeHint, UserError, summarize_error
+from mlscale.core.system.legacy_checkpoints import raise_if_legacy_format
 from mlscale.rl.atari.agents.architectures import LayerWeights, build_nature_cnn
 from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
 
@@ -58,6 +59,7 @@ def load_state_dict_policy(path: Path, *, trust: bool, observation: str = "") ->
     try:
         saved = torch.load(path, map_location="cpu", weights_only=not trust)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
+        raise_if_legacy_format(error, path, "add --trust if you trust the file's source")
         if "weights_only" in str(error) and not trust:
             raise UserError(
                 f"{path} is not a file of tensors, and loading it can execute arbitrary code",

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from runner import run_python
+from torch_features import requires_torchscript
 
 from mlscale.cli.main import run_command
 from mlscale.core.engine.jobs import Job
@@ -45,6 +46,10 @@ WRITERS = {
     "thread": "from concurrent.futures import ThreadPoolExecutor\n"
     "with ThreadPoolExecutor() as pool: pool.submit(torch.save, {}, PATH).result()",
 }
+WRITER_NAMES = [
+    pytest.param(name, marks=[requires_torchscript] if "torch.jit" in source else [])
+    for name, source in WRITERS.items()
+]
 NETWORK = "import torch\nclass Net(torch.nn.Linear):\n    pass\n"
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
@@ -84,7 +89,7 @@ def read_backups():
     return {file.name: file.read_bytes() for file in files}
 
 
-@pytest.mark.parametrize("writer", WRITERS)
+@pytest.mark.parametrize("writer", WRITER_NAMES)
 def test_import_cannot_replace_checkpoint(writer):
     path = write_file("saved/other.npy")
     with pytest.raises(UserError, match=r"other\.npy.*checkpoint.*unguarded\.py:\d"):
@@ -93,7 +98,7 @@ def test_import_cannot_replace_checkpoint(writer):
     assert not Path(".mlscale-backups").exists()
 
 
-@pytest.mark.parametrize("writer", WRITERS)
+@pytest.mark.parametrize("writer", WRITER_NAMES)
 def test_import_replaces_data_file_after_backup(writer):
     path = write_file("data/rows.npy")
     (note,) = import_script(WRITERS[writer], path)

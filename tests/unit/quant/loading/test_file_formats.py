@@ -15,6 +15,7 @@ import pytest
 import torch
 from platforms import needs_posix
 from safetensors.torch import save_file
+from torch_features import requires_torchscript
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.file_formats import (
@@ -127,6 +128,7 @@ def test_detect_file_format_names_unsupported_formats(
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+@requires_torchscript
 def test_detect_file_format_rejects_torchscript(tmp_path: Path) -> None:
     torch.jit.save(torch.jit.script(torch.nn.Linear(3, 2)), tmp_path / "model.pt")
     with pytest.raises(UserError, match="TorchScript"):

@@ -9,6 +9,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import save
+from torch_features import LEGACY_FORMAT_NEEDS_TRUST
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.checkpoint import Checkpoint
@@ -37,8 +38,8 @@ def make_torch_file(**options: bool) -> bytes:
 INDEX = json.dumps({"weight_map": {"a.weight": "1.safetensors"}}).encode()
 VALID_FILES = [
     make_torch_file(),
-    make_torch_file(_use_new_zipfile_serialization=False),
     save(STATE),
+    make_torch_file(_use_new_zipfile_serialization=False),
     INDEX,
 ]
 
@@ -58,7 +59,8 @@ def load_or_error(content: bytes, name: str = "model.pt") -> Checkpoint | UserEr
 
 
 def test_load_checkpoint_accepts_unmodified_fuzz_inputs() -> None:
-    for content in VALID_FILES[:3]:
+    num_readable = 2 if LEGACY_FORMAT_NEEDS_TRUST else 3
+    for content in VALID_FILES[:num_readable]:
         outcome = load_or_error(content)
         assert isinstance(outcome, Checkpoint)
         assert set(outcome.state) == set(STATE)

@@ -20,19 +20,25 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from torch_features import (
+    LEGACY_FORMAT_NEEDS_TRUST,
+    requires_refused_legacy_format,
+    requires_safe_legacy_format,
+)
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.file_formats import detect_file_format
 from mlscale.quant.loading.pickled import find_unsafe_globals, iter_pickle_globals, read_pickled
 
 LEGACY_FORMAT = {"_use_new_zipfile_serialization": False}
+SAFE_FORMATS = [{}, pytest.param(LEGACY_FORMAT, marks=requires_safe_legacy_format)]
 
 
 def read_pickled_file(path: Path, *, trust: bool = False) -> tuple[Any, tuple[str, ...]]:
     return read_pickled(path, detect_file_format(path), trust=trust)
 
 
-@pytest.mark.parametrize("options", [{}, LEGACY_FORMAT])
+@pytest.mark.parametrize("options", SAFE_FORMATS)
 def test_read_pickled_loads_tensors_numbers_and_containers(
     options: dict, save_checkpoint: Callable[..., Path]
 ) -> None:
@@ -156,7 +162,7 @@ class PickledCall:
         return self.reduced
 
 
-@pytest.mark.parametrize("options", [{}, LEGACY_FORMAT])
+@pytest.mark.parametrize("options", SAFE_FORMATS)
 def test_read_pickled_loads_harmless_extras_without_trust(
     options: dict, save_checkpoint: Callable[..., Path]
 ) -> None:
@@ -233,8 +239,19 @@ def test_read_pickled_reports_truncated_file_in_one_line(
     content = path.read_bytes()
     path.write_bytes(content[: len(content) // 2])
     with pytest.raises(UserError, match="truncated or corrupt") as caught:
-        read_pickled_file(path)
+        read_pickled_file(path, trust=bool(options) and LEGACY_FORMAT_NEEDS_TRUST)
     assert "\n" not in caught.value.message
+
+
+@requires_refused_legacy_format
+def test_read_pickled_requires_trust_for_legacy_format(
+    save_checkpoint: Callable[..., Path],
+) -> None:
+    path = save_checkpoint({"a": torch.arange(3.0)}, **LEGACY_FORMAT)
+    with pytest.raises(UserError, match=r"before PyTorch 1\.6") as caught:
+        read_pickled_file(path)
+    assert "--trust" in caught.value.hint
+    assert read_pickled_file(path, trust=True)[0]["a"].tolist() == [0, 1, 2]
 
 
 def test_read_pickled_reports_unsupported_opcodes_in_one_line(

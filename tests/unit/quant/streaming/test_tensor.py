@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from torch.nn import functional as F
-from torch_features import requires_file_offsets
+from torch_features import LEGACY_FORMAT_NEEDS_TRUST, requires_file_offsets
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.streaming import chunked, deferral, files, sources
@@ -215,7 +215,8 @@ def test_torch_file_is_read_lazily_with_views_and_tied_weights(tmp_path, read_si
     path = tmp_path / "model.pt"
     torch.save({"model": state, "step": 3}, path, _use_new_zipfile_serialization=is_zip)
     file_format = "torch zip" if is_zip else "torch legacy"
-    loaded = read_pickled_weights(path, file_format, trust=False, lazy=True).state
+    trust = not is_zip and LEGACY_FORMAT_NEEDS_TRUST
+    loaded = read_pickled_weights(path, file_format, trust=trust, lazy=True).state
     assert isinstance(loaded["a"], LazyTensor)
     assert loaded["a"].data_ptr() == loaded["tied"].data_ptr() != loaded["c"].data_ptr()
     assert all(torch.equal(materialize(loaded[name]), state[name]) for name in state)

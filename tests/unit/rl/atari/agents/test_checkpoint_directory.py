@@ -8,6 +8,7 @@ import pytest
 import torch
 from inline_engine import InlineEngine
 from torch import nn
+from torch_features import requires_refused_legacy_format, requires_safe_legacy_format
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.opening import open_run
@@ -194,7 +195,17 @@ def test_select_checkpoint_all_gives_each_checkpoints_own_score():
     assert scores[1] > scores[2] == result.metrics["score_freeway"].value
 
 
-@pytest.mark.parametrize("is_legacy", [False, True])
+@requires_refused_legacy_format
+def test_state_dict_in_legacy_format_requires_trust():
+    torch.save({"w": torch.zeros(1)}, "policy.pt", _use_new_zipfile_serialization=False)
+    with pytest.raises(UserError, match=r"policy\.pt.*before PyTorch 1\.6") as caught:
+        run_eval("policy.pt", "out")
+    assert "--trust" in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    "is_legacy", [False, pytest.param(True, marks=requires_safe_legacy_format)]
+)
 def test_tianshou_state_dict_is_recognized_by_content_and_points_to_env(is_legacy):
     weights = {"model_old.net.0.weight": torch.zeros(1)}
     torch.save(weights, "policy.dat", _use_new_zipfile_serialization=not is_legacy)
