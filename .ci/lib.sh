@@ -9,12 +9,15 @@ export HF_HUB_OFFLINE=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 export PIP_COMPILE=false
 unset PYTHONDONTWRITEBYTECODE
 
-readonly TEST_EXTRAS=ray,sb3,tensorboard,wandb,mlflow,video,gguf,compressed,lora,qlora,hunspell,sentencepiece,fast,lightning,elastic,speech,onnx
+PYTHON_VERSION=$(<.python-version)
+readonly PYTHON_VERSION
+readonly OLDEST_PYTHON_VERSION=3.13 # the newest version for which torchft has a wheel
+readonly ELASTIC_ENV=$PWD/build/elastic
+readonly TEST_EXTRAS=ray,sb3,tensorboard,wandb,mlflow,video,gguf,compressed,lora,qlora,hunspell,sentencepiece,fast,lightning,speech,onnx
 readonly LLAMA_CPP_PACKAGE='llama.cpp=9222=cpu*'
 readonly LLAMA_CPP_DIR=$PWD/build/llama.cpp
-readonly UV_PACKAGE=uv==0.14.0
+readonly UV_PACKAGE=uv==0.14.1
 readonly UV_DIR=$PWD/build/uv
-readonly FOREIGN_PYTHON_VERSION=3.12
 readonly REPORT_DIR=$PWD/build/reports/${0##*/}
 
 export PATH=$PATH:$LLAMA_CPP_DIR/bin
@@ -92,8 +95,27 @@ install_extras_from() {
     wait "$download_pid"
 }
 
+# Install the pinned versions for the oldest Python, on which alone the elastic extra exists.
+install_elastic_environment() {
+    rm -rf "$ELASTIC_ENV"
+    if ! command -v micromamba >/dev/null; then
+        note "micromamba was not found, so the tests of --elastic are skipped"
+        return
+    fi
+    micromamba create --quiet --yes --prefix "$ELASTIC_ENV" --override-channels \
+        --channel conda-forge "python=$OLDEST_PYTHON_VERSION" pip
+    "$ELASTIC_ENV/bin/pip" install --quiet -c constraints.txt -e '.[dev,elastic,lora]'
+}
+
+# Usage: run_elastic_tests MARKER
+run_elastic_tests() {
+    [[ -d $ELASTIC_ENV ]] || return 0
+    PATH=$ELASTIC_ENV/bin:$PATH pytest -m "$1" -k elastic -n auto --dist loadfile \
+        tests/e2e/test_decentral_elastic*.py tests/released/test_stored.py
+}
+
 install_pinned_versions() {
-    python3 -m venv .venv
+    "python$PYTHON_VERSION" -m venv .venv
     # shellcheck source=/dev/null
     source .venv/bin/activate
     pip install --quiet -c constraints.txt -e '.[dev]'
@@ -113,7 +135,7 @@ install_debian_packages() {
 # Usage: install_foreign_python CONDA_PLATFORM PREFIX. Installs CPython for another platform.
 install_foreign_python() {
     micromamba create --quiet --yes --platform "$1" --prefix "$2" --override-channels \
-        --channel conda-forge "python=$FOREIGN_PYTHON_VERSION"
+        --channel conda-forge "python=$PYTHON_VERSION"
 }
 
 # Usage: install_foreign_wheels UV_PLATFORM SITE_PACKAGES [UV_ARGUMENT...]
@@ -126,7 +148,7 @@ install_foreign_wheels() {
         python3 -m pip install --quiet --target "$UV_DIR" "$UV_PACKAGE"
     fi
     local install=("$UV_DIR/bin/uv" pip install --quiet --python python3 --target "$site_packages")
-    "${install[@]}" --python-platform "$platform" --python-version "$FOREIGN_PYTHON_VERSION" \
+    "${install[@]}" --python-platform "$platform" --python-version "$PYTHON_VERSION" \
         --only-binary :all: --constraints constraints.txt --requirements pyproject.toml "$@"
     "${install[@]}" --no-deps --reinstall .
 }

@@ -33,7 +33,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch._dynamo
@@ -56,8 +56,8 @@ BATCH_SIZE = 16
 TIMEOUT_S = 240
 NUM_FEATURES = 64
 
-StepFunction: TypeAlias = Callable[[], None]
-TimesByMethod: TypeAlias = dict[str, list[float]]
+type StepFunction = Callable[[], None]
+type TimesByMethod = dict[str, list[float]]
 """Each method's seconds per step in each round."""
 
 

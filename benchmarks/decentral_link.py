@@ -36,7 +36,6 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -64,7 +63,7 @@ CROSSOVER_GRAPHS = ("ring", "exp")
 NUM_FEATURES = 256
 SOCKET_BYTES = 131_072
 
-StepFunction: TypeAlias = Callable[[], None]
+type StepFunction = Callable[[], None]
 
 
 def ring_all_reduce(x_P: torch.Tensor, latency_s: float) -> None:

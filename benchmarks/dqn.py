@@ -40,14 +40,14 @@ from collections.abc import Callable
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from helpers.measure import alternate, format_median_and_range, format_ratios
 from helpers.tiny_mode import IS_TINY, parse_arguments
 
 MOUNTAINCAR_BATCH_SIZE = 64
 
-TrainFn: TypeAlias = Callable[[int], None]
+type TrainFn = Callable[[int], None]
 """Trains for the given number of additional environment steps."""
 
 

@@ -30,7 +30,7 @@ import time
 import warnings
 from collections.abc import Callable
 from importlib.util import find_spec
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from helpers.tiny_mode import IS_TINY, parse_arguments, report_omitted_peer
@@ -50,7 +50,7 @@ from mlscale.quant.runtime.packing import describe_int8_backend
 from mlscale.quant.schemes.quantizers import quantize_rows
 from mlscale.quant.structure.linears import find_linears
 
-Layer: TypeAlias = Callable[[], Tensor]
+type Layer = Callable[[], Tensor]
 """A callable that runs one implementation on fixed inputs."""
 
 DEFAULT_SHAPES = (

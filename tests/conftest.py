@@ -4,7 +4,6 @@ import gc
 import os
 import signal
 import tempfile
-import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from hypothesis import HealthCheck, settings
 from platforms import IS_WINDOWS, SYMLINK_PRIVILEGE_WINERROR, use_posix_text_defaults
 
 import mlscale
+from mlscale.core.system.garbage_collection import freeze_objects
 from mlscale.core.system.interrupts import TERMINATION_SIGNALS
 
 STARTUP_ENVIRONMENT = pytest.StashKey[dict[str, str]]()
@@ -28,7 +28,6 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 if IS_WINDOWS:
     use_posix_text_defaults()
-    time.monotonic = time.perf_counter  # As from Python 3.13. Before, it advances only every 16 ms.
 
 # Disable deadlines, which depend on machine load, and use the same examples in every run.
 settings.register_profile(
@@ -88,7 +87,7 @@ def pytest_collection():
     try:
         return (yield)
     finally:
-        gc.freeze()
+        freeze_objects()
         gc.set_threshold(20_000)  # The default of 700 allocations makes imports much slower.
         gc.enable()
 

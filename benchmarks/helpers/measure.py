@@ -24,12 +24,11 @@ import threading
 import time
 import traceback
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-T = TypeVar("T")
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
@@ -142,7 +141,7 @@ def measure_cpu_seconds(function: Callable[[], object]) -> float:
     return time.process_time() - start_s
 
 
-def alternate(
+def alternate[T](
     methods: Mapping[str, Callable[[], T]], num_rounds: int, num_warmup_rounds: int = 0
 ) -> dict[str, list[T]]:
     """Call every method once per round and return each method's results after the warmup.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import gc
 import io
 import itertools
 import os
@@ -22,6 +21,7 @@ from mlscale.cli.streams import ClosedOutputError, detect_closed_output
 from mlscale.commands.base import freeze_imports
 from mlscale.core.errors import MlscaleError, UserError, find_closest_match
 from mlscale.core.system.files import DISK_FULL_ERRNOS
+from mlscale.core.system.garbage_collection import freeze_objects
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.core.system.torchrun import NONZERO_RANK_ERROR_DELAY_S, torchrun_world
 from mlscale.version import __version__
@@ -73,10 +73,10 @@ def main() -> None:
 def _exit(code: int) -> NoReturn:
     """Exit the process, skipping interpreter shutdown if daemon threads survive a failure.
 
-    A thread that returns from native code during shutdown would abort the process. `gc.freeze`
+    A thread that returns from native code during shutdown would abort the process. Freezing
     skips the final garbage collection, which can take up to a second.
     """
-    gc.freeze()
+    freeze_objects()
     if code and any(thread.daemon for thread in threading.enumerate()):
         atexit._run_exitfuncs()
         os._exit(code)

@@ -7,15 +7,14 @@ import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import Field, dataclass, field
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from mlscale.core.gates.declarations import MetricSet
 from mlscale.core.gates.thresholds import Gate
 from mlscale.core.report.panels import Panel
 from mlscale.core.runs.files import RunPolicy
+from mlscale.core.system.garbage_collection import freeze_objects
 from mlscale.core.system.imports import call_after_import
-
-ConfigT = TypeVar("ConfigT")
 
 ALWAYS_RECOMPUTE = RunPolicy(recomputes=True)
 """Policy of commands that reuse nothing from an existing run directory."""
@@ -38,7 +37,7 @@ class TrainingReport:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Command(Generic[ConfigT]):
+class Command[ConfigT]:
     """A command's help text, configuration, implementation and run directory behavior.
 
     Functions that need heavy imports are given as "module:function" references and are imported
@@ -111,7 +110,7 @@ class Command(Generic[ConfigT]):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Invocation(Generic[ConfigT]):
+class Invocation[ConfigT]:
     """A request to run a command.
 
     Args:
@@ -159,7 +158,7 @@ def freeze_imports() -> None:
     """
     global _freezes_imports
     _freezes_imports = True
-    call_after_import("transformers.modeling_utils", lambda _: gc.freeze())
+    call_after_import("transformers.modeling_utils", lambda _: freeze_objects())
 
 
 def import_reference(reference: str) -> Any:
@@ -175,6 +174,6 @@ def import_reference(reference: str) -> Any:
         return getattr(importlib.import_module(module_name), attribute)
     finally:
         if _freezes_imports:
-            gc.freeze()
+            freeze_objects()
         if gc_was_enabled:
             gc.enable()

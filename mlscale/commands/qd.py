@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from mlscale.commands.base import Command, Invocation
 from mlscale.core.gates.declarations import ALL_METRICS, MetricSet, at_least_zero, read_conditions
@@ -19,10 +18,10 @@ from mlscale.rl.qd.study.config import (
     select_default_study_preset,
 )
 
-ConfigT = TypeVar("ConfigT", RunConfig, StudyConfig)
 
-
-def _trust_named_task(invocation: Invocation[ConfigT]) -> Invocation[ConfigT]:
+def _trust_named_task[ConfigT: (RunConfig, StudyConfig)](
+    invocation: Invocation[ConfigT],
+) -> Invocation[ConfigT]:
     """Trust a custom task that the user named. Resuming the run requires `--trust` again."""
     config = invocation.config
     if ":" in config.task and not is_untrusted_reference(config.task, Path("config.json")):

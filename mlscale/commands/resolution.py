@@ -7,7 +7,7 @@ torchrun world size), configuration file, explicit options.
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.config_files import read_config_file
 from mlscale.commands.values import parse_settings
@@ -29,13 +29,12 @@ if TYPE_CHECKING:
 
     from mlscale.commands.base import Command
 
-ConfigT = TypeVar("ConfigT", bound="DataclassInstance")
 
 PRESET_BUDGET_FIELDS = ("epochs", "seeds", "controllers", "strategies", "graphs")
 """Fields with which a preset limits the work. Option-dependent defaults do not override them."""
 
 
-def resolve_config(
+def resolve_config[ConfigT: DataclassInstance](
     command: Command[ConfigT],
     options: Mapping[str, Any],
     *,
@@ -86,7 +85,7 @@ def resolve_config(
     return from_dict(config_type, values, where=str(config_file or "options"))
 
 
-def _get_base_values(
+def _get_base_values[ConfigT: DataclassInstance](
     command: Command[ConfigT], preset: str | None, overrides: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the values of the selected preset, on top of the defaults of nested configs."""
@@ -108,7 +107,7 @@ def _get_base_values(
     return values
 
 
-def _get_dependent_defaults(
+def _get_dependent_defaults[ConfigT: DataclassInstance](
     command: Command[ConfigT], preset: str | None, overrides: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the defaults that the options imply, except for the values that a preset changes."""

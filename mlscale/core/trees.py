@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping, MutableMapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -12,10 +12,8 @@ from torch import Tensor
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-T = TypeVar("T")
 
-
-def map_instances(
+def map_instances[T](
     kind: type[T], function: Callable[[T], Any], value: Any, mapping_type: type[Any] = dict
 ) -> Any:
     """Apply a function to every instance of a type in nested tuples, lists and mappings.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -217,10 +217,9 @@ def format_method_name(row: BenchCellKeys, rows: Sequence[BenchCellKeys]) -> str
     return f"{row['algorithm_name']} {row['label']}" if is_ambiguous else row["label"]
 
 
-BenchRowT = TypeVar("BenchRowT", bound=BenchCellKeys)
-
-
-def find_reference_row(row: BenchRowT, rows: Sequence[BenchRowT]) -> BenchRowT | None:
+def find_reference_row[BenchRowT: BenchCellKeys](
+    row: BenchRowT, rows: Sequence[BenchRowT]
+) -> BenchRowT | None:
     """Return the other row that a row's paired differences refer to, if there is one."""
     wanted = row["versus_algorithm"], row["versus_graph"], row["n"], row["variant"]
     for other in rows:

@@ -5,7 +5,7 @@ import signal
 from collections.abc import Callable
 from importlib import resources
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import jsonschema
 import pytest
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 BENCH_ARGS = ["decentral", "bench", "--preset", "tiny"]
-Run: TypeAlias = Callable[..., dict[str, Any]]
+type Run = Callable[..., dict[str, Any]]
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from mlscale.batching.config import TrainingRecipe
 from mlscale.batching.memory import make_training_estimator
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import RunStatus
     from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
-
-RecipeT = TypeVar("RecipeT", bound=TrainingRecipe)
 
 
 def run(config: TrainConfig, run: Run) -> Result:
@@ -62,7 +60,9 @@ def run(config: TrainConfig, run: Run) -> Result:
     return add_reference_scores(result, task, initial_loss)
 
 
-def prepare_task(config: RecipeT, run: Run) -> tuple[RecipeT, TrainingTask]:
+def prepare_task[RecipeT: TrainingRecipe](
+    config: RecipeT, run: Run
+) -> tuple[RecipeT, TrainingTask]:
     """Load the task, show its notes, and return it after the config with its learning rate."""
     task = load_task(config)
     report_task(run, task)

@@ -7,7 +7,7 @@ import dataclasses
 import json
 import typing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config.fields import get_field_types, is_required, unwrap_optional
 from mlscale.core.config.paths import normalize_separators
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from _typeshed import DataclassInstance
-
-T = TypeVar("T", bound="DataclassInstance")
 
 
 def to_dict(config: DataclassInstance) -> dict[str, Any]:
@@ -52,7 +50,9 @@ def iter_strings(value: Any) -> Iterator[str]:
             yield from iter_strings(item)
 
 
-def from_dict(config_type: type[T], values: typing.Mapping[str, Any], *, where: str) -> T:
+def from_dict[T: DataclassInstance](
+    config_type: type[T], values: typing.Mapping[str, Any], *, where: str
+) -> T:
     """Build a configuration from JSON values, using defaults for missing fields.
 
     Args:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import typing
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config.fields import REQUIRED
 from mlscale.core.config.paths import normalize_separators
@@ -12,8 +12,6 @@ from mlscale.core.config.serialization import merge_over_default, to_json_value
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
-
-T = TypeVar("T", bound="DataclassInstance")
 
 
 def fill_missing_defaults(config_type: type, values: typing.Mapping[str, Any]) -> dict[str, Any]:
@@ -28,7 +26,7 @@ def fill_missing_defaults(config_type: type, values: typing.Mapping[str, Any]) -
     return filled
 
 
-def inherit_stored_values(config: T, stored: typing.Mapping[str, Any]) -> T:
+def inherit_stored_values[T: DataclassInstance](config: T, stored: typing.Mapping[str, Any]) -> T:
     """Return `config` with the stored value of each `inherit` field that is None, recursively."""
     changes = {}
     for field in dataclasses.fields(config):

@@ -14,7 +14,7 @@ import functools
 import hashlib
 import itertools
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.report.numbers import format_count
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.splits import SplitName
 
-T = TypeVar("T")
 
 HELD_OUT_FRACTION = 0.1
 """Default fraction of the examples in an automatic test or validation split."""
@@ -37,7 +36,7 @@ class SplitAssignment(NamedTuple):
     splits: list[SplitName]
     notes: list[str]
 
-    def select(self, examples: Sequence[T], split: SplitName) -> list[T]:
+    def select[T](self, examples: Sequence[T], split: SplitName) -> list[T]:
         """Return the examples of a split, in their original order."""
         return [item for item, name in zip(examples, self.splits, strict=True) if name == split]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
     from mlscale.core.system.torchrun import TorchrunWorld
 
-T = TypeVar("T")
 REPORTS_PER_TIMEOUT = 4
 """How often a busy rank joins the idle ranks' all-reduce within their timeout. It can do so only
 between pieces of work, so this leaves three quarters of the timeout for a slow piece."""
@@ -79,7 +78,7 @@ def iter_until_all_finish(
     return result
 
 
-def exhaust(work: Generator[object, None, T]) -> T:
+def exhaust[T](work: Generator[object, None, T]) -> T:
     """Run a generator to its end and return its value, in a process that sends no heartbeats."""
     while True:
         try:

@@ -17,7 +17,7 @@ import time
 from abc import ABC, abstractmethod
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import JobEvent
 
-T = TypeVar("T")
 
 GROUP_TIMEOUT_MARGIN_S = 5.0
 """The process group times out this long before the heartbeat, to identify the stalled rank."""
@@ -160,7 +159,7 @@ def wait_until_all_stop() -> Iterator[Progress]:
         time.sleep(HEARTBEAT_INTERVAL_S)
 
 
-def call_with_heartbeats(function: Callable[[], T]) -> Generator[None, None, T]:
+def call_with_heartbeats[T](function: Callable[[], T]) -> Generator[None, None, T]:
     """Call a slow function, such as loading a dataset, in a thread while yielding heartbeats."""
     return poll_in_thread(function, HEARTBEAT_INTERVAL_S)
 

@@ -6,7 +6,7 @@ is suspended, and it cannot be interrupted. Each call therefore runs in a daemon
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from mlscale.core.system.threads import call_with_timeout
 
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     from torch._C._distributed_c10d import Store
 
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
 POST_FAILURE_STORE_TIMEOUT_S = 3.0
@@ -55,7 +54,7 @@ class TimeoutStore:
         store = self._store
         return self._call(lambda: store.get(key).decode() if store.check([key]) else None)
 
-    def _call(self, function: Callable[[], T]) -> T:
+    def _call[T](self, function: Callable[[], T]) -> T:
         if self._failure is None:  # after a failure, the connection is closed or still blocked
             try:
                 return call_with_timeout(function, self.timeout_s)

@@ -12,6 +12,7 @@ import importlib
 import os
 
 from mlscale.core.engine.process import PRELOAD_ENV_VAR
+from mlscale.core.system.garbage_collection import freeze_objects
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 
 if _names := os.environ.get(PRELOAD_ENV_VAR):
@@ -23,5 +24,5 @@ if _names := os.environ.get(PRELOAD_ENV_VAR):
         _context = disable_hub_kernels() if _is_model else contextlib.nullcontext()
         with contextlib.suppress(Exception), _context:
             importlib.import_module(_name)
-    gc.freeze()
+    freeze_objects()
     gc.enable()

@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import threading
-import time
 import types
 from multiprocessing import forkserver, resource_tracker
 from multiprocessing.connection import wait
@@ -49,9 +48,6 @@ else:
 PRELOAD_HOOK = "mlscale.core.engine.preload"
 """Only the fork server imports this, after this module, which the preloaded modules may need."""
 PRELOAD_ENV_VAR = "MLSCALE_PRELOAD"
-MAX_WAITED_HANDLES = 60 if sys.platform == "win32" else sys.maxsize
-"""Before Python 3.13, waiting for more than 63 handles at once fails on Windows."""
-GROUP_POLL_INTERVAL_S = 0.002
 MIN_WINDOWS_ERROR_STATUS = 0xC0000000
 """Windows reports a crash as an exit code, e.g. 0xC0000005 for an access violation."""
 
@@ -93,7 +89,7 @@ class WorkerProcess:
                 if not self._messages.poll():  # On Windows, this fails once the pipe is closed.
                     return
                 message = self._messages.recv()
-            except InterruptedError:  # See `_wait`.
+            except InterruptedError:  # See `wait_for_handles`.
                 continue
             except (EOFError, OSError):  # The worker closed the pipe or died mid-message.
                 self._messages.close()
@@ -144,7 +140,7 @@ class PipeWorker:
             EOFError, OSError: The worker has died.
         """
         while True:
-            with contextlib.suppress(InterruptedError):  # See `_wait`.
+            with contextlib.suppress(InterruptedError):  # See `wait_for_handles`.
                 return self.connection.recv()
 
     def close(self) -> None:
@@ -156,19 +152,6 @@ class PipeWorker:
 
 def wait_for_handles(handles: Sequence[Connection | int], timeout_s: float) -> set[object]:
     """Return the connections and process sentinels that are ready, once any is or time is up."""
-    if len(handles) <= MAX_WAITED_HANDLES:
-        return _wait(handles, timeout_s)
-    deadline_s = time.monotonic() + timeout_s
-    while True:
-        ready: set[object] = set()
-        for start in range(0, len(handles), MAX_WAITED_HANDLES):
-            ready.update(_wait(handles[start : start + MAX_WAITED_HANDLES], 0))
-        if ready or time.monotonic() >= deadline_s:
-            return ready
-        time.sleep(GROUP_POLL_INTERVAL_S)
-
-
-def _wait(handles: Sequence[Connection | int], timeout_s: float) -> set[object]:
     try:
         return set(wait(handles, timeout_s))
     except InterruptedError:  # On Windows, Ctrl-C ends a wait even if its handler does not raise.
@@ -205,7 +188,7 @@ def prepare_fork_server(modules: Sequence[str], num_threads: int) -> None:
     environment = {
         **get_thread_env_vars(num_threads),
         PRELOAD_ENV_VAR: ",".join(modules),
-        "PYTHONPATH": os.pathsep.join(sys.path),  # Not inherited before Python 3.12.
+        "PYTHONPATH": os.pathsep.join(sys.path),  # Python 3.13.0 does not pass it on.
         # Keep a queue.py in the working directory from shadowing the stdlib.
         "PYTHONSAFEPATH": "1",
     }

@@ -7,12 +7,12 @@ import itertools
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
-Direction: TypeAlias = Literal["higher", "lower", "neither"]
+type Direction = Literal["higher", "lower", "neither"]
 """Which values of a metric are better. "neither" is for counts and diagnostics."""
 
-ConditionSource: TypeAlias = str | Callable[[Mapping[str, Any]], Any]
+type ConditionSource = str | Callable[[Mapping[str, Any]], Any]
 """A dotted path into a result document, or a function of the document."""
 
 ALL_METRICS = ("{metric}",)

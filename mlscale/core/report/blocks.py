@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from mlscale.core.report import numbers
 from mlscale.core.report.heat_map import HeatMap
 
-Cell: TypeAlias = str | int | float | bool | None
+type Cell = str | int | float | bool | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,9 +171,7 @@ class KeyValueList:
         return cls({name.replace("_", " "): text for name, text in formatted.items()})
 
 
-ReportBlock: TypeAlias = (
-    SortableTable | FigureBlock | HeatMap | CodeSnippet | ReportWidget | KeyValueList
-)
+type ReportBlock = SortableTable | FigureBlock | HeatMap | CodeSnippet | ReportWidget | KeyValueList
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT, IntervalText
 from mlscale.core.system.safe_text import escape_control_chars, format_csv_row
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.report.blocks import SortableTable
 
-Cell: TypeAlias = str | int | float | None
+type Cell = str | int | float | None
 
 _LATEX_ESCAPES = {
     "\\": r"\textbackslash{}",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT, format_headline
 from mlscale.core.system.safe_text import escape_control_chars
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _TO_ASCII = str.maketrans({MINUS_SIGN: "-", MISSING_VALUE_TEXT: "-", "\N{NO-BREAK SPACE}": " "})
 
-Document: TypeAlias = dict[str, Any]
+type Document = dict[str, Any]
 """The parsed content of a `result.json` file."""
 
 
@@ -72,7 +72,7 @@ class TextTable:
         self.rows.append(cells)
 
 
-SummaryBlock: TypeAlias = str | StyledText | TextTable
+type SummaryBlock = str | StyledText | TextTable
 
 
 def to_plain_text(text: str) -> str:

@@ -6,13 +6,13 @@ This module does not import NumPy, so that stored results display quickly.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from mlscale.core.report.blocks import Cell, Column, SortableTable
 from mlscale.core.report.numbers import format_interval
 
-Row: TypeAlias = Mapping[str, Any]
-Field: TypeAlias = tuple[Column, str | Callable[[Any], Any]]
+type Row = Mapping[str, Any]
+type Field = tuple[Column, str | Callable[[Any], Any]]
 """A column and the source of its cells: a key of the row, or a function of the row."""
 
 

@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import os
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import get_display_name
 from mlscale.core.errors import InsufficientMemoryError, UserError
@@ -21,8 +21,7 @@ if TYPE_CHECKING:
     from mlscale.core.engine.jobs import JobEngine
     from mlscale.core.runs.run import Run
 
-ConfigT = TypeVar("ConfigT")
-Estimator: TypeAlias = Callable[[ConfigT], Iterable[Allocation]]
+type Estimator[ConfigT] = Callable[[ConfigT], Iterable[Allocation]]
 """Returns a lower bound of what a configuration needs. It must be cheap and allocate little."""
 
 SKIP_ENV_VAR = "MLSCALE_SKIP_SIZE_CHECKS"
@@ -39,7 +38,7 @@ def are_size_checks_enabled() -> bool:
     return os.environ.get(SKIP_ENV_VAR, "0") in ("", "0")
 
 
-def check_sizes(config: ConfigT, estimate: Estimator[ConfigT]) -> None:
+def check_sizes[ConfigT](config: ConfigT, estimate: Estimator[ConfigT]) -> None:
     """Check that a configuration fits in the memory, thread and open file limits.
 
     Raises:
@@ -82,7 +81,7 @@ def estimate_job_list(num_jobs: int) -> Allocation:
     return Allocation("the list of jobs", num_jobs * JOB_BYTES, ("seeds",))
 
 
-def fit_sweep(
+def fit_sweep[ConfigT](
     config: ConfigT,
     run: Run,
     engine: JobEngine,
@@ -133,7 +132,7 @@ def fit_sweep(
     return limited
 
 
-def override(config: ConfigT, **values: Any) -> ConfigT:
+def override[ConfigT](config: ConfigT, **values: Any) -> ConfigT:
     """Return a copy with new values by dotted key, without validating them against each other."""
     changed = copy.copy(config)
     for key, value in values.items():
@@ -200,7 +199,9 @@ def _find_setting(config: Any, key: str) -> _Setting | None:
     return _Setting(key, label, value, minimum, default)
 
 
-def _suggest_remedies(config: ConfigT, estimate: Estimator[ConfigT], capacity: Capacity) -> str:
+def _suggest_remedies[ConfigT](
+    config: ConfigT, estimate: Estimator[ConfigT], capacity: Capacity
+) -> str:
     """Return the least intrusive options with which the run fits, or "" if there are none.
 
     It starts with all remedies, and drops each one without which the run still fits with a margin,

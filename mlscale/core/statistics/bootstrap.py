@@ -18,20 +18,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from mlscale.core.statistics.intervals import mann_whitney_interval, t_quantile
 
-FloatArray: TypeAlias = NDArray[np.float64]
-IntArray: TypeAlias = NDArray[np.intp]
-Scores: TypeAlias = FloatArray | Sequence[ArrayLike]
+type FloatArray = NDArray[np.float64]
+type IntArray = NDArray[np.intp]
+type Scores = FloatArray | Sequence[ArrayLike]
 """An (R, G) array of runs by games, or a sequence of G arrays of shape (R,), one per game."""
-BootstrapStatistic: TypeAlias = Callable[[FloatArray], FloatArray]
+type BootstrapStatistic = Callable[[FloatArray], FloatArray]
 """Maps scores (B, N) to values (B, K). Each row is one resample, concatenated by game."""
-IntervalMethod: TypeAlias = Literal["t", "percentile"]
+type IntervalMethod = Literal["t", "percentile"]
 
 MIN_RUNS_FOR_INTERVAL = 3
 """If any game has fewer runs, the resamples barely vary and no interval is reported."""

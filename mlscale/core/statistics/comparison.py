@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict, cast
 
 import numpy as np
 
@@ -67,9 +67,6 @@ class MeanDifference(SeedSummary):
 
     seeds: list[int]
     is_biased: NotRequired[bool]
-
-
-DifferenceT = TypeVar("DifferenceT", bound="Mapping[str, Any] | None")
 
 
 class MeanCurve(TypedDict):
@@ -135,7 +132,7 @@ def compute_paired_difference(
     return {"seeds": seeds, "values": values, "mean": float(np.mean(values)), "ci95": ci95}
 
 
-def withhold_biased_interval(
+def withhold_biased_interval[DifferenceT: Mapping[str, Any] | None](
     difference: DifferenceT, excess_diverged: int, *, higher_is_better: bool = True
 ) -> DifferenceT:
     """Remove the interval of a difference, unless it favors the method that diverged less often.

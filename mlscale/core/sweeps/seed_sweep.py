@@ -17,7 +17,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, Protocol, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, Protocol, TypedDict
 
 from mlscale.core.engine.jobs import Job, JobFinished, Record
 from mlscale.core.errors import format_truncated_list
@@ -213,10 +213,9 @@ class LearningRateRow(TypedDict):
     accuracy: NotRequired[SeedSummary]
 
 
-LearningRateRowT = TypeVar("LearningRateRowT", bound=LearningRateRow)
-
-
-def select_best_lr(rows: Iterable[LearningRateRowT]) -> LearningRateRowT | None:
+def select_best_lr[LearningRateRowT: LearningRateRow](
+    rows: Iterable[LearningRateRowT],
+) -> LearningRateRowT | None:
     """Return the row with the lowest validation loss among those with the most completed seeds.
 
     A learning rate at which a seed diverged is therefore chosen only if no rate is more stable.

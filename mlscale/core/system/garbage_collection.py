@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -23,3 +25,17 @@ def pause_garbage_collection() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+def freeze_objects() -> None:
+    """Exempt all existing objects from garbage collection, including the one at exit."""
+    gc.freeze()
+    atexit.unregister(_unfreeze_if_triton_is_loaded)
+    atexit.register(_unfreeze_if_triton_is_loaded)
+
+
+def _unfreeze_if_triton_is_loaded() -> None:
+    # PyPI's torch for Linux imports Triton with Dynamo. If its objects are not freed at exit,
+    # Triton 3.9 reports them as leaks in 27 lines on stderr, and it has no setting to prevent that.
+    if "triton" in sys.modules:
+        gc.unfreeze()

@@ -9,12 +9,11 @@ from __future__ import annotations
 import csv
 import io
 import re
-from typing import TYPE_CHECKING, TypeVar, overload
+from typing import TYPE_CHECKING, overload
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-T = TypeVar("T")
 
 # Control characters, which terminals interpret as commands; line and paragraph separators;
 # bidirectional controls, which reorder the displayed text; and surrogates.
@@ -54,7 +53,7 @@ def _escape(char: str) -> str:
 @overload
 def escape_csv_cell(value: str) -> str: ...
 @overload
-def escape_csv_cell(value: T) -> T: ...
+def escape_csv_cell[T](value: T) -> T: ...
 def escape_csv_cell(value: object) -> object:
     """Escape a value for `csv.writer` so that spreadsheets do not evaluate it as a formula.
 

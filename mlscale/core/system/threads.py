@@ -5,17 +5,16 @@ from __future__ import annotations
 import threading
 import time
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
 
 
-def poll_in_thread(function: Callable[[], T], interval_s: float) -> Generator[None, None, T]:
+def poll_in_thread[T](function: Callable[[], T], interval_s: float) -> Generator[None, None, T]:
     """Call a function in a daemon thread, and yield at regular intervals until it has finished.
 
     The generator returns the function's result or raises its exception. Closing it abandons the
@@ -38,7 +37,7 @@ def poll_in_thread(function: Callable[[], T], interval_s: float) -> Generator[No
         yield
 
 
-def call_with_timeout(
+def call_with_timeout[T](
     function: Callable[[], T], timeout_s: float, on_poll: Callable[[], None] = lambda: None
 ) -> T:
     """Call a blocking function in a daemon thread, which is abandoned if it takes too long.

@@ -7,7 +7,7 @@ import importlib
 import math
 import statistics
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.inputs import track_digest
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from mlscale.core.tasks.base import TrainingTask
 
-ConfigT = TypeVar("ConfigT", bound=TaskOptions)
 
 EVAL_BATCH_SIZE_MULTIPLIER = 4
 """A custom task's evaluation batches are at most this many times as large as a training pass."""
@@ -204,7 +203,7 @@ def _load_examples(
     )
 
 
-def apply_task_lr(config: ConfigT, task: TrainingTask) -> ConfigT:
+def apply_task_lr[ConfigT: TaskOptions](config: ConfigT, task: TrainingTask) -> ConfigT:
     """Replace default learning rates with the task's, if it has one.
 
     A grid of learning rates is rescaled so that its median is the task's learning rate.

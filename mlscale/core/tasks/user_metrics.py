@@ -72,7 +72,7 @@ def copy_stateful_metric(metric: Any) -> Any:
 def is_missing_key(error: Exception) -> bool:
     """Return whether code asked for a missing output, rather than sliced a dict like a tensor.
 
-    Slices are hashable since Python 3.12, so both raise `KeyError`.
+    Slices are hashable, so both raise `KeyError`.
     """
     return isinstance(error, KeyError) and not any(
         isinstance(key, slice | tuple) for key in error.args

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from mlscale.core.errors import summarize_error
 from mlscale.core.system.threads import call_with_timeout
@@ -10,14 +10,12 @@ from mlscale.core.system.threads import call_with_timeout
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
-
 
 class ConnectionLostError(Exception):
     """A peer or the coordinator has failed or has not responded in time."""
 
 
-def call_peer(
+def call_peer[T](
     function: Callable[[], T], timeout_s: float, check_interrupt: Callable[[], None]
 ) -> T:
     """Call a native network function in a thread, which is abandoned after a timeout.

@@ -69,7 +69,8 @@ def import_torchft() -> ModuleType:
         from torchft import coordination
     except ImportError as error:
         raise UserError(
-            f"--elastic requires torchft (Linux only): {summarize_error(error)}",
+            f"--elastic requires torchft: {summarize_error(error)}",
+            "in an environment of Python 3.13, the newest that torchft 0.2 supports, run "
             f"pip install -c constraints.txt {quote_argument('.[elastic]')}",
         ) from None
     module: ModuleType = coordination

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import Trainer, TrainerCallback
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 else:
     _TrainerBase = object
 
-TrainerT = TypeVar("TrainerT", bound=Trainer)
 
 OVERRIDDEN_PRIVATE_METHODS = (
     "_prepare_for_training",
@@ -57,7 +56,7 @@ PREPARED_FLAG = "_is_accelerate_prepared"
 
 
 @show_hints()
-def add_gossip(trainer: TrainerT, **options: Any) -> TrainerT:
+def add_gossip[TrainerT: Trainer](trainer: TrainerT, **options: Any) -> TrainerT:
     """Make a `Trainer` train one replica per process with `Gossip`, instead of with DDP.
 
     Evaluations and saved models use the mean of the replicas, which is also the trainer's model

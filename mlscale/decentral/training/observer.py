@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import time
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from mlscale.decentral.training.mean_model import ReplicaStates
     from mlscale.decentral.training.setup import TrainingSetup
 
-T = TypeVar("T")
 
 EVALUATION_PROGRESS_INTERVAL_S = 0.5
 
@@ -118,7 +117,7 @@ class EpochEvaluator:
         """Return whether non-finite outputs after a zero-based epoch end the run."""
         return self.rejects_any_divergence or epoch + 1 == self._setup.config.epochs
 
-    def show_evaluation(
+    def show_evaluation[T](
         self, epoch: int, work: Generator[None, None, T]
     ) -> Generator[None, None, T]:
         """Wrap a part of an epoch's evaluation, so that it reports progress while it runs."""
@@ -133,7 +132,7 @@ class EpochEvaluator:
                 self._run.reporter.progress(epoch + 1, self._setup.config.epochs, "evaluating")
             yield
 
-    def run_with_progress(self, epoch: int, work: Generator[None, None, T]) -> T:
+    def run_with_progress[T](self, epoch: int, work: Generator[None, None, T]) -> T:
         """Run a part of an epoch's evaluation while reporting progress, and return its result."""
         pieces = self.show_evaluation(epoch, work)
         while True:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import CalibrationBatch
     from mlscale.quant.streaming.offload import SpareMemory
     from mlscale.quant.structure.linears import LinearRef
-
-T = TypeVar("T")
 
 
 class BlockRunner:
@@ -77,7 +75,7 @@ class BlockRunner:
                 with self._resume(index), contextlib.suppress(StopForward):
                     run(batch)
 
-    def iter_outputs(self, run: Callable[[CalibrationBatch], T]) -> Iterator[T]:
+    def iter_outputs[T](self, run: Callable[[CalibrationBatch], T]) -> Iterator[T]:
         """Finish all blocks, and then yield the result of running each batch to the end."""
 
         def finish(index: int) -> T:

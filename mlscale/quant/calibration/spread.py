@@ -11,7 +11,7 @@ import codecs
 import itertools
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.binary_tables import is_parquet
 from mlscale.core.data.compression import is_compressed
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from mlscale.core.data.tables import InputTable, TableRow
     from mlscale.core.data.text_files import TextFile
 
-T = TypeVar("T")
 GOLDEN_FRACTION = (math.sqrt(5) - 1) / 2
 MAX_PARTS = 1024
 MAX_OPENED_SHARDS = 256
@@ -54,7 +53,7 @@ def iter_spread_indices(count: int) -> Iterator[int]:
     return (number * step % count for number in range(count))
 
 
-def spread_items(items: Sequence[T]) -> list[T]:
+def spread_items[T](items: Sequence[T]) -> list[T]:
     """Return the items in the order of `iter_spread_indices`."""
     return [items[index] for index in iter_spread_indices(len(items))]
 
@@ -114,7 +113,7 @@ class SpreadReader:
         self.is_complete = False
         return passages, file.notes
 
-    def read_records(
+    def read_records[T](
         self,
         shard: Path,
         table: InputTable,

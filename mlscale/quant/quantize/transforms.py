@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import torch
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import ModelInputs
 
-T = TypeVar("T")
 
 MAX_EQUIVALENCE_CHECK_TOKENS = 32
 MIN_SCORE_RMS = 0.1
@@ -134,7 +133,7 @@ class ReferenceOutput:
         return f"the input of {names[0]}" if names else "the model's output"
 
 
-def bisect_failing_items(items: Sequence[T], passes: Callable[[Sequence[T]], bool]) -> list[T]:
+def bisect_failing_items[T](items: Sequence[T], passes: Callable[[Sequence[T]], bool]) -> list[T]:
     """Return the items that fail a check, by bisection: one call of `passes` if none fails."""
     if not items or passes(items):
         return []

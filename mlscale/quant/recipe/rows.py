@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias, TypedDict
+from typing import Any, TypedDict
 
-ConditionRow: TypeAlias = dict[str, Any]
+type ConditionRow = dict[str, Any]
 """A row of the "conditions" table: the recipe, its seeds, and a `SeedSummary` under the name of
 each metric. The metric keys are generated, so this cannot be a `TypedDict`."""
 
-EffectRow: TypeAlias = dict[str, Any]
+type EffectRow = dict[str, Any]
 """A row of the "effects" table: a factor level, and a `Difference` under each metric's name."""
 
 

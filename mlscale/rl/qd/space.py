@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Generator, Tensor
 
-GeneBounds: TypeAlias = tuple[float, float] | tuple[Sequence[float], Sequence[float]] | None
+type GeneBounds = tuple[float, float] | tuple[Sequence[float], Sequence[float]] | None
 """Lower and upper bounds, each shared or per gene, or None if the genes are unbounded."""
 
 UNBOUNDED_SAMPLING_RADIUS = 1.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from mlscale.rl.robots.view import REFERENCE_HEIGHT_M
 from mlscale.rl.walk.config import MAX_STEP_HEIGHT_M, TREAD_DEPTH_RANGE_M, GroundConfig
@@ -19,12 +19,11 @@ if TYPE_CHECKING:
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import LocomotionConfig
 
-ConfigT = TypeVar("ConfigT", bound="LocomotionConfig")
 MAX_UNSCALED_RATIO = 1.25
 """Robots within this factor of the built-in size use its settings, so that results compare."""
 
 
-def scale_to_robot(config: ConfigT, robot: Robot) -> ConfigT:
+def scale_to_robot[ConfigT: LocomotionConfig](config: ConfigT, robot: Robot) -> ConfigT:
     """Return the config with `robot_size` resolved, and the default ground scaled by it."""
     size = config.robot_size
     if size is None:

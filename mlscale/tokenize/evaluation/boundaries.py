@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 ConfidenceInterval = tuple[float, float]
 BootstrapMetrics = dict[str, NDArray[np.float64]]
 """(B,) bootstrap values of each metric, by name."""
-CountSums: TypeAlias = NDArray[np.float64]
+type CountSums = NDArray[np.float64]
 WORD_COUNT_FIELDS = (
     "words",
     "true_positives",

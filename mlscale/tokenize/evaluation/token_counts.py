@@ -16,7 +16,7 @@ from collections import Counter
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,10 +32,10 @@ _SPACED_WORDS = re.compile(r"\s*\S+|\s+")
 _LINE_ENDS = re.compile(r"\r?\n")
 LINE_SAMPLE_CHARS, LINE_SAMPLE_INTERVAL_CHARS = 10_000, 1_000_000
 """The sample keeps `LINE_SAMPLE_CHARS` characters out of every `LINE_SAMPLE_INTERVAL_CHARS`."""
-WeightedSegments: TypeAlias = list[tuple[str, int]]
+type WeightedSegments = list[tuple[str, int]]
 """Consecutive segments of a text, each with the weight of its tokens."""
-IntArray: TypeAlias = NDArray[np.int64]
-BoolArray: TypeAlias = NDArray[np.bool_]
+type IntArray = NDArray[np.int64]
+type BoolArray = NDArray[np.bool_]
 WORDS_PER_TEXT = 500
 TEXTS_PER_BATCH = 2_000
 DUMMY_FIRST_WORD = ("a", 0)

@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa  # type: ignore[import-untyped]
@@ -25,9 +25,6 @@ from mlscale.tokenize.train.word_arrays import IntArray
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 MAX_THREADS = 4
 MIN_PENDING_STRINGS = 1 << 19
@@ -134,7 +131,7 @@ class StringCounts:
             return self._parts[0]
 
 
-def map_in_threads(function: Callable[[T], U], items: Iterable[T]) -> Iterator[U]:
+def map_in_threads[T, U](function: Callable[[T], U], items: Iterable[T]) -> Iterator[U]:
     """Apply a function that releases the GIL to items in parallel, and yield the results in order.
 
     Unlike `Executor.map`, this reads only a few items ahead.

@@ -15,7 +15,7 @@ import time
 from collections import deque
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 MAX_CONCURRENT_JOBS = 2
 """Number of training jobs run at a time; each has its own memory footprint."""
 PROGRESS_INTERVAL_S = 1.0
-T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +118,7 @@ def run_training_job(
     )
 
 
-def run_concurrently(
+def run_concurrently[T](
     tasks: Sequence[Callable[[], T]], on_progress: Callable[[int, float], None] | None = None
 ) -> Iterator[T]:
     """Run tasks in threads and yield results as they finish; an error cancels pending tasks.

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-T = TypeVar("T")
 
-
-def rename_batch_tensors(tensors: Mapping[str, T]) -> dict[str, T]:
+def rename_batch_tensors[T](tensors: Mapping[str, T]) -> dict[str, T]:
     """Rename the tensors of `batch train`. 0.1.0 called the CPU generator `dropout`."""
     return {"rng/cpu" if key == "dropout" else key: tensor for key, tensor in tensors.items()}
 
 
-def rename_decentral_tensors(tensors: Mapping[str, T]) -> dict[str, T]:
+def rename_decentral_tensors[T](tensors: Mapping[str, T]) -> dict[str, T]:
     """Rename the tensors of `decentral train`, whose only optimizer was `optimizer/INDEX/NAME`."""
     renamed = {}
     for key, tensor in tensors.items():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config.serialization import merge_over_default, to_json_value
 from mlscale.core.runs.migration.config_keys import rename_config
@@ -17,7 +17,6 @@ from mlscale.core.runs.migration.tables import StudyTable, select_entries
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-ConfigT = TypeVar("ConfigT", bound="DataclassInstance")
 
 TASK_STUDIES = (
     *("decentral.train", "decentral.bench", "batch.train", "batch.probe", "batch.study"),
@@ -90,7 +89,9 @@ def fill_earlier_defaults(study: str, stored: Mapping[str, Any]) -> dict[str, An
     return filled
 
 
-def keep_earlier_defaults(study: str, config: ConfigT, stored: Mapping[str, Any]) -> ConfigT:
+def keep_earlier_defaults[ConfigT: DataclassInstance](
+    study: str, config: ConfigT, stored: Mapping[str, Any]
+) -> ConfigT:
     """Replace today's defaults in `config` with the earlier ones that a stored run has.
 
     Repeating the command that started the run then resumes it, although a default has changed.
@@ -107,7 +108,9 @@ def _get_earlier_defaults(study: str) -> dict[str, Any]:
     return rename_config(study, select_entries(EARLIER_DEFAULTS, study))
 
 
-def _keep_earlier_default(config: ConfigT, stored: Any, path: list[str], earlier: Any) -> ConfigT:
+def _keep_earlier_default[ConfigT: DataclassInstance](
+    config: ConfigT, stored: Any, path: list[str], earlier: Any
+) -> ConfigT:
     name, *nested_names = path
     if not isinstance(stored, Mapping) or name not in stored:
         return config

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
-from typing import TypeVar
 
-T = TypeVar("T")
-StudyTable = Mapping[tuple[str, ...], Mapping[str, T]]
+type StudyTable[T] = Mapping[tuple[str, ...], Mapping[str, T]]
 """Entries by the studies that they apply to. A study name may be a pattern, such as "quant.*"."""
 
 
@@ -16,7 +14,7 @@ def matches_study(patterns: tuple[str, ...], study: str) -> bool:
     return any(fnmatchcase(study, pattern) for pattern in patterns)
 
 
-def select_entries(table: StudyTable[T], study: str) -> dict[str, T]:
+def select_entries[T](table: StudyTable[T], study: str) -> dict[str, T]:
     """Return the entries that apply to a study. Later entries override earlier ones."""
     selected: dict[str, T] = {}
     for patterns, entries in table.items():

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from mlscale.core.report.blocks import Cell, Column, SortableTable
 
-ColumnSpec: TypeAlias = tuple[Column, Callable[[Any], Cell]]
+type ColumnSpec = tuple[Column, Callable[[Any], Cell]]
 
 
 def build_table(

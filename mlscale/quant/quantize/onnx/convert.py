@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import onnx_ir as ir
 
@@ -56,9 +56,6 @@ class Observer(Protocol):
 
     def observe(self, values: Mapping[str, Tensor], num_batches: int) -> None:
         """Add the values of one of the calibration batches."""
-
-
-ObserverT = TypeVar("ObserverT", LinearGroup, ConvolutionInputs)
 
 
 class QuantizedGraph(NamedTuple):
@@ -320,7 +317,9 @@ class _Rewriter:
             for observer in observers:
                 observer.observe(values, count)
 
-    def _iter_calibrated(self, observers: Sequence[ObserverT]) -> Iterator[ObserverT]:
+    def _iter_calibrated[ObserverT: (LinearGroup, ConvolutionInputs)](
+        self, observers: Sequence[ObserverT]
+    ) -> Iterator[ObserverT]:
         """Yield each observer once it has seen all batches."""
         passes: list[list[ObserverT]] = []
         num_bytes = MAX_HESSIAN_BYTES

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.calibration.examples import ModelInputs
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 EVAL_BATCH_TOKENS = 2048
 """Number of tokens per forward pass during task evaluation."""
-ScoresT = TypeVar("ScoresT")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +41,7 @@ class TaskModel:
     on_progress: Callable[[int, int | None, str], None] = lambda done, total, unit: None
 
 
-class EvalTask(ABC, Generic[ScoresT]):
+class EvalTask[ScoresT](ABC):
     """Examples and a metric. Only a batch of the examples is in memory at a time.
 
     Attributes:

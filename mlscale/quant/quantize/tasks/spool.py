@@ -9,17 +9,15 @@ import pickle
 import tempfile
 import weakref
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Generic, TypeVar
+from typing import TYPE_CHECKING, BinaryIO
 
 from mlscale.core.system.files import translate_write_errors
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-T = TypeVar("T")
 
-
-class Spool(Generic[T]):
+class Spool[T]:
     """Values in an unnamed temporary file, which can be read in order any number of times."""
 
     def __init__(self) -> None:
@@ -58,7 +56,7 @@ def _discard(file: BinaryIO) -> None:
         file.close()
 
 
-def iter_chunks(items: Iterable[T], size: int) -> Iterator[list[T]]:
+def iter_chunks[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
     """Yield consecutive lists of up to `size` items."""
     remaining = iter(items)
     while chunk := list(itertools.islice(remaining, size)):

@@ -7,11 +7,7 @@ Both are safe only for a fixed composition of deterministic, stateless layers.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from torch import fx, nn
-
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
 KNOWN_MODULES: set[type[nn.Module]] = {
     nn.Conv2d,
@@ -36,7 +32,7 @@ KNOWN_OPERATORS = frozenset(
 EXPORT_GUARDS_MODULE = "_guards_fn"
 
 
-def register_known_module(module_type: type[ModuleT]) -> type[ModuleT]:
+def register_known_module[ModuleT: nn.Module](module_type: type[ModuleT]) -> type[ModuleT]:
     """Declare that a module's `forward` is deterministic, stateless and free of branches."""
     KNOWN_MODULES.add(module_type)
     return module_type

@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -21,11 +21,11 @@ from mlscale.core.errors import UserError
 from mlscale.core.statistics import bootstrap as stats
 from mlscale.core.statistics.intervals import t_quantile
 
-FloatArray: TypeAlias = NDArray[np.float64]
-BoolArray: TypeAlias = NDArray[np.bool_]
-SaberClipMode: TypeAlias = Literal["upper", "both"]
+type FloatArray = NDArray[np.float64]
+type BoolArray = NDArray[np.bool_]
+type SaberClipMode = Literal["upper", "both"]
 """SABER clipping mode: cap at 2 ("upper") or clip to [0, 2] ("both")."""
-RecordTieRule: TypeAlias = Literal["count", "strict"]
+type RecordTieRule = Literal["count", "strict"]
 """Whether tying a world record counts as breaking it ("count") or not ("strict")."""
 
 SABER_CAP = 2.0

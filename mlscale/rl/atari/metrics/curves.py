@@ -9,7 +9,7 @@ Shape suffixes: S seeds of one game, N runs concatenated over games, P curve poi
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.metrics.scales import ScoreScale
     from mlscale.rl.atari.records import ReferenceScores
 
-FramesArray: TypeAlias = NDArray[np.int64]
+type FramesArray = NDArray[np.int64]
 
 MAX_CURVE_POINTS = 60
 """Longer curves are subsampled evenly to this many points, keeping both endpoints."""

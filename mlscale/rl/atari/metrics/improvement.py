@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
         ImprovementRow,
     )
 
-RunScoresByGame: TypeAlias = "Mapping[str, FloatArray]"
+type RunScoresByGame = Mapping[str, FloatArray]
 """An agent's (R,) run scores by game. Any scale works, since only the ranking matters."""
 
 MAX_AGENTS_FOR_ALL_PAIRS = 50

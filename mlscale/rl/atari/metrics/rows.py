@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NotRequired, TypeAlias, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
-ScaleName: TypeAlias = Literal["hwrns", "hns", "saber"]
+type ScaleName = Literal["hwrns", "hns", "saber"]
 """Key of a normalized score in a `GameScoreRow`."""
-ScoreKey: TypeAlias = Literal["score", "random", "human", "record", "hns", "chns", "hwrns", "saber"]
+type ScoreKey = Literal["score", "random", "human", "record", "hns", "chns", "hwrns", "saber"]
 """Key of a raw, reference or normalized score in a `GameScoreRow`."""
-ConfidenceInterval: TypeAlias = Sequence[float] | None
+type ConfidenceInterval = Sequence[float] | None
 """Lower and upper bound of a 95% confidence interval, or None with too few seeds."""
 
 

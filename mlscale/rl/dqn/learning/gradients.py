@@ -8,14 +8,14 @@ Shape suffixes: B batch size; I inputs; O outputs; H hidden units.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from torch import Tensor, nn
 
-BackwardFn: TypeAlias = "Callable[[Tensor], list[Tensor]]"
+type BackwardFn = Callable[[Tensor], list[Tensor]]
 """Maps the loss gradient with respect to the outputs (B, O) to the parameter gradients."""
 ADAM_BETA1 = 0.9
 ADAM_BETA2 = 0.999

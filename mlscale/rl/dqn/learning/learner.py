@@ -6,7 +6,7 @@ Shape suffixes: B batch size; A actions; S state dimensions.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.dqn.learning.gradients import FusedAdam, clip_grad_norm, make_differentiable
@@ -71,7 +71,7 @@ TD_TARGET_RULES: dict[str, TargetRule] = {
 }
 
 
-TdLossFn: TypeAlias = "Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]"
+type TdLossFn = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 """Maps TD errors (B,) and weights (B,) to the loss and its gradient (B,) w.r.t. the errors.
 
 An error is the prediction minus the target. Weights of 1 / B give a mean.

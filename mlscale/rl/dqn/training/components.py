@@ -5,7 +5,7 @@ Shape suffixes: L environments; A actions; S state dimensions.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.exploration.base import UniformExplorer
@@ -91,7 +91,7 @@ class VectorObsCollector(ExperienceCollector):
         self._envs.close()
 
 
-QFunction: TypeAlias = "Callable[[NDArray[Any]], NDArray[np.float32]]"
+type QFunction = Callable[[NDArray[Any]], NDArray[np.float32]]
 """Maps states (L, S...) to Q-values (L, A)."""
 
 

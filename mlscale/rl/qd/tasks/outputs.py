@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import numbers
 import sys
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -20,8 +20,7 @@ if TYPE_CHECKING:
     import torch
     from numpy.typing import NDArray
 
-FloatArray: TypeAlias = "NDArray[np.floating[Any]]"
-ArrayT = TypeVar("ArrayT", "FloatArray", "torch.Tensor")
+type FloatArray = NDArray[np.floating[Any]]
 
 FLOAT_DTYPES = (np.dtype(np.float32), np.dtype(np.float64))
 PLAIN_NUMBER_TYPES = frozenset({float, int, bool, np.float32, np.float64})
@@ -169,7 +168,9 @@ def _convert_object(value: object) -> FloatArray:
     return np.array(float(value))
 
 
-def _reshape(values: ArrayT, shape: tuple[int, ...], source: str) -> ArrayT:
+def _reshape[ArrayT: (FloatArray, torch.Tensor)](
+    values: ArrayT, shape: tuple[int, ...], source: str
+) -> ArrayT:
     """Check a shape. Axes of length 1 may be added or missing, e.g. after `squeeze()`."""
     actual = tuple(values.shape)
     if actual == shape:

@@ -29,13 +29,7 @@ def wait_until(condition, limit_s=300.0):
         time.sleep(0.01)
 
 
-def test_wait_for_handles_stays_below_the_limit_of_windows(monkeypatch):
-    def wait_like_windows(handles, timeout_s):
-        assert len(handles) <= 63
-        return connection.wait(handles, timeout_s)
-
-    monkeypatch.setattr(process, "wait", wait_like_windows)
-    monkeypatch.setattr(process, "MAX_WAITED_HANDLES", 60)
+def test_wait_for_handles_takes_more_than_the_63_of_one_windows_call():
     readers, writers = zip(*(connection.Pipe(duplex=False) for _ in range(130)), strict=True)
     assert process.wait_for_handles(readers, 0.01) == set()
     for index in (0, 60, 129):

@@ -3,6 +3,7 @@
 import gc
 
 import pytest
+from runner import run_python
 
 from mlscale.core.system.garbage_collection import pause_garbage_collection
 
@@ -18,3 +19,15 @@ def test_pause_garbage_collection_restores_the_collector_after_nesting_and_error
         fail()
 
     assert gc.isenabled()
+
+
+@pytest.mark.slow
+def test_freeze_objects_causes_no_leak_report_of_triton():
+    code = (
+        "from mlscale.core.system.garbage_collection import freeze_objects\n"
+        "freeze_objects()\n"
+        "import torch._dynamo\n"
+        "freeze_objects()"
+    )
+    process = run_python("-c", code, fresh=True)
+    assert (process.returncode, process.stderr) == (0, "")

@@ -16,7 +16,7 @@ from __future__ import annotations
 import copy
 import re
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.gguf.matrices import Matrix
     from mlscale.quant.quantize.gguf.template.files import Template
 
-T = TypeVar("T")
 
 LAYER_NAME_PATTERN = re.compile(r"(?:.*?\.)?(?:layers?|h|blocks?)\.(\d+)\.")
 UNQUANTIZED_PATTERN = re.compile(
@@ -181,7 +180,7 @@ def _find_foreign_tensors(template: Template) -> dict[str, str]:
     return reasons
 
 
-def _group_by_block(items: Mapping[str, T], pattern: re.Pattern[str]) -> dict[int, dict[str, T]]:
+def _group_by_block[T](items: Mapping[str, T], pattern: re.Pattern[str]) -> dict[int, dict[str, T]]:
     """Group by the block index in each name, with -1 for the names outside the blocks."""
     groups: dict[int, dict[str, T]] = defaultdict(dict)
     for name, item in items.items():
