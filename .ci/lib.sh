@@ -91,7 +91,8 @@ install_extras_from() {
     local download_pid=$!
     pip install --quiet "$@" -e ".[$extras]" minigrid torchmetrics
     # Only the small models in these packages are used; their pins conflict with mlscale's.
-    pip install --quiet --no-deps "$@" rxnmapper rxnfp
+    # This version of rxnmapper has a checkpoint from before PyTorch 1.6, which the tests need.
+    pip install --quiet --no-deps "$@" rxnmapper==0.4.3 rxnfp
     wait "$download_pid"
 }
 
@@ -110,8 +111,9 @@ install_elastic_environment() {
 # Usage: run_elastic_tests MARKER
 run_elastic_tests() {
     [[ -d $ELASTIC_ENV ]] || return 0
-    PATH=$ELASTIC_ENV/bin:$PATH pytest -m "$1" -k elastic -n auto --dist loadfile \
-        tests/e2e/test_decentral_elastic*.py tests/released/test_stored.py
+    PATH=$ELASTIC_ENV/bin:$PATH pytest -m "$1" -n auto --dist loadfile \
+        -k 'elastic or (slow_links and faults)' tests/e2e/test_decentral_elastic*.py \
+        tests/released/test_stored.py tests/nightly/test_benchmarks.py
 }
 
 install_pinned_versions() {

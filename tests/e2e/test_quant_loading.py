@@ -3,7 +3,6 @@
 import math
 import os
 import shutil
-from importlib.util import find_spec
 from pathlib import Path
 
 os.environ["HF_HUB_OFFLINE"] = "1"
@@ -11,6 +10,8 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 import pytest
 import torch
 import transformers
+from packaged_models import RXNMAPPER_MODEL, copy_reaction_model, find_package_path
+from torch_features import requires_refused_legacy_format
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.checkpoint import get_vocab_size
@@ -26,14 +27,6 @@ PROSE = (
 )
 
 
-def find_package_path(package: str, path: str) -> Path:
-    """Return a path inside an installed package without importing it, or skip the test."""
-    spec = find_spec(package)
-    if spec is None or not spec.submodule_search_locations:
-        pytest.skip(f"{package} is not installed")
-    return Path(spec.submodule_search_locations[0]) / path
-
-
 def compute_output(model: torch.nn.Module) -> torch.Tensor:
     with torch.no_grad():
         result = model(input_ids=IDS)[0]
@@ -42,8 +35,8 @@ def compute_output(model: torch.nn.Module) -> torch.Tensor:
 
 
 @pytest.fixture
-def rxnmapper() -> Path:
-    return find_package_path("rxnmapper", "models/transformers/albert_heads_8_uspto_all_1310k")
+def rxnmapper(tmp_path: Path) -> Path:
+    return copy_reaction_model("rxnmapper", RXNMAPPER_MODEL, tmp_path)
 
 
 @pytest.fixture
@@ -62,6 +55,17 @@ def test_load_rxnmapper_albert_matches_transformers(rxnmapper: Path) -> None:
     assert torch.equal(compute_output(checkpoint.model), compute_output(reference))
     assert checkpoint.tokenizer is None
     assert any("vocab.txt" in note for note in checkpoint.notes)
+
+
+@requires_refused_legacy_format
+def test_load_legacy_directory_needs_trust_and_matches_converted_copy(rxnmapper: Path) -> None:
+    legacy = find_package_path("rxnmapper", f"models/transformers/{RXNMAPPER_MODEL}")
+    with pytest.raises(UserError, match=r"before PyTorch 1\.6") as caught:
+        load_checkpoint(legacy)
+    assert "--trust" in (caught.value.hint or "")
+    trusted = load_checkpoint(legacy, trust=True)
+    converted = load_checkpoint(rxnmapper)
+    assert torch.equal(compute_output(trusted.model), compute_output(converted.model))
 
 
 def test_load_rxnmapper_state_dict_needs_head_count_or_config(
@@ -84,12 +88,14 @@ def test_load_rxnmapper_state_dict_needs_head_count_or_config(
 @pytest.mark.parametrize(
     ("package", "directory"),
     [
-        ("rxnmapper", "models/transformers/albert_heads_8_uspto_all_1310k"),
-        ("rxnfp", "models/transformers/bert_ft_10k_25s"),
+        ("rxnmapper", RXNMAPPER_MODEL),
+        ("rxnfp", "bert_ft_10k_25s"),
     ],
 )
-def test_load_checkpoint_rejects_training_args_file(package: str, directory: str) -> None:
-    path = find_package_path(package, directory) / "training_args.bin"
+def test_load_checkpoint_rejects_training_args_file(
+    package: str, directory: str, tmp_path: Path
+) -> None:
+    path = copy_reaction_model(package, directory, tmp_path) / "training_args.bin"
     with pytest.raises(UserError, match=r"argparse\.Namespace") as caught:
         load_checkpoint(path)
     assert "training arguments" in (caught.value.hint or "")
@@ -103,8 +109,8 @@ def test_load_checkpoint_rejects_training_args_file(package: str, directory: str
         ("bert_ft_10k_25s", "BertForSequenceClassification"),
     ],
 )
-def test_load_rxnfp_bert_matches_transformers(directory: str, name: str) -> None:
-    path = find_package_path("rxnfp", f"models/transformers/{directory}")
+def test_load_rxnfp_bert_matches_transformers(directory: str, name: str, tmp_path: Path) -> None:
+    path = copy_reaction_model("rxnfp", directory, tmp_path)
     checkpoint = load_checkpoint(path)
     cls = getattr(transformers, name)
     config = transformers.BertConfig.from_json_file(path / "config.json")
@@ -115,8 +121,8 @@ def test_load_rxnfp_bert_matches_transformers(directory: str, name: str) -> None
     assert checkpoint.tokenizer is None
 
 
-def test_load_checkpoint_rejects_scheduler_state() -> None:
-    path = find_package_path("rxnfp", "models/transformers/bert_ft_10k_25s") / "scheduler.pt"
+def test_load_checkpoint_rejects_scheduler_state(tmp_path: Path) -> None:
+    path = copy_reaction_model("rxnfp", "bert_ft_10k_25s", tmp_path) / "scheduler.pt"
     with pytest.raises(UserError, match=r"no tensors.*last_epoch"):
         load_checkpoint(path)
 

@@ -23,6 +23,7 @@ import numpy as np
 import pytest
 import torch
 from matrix import nightly
+from packaged_models import RXNMAPPER_MODEL, copy_reaction_model, find_package_path
 from runner import run_mlscale, run_python, start_mlscale, wait_until
 
 from mlscale.core.runs.metrics_log import read_records
@@ -37,14 +38,6 @@ pytestmark = pytest.mark.slow
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 ACIDS = ("CC(=O){}", "CCC(=O){}", "CC(C)C(=O){}", "O=C({})c1ccncc1", "COc1ccc(C(=O){})cc1")
 PARTNERS = (("OCC", "OCC"), ("NCc1ccccc1", "NCc1ccccc1"), ("Nc1ccc(F)cc1", "Nc1ccc(F)cc1"))
-
-
-def find_package_path(package: str, path: str) -> Path:
-    """Return a path inside an installed package without importing it, or skip the test."""
-    spec = find_spec(package)
-    if spec is None or not spec.submodule_search_locations:
-        pytest.skip(f"{package} is not installed")
-    return Path(spec.submodule_search_locations[0]) / path
 
 
 def write_reaction_ids(checkpoint: Path, directory: Path) -> str:
@@ -116,7 +109,7 @@ def test_documented_probe_example_identifies_distilgpt2(flags: str, tmp_path: Pa
 
 @pytest.mark.nightly
 def test_probe_of_rxnmapper_matches_reference_sqnr(tmp_path: Path) -> None:
-    ckpt = find_package_path("rxnmapper", "models/transformers/albert_heads_8_uspto_all_1310k")
+    ckpt = copy_reaction_model("rxnmapper", RXNMAPPER_MODEL, tmp_path)
     text = write_reaction_ids(ckpt, tmp_path)
     result = run_probe(
         "--ckpt", str(ckpt), "--text", text, "--num-sequences", "15", "--full", cwd=tmp_path
@@ -153,7 +146,7 @@ def test_probe_of_minilm_matches_reference_sqnr(tmp_path: Path, pretrained) -> N
 
 
 def test_probe_of_rxnfp_matches_reference_sqnr(tmp_path: Path) -> None:
-    ckpt = find_package_path("rxnfp", "models/transformers/bert_pretrained")
+    ckpt = copy_reaction_model("rxnfp", "bert_pretrained", tmp_path)
     text = write_reaction_ids(ckpt, tmp_path)
     result = run_probe("--ckpt", str(ckpt), "--text", text, "--num-sequences", "15", cwd=tmp_path)
     assert len(block_layers(result)) == 72
@@ -266,7 +259,7 @@ def test_probe_finds_injected_outliers_that_llm_int8_and_smoothquant_fix(smollm2
 
 @pytest.mark.nightly
 def test_killed_probe_sweep_resumes_to_same_result(tmp_path: Path) -> None:
-    ckpt = find_package_path("rxnmapper", "models/transformers/albert_heads_8_uspto_all_1310k")
+    ckpt = copy_reaction_model("rxnmapper", RXNMAPPER_MODEL, tmp_path)
     text = write_reaction_ids(ckpt, tmp_path)
     arguments = ("--ckpt", str(ckpt), "--text", text, "--num-sequences", "3", "--sweep", "--out")
     uninterrupted = run_probe(*arguments, "whole", cwd=tmp_path)
