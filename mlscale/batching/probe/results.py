@@ -128,7 +128,7 @@ def _make_noise_metric(estimate: NoiseScaleInterval, num_steps: int) -> Metric:
 def estimate_noise_by_segment(records: Records) -> list[NoiseScaleRow]:
     """Estimate the gradient noise scale in each segment of training."""
     segments = [
-        segment
+        segment.tolist()
         for segment in np.array_split(np.arange(len(records)), NUM_TRAINING_SEGMENTS)
         if len(segment)
     ]

@@ -16,8 +16,6 @@ from mlscale.core.resources.gpu_support import (
 from mlscale.core.resources.limits import count_usable_cpus, get_available_memory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
     from mlscale.core.system.torchrun import TorchrunWorld
 
 DEVICE_NAMES = ("auto", "cpu", "cuda", "mps")
@@ -235,9 +233,9 @@ def detect_cpu_features(dtype: str) -> tuple[str, ...]:
     """Return the instruction sets for `dtype` that this CPU is known to support."""
     import torch
 
-    get_capabilities: Callable[[], Mapping[str, object]]
-    get_capabilities = getattr(torch.cpu, "get_capabilities", dict)  # Missing in older torch.
-    capabilities = get_capabilities()
+    if not hasattr(torch.cpu, "get_capabilities"):  # Missing in older torch.
+        return ()
+    capabilities = torch.cpu.get_capabilities()
     return tuple(name for name in CPU_FEATURES_BY_DTYPE[dtype] if capabilities.get(name))
 
 

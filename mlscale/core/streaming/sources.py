@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
@@ -41,7 +41,7 @@ def convert_values(values: Tensor, dtype: torch.dtype) -> Tensor:
     return shifted.view(torch.float16).float().mul_(2**8)
 
 
-class TensorSource(Protocol):
+class TensorSource(Hashable, Protocol):
     """A flat array whose values are produced on demand."""
 
     @property

@@ -95,8 +95,9 @@ class TransformerBlock(nn.Module):
     def forward(self, x_BTD: Tensor) -> Tensor:
         """Apply the block to hidden states of shape (B, T, D)."""
         x_BTD = x_BTD + self.mix(self._attention(self.norm_before_attention(x_BTD)))
-        mlp_BTD: Tensor = self.narrow(F.gelu(self.widen(self.norm_before_mlp(x_BTD))))
-        return x_BTD + mlp_BTD
+        mlp_BTD = self.narrow(F.gelu(self.widen(self.norm_before_mlp(x_BTD))))
+        output_BTD: Tensor = x_BTD + mlp_BTD
+        return output_BTD
 
     def _attention(self, x_BTD: Tensor) -> Tensor:
         batch, positions, width = x_BTD.shape

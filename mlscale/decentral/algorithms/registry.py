@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.user_code.classes import load_user_class, report_method_errors
@@ -138,7 +138,7 @@ def make_algorithm(
         raise UserError(f"inner_steps must be at least 1, got {inner_steps}")
     values = zip(OPTION_DEFAULTS, (codec, inner_steps, outer_lr, outer_momentum), strict=True)
     given = {name: value for name, value in values if value is not None}
-    settings = OPTION_DEFAULTS | given
+    settings: dict[str, Any] = OPTION_DEFAULTS | given
     if sync is not None:
         if algorithm_class is not DiLoCo:
             settings |= {"outer_lr": 1.0, "outer_momentum": 0.0}

@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, cast
 
 import torch
 import torch.distributed as dist
@@ -242,6 +242,7 @@ class ProcessMixer:
             work = dist.all_to_all_single(
                 received_1NS[0], sent_1NS[0], group=self.group, async_op=True
             )
+        work = cast("dist.Work", work)  # None only for ranks outside the group
 
         def wait() -> Tensor:
             start_s = time.monotonic()

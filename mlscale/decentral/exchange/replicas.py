@@ -9,7 +9,7 @@ from __future__ import annotations
 import warnings
 import weakref
 import zlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
 
@@ -104,7 +104,7 @@ def _infer_group(sharding: Sharding) -> dist.ProcessGroup:
         for shard in range(sharding.num_shards):  # all ranks must create all groups
             group = dist.new_group([rank for rank, index in enumerate(indices) if index == shard])
             if shard == sharding.shard_index:
-                groups[indices] = group
+                groups[indices] = cast("dist.ProcessGroup", group)  # this rank is a member
     return groups[indices]
 
 

@@ -227,11 +227,11 @@ class DenseOperator:
 
     def matmul(self, x_NN: NDArray[np.float64]) -> NDArray[np.float64]:
         """Apply the centered mixing operator to an (N, N) matrix: A X."""
-        return self.matrix_NN @ x_NN
+        return np.asarray(self.matrix_NN @ x_NN)
 
     def transform_covariance(self, s_NN: NDArray[np.float64]) -> NDArray[np.float64]:
         """Propagate a covariance matrix through the gossip round: A S A^T."""
-        return self.matrix_NN @ s_NN @ self.matrix_NN.T
+        return np.asarray(self.matrix_NN @ s_NN @ self.matrix_NN.T)
 
 
 def _make_operator(mixing: MixingMatrix) -> SparseOperator | DenseOperator:

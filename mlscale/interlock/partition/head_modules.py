@@ -109,8 +109,9 @@ class MaskedTransformerBlock(TransformerBlock):
             q, k, v, mask_B1TT, is_causal=self.is_causal and mask_B1TT is None
         )
         x_BTD = x_BTD + self.mix(heads_BHTd.transpose(1, 2).flatten(2))
-        mlp_BTD: Tensor = self.narrow(F.gelu(self.widen(self.norm_before_mlp(x_BTD))))
-        return x_BTD + mlp_BTD
+        mlp_BTD = self.narrow(F.gelu(self.widen(self.norm_before_mlp(x_BTD))))
+        output_BTD: Tensor = x_BTD + mlp_BTD
+        return output_BTD
 
 
 class ScaleLogits(nn.Module):

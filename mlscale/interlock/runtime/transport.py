@@ -10,7 +10,7 @@ import contextlib
 import json
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -91,7 +91,8 @@ class Transport:
         if "gloo" not in backends:
             with self.monitor.watch(), discard_native_stdout():
                 timeout = timedelta(seconds=timeout_s)
-                self._cpu_group = dist.new_group(backend="gloo", timeout=timeout)
+                group = dist.new_group(backend="gloo", timeout=timeout)
+            self._cpu_group = cast("dist.ProcessGroup", group)  # every rank is a member
         stop_gloo_from_preempting()
 
     def renew_report_keys(self) -> None:

@@ -92,7 +92,8 @@ class TokenizedCorpus:
     @property
     def tokens_per_char(self) -> float:
         """The mean number of tokens per character of the training documents."""
-        return float((self.ids.end_D - self.ids.begin_D).sum() / max(1, self.chars_D.sum()))
+        num_tokens = int((self.ids.end_D - self.ids.begin_D).sum())
+        return num_tokens / max(1, int(self.chars_D.sum()))
 
     def read(self, documents: NDArray[np.int64]) -> DocumentTokens:
         """Read the tokens of the given documents, in the given order."""

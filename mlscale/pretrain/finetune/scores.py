@@ -131,7 +131,7 @@ def compute_primary_metric(task: LabeledDataset, sums_xC3: FloatArray) -> FloatA
     return metric_x
 
 
-def _safe_divide(numerator: FloatArray, denominator: FloatArray) -> FloatArray:
+def _safe_divide(numerator: FloatArray, denominator: NDArray[np.number]) -> FloatArray:
     """Divide elementwise, returning 0 where the denominator is 0."""
     ratio: FloatArray = np.divide(
         numerator, denominator, out=np.zeros(np.shape(numerator)), where=denominator > 0

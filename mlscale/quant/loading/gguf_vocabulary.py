@@ -131,7 +131,7 @@ class Vocabulary:
 
 def read_vocabulary(header: GgufHeader) -> Vocabulary | None:
     """Read a GGUF file's vocabulary, or return None if it has no supported one."""
-    values = {
+    values: dict[str, Any] = {
         key.removeprefix("tokenizer.ggml."): value
         for key, value in (header.metadata | header.arrays).items()
         if key.startswith("tokenizer.ggml.")

@@ -94,7 +94,7 @@ def list_candidate_classes(config: PreTrainedConfig) -> list[type[PreTrainedMode
     if {"text_config", "vision_config"} <= config.sub_configs.keys():
         tasks = ("FOR_IMAGE_TEXT_TO_TEXT_", *tasks)
     mappings: list[Any] = [getattr(transformers, f"MODEL_{task}MAPPING") for task in tasks]
-    candidates = [*named, *(mapping.get(config_class, None) for mapping in mappings)]
+    candidates: list[Any] = [*named, *(mapping.get(config_class, None) for mapping in mappings)]
     supported = [
         candidate for candidate in candidates if _is_supported_class(candidate, config_class)
     ]

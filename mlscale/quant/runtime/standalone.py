@@ -94,12 +94,11 @@ class QuantizedLayer(nn.Module):
     def _dequantize_codes(self) -> Tensor:
         """Dequantize the stored values to a float32 weight (O, I)."""
         buffers: Any = self
-        weight_OI: Tensor
         if "codes" in self._buffers:
             is_fp8 = self.metadata["kind"] == "fp8"
             codes_OI = buffers.codes.view(torch.float8_e4m3fn) if is_fp8 else buffers.codes
-            weight_OI = codes_OI.float() * buffers.scale.float()[:, None]
-            return weight_OI
+            scaled_OI: Tensor = codes_OI.float() * buffers.scale.float()[:, None]
+            return scaled_OI
         num_in = self.metadata["in"]
         both_OP2 = torch.stack(
             (buffers.pairs & 15, buffers.pairs >> 4), dim=2
@@ -107,7 +106,7 @@ class QuantizedLayer(nn.Module):
         scale_OI = buffers.scale.float().repeat_interleave(self.metadata["group"], dim=1)[
             :, :num_in
         ]
-        weight_OI = (both_OP2.flatten(1)[:, :num_in].float() - 8) * scale_OI
+        weight_OI: Tensor = (both_OP2.flatten(1)[:, :num_in].float() - 8) * scale_OI
         return weight_OI
 
 

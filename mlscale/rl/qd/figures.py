@@ -53,7 +53,7 @@ def compute_heatmap(
         centers = [axis.low + fractions * (axis.high - axis.low) for axis in descriptors]
         pixels_NK = torch.cartesian_prod(*centers).reshape(-1, len(descriptors))
         cells_N: NDArray[np.int64] = cells.index(pixels_NK).numpy()
-        return fitness_C[cells_N].reshape(NUM_CVT_PIXELS, -1)
+        return np.asarray(fitness_C[cells_N]).reshape(NUM_CVT_PIXELS, -1)
     bins = []
     for values_F, axis in zip(descriptors_FK.T, descriptors[:2], strict=False):
         inner_edges = np.linspace(axis.low, axis.high, NUM_PROJECTION_BINS + 1)[1:-1]
@@ -72,6 +72,7 @@ def plot_heatmap(figure: Figure, archive: Archive, problem: BaseProblem) -> None
     lowest = float(np.quantile(fitness_F, COLOR_SCALE_MIN_QUANTILE))
     colors = [level_to_color(level) for level in np.linspace(MIN_COLOR_LEVEL, 1, NUM_COLORS)]
     first, *others = problem.descriptors
+    bottom, top = (others[0].low, others[0].high) if others else (0, 1)
     axes = figure.subplots()
     image = axes.imshow(
         heatmap_XY.T,
@@ -79,7 +80,7 @@ def plot_heatmap(figure: Figure, archive: Archive, problem: BaseProblem) -> None
         vmin=lowest,
         vmax=float(fitness_F.max()),
         origin="lower",
-        extent=(first.low, first.high, *(others[0][1:] if others else (0, 1))),
+        extent=(first.low, first.high, bottom, top),
         aspect="auto",
         interpolation="none",
     )

@@ -224,7 +224,7 @@ class PairQueue:
         count_Q = self._table.count_Q[: self._table.num_pairs]
         # Balance the cost of this scan against that of sorting the shortlist for every batch.
         size = min(len(count_Q), max(MIN_SHORTLIST_PAIRS, int(len(count_Q) ** 0.5)))
-        min_count = max(1, np.partition(count_Q, -size)[-size])
+        min_count = max(1, int(np.partition(count_Q, -size)[-size]))
         pairs = np.flatnonzero(count_Q >= min_count)
         if len(pairs):
             keys = self._compute_keys(pairs)

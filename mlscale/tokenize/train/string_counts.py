@@ -61,7 +61,8 @@ class StringCounts:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         # Each part has distinct strings; the first one is the result of the last merge.
-        self._parts = [(_make_strings(b"", np.zeros(1, np.int64)), np.zeros(0, np.int64))]
+        no_strings = _make_strings(b"", np.zeros(1, np.int64))
+        self._parts: list[tuple[Any, IntArray]] = [(no_strings, np.zeros(0, np.int64))]
 
     def add_slices(
         self, data: bytes, bounds: IntArray, index_S: IntArray, count_S: IntArray | int = 1

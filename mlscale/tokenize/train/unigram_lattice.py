@@ -145,7 +145,8 @@ def _list_prefixes(index: TokenIndex) -> tuple[IntArray, IntArray, IntArray]:
     """
 
     def iter_levels() -> Iterator[tuple[IntArray, IntArray]]:
-        tokens = prefixes = np.arange(len(index.length_V))
+        tokens: IntArray = np.arange(len(index.length_V))
+        prefixes = tokens
         while len(tokens):
             yield tokens, prefixes
             prefixes = index.prefix_V[prefixes]

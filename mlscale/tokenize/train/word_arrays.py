@@ -70,7 +70,7 @@ def sort_into_groups(key_N: IntArray) -> tuple[IntArray, IntArray]:
     index_bits = len(key_N).bit_length()
     if int(key_N.max(initial=0)).bit_length() + index_bits < 64:
         # Sorting values is several times faster than `argsort`, so append each key's index to it.
-        sorted_N = np.left_shift(key_N, index_bits, dtype=np.int64)
+        sorted_N: IntArray = np.left_shift(key_N, index_bits, dtype=np.int64)
         sorted_N |= np.arange(len(key_N))
         sorted_N.sort()
         order_N = sorted_N & ((1 << index_bits) - 1)

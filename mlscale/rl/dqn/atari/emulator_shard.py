@@ -197,7 +197,7 @@ class EmulatorShard:
                 2, dtype=np.uint16
             )
             rows_LSW = sums_LSW * np.float32(size / height)
-        return (rows_LSW @ self._columns_WS + 0.5).astype(np.uint8)
+        return np.asarray(rows_LSW @ self._columns_WS + 0.5, np.uint8)
 
 
 def _compute_area_weights(num_pixels: int, size: int) -> NDArray[np.float32]:

@@ -63,7 +63,7 @@ class StudyConfig(JobSettings, SearchSettings, TaskSettings, SeededConfig):
 
     def make_run_config(self, batch_size: int, seed: int) -> RunConfig:
         """Return the config of the sweep's run with the given batch size and seed."""
-        settings = get_shared_settings(self) | {
+        settings: dict[str, Any] = get_shared_settings(self) | {
             "batch_size": batch_size,
             "seed": seed,
             "report": False,
@@ -107,9 +107,8 @@ def make_task_study_preset(name: str) -> StudyConfig:
     """Return a sweep with the task, archive and mutation strengths of a `qd run` preset."""
     batch_sizes, evaluations = TASK_BUDGETS[name]
     settings = get_shared_settings(RUN_PRESETS[name]())
-    return StudyConfig(
-        **settings | {"batch_sizes": batch_sizes, "evaluations": evaluations, "seeds": 5}
-    )
+    settings.update(batch_sizes=batch_sizes, evaluations=evaluations, seeds=5)
+    return StudyConfig(**settings)
 
 
 TASK_BUDGETS = {

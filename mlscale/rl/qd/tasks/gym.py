@@ -188,7 +188,7 @@ class GymTask(UserTask):
     def _sample_probe_policies(self, num: int) -> FloatArray:
         """Sample random policies that do not depend on the run's seed."""
         noise_BD = make_rng(0, "probe").standard_normal((num, self.num_genes), np.float32)
-        return noise_BD * self._get_init_stds()
+        return np.asarray(noise_BD * self._get_init_stds())
 
     def _estimate_probes(self, config: RunConfig) -> list[Allocation]:
         shapes = self._policy.layer_shapes

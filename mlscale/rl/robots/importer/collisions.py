@@ -175,7 +175,8 @@ def _get_foot_name(source: SourceModel, geom: int) -> str:
 def _get_color(model: MjModel, geom: int) -> Floats:
     material = model.geom_matid[geom]
     rgba_4 = model.mat_rgba[material] if material >= 0 else model.geom_rgba[geom]
-    return np.round(np.append(rgba_4[:3].astype(np.float64), 1.0), 3)
+    opaque_4 = np.array([*rgba_4[:3], 1.0], np.float64)
+    return opaque_4.round(3)
 
 
 def _get_contact_attributes(

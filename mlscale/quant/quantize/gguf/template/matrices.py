@@ -61,18 +61,18 @@ def _get_random_keys(count: int) -> Keys:
 
 
 def _hash_elements(w_RI: Tensor) -> Keys:
-    return _get_random_keys(1 << 16).take(w_RI.contiguous().view(torch.uint16).numpy())
+    bits_RI: NDArray[np.uint16] = w_RI.contiguous().view(torch.uint16).numpy()
+    return _get_random_keys(1 << 16).take(bits_RI)
 
 
 def _hash_unordered(w_RI: Tensor) -> Keys:
     """Hash each row, whatever the order of its columns."""
-    keys_R: Keys = _hash_elements(w_RI).sum(1)
-    return keys_R
+    return _hash_elements(w_RI).sum(1, dtype=np.uint64)
 
 
 def _hash_ordered(w_RI: Tensor) -> Keys:
     keys_RI = _hash_elements(w_RI)
-    return keys_RI @ _get_random_keys(keys_RI.shape[1])
+    return np.asarray(keys_RI @ _get_random_keys(keys_RI.shape[1]))
 
 
 def _hash_signs(w_RI: Tensor) -> Keys:
@@ -116,7 +116,7 @@ class _RowIndex:
         counts_R = self._keys_N.searchsorted(keys_R, "right") - starts_R
         offsets_R = starts_R - (counts_R.cumsum() - counts_R)
         votes = np.bincount(self._owners_N[offsets_R.repeat(counts_R) + np.arange(counts_R.sum())])
-        for index in (-votes).argsort(kind="stable")[: np.count_nonzero(votes)]:
+        for index in (-votes).argsort(kind="stable")[: np.count_nonzero(votes)].tolist():
             yield self.weights[index], self.keys[index]
 
 
