@@ -1,12 +1,15 @@
 """Tests for `--model` and `--data` tasks, with tiny Transformers models on disk."""
 
 import csv
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
+from torch_features import requires_refused_legacy_format
 
 from mlscale.core.config import SeededConfig
 from mlscale.core.errors import UserError
@@ -195,6 +198,17 @@ def test_unsuitable_model_or_data_is_rejected(load, model, data, options, messag
     with pytest.raises(UserError) as raised:
         load(model, data, **options)
     assert message in f"{raised.value.message} {raised.value.hint}"
+
+
+@requires_refused_legacy_format
+def test_model_in_legacy_format_is_rejected_with_its_conversion(load, models, tmp_path):
+    path = shutil.copytree(models / "bert", tmp_path / "legacy")
+    state = load_file(models / "bert/model.safetensors")
+    (path / "model.safetensors").unlink()
+    torch.save(state, path / "pytorch_model.bin", _use_new_zipfile_serialization=False)
+    with pytest.raises(UserError, match=r"before PyTorch 1\.6") as raised:
+        load(path, "text.txt")
+    assert "torch.save(torch.load(" in raised.value.hint
 
 
 def test_model_tasks_read_saved_datasets(load):

@@ -8,6 +8,7 @@ import torch
 from safetensors.torch import save_file
 from task_models import make_texts, make_tokenizer, quantize, save_text_model, write_conversations
 from torch.nn import functional as F
+from torch_features import requires_refused_legacy_format
 
 from mlscale.core.errors import UserError
 from mlscale.quant import load_quantized
@@ -124,6 +125,19 @@ def test_embedding_task_uses_the_models_own_pooling(class_name):
     overlap = sum(len(set(a) & set(b)) for a, b in zip(old, new, strict=True)) / 500
     assert metrics["task_neighbor_overlap"].value == pytest.approx(overlap)
     assert overlap < 1
+
+
+@requires_refused_legacy_format
+def test_embedding_task_rejects_a_layer_in_the_legacy_format():
+    save_text_model("BertModel")
+    write_modules({"pooling_mode": "mean"}, "Dense")
+    Path("model/2_Dense").mkdir()
+    Path("model/2_Dense/config.json").write_text("{}")
+    state = {"linear.weight": torch.ones(8, 32)}
+    torch.save(state, "model/2_Dense/pytorch_model.bin", _use_new_zipfile_serialization=False)
+    Path("texts.txt").write_text("w1")
+    with pytest.raises(UserError, match=r"2_Dense.*before PyTorch 1\.6"):
+        quantize(task="texts.txt")
 
 
 def test_embedding_task_rejects_an_unknown_module():
