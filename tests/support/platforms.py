@@ -74,7 +74,7 @@ def make_store():
     import torch.distributed as dist
 
     if IS_WINDOWS:
-        return dist.TCPStore("127.0.0.1", 0, is_master=True, use_libuv=False)
+        return dist.TCPStore("127.0.0.1", 0, is_master=True)
     return dist.HashStore()
 
 
