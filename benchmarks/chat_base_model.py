@@ -65,8 +65,9 @@ def stops_in_llama_cpp(file: Path, prompt: str) -> bool:
     """Return whether greedy generation ends before its limit."""
     flags = f"-n {MAX_NEW_TOKENS} --temp 0 -no-cnv -c 256 -t 1 --no-warmup".split()
     command = ["llama-completion", "-m", str(file), "-p", prompt, *flags]
-    process = subprocess.run(command, capture_output=True, text=True, check=True)
-    return "[end of text]" in process.stdout
+    # The output stays in bytes, because generation can end within a character.
+    process = subprocess.run(command, capture_output=True, check=True)
+    return b"[end of text]" in process.stdout
 
 
 def main(directory: Path) -> None:

@@ -16,7 +16,7 @@ def test_chat_labels_agree_with_trl():
     rows = re.findall(r"^ *([\d,]+) (.*)", completed.stdout, re.MULTILINE)
     counts = {outcome: int(count.replace(",", "")) for count, outcome in rows}
     assert not counts.keys() & {"wrong", "correct, differs otherwise"}, completed.stdout
-    # The figures of TRL 1.20.0 in benchmarks/RESULTS.md. Rejecting more must not hide an error.
-    assert counts["equal to the oracle"] >= 804
+    # The figures of TRL 1.21.1 in benchmarks/RESULTS.md. Rejecting more must not hide an error.
+    assert counts["equal to the oracle"] >= 858
     assert counts["rejected by mlscale"] <= 14
-    assert counts["rejected by the template"] <= 55
+    assert counts["rejected by the template"] <= 62

@@ -263,7 +263,7 @@ class ShardWriter:
             np.savez(content, codes_T=codes_T, starts_S=starts_S)
         else:
             np.savez(content, ids_T=_get_ids(token_codes, "<u2"), starts_S=starts_S)
-        write_atomic(path, content.getbuffer())
+        write_atomic(path, content.getvalue())
         self.num_files += 1
 
 
