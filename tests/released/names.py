@@ -69,6 +69,8 @@ def collect_definitions(body: list[ast.stmt]) -> dict[str, ast.stmt]:
         elif isinstance(node, ast.Assign | ast.AnnAssign):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             names |= {target.id: node for target in targets if isinstance(target, ast.Name)}
+        elif isinstance(node, ast.TypeAlias):
+            names[node.name.id] = node
         elif isinstance(node, ast.If) and node.orelse:  # Lazy exports: see core/lazy.py.
             names |= collect_definitions(node.body)
     return names

@@ -30,6 +30,8 @@ OTHER_PROJECTS = {
     "core/data/hub_download.py": "huggingface_hub",
     "core/data/weight_conversions.py": "Transformers",
     "core/engine/ray_isolation.py": "Ray",
+    "core/system/legacy_checkpoints.py": "PyTorch",
+    "core/tasks/pretrained/models.py": "PyTorch",
     "core/training/activation_checkpointing.py": "Transformers",
     "cli/render.py": "Windows",
     "quant/loading/build.py": "Transformers",
@@ -40,8 +42,11 @@ OTHER_PROJECTS = {
     "quant/loading/pickled.py": "PyTorch",
     "quant/loading/shards.py": "PyTorch",
     "quant/loading/unsupported_formats.py": "PyTorch and GGML",
+    "quant/quantize/tasks/pooling.py": "PyTorch",
     "quant/runtime/experts.py": "Transformers",
     "rl/atari/agents/cleanrl.py": "PyTorch",
+    "rl/atari/agents/sb3.py": "PyTorch",
+    "rl/atari/agents/state_dict.py": "PyTorch",
 }
 """Files that mention the earlier versions or formats of another project."""
 

@@ -22,10 +22,10 @@ def is_legacy_format_error(error: BaseException) -> bool:
 
 
 def describe_legacy_format(name: object) -> str:
-    """Say why the file of this name was not read."""
+    """Say why the file of this name was not read. PyTorch refuses all but zip files alike."""
     return (
-        f"{name} has the format from before PyTorch 1.6, which the installed PyTorch cannot read "
-        "without the risk of executing code"
+        f"cannot load {name}: it is damaged, or has the format from before PyTorch 1.6, which the "
+        "installed PyTorch cannot read without the risk of executing code"
     )
 
 
