@@ -438,6 +438,7 @@ def main() -> NoReturn:
         importlib.import_module(name)
     del sys.path[: len(_python_path(dict(os.environ)))]  # each request has its own PYTHONPATH
     gc.freeze()  # a collection in a forked process would copy every page
+    atexit.register(gc.unfreeze)  # or Triton reports leaks after an uncaught exception
     gc.set_threshold(20_000)  # as in tests/conftest.py
     gc.enable()
     _send(channel, "ready")
