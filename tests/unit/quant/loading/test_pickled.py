@@ -248,7 +248,7 @@ def test_read_pickled_requires_trust_for_legacy_format(
     save_checkpoint: Callable[..., Path],
 ) -> None:
     path = save_checkpoint({"a": torch.arange(3.0)}, **LEGACY_FORMAT)
-    with pytest.raises(UserError, match=r"before PyTorch 1\.6") as caught:
+    with pytest.raises(UserError, match=r"damaged, or .* before PyTorch 1\.6") as caught:
         read_pickled_file(path)
     assert "--trust" in caught.value.hint
     assert read_pickled_file(path, trust=True)[0]["a"].tolist() == [0, 1, 2]
