@@ -92,8 +92,10 @@ def trace_step(task: Any, config: TrainConfig) -> int:
         optimizer = make_optimizer(config, trainable, model)
         optimizer.step()
         tracker = MemTracker()
-        tracker._track_module_params_and_buffers = lambda *_, **__: (0, 0)  # fails on frozen ones
-        tracker._mod_tracker.register_user_hooks = lambda *_: None
+        # Only the total is needed. Tracking by module fails on frozen parameters, and on the
+        # nested modules in which the `kernels` package wraps a function.
+        tracker._mod_tracker._fw_pre_hook = lambda *_: None
+        tracker._mod_tracker._fw_post_hook = lambda *_: None
         tracker.track_external(*model.parameters(), *(param.grad for param in trainable), optimizer)
         with tracker:
             with autocast(config.dtype, "cpu"):
