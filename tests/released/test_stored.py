@@ -143,6 +143,9 @@ NOT_COMPARED |= {
 
 TIMING = re.compile(r"(seconds|cpu_s|training_s|waited_s|per_s|time_\d+)(/|$)")
 """Matches the paths of numbers that depend on the speed of the machine."""
+SQNR_TOLERANCE_DB = 0.25
+"""With other CPU kernels, an activation may round to the next int8 value. That moves the SQNR of a
+tiny model's layer by up to 0.12 dB."""
 
 
 def get_cases(*names_by_commit: dict[str, Any]) -> list[tuple[str, str]]:
@@ -208,6 +211,13 @@ def is_zero_width_bound(path: str, released: dict[str, float]) -> bool:
     return parent.endswith("/ci95") and released.get(f"{parent}/0") == released.get(f"{parent}/1")
 
 
+def is_close(path: str, before: float, now: float, abs_tol: float) -> bool:
+    """Return whether two values of the number at this path differ only by rounding."""
+    if "/sqnr_db/" in path:
+        abs_tol = SQNR_TOLERANCE_DB
+    return math.isclose(before, now, rel_tol=1e-3, abs_tol=abs_tol)
+
+
 def differences(before: Any, now: Any, abs_tol: float = 1e-4) -> list[str]:
     """Describe each number that is missing or has changed, except for timings."""
     released, today = flatten_numbers(before), flatten_numbers(now)
@@ -215,7 +225,7 @@ def differences(before: Any, now: Any, abs_tol: float = 1e-4) -> list[str]:
         f"{path}: {number} -> {today.get(path)}"
         for path, number in released.items()
         if path in today or not is_zero_width_bound(path, released)
-        if not math.isclose(number, today.get(path, math.nan), rel_tol=1e-3, abs_tol=abs_tol)
+        if not is_close(path, number, today.get(path, math.nan), abs_tol)
         and not (TIMING.search(path) and path in today)
     ]
 
