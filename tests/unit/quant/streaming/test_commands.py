@@ -288,14 +288,22 @@ def test_peak_memory_stays_within_a_budget_smaller_than_the_model(tmp_path):
     for param in model.parameters():
         param.data.copy_(values.repeat(-(-param.numel() // 2**20))[: param.numel()].view_as(param))
     model.save_pretrained("model")
+    # The budget is relative to the libraries' own memory, which depends on the build of torch.
     script = """
 import re, mlscale
-options = dict(ckpt="model", text="ids.npy", num_sequences=1, seq_len=16, max_memory="1GB")
-options["device"] = "cpu"
+from transformers import MixtralForCausalLM
+
+def read_peak():
+    return 1024 * int(re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[1])
+
+budget_mb = read_peak() // 10**6 + 550
+options = dict(ckpt="model", text="ids.npy", num_sequences=1, seq_len=16, device="cpu")
+options["max_memory"] = f"{budget_mb}MB"
 mlscale.run("quant.probe", out="probe", report=False, **options)
 mlscale.run("quant.quantize", out="quantize", num_eval_sequences=1, **options)
-print(re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[1])
+print(read_peak() / 10**6, budget_mb)
 """
-    process = runner.run_python("-c", script, cwd=tmp_path)
+    process = runner.run_python("-c", script, cwd=tmp_path, fresh=True)
     assert process.returncode == 0, process.stderr
-    assert int(process.stdout) * 1024 < 10**9
+    peak_mb, budget_mb = map(float, process.stdout.split())
+    assert peak_mb < budget_mb
