@@ -5,7 +5,7 @@ import json
 
 import huggingface_hub
 import pytest
-from huggingface_hub import constants, errors
+from huggingface_hub import constants, errors, hf_api
 
 from mlscale.core.data.hub_errors import translate_hub_errors
 from mlscale.core.data.hub_models import resolve_model_path
@@ -41,9 +41,10 @@ def hub(tmp_path, monkeypatch):
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", constants.DEFAULT_ETAG_TIMEOUT)
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
-    monkeypatch.setattr(huggingface_hub.hf_api.api, "endpoint", server.url)
+    monkeypatch.setattr(hf_api.api, "endpoint", server.url)
     monkeypatch.setattr("time.sleep", lambda seconds: None)  # between the client's retries
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     huggingface_hub.close_session()
