@@ -37,8 +37,8 @@ from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.config import VocabularyConfig
 from mlscale.tokenize.train.run import get_variant_name
-from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import WordCounts, compute_character_coverage, count_block_words
+from mlscale.tokenize.train.vocabularies import select_alphabet, train_vocabulary
+from mlscale.tokenize.train.words import WordCounts, count_block_words
 
 
 def find_special_token_ids(tokenizer: Tokenizer) -> SpecialTokenIds:
@@ -130,11 +130,7 @@ def train_tokenizer(
     if not counts:
         raise UserError(f"corpus {name} contains no words", "pass a nonempty text with --corpus")
     (words,) = counts
-    alphabet = compute_character_coverage(words, vocabulary_config.coverage)
-    if alphabet.excluded:
-        run.note(
-            f"{len(alphabet.excluded):,} rare characters are not in the tokenizer's vocabulary"
-        )
+    alphabet = select_alphabet([variant], words, config.vocab_size, config.coverage, run)
     vocabulary = train_vocabulary(variant, words, config.vocab_size, alphabet)
     with translate_write_errors(tokenizer_dir):
         tokenizer_dir.mkdir(parents=True, exist_ok=True)

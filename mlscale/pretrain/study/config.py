@@ -26,6 +26,7 @@ from mlscale.pretrain.options import (
     passage_chars_option,
 )
 from mlscale.pretrain.training.config import BoundaryName, DocumentMode, RunConfig, ScaleName
+from mlscale.tokenize.train.config import SENTENCEPIECE_COVERAGE
 
 TokenizerAlgorithm = Literal["bpe", "wordpiece", "unigram"]
 
@@ -101,6 +102,13 @@ class StudyConfig(CorpusConfig, JobSettings):
         False, help="Print the planned training runs and a time estimate, without training."
     )
     vocab_size: int = opt(16_000, help="Vocabulary size of each tokenizer.", ge=6, flag=False)
+    coverage: float | None = opt(
+        None,
+        help="Character coverage of each tokenizer, as in `tokenize train`.",
+        gt=0,
+        le=1,
+        flag=False,
+    )
     kind: TaskTypeName | None = opt(
         None,
         help="Task type of all fine-tuning tasks. Default: inferred from each task's labels.",
@@ -156,6 +164,7 @@ class StudyConfig(CorpusConfig, JobSettings):
             max_line_bytes=self.max_line_bytes,
             tokenizer=tokenizer,
             vocab_size=self.vocab_size,
+            coverage=self.coverage,
             boundary=boundary,
             scale=scale,
             seed=seed,
@@ -234,6 +243,7 @@ def make_findings_config() -> StudyConfig:
         boundaries=("none", "marker", "binary"),
         seeds=5,
         epochs=0.12,
+        coverage=SENTENCEPIECE_COVERAGE,
     )
 
 

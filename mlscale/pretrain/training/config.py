@@ -27,6 +27,7 @@ from mlscale.pretrain.options import (
     documents_option,
     passage_chars_option,
 )
+from mlscale.tokenize.train.config import SENTENCEPIECE_COVERAGE
 
 ScaleName = Literal["very-low", "low", "medium", "high"]
 BoundaryName = Literal[
@@ -208,6 +209,13 @@ class RunConfig(CorpusConfig):
     )
     tensorboard: bool = tensorboard_option(section="Execution")
     log_to: TrackerNames = log_to_option(section="Execution")
+    coverage: float | None = opt(
+        None,
+        help="Character coverage of a tokenizer that is trained, as in `tokenize train`.",
+        gt=0,
+        le=1,
+        flag=False,
+    )
     vocab_size: int = opt(
         16_000,
         help="Vocabulary size of the tokenizer that is trained if --tokenizer is not given.",
@@ -349,6 +357,7 @@ def make_paper_config() -> RunConfig:
         dropout=0.1,
         mask_frac=0.15,
         weight_decay=0.01,
+        coverage=SENTENCEPIECE_COVERAGE,
     )
 
 

@@ -9,7 +9,7 @@ from typing import Literal
 from mlscale.core.config.fields import opt
 from mlscale.core.config.options import resamples_option
 from mlscale.tokenize.options import gold_option
-from mlscale.tokenize.train.config import SUBWORD_MODELS, VocabularyConfig
+from mlscale.tokenize.train.config import SENTENCEPIECE_COVERAGE, SUBWORD_MODELS, VocabularyConfig
 
 DEFAULT_EXAMPLE_WORDS = (
     "unhappiness", "disagreement", "preprocessing", "unbelievably", "reinitialized",
@@ -70,7 +70,9 @@ def tiny_preset() -> CompareConfig:
 
 def paper_preset() -> CompareConfig:
     """Return the preset with the models and vocabulary size of Gow-Smith et al. 2022."""
-    return CompareConfig(models=("bpe", "unigram"), vocab_size=(16_000,))
+    return CompareConfig(
+        models=("bpe", "unigram"), vocab_size=(16_000,), coverage=SENTENCEPIECE_COVERAGE
+    )
 
 
 COMPARE_PRESETS = {"tiny": tiny_preset, "paper": paper_preset}

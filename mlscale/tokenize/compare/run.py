@@ -26,7 +26,6 @@ from mlscale.tokenize.evaluation.run import load_tokenizers
 from mlscale.tokenize.gold.registry import load_gold_sets
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 from mlscale.tokenize.train.run import warn_about_wordpiece_limit
-from mlscale.tokenize.train.words import select_alphabet
 
 
 def run(config: CompareConfig, run: Run) -> Result:
@@ -53,9 +52,7 @@ def run(config: CompareConfig, run: Run) -> Result:
     source = text_source.to_json()
 
     # Train and evaluate each model at each size, with and without word-boundary markers.
-    pairs = TokenizerPairTrainer(config, run, training_source.to_json()).train_pairs(
-        words, select_alphabet(config, run, words)
-    )
+    pairs = TokenizerPairTrainer(config, run, training_source.to_json()).train_pairs(words)
     evaluator = TokenizerPairEvaluator(text, golds, config, run, source["sha256"])
     rows: list[TokenizerRow] = []
     changes: list[MarkerChangeRow] = []

@@ -29,6 +29,7 @@ from mlscale.tokenize.train.vocabularies import (
     check_vocab_size,
     count_pre_tokens,
     get_initial_alphabet,
+    select_alphabet,
 )
 from mlscale.tokenize.train.words import CharacterCoverage, WordCounts
 
@@ -97,9 +98,7 @@ class TokenizerPairTrainer:
         self._run = run
         self._corpus = corpus
 
-    def train_pairs(
-        self, words: WordCounts, alphabet: CharacterCoverage | None
-    ) -> list[TokenizerPair]:
+    def train_pairs(self, words: WordCounts) -> list[TokenizerPair]:
         """Train or load every pair, ordered by model and then by descending size.
 
         Raises:
@@ -114,7 +113,10 @@ class TokenizerPairTrainer:
             COMPARED_SPACE_TREATMENTS,
         )
         jobs = plan_multi_size_jobs(variants, sizes)
-        for source in dict.fromkeys(job.training.source for job in jobs):
+        sources = list(dict.fromkeys(job.training.source for job in jobs))
+        # The compared tokenizers share an alphabet, so that they lose the same text, if any.
+        alphabet = select_alphabet(sources, words, sizes[-1], config.coverage, self._run)
+        for source in sources:
             counts = count_pre_tokens(source, words, alphabet)
             initial_alphabet = get_initial_alphabet(source, alphabet)
             check_vocab_size(source, counts, sizes[-1], initial_alphabet)

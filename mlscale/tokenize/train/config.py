@@ -17,6 +17,8 @@ SUBWORD_MODELS = ("bpe", "wordpiece", "unigram")
 SPACE_TREATMENTS = ("default", "prime", "removed")
 ALL_CHOICE: Final = "all"
 END_OF_TEXT = "<|endoftext|>"
+SENTENCEPIECE_COVERAGE = 0.9995
+"""The default character coverage of SentencePiece."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,11 +31,12 @@ class VocabularyConfig(CorpusConfig):
     normalize: Literal["none", "nfc", "nfkc"] = opt(
         "none", help="Unicode normalization form applied to all text."
     )
-    coverage: float = opt(
-        0.9995,
+    coverage: float | None = opt(
+        None,
         help=(
             "Character coverage: fraction of the corpus's characters that the vocabulary must "
-            "cover. ASCII is always included."
+            "cover. ASCII is always included. Default: 1 if the vocabulary has room for every "
+            f"character, or else {SENTENCEPIECE_COVERAGE}."
         ),
         gt=0,
         le=1,
@@ -166,7 +169,12 @@ def tiny_preset() -> TrainConfig:
 
 def paper_preset() -> TrainConfig:
     """Return the preset that trains nine variants at Gow-Smith et al. 2022's vocabulary size."""
-    return TrainConfig(model=(ALL_CHOICE,), spaces=(ALL_CHOICE,), vocab_size=16_000)
+    return TrainConfig(
+        model=(ALL_CHOICE,),
+        spaces=(ALL_CHOICE,),
+        vocab_size=16_000,
+        coverage=SENTENCEPIECE_COVERAGE,
+    )
 
 
 def decoder_preset() -> TrainConfig:

@@ -27,7 +27,8 @@ from mlscale.tokenize.train.training import (
     plan_training_jobs,
     run_training_jobs,
 )
-from mlscale.tokenize.train.words import WordCounts, count_corpus_words, select_alphabet
+from mlscale.tokenize.train.vocabularies import select_alphabet
+from mlscale.tokenize.train.words import WordCounts, count_corpus_words
 
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", METADATA_FILE)
 MIN_INDENTED_FRACTION = 0.25
@@ -74,8 +75,11 @@ def run(config: TrainConfig, run: Run) -> Result:
         )
 
     # Save each vocabulary as soon as it is trained.
-    alphabet = None if config.treatments == ("code",) else select_alphabet(config, run, words)
-    for output in run_training_jobs(missing, words, config.vocab_size, alphabet, on_progress):
+    alphabets = {
+        job.source: select_alphabet([job.source], words, config.vocab_size, config.coverage, run)
+        for job in missing
+    }
+    for output in run_training_jobs(missing, words, config.vocab_size, alphabets, on_progress):
         _save_vocabularies(config, output, directories, source, sample, run)
         trained_as = get_variant_name(output.training.source)
         num_tokens = len(output.vocabularies[output.training.variants[-1]].pieces)

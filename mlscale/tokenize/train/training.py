@@ -13,7 +13,7 @@ import dataclasses
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
@@ -74,7 +74,7 @@ def run_training_jobs(
     jobs: Sequence[VocabularyTrainingJob],
     words: WordCounts,
     size: int,
-    alphabet: CharacterCoverage | None = None,
+    alphabets: Mapping[TokenizerVariant, CharacterCoverage | None] | None = None,
     on_progress: Callable[[int, float], None] | None = None,
 ) -> Iterator[VocabularyTrainingOutput]:
     """Run training jobs two at a time and yield their outputs in order of completion.
@@ -83,7 +83,7 @@ def run_training_jobs(
         jobs: Training jobs to run.
         words: Word counts of the corpus.
         size: Target vocabulary size, including special tokens.
-        alphabet: Character coverage; None keeps all characters.
+        alphabets: Character coverage by the source of a job. Default: all characters.
         on_progress: Called every second with the number of finished jobs and the elapsed seconds.
 
     Raises:
@@ -91,7 +91,11 @@ def run_training_jobs(
         WorkFailed: A trainer failed.
     """
     longest_first = sorted(jobs, key=lambda job: job.source.model != "unigram")
-    tasks = [partial(run_training_job, job, words, size, alphabet) for job in longest_first]
+    alphabets = alphabets or {}
+    tasks = [
+        partial(run_training_job, job, words, size, alphabets.get(job.source))
+        for job in longest_first
+    ]
     return run_concurrently(tasks, on_progress)
 
 
@@ -101,7 +105,7 @@ def run_training_job(
     size: int,
     alphabet: CharacterCoverage | None = None,
 ) -> VocabularyTrainingOutput:
-    """Run one training job; see `run_training_jobs` for the arguments."""
+    """Run one training job; see `train_vocabulary` for the arguments."""
     start_s = time.monotonic()
     trained = train_vocabulary(training.source, words, size, alphabet)
     MEMORY_POOL.release_unused()  # other threads cannot reuse the memory that this one has freed

@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 from mlscale.core.errors import UserError
+from mlscale.core.report.numbers import format_significant
+from mlscale.core.runs.run import Run
 from mlscale.tokenize.tokenizer.splitting import (
     CONTINUATION_PREFIX,
     WORD_START_MARKER,
@@ -18,10 +20,11 @@ from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary, get_byte_alphabet
 from mlscale.tokenize.train.bpe import train_bpe
 from mlscale.tokenize.train.code_segments import count_code_pre_tokens
+from mlscale.tokenize.train.config import SENTENCEPIECE_COVERAGE
 from mlscale.tokenize.train.string_counts import MEMORY_POOL
 from mlscale.tokenize.train.unigram import train_unigram
 from mlscale.tokenize.train.wordpiece import train_marked_wordpiece
-from mlscale.tokenize.train.words import CharacterCoverage, WordCounts
+from mlscale.tokenize.train.words import CharacterCoverage, WordCounts, compute_character_coverage
 
 REQUIRED_WHITESPACE = (" ", "\n", "\t")
 """Whitespace included in every vocabulary that keeps spaces, even if absent from the corpus."""
@@ -62,6 +65,53 @@ def train_vocabulary(
         bpe = train_bpe(counts, size, initial_alphabet)
         vocabulary = bpe_to_wordpiece(bpe) if variant.model == "wordpiece" else bpe
     return _insert_special_tokens(vocabulary, variant.special_tokens)
+
+
+def select_alphabet(
+    variants: Sequence[TokenizerVariant],
+    words: WordCounts,
+    size: int,
+    coverage: float | None,
+    run: Run,
+) -> CharacterCoverage | None:
+    """Choose the characters that some vocabularies share, and note the excluded ones.
+
+    Args:
+        variants: The variants to train. If all are byte-level, the result is None.
+        words: Word counts of the corpus.
+        size: Target vocabulary size, including special tokens.
+        coverage: The value of `--coverage`. None keeps every character if the size allows it.
+        run: Receives the note.
+    """
+    if all(variant.byte_level for variant in variants):
+        return None
+    alphabet = compute_character_coverage(words, coverage or 1.0)
+    if coverage is None and not all(_has_room(item, words, size, alphabet) for item in variants):
+        alphabet = compute_character_coverage(words, SENTENCEPIECE_COVERAGE)
+    if alphabet.excluded:
+        reason = (
+            f"at a character coverage of {coverage:g}"
+            if coverage
+            else f"because a vocabulary of {size:,} tokens has no room for every character"
+        )
+        run.note(
+            f"the {len(alphabet.excluded):,} rarest characters "
+            f"({format_significant(100 * alphabet.excluded_fraction, 2)}% of the text) will map "
+            f"to the unknown token {reason}; `mlscale tokenize train --byte-level` keeps them"
+        )
+    return alphabet
+
+
+def _has_room(
+    variant: TokenizerVariant, words: WordCounts, size: int, alphabet: CharacterCoverage
+) -> bool:
+    size -= len(SPECIAL_TOKENS) + len(variant.special_tokens)
+    # Counting pre-tokens is slow, and no character needs more than two tokens.
+    others = {*PRINTABLE_ASCII, *REQUIRED_WHITESPACE, *words.whitespace, WORD_START_MARKER}
+    if 2 * (alphabet.num_included + len(others)) <= size:
+        return True
+    counts = count_pre_tokens(variant, words, alphabet)
+    return len(get_base_tokens(variant, counts, get_initial_alphabet(variant, alphabet))) <= size
 
 
 def _insert_special_tokens(vocabulary: Vocabulary, tokens: Sequence[str]) -> Vocabulary:
@@ -125,7 +175,7 @@ def get_initial_alphabet(
     """Return the characters that the vocabulary includes even if the corpus lacks them."""
     if variant.byte_level:
         return get_byte_alphabet()
-    return PRINTABLE_ASCII if alphabet else ()
+    return tuple(sorted({*PRINTABLE_ASCII, *alphabet.uncounted})) if alphabet else ()
 
 
 def _split_at_excluded_chars(excluded: frozenset[str], counts: Counter[str]) -> Counter[str]:

@@ -48,6 +48,7 @@ class WordCounts:
         num_lines: Number of non-empty lines.
         num_indented_lines: Number of lines that start with two spaces or a tab.
         num_chars: Number of characters, excluding line endings.
+        dropped_chars: The characters of the words that `drop_long_words` removed.
         longest_split_word: Length of the longest word that `split_long_words` split, or 0.
     """
 
@@ -70,6 +71,7 @@ class WordCounts:
         self.num_lines = 0
         self.num_indented_lines = 0
         self.num_chars = 0
+        self.dropped_chars: set[str] = set()
         self.longest_split_word = 0
         self._num_added_chunks = 0
 
@@ -143,6 +145,7 @@ class WordCounts:
             long = self._find_long_chunks(chunks, max_chars)
             chunks.update({chunk: -count for chunk, count in long.items()})
             num_dropped += sum(long.values())
+            self.dropped_chars.update(*long)
         long = self._find_long_chunks(self.segments, max_chars)
         self.segments.update({segment: -count for segment, count in long.items()})
         return num_dropped
@@ -210,10 +213,14 @@ class CharacterCoverage:
     Attributes:
         excluded: Characters that map to the unknown token.
         excluded_fraction: Their fraction of the corpus's non-whitespace characters.
+        uncounted: Characters that are included, although only skipped words have them.
+        num_included: Number of distinct characters that are included, without whitespace.
     """
 
     excluded: frozenset[str]
     excluded_fraction: float
+    uncounted: frozenset[str]
+    num_included: int
 
 
 def compute_character_coverage(words: WordCounts, coverage: float) -> CharacterCoverage:
@@ -235,9 +242,12 @@ def compute_character_coverage(words: WordCounts, coverage: float) -> CharacterC
         kept.add(char)
         covered += count
     excluded = counts.keys() - kept
+    uncounted = words.dropped_chars - counts.keys() if coverage == 1 else set()
     return CharacterCoverage(
         excluded=frozenset(excluded),
         excluded_fraction=sum(counts[char] for char in excluded) / max(1, total),
+        uncounted=frozenset(uncounted),
+        num_included=len(kept | uncounted),
     )
 
 
@@ -340,20 +350,3 @@ def _limit_word_length(words: WordCounts, max_chars: int, mode: str, run: Run) -
         f"skipped {description} in tokenizer training; to include them, use --long-words split "
         "or a higher --max-word-chars in mlscale tokenize train"
     )
-
-
-def select_alphabet(
-    config: VocabularyConfig, run: Run, words: WordCounts
-) -> CharacterCoverage | None:
-    """Apply `--coverage` and note the excluded characters; return None if byte-level."""
-    if config.byte_level:
-        return None
-    alphabet = compute_character_coverage(words, config.coverage)
-    if alphabet.excluded:
-        run.note(
-            f"the {len(alphabet.excluded):,} rarest characters "
-            f"({format_significant(100 * alphabet.excluded_fraction, 2)}% of the text) will map "
-            "to the "
-            "unknown token; use --coverage 1 or --byte-level to keep them"
-        )
-    return alphabet

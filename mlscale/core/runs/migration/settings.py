@@ -68,6 +68,10 @@ EARLIER_DEFAULTS: StudyTable[Any] = {
     CORPUS_STUDIES: {"column": "text"},
     ("tokenize.encode",): {"documents": "blank-lines", "line_ends": "space", "trim_records": True},
     ("pretrain.run", "pretrain.study", "pretrain.study_plan"): {"documents": "joined"},
+    (
+        *("tokenize.train", "tokenize.compare"),
+        *("pretrain.run", "pretrain.study", "pretrain.study_plan"),
+    ): {"coverage": 0.9995},
 }
 """The value that a dotted key had before it was added or its default changed.
 

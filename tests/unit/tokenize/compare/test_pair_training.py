@@ -21,7 +21,7 @@ from mlscale.tokenize.compare.training import (
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.run import get_variant_name, make_variants
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import WordCounts, compute_character_coverage
+from mlscale.tokenize.train.words import WordCounts
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -53,10 +53,15 @@ def test_plan_multi_size_jobs_retrains_only_unigram_per_size() -> None:
     ]
 
 
+@pytest.fixture
+def corpus_alphabet(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Omit the ASCII characters that the corpus lacks, so that tiny vocabularies suffice."""
+    monkeypatch.setattr(trained, "select_alphabet", lambda *_: None)
+
+
+@pytest.mark.usefixtures("corpus_alphabet")
 def test_pair_trainer_matches_training_each_size_separately(words: WordCounts) -> None:
-    pairs = TokenizerPairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).train_pairs(
-        words, None
-    )
+    pairs = TokenizerPairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).train_pairs(words)
     assert [(pair.model, pair.size) for pair in pairs] == [
         ("bpe", 60),
         ("bpe", 45),
@@ -70,13 +75,14 @@ def test_pair_trainer_matches_training_each_size_separately(words: WordCounts) -
             assert member.tokenizer.vocabulary == alone.ids()
 
 
+@pytest.mark.usefixtures("corpus_alphabet")
 def test_pair_trainer_retrains_only_incomplete_tokenizers_on_resume(
     words: WordCounts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def train(sha256: str) -> list[dict[str, int]]:
         run = open_run("tokenize.compare", CONFIG, out=tmp_path / "run")
         try:
-            pairs = TokenizerPairTrainer(CONFIG, run, {"sha256": sha256}).train_pairs(words, None)
+            pairs = TokenizerPairTrainer(CONFIG, run, {"sha256": sha256}).train_pairs(words)
         finally:
             run.finish(Result(study="tokenize.compare", status="interrupted"))
         return [
@@ -103,22 +109,11 @@ def test_pair_trainer_retrains_only_incomplete_tokenizers_on_resume(
         train("another")
 
 
-@pytest.mark.parametrize(
-    ("size", "coverage", "byte_level"),
-    [(10, None, False), (60, 1, False), (260, None, True)],
-    ids=["corpus alphabet", "ASCII", "bytes"],
-)
+@pytest.mark.parametrize(("size", "byte_level"), [(60, False), (260, True)], ids=["ASCII", "bytes"])
 def test_pair_trainer_rejects_too_small_vocab_size_before_training(
-    size: int,
-    coverage: float | None,
-    byte_level: bool,
-    words: WordCounts,
-    monkeypatch: pytest.MonkeyPatch,
+    size: int, byte_level: bool, words: WordCounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trained, "run_training_job", None)
     config = CompareConfig(models=("bpe",), vocab_size=(size, 400), byte_level=byte_level)
-    alphabet = None if coverage is None else compute_character_coverage(words, coverage)
     with pytest.raises(UserError, match=f"--vocab-size {size} is too small"):
-        TokenizerPairTrainer(config, Run("tokenize.compare", config), SOURCE).train_pairs(
-            words, alphabet
-        )
+        TokenizerPairTrainer(config, Run("tokenize.compare", config), SOURCE).train_pairs(words)

@@ -15,7 +15,8 @@ TEXT = "the reader paints a wall, and the painter reads\n" * 400
     ("ending", "options", "lost"),
     [
         ("", {}, ""),
-        ("café\n", {}, "1 distinct character ('é')"),
+        ("café\n", {}, ""),
+        ("café\n", {"coverage": 0.9995}, "1 distinct character ('é')"),
         ("café\n", {"byte_level": True}, ""),
         ("a ▁ b\n", {"coverage": 1.0}, "1 distinct character ('▁')"),
         ("ﬁne\n", {"byte_level": True, "normalize": "nfkc"}, "1 distinct character ('ﬁ')"),
