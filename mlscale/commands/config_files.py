@@ -22,6 +22,7 @@ from mlscale.core.data.settings_files import (
 )
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.runs.migration.documents import describe_dropped_settings, migrate_config_file
+from mlscale.core.system.encodings import decode_settings
 
 FORMATS_BY_SUFFIX = {".yaml": "YAML", ".yml": "YAML", ".toml": "TOML"}
 COMMAND_LINE_OPTIONS = ("preset", "config", "out", "overwrite", "json", "quiet", "debug")
@@ -71,9 +72,9 @@ def read_config_file(
 
 
 def _parse(content: bytes, file_format: str) -> Any:
+    text = decode_settings(content)
     if file_format == "JSON":
-        return parse_json(content, parse_float=_parse_float)
-    text = content.decode(json.detect_encoding(content))  # UTF-8, UTF-16 or UTF-32; drops a BOM
+        return parse_json(text, parse_float=_parse_float)
     if file_format == "YAML":
         from mlscale.commands.yaml_config import parse_yaml_config
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,7 @@ from mlscale.commands.values import parse_settings
 from mlscale.core.config.fields import get_display_name, is_required
 from mlscale.core.config.serialization import from_dict, merge_over_default, to_dict
 from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.system.encodings import use_encoding
 from mlscale.core.user_code.trust import check_config_file_trust
 
 if TYPE_CHECKING:
@@ -52,7 +54,8 @@ def resolve_config[ConfigT: DataclassInstance](
     file_values = {}
     if config_file is not None:
         notes: list[str] = []
-        file_values = read_config_file(config_file, command.name, config_type, notes.append)
+        with _use_given_encoding(options):
+            file_values = read_config_file(config_file, command.name, config_type, notes.append)
         if run_options is not None and notes:
             run_options["notes"] = tuple(notes)
         if run_options is not None and "require" in file_values:
@@ -76,6 +79,12 @@ def resolve_config[ConfigT: DataclassInstance](
         if is_required(field) and field.name not in values:
             raise UserError(f"{get_display_name(field)} is required", str(field.metadata["help"]))
     return from_dict(config_type, values, where=str(config_file or "options"))
+
+
+def _use_given_encoding(options: Mapping[str, Any]) -> AbstractContextManager[None]:
+    """Apply `--encoding` before the config exists, which validates its type."""
+    encoding = options.get("encoding")
+    return use_encoding(encoding if isinstance(encoding, str) else None)
 
 
 def _get_base_values[ConfigT: DataclassInstance](
@@ -105,7 +114,8 @@ def _get_dependent_defaults[ConfigT: DataclassInstance](
 ) -> dict[str, Any]:
     """Return the defaults that the options imply, except for the values that a preset changes."""
     assert command.defaults is not None  # noqa: S101
-    defaults = dict(command.defaults(overrides))
+    with _use_given_encoding(overrides):  # e.g. the default of --n is the size of a graph file
+        defaults = dict(command.defaults(overrides))
     if preset is not None:
         preset_config = command.presets[preset]()
         for field in dataclasses.fields(preset_config):

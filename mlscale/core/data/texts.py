@@ -125,7 +125,9 @@ def load_wikitext2(data_dir: Path | None, prefer: WikiTextVariant = "raw") -> Te
     if data_dir is not None:
         variant = _detect_variant(data_dir, prefer)
         track_inputs(_get_wikitext_path(data_dir, split, variant) for split in SPLIT_NAMES)
-        train, test = (_read(_get_wikitext_path(data_dir, split, variant)) for split in SPLIT_NAMES)
+        train, test = (
+            _read_as_utf8(_get_wikitext_path(data_dir, split, variant)) for split in SPLIT_NAMES
+        )
         origin = f"folder {data_dir.as_posix()}"
     else:
         splits = [
@@ -290,13 +292,7 @@ def load_wikitext2_words(
         UserError: A file is missing or not UTF-8, or the Hub cannot be reached.
     """
     loaded = load_wikitext2(data_dir, "tokens")
-    try:
-        train, test = (b"".join(texts).decode() for texts in (loaded.train, loaded.test))
-    except UnicodeDecodeError as error:
-        raise UserError(
-            f"{loaded.source.name} from {loaded.source.origin} is not valid UTF-8: {error.reason} "
-            f"at byte {error.start:,}"
-        ) from error
+    train, test = (b"".join(texts).decode() for texts in (loaded.train, loaded.test))
     vocabulary = build_vocabulary(iter_words(train), max_vocab_size)
     name = f"{loaded.source.name} split at white space, {len(vocabulary):,} words known"
     return WordDataset(

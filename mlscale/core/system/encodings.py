@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import functools
+import json
 import os
 from contextlib import AbstractContextManager
 
@@ -42,6 +43,20 @@ def use_encoding(encoding: str | None) -> AbstractContextManager[None]:
 def get_encoding() -> str | None:
     """Return the codec of the innermost `use_encoding` block, if any."""
     return os.environ.get(ENCODING_ENV_VAR) or None
+
+
+def decode_settings(content: bytes) -> str:
+    """Decode a file of settings: as UTF-8, UTF-16 or UTF-32, or else with `--encoding`.
+
+    Raises:
+        UnicodeDecodeError: The content is valid in none of them.
+    """
+    try:
+        return content.decode(json.detect_encoding(content))  # drops a byte order mark
+    except UnicodeDecodeError:
+        if encoding := get_encoding():
+            return content.decode(encoding)
+        raise
 
 
 @functools.cache

@@ -16,24 +16,24 @@ import re
 from collections.abc import Sequence
 
 from mlscale.core.data.delimited import detect_dialect, iter_delimited_rows
-from mlscale.core.data.header import find_header, normalize_column_name
+from mlscale.core.data.header import find_header
 from mlscale.core.data.tables import HEADER_SEARCH_ROWS
 from mlscale.core.data.text_files import TextFile
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.decentral.graphs.edge_text import (
     COMMENT_PATTERN,
     DIRECTED_HEADER_PATTERN,
-    HEADER_COLUMN_NAMES,
     NETWORKX_ATTRIBUTES_PATTERN,
     TokenizedEdgeList,
     TokenizedLine,
     clean_cells,
     detect_weight_separator,
+    is_column_name,
+    is_number,
     parse_header,
+    restore_header,
 )
 
-KNOWN_COLUMN_NAMES = frozenset[str]().union(*HEADER_COLUMN_NAMES.values())
-NUMBER_PATTERN = re.compile(r"\s*[-+]?[\d.][\d.,/e+-]*\s*", re.IGNORECASE)
 UNDELIMITED_EDGE_PATTERN = re.compile(r"""["']?[\d.]+["']?( +["']?[\d.]|\s*[-<>=→←↔])""")
 """The start of an edge whose ranks are separated by spaces or by an arrow."""
 SPREADSHEET_ERROR_PATTERN = re.compile(r"#(N/A|[A-Z/0]+[!?])")
@@ -59,29 +59,24 @@ def read_edge_table(file: TextFile) -> TokenizedEdgeList:
         UserError: The file cannot be read, or a quote is not closed.
     """
     # Numbers count as known cells, so that a table without a header also decides its delimiter.
-    dialect = detect_dialect(file, lambda cell: _is_column_name(cell) or _is_number(cell))
+    dialect = detect_dialect(file, lambda cell: is_column_name(cell) or is_number(cell))
     name = escape_control_chars(file.name)
     lines = []
+    commented = {}
     direction_lines = []
     for number, row in iter_delimited_rows(file, dialect):
+        if any(map(COMMENT_PATTERN.search, row)):
+            commented[number] = row
         if cells := clean_cells(_strip_comment(row)):
             text = dialect.delimiter.join(cells)
             lines.append(TokenizedLine(f"{name}, line {number}", number, text, cells))
-        if not any(map(_is_number, cells)) and DIRECTED_HEADER_PATTERN.search(" ".join(row)):
+        if not any(map(is_number, cells)) and DIRECTED_HEADER_PATTERN.search(" ".join(row)):
             direction_lines.append(number)
-    header, lines = _split_header(lines)
+    header, lines = _split_header(restore_header(lines, commented))
     # A title or comment that says "directed" counts only above the first edge.
     is_directed = bool(lines and direction_lines) and direction_lines[0] < lines[0].line
     decimal = detect_weight_separator(lines, semicolons=dialect.delimiter == ";")
     return TokenizedEdgeList(lines, parse_header(header), decimal, is_directed, header)
-
-
-def _is_column_name(cell: str) -> bool:
-    return normalize_column_name(cell) in KNOWN_COLUMN_NAMES
-
-
-def _is_number(cell: str) -> bool:
-    return NUMBER_PATTERN.fullmatch(cell) is not None
 
 
 def _strip_comment(cells: Sequence[str]) -> Sequence[str]:
@@ -98,7 +93,7 @@ def _strip_comment(cells: Sequence[str]) -> Sequence[str]:
 def _split_header(lines: list[TokenizedLine]) -> tuple[tuple[str, ...], list[TokenizedLine]]:
     """Return the names in the header, if there is one, and the lines below it or the titles."""
     first_rows = [(line.line, line.cells) for line in lines[:HEADER_SEARCH_ROWS]]
-    header = find_header(first_rows, _is_column_name)
+    header = find_header(first_rows, is_column_name)
     # A line without a word may be a mistyped edge, which must not be skipped as a title.
     if header and all(map(WORD_PATTERN.search, header.preamble)) and parse_header(header.names):
         return tuple(header.names), lines[header.num_rows :]

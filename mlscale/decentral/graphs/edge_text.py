@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
@@ -34,6 +34,8 @@ HEADER_COLUMN_NAMES = {
     "kind": {"type"},  # Gephi: Directed or Undirected
     "round": {"round", "rounds", "roundid", "roundindex", "step", "timestep", "iteration", "phase"},
 }
+KNOWN_COLUMN_NAMES = frozenset[str]().union(*HEADER_COLUMN_NAMES.values())
+NUMBER_PATTERN = re.compile(r"\s*[-+]?[\d.][\d.,/e+-]*\s*", re.IGNORECASE)
 FIELD_SEPARATORS = " \t,;|"
 MAX_QUOTED_CHARS = 40
 """Maximum number of characters of a line that an error message quotes."""
@@ -239,8 +241,11 @@ def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
     """
     name = escape_control_chars(file)
     contents: list[tuple[int, str]] = []
+    commented = {}
     is_directed = False
     for number, line in enumerate(text.split("\n"), start=1):
+        if COMMENT_PATTERN.search(line):
+            commented[number] = [escape_control_chars(line, keep="\t")]
         content = escape_control_chars(COMMENT_PATTERN.sub("", line).strip(), keep="\t")
         if content:
             contents.append((number, content))
@@ -249,9 +254,69 @@ def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
     lines = [
         _tokenize_line(f"{name}, line {number}", number, content) for number, content in contents
     ]
+    lines = restore_header(lines, commented)
     columns = parse_header(lines[0].cells) if lines else {}
     header = lines.pop(0).cells if columns else ()
     return TokenizedEdgeList(lines, columns, detect_weight_separator(lines), is_directed, header)
+
+
+def restore_header(
+    lines: list[TokenizedLine], commented: Mapping[int, Sequence[str]]
+) -> list[TokenizedLine]:
+    """Put back a header that was removed as a comment, entirely or in part.
+
+    `numpy.savetxt` writes `# round,source,target`, and a spreadsheet may have `Round #`. Such a
+    line is the header if it names the columns of the first edge, unlike `# edges from 0 to 3`.
+
+    Args:
+        lines: The lines of a file without their comments.
+        commented: The original cells of the lines that had a comment, by line number.
+    """
+    first = next((line for line in lines if sum(map(is_number, line.cells)) > 1), None)
+    if first is None or first.is_directed is not None:  # arrows have no columns
+        return lines
+    headers = {line.line for line in lines if line.line < first.line and parse_header(line.cells)}
+    for number in reversed(commented):
+        if number >= first.line or not headers <= {number}:
+            continue
+        names = _parse_commented_names(commented[number])
+        is_comment = all(line.line != number for line in lines)
+        # The last columns, such as a weight, may be empty in the first edge.
+        may_be_wider = is_comment and all(map(is_column_name, names))
+        fits = len(names) == len(first.cells) or (may_be_wider and len(names) > len(first.cells))
+        if fits and _names_each_rank_once(names):
+            header = TokenizedLine(first.where, number, " ".join(names), names)
+            others = (line for line in lines if line.line != number)
+            return sorted([header, *others], key=lambda line: line.line)
+    return lines
+
+
+def _parse_commented_names(row: Sequence[str]) -> tuple[str, ...]:
+    cells = clean_cells(row)
+    if len(cells) == 1:  # NumPy writes a header as it is given, whatever its own delimiter
+        text = cells[0].lstrip("#%/ \t")
+        cells = tuple(re.split("[,;|]", text) if re.search("[,;|]", text) else text.split())
+        cells = tuple(cell for cell in cells if cell != "#")
+    return clean_cells(cell.lstrip("#%/ ").partition("#")[0] for cell in cells)
+
+
+def _names_each_rank_once(names: Sequence[str]) -> bool:
+    """Return whether one column names each end of an edge, which rules out `# i to j`."""
+    normalized = [normalize_column_name(name) for name in names]
+    return all(
+        sum(name in HEADER_COLUMN_NAMES[field] for name in normalized) == 1
+        for field in ("one", "other")
+    )
+
+
+def is_column_name(cell: str) -> bool:
+    """Return whether a cell is one of the names that a header can have."""
+    return normalize_column_name(cell) in KNOWN_COLUMN_NAMES
+
+
+def is_number(cell: str) -> bool:
+    """Return whether a cell looks like a number in any notation."""
+    return NUMBER_PATTERN.fullmatch(cell) is not None
 
 
 def detect_weight_separator(

@@ -10,6 +10,7 @@ from typing import Any
 from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.runs.run import Run
+from mlscale.core.system.encodings import decode_settings
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.quantize.transforms import SkippedLayer
@@ -119,7 +120,7 @@ def _expand_keep_files(keep: Sequence[str]) -> list[str]:
 
 def _read_layer_names(path: Path) -> list[str]:
     try:
-        content = parse_json(path.read_text(encoding="utf-8"))
+        content = parse_json(decode_settings(path.read_bytes()))
     except FileNotFoundError:
         raise UserError(
             f"--keep file not found: {path}",

@@ -9,6 +9,7 @@ from typing import Any
 
 from mlscale.core.data.settings_files import parse_json, parse_yaml
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.system.encodings import decode_settings
 
 SETTINGS_FILE = re.compile(r"(args|config|h?params|hyperparameters)\.(json|ya?ml)")
 _ENV_DIRECTORY = re.compile(r".*-v[0-9]")
@@ -21,7 +22,7 @@ def read_settings(directory: Path) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     for file in _list_settings_files(directory):
         try:
-            text = file.read_text(encoding="utf-8-sig")
+            text = decode_settings(file.read_bytes())
             document = parse_json(text) if file.suffix == ".json" else parse_yaml(text)
             if isinstance(document, list):  # an OrderedDict, as RL Zoo dumps it
                 document = dict(document[0])

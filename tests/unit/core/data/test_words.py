@@ -82,5 +82,5 @@ def test_wikitext2_words_from_hub_match_local_files(hub, wikitext_dir: Path) -> 
 
 def test_load_wikitext2_words_rejects_invalid_utf8(wikitext_dir: Path) -> None:
     (wikitext_dir / "wiki.train.tokens").write_bytes(b"caf\xe9 \n")
-    with pytest.raises(UserError, match=r"WikiText-2 \(tokens\) from .* is not valid UTF-8"):
+    with pytest.raises(UserError, match=r"wiki\.train\.tokens, line 1: invalid UTF-8"):
         load_wikitext2_words(wikitext_dir)

@@ -16,6 +16,7 @@ from mlscale.core.data.source import hash_texts
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
 from mlscale.core.inputs.recorder import track_digest
 from mlscale.core.runs.reporter import WarningNote
+from mlscale.core.system.encodings import decode_settings
 from mlscale.supervised.tasks.base import PRETRAINED_DIR
 
 TEMPLATE_FILES = ("chat_template.jinja", "tokenizer_config.json", "chat_template.json")
@@ -90,7 +91,7 @@ def _read_directory(directory: Path) -> dict[str, str]:
 def _read_file(file: Path) -> dict[str, str]:
     """Read Jinja source, or the `chat_template` of a JSON file."""
     try:
-        content = file.read_text(encoding="utf-8-sig")
+        content = re.sub(r"\r\n?", "\n", decode_settings(file.read_bytes()))
         stored = parse_json(content).get("chat_template") if file.suffix == ".json" else content
         if isinstance(stored, list):  # Command R and Hermes 3 have another template for tools
             return {entry["name"]: entry["template"] for entry in stored}
