@@ -1,15 +1,23 @@
-"""Readers of CoNLL-style files: one word and its tags per line, blank lines between sentences.
+r"""Readers of CoNLL-style files: one word and its tags per line, blank lines between sentences.
 
 Tags are read from the last column by default. CoNLL-U files (universaldependencies.org/format.html)
 default to UPOS. GermEval 2014 files default to the second-to-last column, because the last one
 holds nested spans.
+
+A line whose word is empty or a space is skipped. With four columns, these are:
+
+    "\tNN\tB-NP\tO"    the empty first cell of a tab-separated file
+    "  NN B-NP O"      a line that starts with a space and lacks a column
+    "3  NN O"          the same after the number of a word
+
+Any other line that lacks a column is an error, because the missing one could be the word.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -25,6 +33,7 @@ from mlscale.core.data.splits import DatasetFiles, SplitName
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.inputs.decisions import decide
+from mlscale.core.report.numbers import format_count
 
 CONLL_2003_DOCUMENT_MARKER = "-DOCSTART-"
 CONLL_2012_DOCUMENT_MARKER = "#begin document"
@@ -37,6 +46,7 @@ GERMEVAL_OUTER_SPAN_COLUMN = -2
 """Index of the column with the outer span tags in GermEval files."""
 CONLLU_NON_WORD_ID = re.compile(r"\d+[-.]\d+")
 """CoNLL-U IDs of lines that are not words: multiword tokens ("1-2") and empty nodes ("1.1")."""
+NUMBER_BEFORE_GAP = re.compile(r"\d+[ \t]{2}")
 
 
 class ConllLine(NamedTuple):
@@ -97,7 +107,7 @@ def read_conll(path: Path, label: str | None = None) -> tuple[list[Example], tup
     """Read a CoNLL file into examples grouped by document, and notes on any assumptions made.
 
     Raises:
-        UserError: A word has no tag, or the `label` column does not exist.
+        UserError: A line lacks a column, or the `label` column does not exist.
     """
     content, notes = read_text_file(path)
     sentences = _split_sentences(path, content.split("\n"))
@@ -110,6 +120,7 @@ def read_conll(path: Path, label: str | None = None) -> tuple[list[Example], tup
         evidence=label,
     )
     examples = []
+    num_blank = 0
     for document, sentence_lines in sentences:
         words = [
             line
@@ -117,18 +128,35 @@ def read_conll(path: Path, label: str | None = None) -> tuple[list[Example], tup
             if not (word and CONLLU_NON_WORD_ID.fullmatch(line.fields[0]))
         ]
         for number, fields in words:
-            if len(fields) <= max(word, tag, 1):
+            if len(fields) <= max(word, tag, 1) or not fields[tag]:
                 raise UserError(
                     f"{path}: line {number:,} has a word without a tag",
                     "put a word, a space and its tag on each line; name table files .csv or .tsv",
                 )
-        text = join_words(line.fields[word] for line in words)
-        examples.append(
-            Example(text, join_words(line.fields[tag] for line in words), group=document)
-        )
+        kept = _skip_blank_words((line.fields[word], line.fields[tag]) for line in words)
+        num_blank += len(words) - len(kept)
+        if kept:
+            text, tags = map(join_words, zip(*kept, strict=True))
+            examples.append(Example(text, tags, group=document))
+    if num_blank:
+        notes += (f"{path}: skipped {format_count(num_blank, 'line')} with a tag but no word",)
     if tag == GERMEVAL_OUTER_SPAN_COLUMN:
         notes += ("nested spans are ignored; use --label-column 4 to read only the nested spans",)
     return examples, notes
+
+
+def _skip_blank_words(tagged: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Return the pairs of a word and its tag without the blank words, but with the same spans."""
+    kept = []
+    follows_boundary = False
+    for word, tag in tagged:
+        if not word.strip(" "):
+            follows_boundary = follows_boundary or not tag.startswith("I-")
+            continue
+        # The span would otherwise join the one before the blank word.
+        kept.append((word, f"B{tag[1:]}" if follows_boundary and tag.startswith("I-") else tag))
+        follows_boundary = False
+    return kept
 
 
 def _split_sentences(path: Path, lines: Sequence[str]) -> list[ConllSentence]:
@@ -139,13 +167,20 @@ def _split_sentences(path: Path, lines: Sequence[str]) -> list[ConllSentence]:
         for line in lines
         if line.strip() and not line.startswith(("#", CONLL_2003_DOCUMENT_MARKER))
     ]
-    delimiter = re.compile("\t" if all("\t" in line for line in word_lines) else "[ \t]+")
-    common_width = Counter(
-        len(delimiter.split(line.strip(" \t\r"))) for line in word_lines
-    ).most_common(1)
+    has_tabs = all("\t" in line for line in word_lines)
+    delimiter = re.compile("\t" if has_tabs else "[ \t]+")
+    # A leading tab ends an empty word, unless it indents every line.
+    is_indented = all(line.startswith("\t") for line in word_lines)
+    indentation = " " if has_tabs and not is_indented else " \t"
+
+    def split(line: str) -> list[str]:
+        return delimiter.split(line.lstrip(indentation).rstrip(" \t\r"))
+
+    widths = Counter(len(split(line)) for line in word_lines)
+    width = max(widths, key=lambda width: (widths[width], width), default=0)
     sentences = [ConllSentence("", [])]
     for number, line in enumerate(lines, 1):
-        fields = delimiter.split(line.strip(" \t\r"))
+        fields = split(line)
         document, current_lines = sentences[-1]
         if not line.strip():
             sentences.append(ConllSentence(document, []))
@@ -156,13 +191,30 @@ def _split_sentences(path: Path, lines: Sequence[str]) -> list[ConllSentence]:
                 f"{path} uses CoNLL-2012 bracketed spans, which are not supported",
                 "convert it to one word, a space and its tag per line",
             )
-        elif not current_lines and _is_comment(
-            line, len(fields), common_width[0][0] if common_width else 0
-        ):
+        elif not current_lines and _is_comment(line, len(fields), width):
             continue
         else:
+            if len(fields) < width:
+                fields = _restore_empty_fields(f"{path}: line {number:,}", line, fields, width)
             current_lines.append(ConllLine(number, fields))
     return [sentence for sentence in sentences if sentence.lines]
+
+
+def _restore_empty_fields(where: str, line: str, fields: list[str], width: int) -> list[str]:
+    """Return the `width` fields of a short line, whose whitespace shows which ones are empty."""
+    empty = [""] * (width - len(fields))
+    if line.count("\t") >= width - 1 and line.rstrip(" \r").endswith("\t"):
+        return [*fields, *empty]
+    if line.startswith((" ", "\t")):
+        return [*empty, *fields]
+    if NUMBER_BEFORE_GAP.match(line) and len(fields) > 1:
+        return [fields[0], *empty, *fields[1:]]
+    if len(fields) == 1:
+        return [*fields, *empty]
+    raise UserError(
+        f"{where} has {len(fields)} columns, but most lines have {width}",
+        "give every line the same columns, with _ for a missing value",
+    )
 
 
 def _is_comment(line: str, num_fields: int, common_width: int) -> bool:

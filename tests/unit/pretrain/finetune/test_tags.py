@@ -149,3 +149,35 @@ def test_conll_split_keeps_documents_together(tmp_path: Path) -> None:
     assert task.notes == (
         "5 of 10 held-out examples also occur in the training split",
     )  # "the end"
+
+
+@pytest.mark.parametrize(
+    ("template", "blank"),
+    [
+        ("{word}\t{tag}", ""),
+        ("{word}\tNN\t{tag}", ""),
+        ("{word}\tNN\t{tag}\t", " "),
+        ("\t{word}\t{tag}", ""),
+        ("{word} {tag}", ""),
+        ("{word} NN B-NP {tag}", " "),
+        ("{number}\t{word}\t{tag}", ""),
+        ("{number} {word} NN {tag}", ""),
+    ],
+)
+def test_read_conll_skips_blank_words_and_keeps_spans(template, blank, tmp_path):
+    words = [blank, "Oslo", blank, "Rome", blank, "City", "is"]
+    tags = ["O", "B-LOC", "B-LOC", "I-LOC", "I-LOC", "I-LOC", "O"]
+    lines = (
+        template.format(number=number, word=word, tag=tag)
+        for number, (word, tag) in enumerate(zip(words, tags, strict=True), 1)
+    )
+    (example,), (note,) = read_conll(write_files(tmp_path, {"a": "\n".join(lines)}) / "a")
+    assert (example.text, example.label) == ("Oslo Rome City is", "B-LOC B-LOC I-LOC O")
+    assert "3 lines" in note
+
+
+@pytest.mark.parametrize("line", ["NN O", "NN\tO", "it\tPRP\t"])
+def test_read_conll_rejects_a_line_that_lacks_a_column(line, tmp_path):
+    write_files(tmp_path, {"a": f"EU\tNNP\tB-ORG\n{line}\nis\tVBZ\tO\n"})
+    with pytest.raises(UserError, match="line 2 "):
+        read_conll(tmp_path / "a")
