@@ -121,7 +121,13 @@ QUANTIZE_METRICS = MetricSet(
         "task": "tables.task.source",
         "length": "config.seq_len",
     },
-    worst_values={"top1": 0.0, "task_accuracy": 0.0, "task_accuracy_change": -1.0},
+    worst_values={
+        "top1": 0.0,
+        "task_accuracy": 0.0,
+        "task_accuracy_change": -1.0,
+        "task_entity_f1": 0.0,
+        "task_entity_f1_change": -1.0,
+    },
 )
 DIFF_METRICS = MetricSet(
     higher=("mean_sqnr_change", "least_sqnr_change"),
@@ -186,6 +192,7 @@ QUANT_QUANTIZE_COMMAND = Command(
     metrics=QUANTIZE_METRICS,
     presets=QUANTIZE_PRESETS,
     label=_label_quantize_run,
+    list_main_files=lambda _config: {"changed examples": "changed_examples.csv"},
     # Finished blocks carry a fingerprint of their inputs, so they cannot become stale.
     policy=RunPolicy(
         recomputes=True,

@@ -11,7 +11,6 @@ from mlscale.quant.formatting import format_name_list
 from mlscale.quant.identification import describe_identification
 from mlscale.quant.structure.experts import ExpertsTable, describe_unreached_experts
 
-NUM_WORST_LAYERS = 10
 MAX_LISTED_NAMES = 3
 MIN_PREDICTIONS = 32
 """Examples, or tokens of a model with an output per token, that a verdict needs."""

@@ -89,7 +89,8 @@ def quant_error(capsys: Capture, *arguments: str) -> tuple[str, str]:
 def test_quantize_and_diff_print_expected_summaries(capsys: Capture, work_dir: Path) -> None:
     text = quant_stdout(capsys, *QUANTIZE_ARGS, "--keep", "*.down_proj", "--out", "made")
     _answer, _, *lines = text.splitlines()
-    assert lines[0].startswith("LlamaForCausalLM, w8a8: ")
+    assert lines[0] == "LlamaForCausalLM, w8a8"
+    assert [text.count(part) for part in ("perplexity", "% of the original", "SQNR")] == [1, 1, 0]
     assert lines.pop(1).startswith("architecture: ")
     assert lines.pop(1) == "12 linear layers quantized; nominal size 25.7 kB"
     assert lines[1] == (
@@ -182,7 +183,10 @@ def test_quantize_prints_severe_degradation_warning_last(capsys: Capture) -> Non
         layer.mlp.down_proj.weight.data.mul_(100)[:, 0] = 1000
     model.save_pretrained("fragile")
     arguments = ("--ckpt", "fragile", "--scheme", "w4-group", "--preset", "tiny")
-    lines = quant_stdout(capsys, "quantize", *arguments, "--num-eval-sequences", "0").splitlines()
+    assert run_quant("quantize", *arguments, "--num-eval-sequences", "0") == 0
+    out, err = capsys.readouterr()
+    assert "degradation" not in err
+    lines = out.splitlines()
     assert lines[-3] == "WARNING: severe degradation compared with the original model"
     assert lines[-2].startswith("  logits have ")
 

@@ -37,7 +37,7 @@ OUTPUTS_BY_STUDY = {
     "pretrain.run": ("model",),
     "qd.run": ("archive.csv",),
     "quant.probe": ("advice",),
-    "quant.quantize": ("model", ".unverified", ".previous"),
+    "quant.quantize": ("model", "changed_examples.csv", ".unverified", ".previous"),
     "tokenize.compare": ("measures", "tokenizers"),
     "tokenize.train": (
         *("tokenizer.json", "tokenizer_config.json", "mlscale*.json", "special_tokens_map.json"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,11 +14,12 @@ import torch
 from mlscale.core.data.labeled.cells import is_missing_cell
 from mlscale.core.data.labeled.column_tables import MAX_SAMPLE_BYTES, ColumnTable, open_column_table
 from mlscale.core.data.labeled.columns import ColumnSelection, get_text_columns
+from mlscale.core.data.labeled.files import find_split_directories, select_held_out_directory
 from mlscale.core.data.numbers import is_nan
-from mlscale.core.data.resolve import resolve_dataset
+from mlscale.core.data.resolve import list_visible, resolve_dataset
 from mlscale.core.data.saved_datasets import check_not_tokenized
 from mlscale.core.data.source import DataSource, describe_usage, hash_texts
-from mlscale.core.data.splits import DatasetFiles
+from mlscale.core.data.splits import HELD_OUT_SPLITS, DatasetFiles, SplitName, infer_split
 from mlscale.core.data.tables import InputTable
 from mlscale.core.data.text_files import MAX_CHAR_BYTES, detect_text_file
 from mlscale.core.errors import UserError
@@ -71,6 +72,7 @@ class DatasetReader:
     Attributes:
         shards: The files to read, in order.
         columns: The columns that the user named, and those of the shards that were read.
+        has_class_directories: Whether the only shard is a directory with one directory per class.
     """
 
     def __init__(
@@ -90,12 +92,17 @@ class DatasetReader:
         self._counts = Counter({self._split: 0, "skipped": 0, "truncated": 0})
         self.shards = [path]
         unused = []
-        if path.is_dir():
+        class_splits = _find_class_splits(path) if held_out and is_labeled else {}
+        self.has_class_directories = bool(class_splits)
+        if class_splits:
+            self.shards = [select_held_out_directory(path, class_splits)["train"]]
+            unused = [split for split in class_splits.values() if split not in self.shards]
+        elif path.is_dir():
             files = resolve_dataset(path, held_out=held_out)
             self.shards = files.shards.pop("train")
             unused = [*(file for split in files.shards.values() for file in split), *files.unused]
         self._files = DatasetFiles({"test" if held_out else "train": self.shards}, unused)
-        if held_out and path.is_dir():
+        if held_out and path.is_dir() and not class_splits:
             self._prefer_training_columns()
 
     def _prefer_training_columns(self) -> None:
@@ -131,22 +138,24 @@ class DatasetReader:
         ) as opened:
             yield opened
 
+    def record_columns(self, table: InputTable, roles: Mapping[str, str]) -> None:
+        """Record the role of each used column of a table. Later shards prefer the same texts."""
+        self._notes += table.notes
+        self._roles |= {name: roles.get(name, "unused") for name in table.names if name}
+        self.columns = replace(self.columns, preferred=get_text_columns(roles))
+
+    def count_example(self, *, is_complete: bool) -> None:
+        """Count an example as used, or as skipped."""
+        self._counts[self._split if is_complete else "skipped"] += 1
+
     def iter_rows(
         self,
         table: InputTable,
         columns: Mapping[str, str],
         required: Sequence[str],
-        markers: Collection[str] = (),
     ) -> Iterator[tuple[int, dict[str, Any]]]:
-        """Yield the line number and the cells by role of each row that has all required cells.
-
-        Several columns of one role are numbered, as in "label 1". `markers` are the lowercase
-        strings that also count as missing in a required cell.
-        """
-        self._notes += table.notes
-        roles = {name: role.partition(" ")[0] for role, name in columns.items()}
-        self._roles |= {name: roles.get(name, "unused") for name in table.names if name}
-        self.columns = replace(self.columns, preferred=get_text_columns(roles))
+        """Yield the line number and the cells by role of each row that has all required cells."""
+        self.record_columns(table, {name: role for role, name in columns.items()})
         indices = {role: table.names.index(name) for role, name in columns.items()}
         for line, row in table.rows():
             cells = {
@@ -159,10 +168,10 @@ class DatasetReader:
                     message = f"column {columns['text']!r} contains {text!r:.20}; expected text"
                     raise table.error(message, "choose another with --text-column", line=line)
             is_complete = all(
-                not is_missing_cell(cells[role], markers) and str(cells[role]).strip()
+                not is_missing_cell(cells[role], ()) and str(cells[role]).strip()
                 for role in required
             )
-            self._counts[self._split if is_complete else "skipped"] += 1
+            self.count_example(is_complete=is_complete)
             if is_complete:
                 yield line, cells
 
@@ -218,6 +227,15 @@ class DatasetReader:
             hashed=hashed,
             usage=describe_usage(self._files, self._roles, self._counts if self._roles else {}),
         )
+
+
+def _find_class_splits(path: Path) -> dict[SplitName, Path]:
+    """Return the splits of a directory of classes, unless it names a held-out split of tables."""
+    splits = find_split_directories(path)
+    has_held_out_entry = splits.get("train") == path and any(
+        infer_split(entry.name) in HELD_OUT_SPLITS for entry in list_visible(path)
+    )
+    return {} if has_held_out_entry else splits
 
 
 def name_text_roles(texts: Sequence[str]) -> dict[str, str]:

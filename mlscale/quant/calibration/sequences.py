@@ -225,7 +225,8 @@ def clear_targets(sequences: CalibrationData, note: str) -> CalibrationData:
     return replace(sequences, targets=targets, notes=(*sequences.notes, note))
 
 
-def _get_content_length(seq_len: int, num_special_tokens: int) -> int:
+def get_content_length(seq_len: int, num_special_tokens: int) -> int:
+    """Return the number of tokens of text in a sequence, or raise `UserError` if none fits."""
     if seq_len <= num_special_tokens:
         raise UserError(
             f"--seq-len {seq_len} leaves no room for text after {num_special_tokens} special tokens"
@@ -237,7 +238,7 @@ def _tokenize_records(
     content: CalibrationText, tokenizer: Any, seq_len: int, num_sequences: int, sampling: Sampling
 ) -> CalibrationData:
     prefix, suffix = get_special_token_ids(tokenizer)
-    content_length = _get_content_length(seq_len, len(prefix + suffix))
+    content_length = get_content_length(seq_len, len(prefix + suffix))
     records = content.passages[:num_sequences]
     rows = [tokenize_prefix(record, tokenizer, content_length + 1) for record in records]
     notes = [*content.notes, *describe_too_few_examples(len(rows), num_sequences, "row")]
@@ -262,7 +263,7 @@ def _split_text(
     sampling: Sampling,
 ) -> CalibrationData:
     prefix, suffix = get_special_token_ids(tokenizer)
-    content_length = _get_content_length(seq_len, len(prefix + suffix))
+    content_length = get_content_length(seq_len, len(prefix + suffix))
     ids, method, selection_notes, num_records = select_tokens(
         content, tokenizer, content_length, num_sequences, sampling
     )

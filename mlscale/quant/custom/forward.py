@@ -110,13 +110,13 @@ def inspect_module_output(
         predicts_tokens = first.dim() in (2, 3) and width in vocab_sizes
         is_unknown = not (key == "logits" or predicts_tokens or _is_classifier(model, first))
         output = "features" if is_unknown else "logits"
-        example = " (logits for a classifier, scores for a regressor)" if is_unknown else ""
+        if output == "logits" and width == 1:
+            output = "scores"  # the head of a regressor has the same name
+        example = " (logits for a classifier, scores for a regressor)" if output != "logits" else ""
         run.note(
             f"the output of {name} is treated as {output} and compared by "
             f"{OUTPUT_METRIC_DESCRIPTIONS[output]}; --model-output changes this{example}"
         )
-    if output == "logits" and width == 1:
-        output = "scores"  # a softmax over one class is constant
     reader = _OutputReader(examples, output, _is_distribution(_flatten(first)), allows_detections)
     may_be_logits = is_unknown and width > 1
     as_logits = reader._replace(reading="logits").bind if may_be_logits else None
@@ -144,7 +144,10 @@ class _OutputReader(NamedTuple):
         output = _select_tensor(result, name)[1]
         values = _flatten(output).float()
         has_token_vectors = output.dim() < 4 and values.shape[-1] > MAX_PREDICTION_WIDTH
-        if self.are_probabilities and self.reading == "logits":
+        if self.reading == "logits" and values.shape[-1] == 1:
+            # The sigmoid of z is the softmax of (0, z), so a decision changes with the sign of z.
+            values = torch.cat([torch.zeros_like(values), values], dim=-1)
+        elif self.are_probabilities and self.reading == "logits":
             values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
         return ForwardOutput(
             OUTPUT_KINDS[self.reading], values, has_token_vectors=has_token_vectors

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.errors import WorkFailed
-from mlscale.core.runs.reporter import WarningNote
+from mlscale.core.runs.reporter import WARNING_PREFIX, InfoNote, WarningNote
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
@@ -61,8 +61,9 @@ def export_model(
     publish_export(run, run.path)
     if checkpoint.ignores_custom_code:
         run.note(
-            WarningNote(
-                "the export omits the checkpoint's custom code (auto_map), and computes what "
+            InfoNote(  # the summary prints its own warning
+                f"{WARNING_PREFIX}the export omits the checkpoint's custom code (auto_map), and "
+                "computes what "
                 f"{type(checkpoint.model).__name__} from Transformers does"
             )
         )

@@ -11,6 +11,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.resources.devices import describe_compute_setup
+from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
@@ -80,7 +81,8 @@ def run(config: QuantizeConfig, run: Run) -> Result:
             error.hint = f"free some disk space, then run `{resume}`"
         raise
     if findings := result.tables["severe_degradation"]:
-        run.note(f"severe degradation: {'; '.join(findings)}")
+        # The summary ends with this warning.
+        run.note(InfoNote(f"severe degradation: {'; '.join(findings)}"))
     if config.report and run.path is not None:
         from mlscale.quant.quantize.report import write_report
 
@@ -312,7 +314,7 @@ def _note_weak_evidence(
     if reason and not comparison.degradation and not config.task:
         source = "--model-factory" if config.model_factory else get_data_flag(examples)
         run.note(
-            f"the held-out error says little, because {reason}; measure it on at least "
+            "for a held-out error that you can rely on, measure it on at least "
             f"{MIN_PREDICTIONS} typical inputs with {source} and --num-eval-sequences"
         )
     return reason

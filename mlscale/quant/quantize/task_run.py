@@ -23,6 +23,10 @@ from mlscale.quant.quantize.degradation import find_severe_degradation, find_tas
 from mlscale.quant.quantize.formats.base import ExportFormat
 from mlscale.quant.quantize.results import add_task_result
 from mlscale.quant.quantize.tasks.base import EvalTask, TaskModel
+from mlscale.quant.quantize.tasks.changed_examples import (
+    CHANGED_EXAMPLES_FILE,
+    format_changed_examples,
+)
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
 from mlscale.quant.runtime.standalone import load_generation_config
 
@@ -78,6 +82,8 @@ class TaskRun:
                 table = self._task.compare(self._before, self._describe_model("quantized"))
         except (UserError, WorkFailed) as error:
             raise self._describe_failure(error, result) from error
+        if (changed := self._task.changed_examples) is not None:
+            run.write(CHANGED_EXAMPLES_FILE, format_changed_examples(changed))
         findings = result.tables["severe_degradation"]
         # A chat model was not trained to predict prompts, nor Whisper to transcribe tones.
         is_media = table["kind"] in ("images", "speech")

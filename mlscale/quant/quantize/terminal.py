@@ -8,13 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 from mlscale.core.report.numbers import format_count, format_significant
-from mlscale.core.report.summary import (
-    Document,
-    StyledText,
-    SummaryBlock,
-    named_table,
-    to_plain_text,
-)
+from mlscale.core.report.summary import Document, StyledText, SummaryBlock, to_plain_text
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.rows import OnnxTable, SpeedTable, TaskTable, VerificationTable
@@ -23,7 +17,6 @@ from mlscale.quant.quantize.tasks.metrics import list_styled_rows
 from mlscale.quant.schemes.declarations import INT8_MATMUL_SCHEMES
 from mlscale.quant.terminal import (
     MAX_LISTED_NAMES,
-    NUM_WORST_LAYERS,
     describe_compared_examples,
     summarize_experts,
     summarize_identification,
@@ -36,35 +29,25 @@ FROM_PRETRAINED_CALLS = {
 
 
 def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize a quantized model: size, output error, lowest-SQNR layers and export status."""
+    """Summarize a quantized model and its export, without the results that the answer states."""
     tables = document["tables"]
     metrics = document["metrics"]
     protocol = document["protocol"]
     if "layers" not in tables:
         return
-    scheme = protocol["scheme"]
-    yield f"{protocol['model']}, {scheme}: {_describe_size(metrics)}"
+    has_answer = bool(document.get("answer"))  # a run whose task has failed has none
+    title = f"{protocol['model']}, {protocol['scheme']}"
+    yield title if has_answer else f"{title}: {_describe_size(metrics)}"
     if "bytes_per_token" in metrics:
         yield f"{format_bytes(metrics['bytes_per_token']['value'])} read per generated token"
     yield from summarize_identification(protocol)
     yield from _summarize_layers(tables, metrics)
-    yield from summarize_experts(tables.get("experts"))
-    yield from _summarize_output_error(document)
-    yield from _summarize_task(tables.get("task"))
-    yield from summarize_speed(tables.get("speed"))
-    titles = ["lowest-SQNR layers", "inputs", "outputs", "weight SQNR, dB"]
-    rows = [
-        [
-            row["name"],
-            f"{row['features_in']:,}",
-            f"{row['features_out']:,}",
-            "exact" if row["weight_sqnr_db"] is None else f"{row['weight_sqnr_db']:.1f}",
-        ]
-        for row in tables["layers"][:NUM_WORST_LAYERS]
-    ]
-    if rows:
-        yield ""
-        yield named_table(titles, rows)
+    for line in summarize_experts(tables.get("experts")):
+        if not any(note.startswith(str(line)) for note in document.get("notes", ())):
+            yield line
+    yield from _summarize_output_error(document, is_answered=has_answer and not tables.get("task"))
+    yield from _summarize_task(tables.get("task"), is_answered=has_answer)
+    yield from summarize_speed(tables.get("speed"), is_answered=has_answer)
     if document["artifacts"]:
         yield ""
         yield from summarize_export(protocol, tables)
@@ -125,10 +108,11 @@ def _describe_size(metrics: Mapping[str, Any]) -> str:
     return f"{format_bytes(after)} ({after / before:.0%} of the {format_bytes(before)} input)"
 
 
-def _summarize_task(task: TaskTable | None) -> Iterator[SummaryBlock]:
+def _summarize_task(task: TaskTable | None, *, is_answered: bool) -> Iterator[SummaryBlock]:
     if not task:
         return
-    for row, style in list_styled_rows(task):
+    rows = list_styled_rows(task)
+    for row, style in rows[1:] if is_answered else rows:
         sample = wording.describe_sample(task, row).replace(" task ", " ")
         before, after = (wording.format_value(row, style, key) for key in ("before", "after"))
         yield to_plain_text(
@@ -136,6 +120,7 @@ def _summarize_task(task: TaskTable | None) -> Iterator[SummaryBlock]:
             f"before, {after} after, a change of {wording.format_change(row, style)}"
         )
     if error := task.get("output_error"):
+        yield "compared with float32 on the task's examples:"
         yield f"  {describe_output_error(error)}"
 
 
@@ -148,8 +133,8 @@ def is_within_noise(
     return bool(max(lows) <= min(highs))
 
 
-def summarize_speed(table: SpeedTable | None) -> Iterator[str]:
-    """Yield the latencies of `--measure-speed`, if they were measured."""
+def summarize_speed(table: SpeedTable | None, *, is_answered: bool = False) -> Iterator[str]:
+    """Yield the latencies of `--measure-speed`, and the ratios that no answer states."""
     if table is None:
         return
     before, after = table["original"], table["quantized"]
@@ -168,10 +153,12 @@ def summarize_speed(table: SpeedTable | None) -> Iterator[str]:
         )
         yield f"  {label}: {median} ms (quartiles {low} to {high})"
     caveat = ", which is within the noise" if is_within_noise(table) else ""
-    if not float32:
+    if not is_answered and float32:
+        yield f"  int8 takes {ratio:.2f} times as long as PyTorch{caveat}"
+    elif not is_answered:
         yield f"  with load_quantized, the quantized model takes {ratio:.2f} times as long{caveat}"
+    if not float32:
         return
-    yield f"  int8 takes {ratio:.2f} times as long as PyTorch{caveat}"
     caveat = ", which is within the noise" if is_within_noise(table, "onnx_float32") else ""
     ratio = after["median_ms"] / float32["median_ms"]
     yield f"  int8 takes {ratio:.2f} times as long as ONNX Runtime in float32{caveat}"
@@ -267,37 +254,45 @@ def _summarize_degradation(findings: list[str], export_format: str) -> Iterator[
     yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 
 
-def _summarize_output_error(document: Document) -> Iterator[SummaryBlock]:
+def _summarize_output_error(document: Document, *, is_answered: bool) -> Iterator[SummaryBlock]:
     row = document["tables"]["model"]
     protocol = document["protocol"]
     if row is None:
         return
     examples = describe_compared_examples(protocol["compared_on"])
-    yield f"compared with float32 on {examples}:"
-    yield f"  {describe_output_error(row)}"
+    if error := describe_output_error(row, is_answered=is_answered):
+        yield f"compared with float32 on {examples}:"
+        yield f"  {error}"
     if baseline := document["tables"].get("nearest"):
         yield "round-to-nearest instead of GPTQ:"
         yield f"  {describe_output_error(baseline)}"
 
 
-def describe_output_error(row: Mapping[str, Any]) -> str:
-    """Describe the error metrics that apply to the model's output type."""
+def describe_output_error(row: Mapping[str, Any], *, is_answered: bool = False) -> str:
+    """Describe the error metrics that apply to the model, or only those that the answer lacks."""
     parts = []
     if row["kl"] is not None:
-        parts.append(f"KL {row['kl']:.2g} nats, top-1 agreement {row['top1']:.1%}")
+        parts.append(f"KL {row['kl']:.2g} nats")
+    if not is_answered:
+        parts += _list_answered_errors(row)
+    if row.get("score_error") is not None and row["score_spread"] is not None:
+        parts.append(f"score standard deviation {row['score_spread']:.2g}")
+    if row.get("variation_error") is not None:
+        parts.append(f"RMSE {row['variation_error']:.1%} of the variation between examples")
+    return ", ".join(parts)
+
+
+def _list_answered_errors(row: Mapping[str, Any]) -> list[str]:
+    parts = []
+    if row["top1"] is not None:
+        parts.append(f"top-1 agreement {row['top1']:.1%}")
     if row.get("box_error") is not None:
         parts.append(f"box error {100 * row['box_error']:.2g}% of the image size")
     change = row["perplexity_change"]
     if change is not None and change["value"] is not None:
         parts.append(f"perplexity change {100 * change['value']:+.3g}%")
-    if row.get("score_error") is not None:
-        std = row["score_spread"]
-        context = "" if std is None else f" (score standard deviation {std:.2g})"
-        parts.append(f"score RMSE {row['score_error']:.2g}{context}")
     if row["hidden_sqnr_db"] is not None:
         parts.append(f"hidden state SQNR {row['hidden_sqnr_db']:.1f} dB")
-    if row["kl"] is None and row["top1"] is not None:
-        parts.append(f"top-1 agreement {row['top1']:.1%}")
-    if row.get("variation_error") is not None:
-        parts.append(f"RMSE {row['variation_error']:.1%} of the variation between examples")
-    return ", ".join(parts)
+    if row.get("score_error") is not None:
+        parts.append(f"score RMSE {row['score_error']:.2g}")
+    return parts

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from mlscale.core.data.corpus.formats import get_content_suffix, has_records
+from mlscale.core.data.corpus.formats import has_records
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import sample_hub_rows
 from mlscale.core.data.image_folder import IMAGE_SUFFIXES
@@ -24,14 +24,12 @@ from mlscale.core.data.labeled.column_tables import MAX_SAMPLE_BYTES, open_colum
 from mlscale.core.data.labeled.column_warnings import describe_questions
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.files import find_split_directories
-from mlscale.core.data.labeled.lines import FASTTEXT_LABEL_PREFIX
-from mlscale.core.data.labeled.tags import are_span_tags
+from mlscale.core.data.labeled.registry import has_labeled_lines
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import resolve_dataset
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
 
-TAGGING_SUFFIXES = frozenset({".conll", ".conllu", ".bio", ".iob", ".iob2"})
 NUM_SAMPLED_FILES = 100
 NUM_SAMPLED_CHARS = 1 << 16
 
@@ -86,7 +84,7 @@ def infer_data_kind(data: str, columns: ColumnSelection, *, reads_records: bool 
             return _infer_table_kind(
                 table.names, table.name, opened.sample, selection, reads_records
             )
-    has_labels = get_content_suffix(file) in TAGGING_SUFFIXES or _have_labels(lines)
+    has_labels = has_labeled_lines(file, lines)
     return DataKind("labeled" if columns.label or has_labels else "text")
 
 
@@ -139,10 +137,3 @@ def _has_header(lines: Sequence[str]) -> bool:
     """Return whether the first line has several conventional column names, separated by tabs."""
     cells = lines[0].split("\t") if lines else []
     return len(NORMALIZED_KNOWN_COLUMNS.intersection(map(normalize_column_name, cells))) > 1
-
-
-def _have_labels(lines: Sequence[str]) -> bool:
-    """Return whether all lines start with a fastText label, or all end with a span tag."""
-    rows = [line.split() for line in lines if line.strip() and not line.startswith("#")]
-    is_fasttext = bool(rows) and all(row[0].startswith(FASTTEXT_LABEL_PREFIX) for row in rows)
-    return is_fasttext or are_span_tags(row[-1] for row in rows)

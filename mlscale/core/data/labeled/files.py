@@ -53,6 +53,21 @@ def find_split_directories(path: Path) -> dict[SplitName, Path]:
     return {"train": path, **find_sibling_splits(path)} if len(class_dirs) > 1 else {}
 
 
+def select_held_out_directory(
+    path: Path, split_dirs: dict[SplitName, Path]
+) -> dict[SplitName, Path]:
+    """Return the directory of classes that is held out, as "train".
+
+    Raises:
+        UserError: There is only a training split.
+    """
+    if split_dirs["train"] == path:
+        return {"train": path}
+    if directory := split_dirs.get("dev") or split_dirs.get("test"):
+        return {"train": directory}
+    raise UserError(f"{path} has only a training split")
+
+
 def _list_subdirectories(path: Path) -> list[Path]:
     return [entry for entry in list_visible(path) if entry.is_dir()] if path.is_dir() else []
 

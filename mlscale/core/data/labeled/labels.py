@@ -133,7 +133,7 @@ def resolve_labels(
     task_type = kind or _infer_task_type(labeled, column, are_numbers=are_numbers)
     reader = _LabelNormalizer(
         kind=task_type,
-        separator=_detect_separator(strings),
+        separator=detect_label_separator(strings),
         are_integers=are_numbers and all(float(label).is_integer() for label in present),
     )
     examples = {
@@ -279,14 +279,14 @@ def _fold_label(label: str) -> str:
 
 def _parse_raw_labels(rows: Sequence[RawExample]) -> list[RawLabel]:
     """Parse the label of each row. Equal strings are parsed once, and share their result."""
-    parse_string = functools.cache(_parse_raw_label)
+    parse_string = functools.cache(parse_raw_label)
     return [
-        parse_string(row.value) if isinstance(row.value, str) else _parse_raw_label(row.value)
+        parse_string(row.value) if isinstance(row.value, str) else parse_raw_label(row.value)
         for row in rows
     ]
 
 
-def _parse_raw_label(value: str | Sequence[str] | None) -> str | list[str] | None:
+def parse_raw_label(value: str | Sequence[str] | None) -> str | list[str] | None:
     """Parse a raw label into a string, a list or None. Lists written as strings become lists."""
     if value is None:
         return None
@@ -327,7 +327,7 @@ def _infer_task_type(
         numbers, column
     ):
         return "number"  # the non-numeric labels are typos, reported later
-    return "labels" if _looks_multilabel(distinct, _detect_separator(distinct)) else "classes"
+    return "labels" if _looks_multilabel(distinct, detect_label_separator(distinct)) else "classes"
 
 
 def _are_regression_targets(numbers: Sequence[float], column: str) -> bool:
@@ -346,7 +346,7 @@ def _are_regression_targets(numbers: Sequence[float], column: str) -> bool:
     )
 
 
-def _detect_separator(labels: set[str]) -> str | None:
+def detect_label_separator(labels: set[str]) -> str | None:
     """Return the first multi-label separator that occurs in any label, or None for whitespace."""
     return next(
         (

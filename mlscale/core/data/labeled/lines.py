@@ -34,16 +34,13 @@ def load_labeled_lines(
         UserError: A file cannot be read or has too few examples.
     """
     rows: dict[SplitName, list[RawExample]] = {}
-    notes = [] if is_fasttext else ["treating the first word of each line as its label"]
-    parse_line = _parse_fasttext_line if is_fasttext else _parse_label_first_line
+    notes = []
     for split_name, shards in files.shards.items():
         rows[split_name] = []
         for file in shards:
-            text, file_notes = read_text_file(file)
+            file_rows, file_notes = read_labeled_lines(file, is_fasttext=is_fasttext)
             notes += file_notes
-            rows[split_name] += [
-                parse_line(line.split()) for line in text.split("\n") if line.strip()
-            ]
+            rows[split_name] += file_rows
     have_several = any(
         len(row.value or ()) > 1 for split_rows in rows.values() for row in split_rows
     )
@@ -55,6 +52,15 @@ def load_labeled_lines(
             for split_name, split_rows in rows.items()
         }
     return _build_task(files.shards["train"][0].stem, path, rows, kind, notes)
+
+
+def read_labeled_lines(file: Path, *, is_fasttext: bool) -> tuple[list[RawExample], list[str]]:
+    """Return the examples of one file, each with a list of labels, and notes."""
+    text, file_notes = read_text_file(file)
+    notes = [] if is_fasttext else ["treating the first word of each line as its label"]
+    parse_line = _parse_fasttext_line if is_fasttext else _parse_label_first_line
+    rows = [parse_line(line.split()) for line in text.split("\n") if line.strip()]
+    return rows, [*notes, *file_notes]
 
 
 def _parse_label_first_line(words: Sequence[str]) -> RawExample:
@@ -86,6 +92,14 @@ def load_class_directories(
     Raises:
         UserError: A file cannot be read, or there are too few examples.
     """
+    rows, notes = read_class_directories(path, split_dirs)
+    return _build_task(path.resolve().name, path, rows, kind or "classes", notes)
+
+
+def read_class_directories(
+    path: Path, split_dirs: Mapping[SplitName, Path]
+) -> tuple[dict[SplitName, list[RawExample]], list[str]]:
+    """Return the examples of each split, and notes. See `load_class_directories`."""
     rows: dict[SplitName, list[RawExample]] = {split_name: [] for split_name in split_dirs}
     num_non_utf8 = 0
     skipped: set[Path] = set()
@@ -111,7 +125,7 @@ def load_class_directories(
     if skipped:
         names = sorted(Path(os.path.relpath(file, path)).as_posix() for file in skipped)
         notes.append(f"{path}: skipped {describe_files(names)}; expected CLASS/FILE")
-    return _build_task(path.resolve().name, path, rows, kind or "classes", notes)
+    return rows, notes
 
 
 def _build_task(

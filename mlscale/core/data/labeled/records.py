@@ -105,26 +105,17 @@ def build_task_from_tables(
     notes = [*options.notes, *(note for table in tables.values() for note in table.notes)]
     notes += [f"{tables[part].name} has no labels and is not used" for part in unlabeled]
     notes += [*missing_notes, *resolved_columns.notes]
-    used = {
-        part: _clear_missing_cells(table, resolved_columns, MISSING_MARKERS)
-        for part, table in tables.items()
-        if part not in unlabeled
-    }
+    used = {part: table for part, table in tables.items() if part not in unlabeled}
     # Read the examples and normalize their labels.
     classes = first.classes.get(resolved_columns.labels[0], ())
     kind = options.kind or (
         "classes" if classes and not _has_list_labels(first, resolved_columns) else None
     )
-    if resolved_columns.sentence is not None:
-        rows = {
-            part: list(_iter_sentences(table, resolved_columns)) for part, table in used.items()
-        }
+    rows = {
+        part: list(iter_table_examples(table, resolved_columns)) for part, table in used.items()
+    }
+    if resolved_columns.sentence is not None or _has_word_lists(first, resolved_columns):
         kind = "tags"
-    else:
-        rows = {
-            part: list(_iter_raw_examples(table, resolved_columns)) for part, table in used.items()
-        }
-        kind = "tags" if _has_word_lists(first, resolved_columns) else kind
     resolved = resolve_labels(
         rows,
         kind,
@@ -152,6 +143,17 @@ def build_task_from_tables(
     )
     num_skipped = sum(map(len, rows.values())) - sum(map(len, parts.values()))
     return replace(dataset, columns=roles, num_skipped=num_skipped)
+
+
+def iter_table_examples(table: SplitTable, columns: ResolvedColumns) -> Iterator[RawExample]:
+    """Yield the examples of a table, one per row or per sentence. Missing cells are empty or None.
+
+    Raises:
+        UserError: A column is missing, or a row has unequal numbers of words and tags.
+    """
+    table = _clear_missing_cells(table, columns, MISSING_MARKERS)
+    read = _iter_raw_examples if columns.sentence is None else _iter_sentences
+    return read(table, columns)
 
 
 def _clear_missing_cells(
@@ -222,7 +224,7 @@ def _iter_raw_examples(table: SplitTable, columns: ResolvedColumns) -> Iterator[
         )
     select_label = operator.itemgetter(*labels)  # one cell, or a tuple of indicators
     parse_label: Callable[[Any], Any] = (
-        make_indicator_parser(columns.labels)
+        _make_indicator_parser(columns.labels)
         if len(labels) > 1
         else _make_label_parser(table, columns.labels[0])
     )
@@ -279,7 +281,7 @@ def _column_index(table: SplitTable, name: str) -> int:
     return table.names.index(name)
 
 
-def make_indicator_parser(names: Sequence[str]) -> Callable[[Sequence[Any]], list[str] | None]:
+def _make_indicator_parser(names: Sequence[str]) -> Callable[[Sequence[Any]], list[str] | None]:
     """Return a function that converts a row's 0/1 indicator cells to a list of labels."""
 
     def parse_indicators(cells: Sequence[Any]) -> list[str] | None:
@@ -306,9 +308,8 @@ def _make_label_parser(table: SplitTable, column: str) -> Callable[[Any], Any]:
     decimal = table.decimal if _are_numbers(table, index) else "."
 
     def get_label_name(value: Any) -> str:
-        return (
-            classes[value] if classes and isinstance(value, int) else _cell_to_text(value, decimal)
-        )
+        is_index = isinstance(value, int) and 0 <= value < len(classes)
+        return classes[value] if is_index else _cell_to_text(value, decimal)
 
     def parse_label(cell: Any) -> Any:
         if isinstance(cell, str):

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.data.binary_tables import is_arrow, is_parquet, is_workbook
+from mlscale.core.data.corpus.formats import get_content_suffix
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.json_records import is_json
@@ -19,7 +20,7 @@ from mlscale.core.data.labeled.brown import load_brown_genre, load_brown_names, 
 from mlscale.core.data.labeled.column_names import NORMALIZED_KNOWN_COLUMNS
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.conll import load_conll
-from mlscale.core.data.labeled.files import find_split_directories
+from mlscale.core.data.labeled.files import find_split_directories, select_held_out_directory
 from mlscale.core.data.labeled.hub import GLUE_PRIMARY_METRICS, load_glue, load_hub_task
 from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
 from mlscale.core.data.labeled.lines import (
@@ -29,10 +30,11 @@ from mlscale.core.data.labeled.lines import (
 )
 from mlscale.core.data.labeled.movies import load_movie_sentiment, load_rotten_tomatoes
 from mlscale.core.data.labeled.tables import load_table_task
+from mlscale.core.data.labeled.tags import are_span_tags
 from mlscale.core.data.model_names import HUB_PREFIX as HUB
 from mlscale.core.data.resolve import resolve_dataset, track_dataset
 from mlscale.core.data.source import describe_usage
-from mlscale.core.data.splits import DatasetFiles, SplitName
+from mlscale.core.data.splits import DatasetFiles
 from mlscale.core.data.text_files import detect_text_file
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.inputs.recorder import track_input
@@ -41,6 +43,7 @@ from mlscale.core.system.garbage_collection import pause_garbage_collection
 DatasetFileFormat = Literal["table", "words", "fasttext", "label first"]
 
 TABLE_SUFFIXES = frozenset((".csv", ".tsv", ".tab"))
+TAGGING_SUFFIXES = frozenset({".conll", ".conllu", ".bio", ".iob", ".iob2"})
 NUM_FORMAT_DETECTION_LINES = 1_000
 MIN_LINES_FOR_LABEL_DETECTION = 20
 """Minimum number of lines needed to detect that each line starts with a label."""
@@ -87,6 +90,18 @@ def detect_file_format(path: Path) -> DatasetFileFormat:
         f"{path}: unrecognized format; expected labeled texts or tagged words",
         "separate each text from its label with a tab, or put one word and its tag on each line",
     )
+
+
+def has_labeled_lines(file: Path, lines: Sequence[str]) -> bool:
+    """Return whether a file that is not a table has labels, and is therefore not plain text.
+
+    It has a suffix of CoNLL files, or its first `lines` all start with a fastText label, or all end
+    with a span tag.
+    """
+    rows = [line.split() for line in lines if line.strip() and not line.startswith("#")]
+    is_fasttext = bool(rows) and all(row[0].startswith(FASTTEXT_LABEL_PREFIX) for row in rows)
+    has_suffix = get_content_suffix(file) in TAGGING_SUFFIXES
+    return has_suffix or is_fasttext or are_span_tags(row[-1] for row in rows)
 
 
 def _begin_with_labels(lines: Sequence[str]) -> bool:
@@ -174,7 +189,7 @@ def load_labeled_dataset(
         )
     if split_dirs := find_split_directories(path):
         track_input(path)
-        split_dirs = _select_held_out(path, split_dirs) if held_out else split_dirs
+        split_dirs = select_held_out_directory(path, split_dirs) if held_out else split_dirs
         files = DatasetFiles({split: [directory] for split, directory in split_dirs.items()})
         dataset = _note_unused_flags(load_class_directories(path, split_dirs, task_type), columns)
     else:
@@ -189,15 +204,6 @@ def load_labeled_dataset(
         source=replace(dataset.source, usage=usage),
         reader_notes=(*files.describe_unused(path), *dataset.reader_notes),
     )
-
-
-def _select_held_out(path: Path, split_dirs: dict[SplitName, Path]) -> dict[SplitName, Path]:
-    """Return the directory of classes that is held out, as "train"."""
-    if split_dirs["train"] == path:
-        return {"train": path}
-    if directory := split_dirs.get("dev") or split_dirs.get("test"):
-        return {"train": directory}
-    raise UserError(f"{path} has only a training split")
 
 
 def _load_files(

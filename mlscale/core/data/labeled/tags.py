@@ -65,19 +65,26 @@ def extract_spans(tags: Sequence[str]) -> set[TaggedSpan]:
     return spans
 
 
+def count_spans(true: Sequence[str], predicted: Sequence[str]) -> tuple[int, int, int]:
+    """Return the numbers of exactly matching, true and predicted typed spans of a sentence."""
+    true_spans = extract_spans(true)
+    predicted_spans = extract_spans(predicted)
+    return len(true_spans & predicted_spans), len(true_spans), len(predicted_spans)
+
+
+def compute_f1(num_correct: float, num_true: float, num_predicted: float) -> float:
+    """Return the harmonic mean of precision and recall, which is 0 without any span."""
+    return 2 * num_correct / max(1, num_true + num_predicted)
+
+
 def compute_span_metrics(
     true: Iterable[Sequence[str]], predicted: Iterable[Sequence[str]]
 ) -> dict[str, float]:
     """Compute micro-averaged precision, recall and F1 of exactly matching typed spans."""
-    num_true = num_predicted = num_correct = 0
-    for true_tags, predicted_tags in zip(true, predicted, strict=True):
-        true_spans = extract_spans(true_tags)
-        predicted_spans = extract_spans(predicted_tags)
-        num_true += len(true_spans)
-        num_predicted += len(predicted_spans)
-        num_correct += len(true_spans & predicted_spans)
+    counts = [count_spans(*tags) for tags in zip(true, predicted, strict=True)]
+    num_correct, num_true, num_predicted = (sum(row[index] for row in counts) for index in range(3))
     return {
-        "span_f1": 2 * num_correct / max(1, num_true + num_predicted),
+        "span_f1": compute_f1(num_correct, num_true, num_predicted),
         "span_precision": num_correct / max(1, num_predicted),
         "span_recall": num_correct / max(1, num_true),
     }
@@ -98,47 +105,45 @@ def convert_to_iob2(tags: Sequence[Sequence[str]]) -> list[list[str]] | None:
         UserError: Most tags mark spans, but one does not.
     """
     counts = Counter(tag for sentence in tags for tag in sentence)
-    others = counts.keys() - {"O"}
+    if (spellings := find_span_spellings(counts)) is None:
+        return None
+    if odd := next((tag for tag in counts if tag not in spellings), None):
+        raise UserError(
+            f"the tag {odd!r} ({counts[odd]:,} of {counts.total():,} words) is not a span tag like "
+            f"{next(tag for tag in spellings if tag != 'O')!r}",
+            "give it the same form as the others, or replace it with O",
+        )
+    return [sentence_to_iob2([spellings[tag] for tag in sentence]) for sentence in tags]
+
+
+def find_span_spellings(counts: Counter[str]) -> dict[str, str] | None:
+    """Return the IOBES spelling of O and of each span tag, or None unless most tags are such."""
     if "O" not in counts:
         return None
-    if spellings := _parse_span_tags(counts):
-        return [_sentence_to_iob2([spellings[tag] for tag in sentence]) for sentence in tags]
-    # Bare entity types, e.g. "PER PER O". "O" can also be a part of speech, but not the majority.
-    if counts["O"] > sum(counts.values()) / 2 and not any(tag[1:2] == "-" for tag in others):
-        return [
-            _sentence_to_iob2([tag if tag == "O" else f"I-{tag}" for tag in sentence])
-            for sentence in tags
-        ]
-    return None
-
-
-def _parse_span_tags(counts: Counter[str]) -> dict[str, str] | None:
-    """Return the IOBES spelling of each tag, or None unless most tags other than O mark spans."""
     others = Counter({tag: count for tag, count in counts.items() if tag != "O"})
-    is_standard = are_span_tags(counts)
     candidates = [
-        {tag: match for tag in others if (match := pattern.fullmatch(tag))}
+        {
+            tag: f"{match['position'].upper()}-{match['kind']}"
+            for tag in others
+            if (match := pattern.fullmatch(tag))
+        }
         for pattern in TYPED_TAG_PATTERNS
     ]
-    matches = max(candidates, key=lambda matches: sum(others[tag] for tag in matches))
-    if not is_standard and sum(others[tag] for tag in matches) <= others.total() / 2:
-        return None
-    spellings = {"O": "O"}
-    for tag, count in others.items():
-        if not is_standard and tag not in matches:
-            raise UserError(
-                f"the tag {tag!r} ({count:,} of {counts.total():,} words) is not a span tag like "
-                f"{next(iter(matches))!r}",
-                "give it the same form as the others, or replace it with O",
-            )
-        spelled = (
-            tag if is_standard else f"{matches[tag]['position'].upper()}-{matches[tag]['kind']}"
-        )
-        spellings[tag] = spelled[0].translate(IOBES_PREFIX_TRANSLATION) + spelled[1:]
-    return spellings
+    spelled = max(candidates, key=lambda spelled: sum(others[tag] for tag in spelled))
+    if are_span_tags(counts):
+        spelled = {tag: tag for tag in others}
+    elif sum(others[tag] for tag in spelled) <= others.total() / 2:
+        # Bare entity types, e.g. "PER PER O". As a part of speech, O is not the majority.
+        if counts["O"] <= counts.total() / 2 or any(tag[1:2] == "-" for tag in others):
+            return None
+        spelled = {tag: f"I-{tag}" for tag in others}
+    return {"O": "O"} | {
+        tag: text[0].translate(IOBES_PREFIX_TRANSLATION) + text[1:] for tag, text in spelled.items()
+    }
 
 
-def _sentence_to_iob2(tags: Sequence[str]) -> list[str]:
+def sentence_to_iob2(tags: Sequence[str]) -> list[str]:
+    """Convert the IOBES or IOB tags of a sentence to IOB2."""
     converted = ["O"] * len(tags)
     for first, last, kind in extract_spans(tags):
         suffix = f"-{kind}" if kind else ""

@@ -12,6 +12,7 @@ from torch import Tensor
 from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
 from mlscale.core.data.source import to_file_keys
 from mlscale.core.data.tokenizer_files import align_auto_tokenizer
+from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.calibration.examples import ModelInputs
 from mlscale.quant.quantize.auxiliary_files import copy_files, find_auxiliary_files
@@ -131,7 +132,9 @@ class SafetensorsFormat(LayerwiseFormat):
         )
         for row in rows:
             if row["reason"]:
-                self.run.note(f"the export was not verified with {row['loader']}: {row['reason']}")
+                self.run.note(
+                    InfoNote(f"the export was not verified with {row['loader']}: {row['reason']}")
+                )
         incompatibility = self.find_vllm_incompatibility()
         return {
             "status": "passed",

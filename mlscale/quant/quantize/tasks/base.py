@@ -11,6 +11,7 @@ from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.calibration.examples import ModelInputs
 from mlscale.quant.quantize.rows import TaskKind, TaskMetricRow, TaskTable
+from mlscale.quant.quantize.tasks.changed_examples import ChangedExample
 
 EVAL_BATCH_TOKENS = 2048
 """Number of tokens per forward pass during task evaluation."""
@@ -45,6 +46,7 @@ class EvalTask[ScoresT](ABC):
         source: The provenance of the examples.
         notes: Messages on how they were read. Evaluating may add some.
         batch_tokens: The number of tokens in the largest batch, if the model takes tokens.
+        changed_examples: Set by `compare`, if the predictions are discrete or transcripts.
     """
 
     kind: ClassVar[TaskKind]
@@ -53,6 +55,7 @@ class EvalTask[ScoresT](ABC):
         self.source = source
         self.notes = list(notes)
         self.batch_tokens = batch_tokens
+        self.changed_examples: list[ChangedExample] | None = None
 
     @abstractmethod
     def measure(self, original: TaskModel) -> ScoresT:

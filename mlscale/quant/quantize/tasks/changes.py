@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from mlscale.core.data.labeled.tags import compute_f1
 from mlscale.core.statistics.intervals import (
     ConfidenceInterval,
     mean_interval,
@@ -28,7 +29,13 @@ NUM_BOOTSTRAP_SAMPLES = 1000
 def make_row(
     measured: str, before: float, after: float, ci95: ConfidenceInterval | None, count: int | None
 ) -> TaskMetricRow:
-    """Return the row of a metric whose change is a difference."""
+    """Return the row of a metric whose change is a difference.
+
+    If all examples change by the same amount, usually zero, there is no interval. One of zero
+    width would claim that no other example can differ.
+    """
+    if ci95 is not None and ci95[0] == ci95[1]:
+        ci95 = None
     return {
         "measured": measured,
         "before": float(before),
@@ -66,6 +73,32 @@ def compare_ratios(
         residuals_N = (changes_N - (after - before) * counts_N)[is_used_N]
         ci95 = mean_interval(after - before + residuals_N / counts_N[is_used_N].mean())
     return make_row(measured, before, after, ci95, len(counts_N))
+
+
+def compare_f1(measured: str, before_N3: Values, after_N3: Values) -> TaskMetricRow:
+    """Compare micro-averaged F1, given each example's correct, true and predicted spans.
+
+    F1 is a ratio whose denominator differs between the models, so each is linearized on its own.
+    """
+    scores = []
+    residuals = []
+    for counts_N3 in (before_N3, after_N3):
+        score = compute_f1(*counts_N3.sum(axis=0))
+        spans_N = counts_N3[:, 1] + counts_N3[:, 2]
+        residuals.append((2 * counts_N3[:, 0] - score * spans_N) / (spans_N.mean() or 1.0))
+        scores.append(score)
+    before, after = scores
+    ci95 = None
+    if len(before_N3) >= MIN_SEQUENCES_FOR_CI:
+        ci95 = mean_interval(after - before + residuals[1] - residuals[0], scale=1.0)
+    return make_row(measured, before, after, ci95, len(before_N3))
+
+
+def bound_unchanged(row: TaskMetricRow) -> TaskMetricRow:
+    """Give a fraction that no example changes the interval of a classifier in that case."""
+    if row["change"] or row["ci95"] or not row["texts"]:
+        return row
+    return row | {"ci95": paired_accuracy_interval(0, 0, row["texts"])}
 
 
 def compare_perplexities(before_N: Values, after_N: Values, counts_N: Values) -> TaskMetricRow:

@@ -40,6 +40,7 @@ from mlscale.quant.calibration.spread import iter_spread_indices
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.quantize.rows import TaskKind, TaskTable
 from mlscale.quant.quantize.tasks.base import EvalTask, TaskModel
+from mlscale.quant.quantize.tasks.changed_examples import ChangedExample
 from mlscale.quant.quantize.tasks.changes import compare_agreement
 from mlscale.quant.quantize.tasks.examples import TaskExample, TokenizedExamples
 from mlscale.quant.quantize.tasks.predictions import ExampleScores, PredictionTask
@@ -181,12 +182,12 @@ class ChatTask(EvalTask[ChatScores]):
         table = self._perplexity.compare(before.scores, quantized)
         table["kind"] = self.kind
         if before.answers:
-            num_same = sum(
-                self._generate(quantized, ids_T, expected) == expected
-                for ids_T, expected in zip(
-                    self._iter_prompts(quantized), before.answers, strict=True
-                )
-            )
+            self.changed_examples = []
+            for ids_T, old in zip(self._iter_prompts(quantized), before.answers, strict=True):
+                if (new := self._generate(quantized, ids_T)) != old:
+                    prompt, *answers = map(self._tokenizer.decode, (ids_T, old, new))
+                    self.changed_examples.append(ChangedExample((prompt,), "", *answers))
+            num_same = len(before.answers) - len(self.changed_examples)
             table["others"] = [compare_agreement("answer agreement", num_same, len(before.answers))]
         return table
 
@@ -194,17 +195,15 @@ class ChatTask(EvalTask[ChatScores]):
         """Yield the tokens before the last answer, for conversations from all over the data."""
         chosen = set(itertools.islice(iter_spread_indices(len(self._examples)), MAX_ANSWERS))
         examples = (example for index, example in enumerate(self._examples) if index in chosen)
-        for done, (inputs, _, targets_T) in enumerate(examples):
+        for done, (inputs, _, targets_T, _) in enumerate(examples):
             model.on_progress(done, len(chosen), "answers")
             assert targets_T is not None  # noqa: S101 - set for every example
             predicts_T = targets_T != IGNORE_INDEX
             starts_T = predicts_T & ~predicts_T.roll(1)  # the last position predicts nothing
             yield inputs[INPUT_IDS_KEY][: int(starts_T.nonzero().max()) + 1]
 
-    def _generate(
-        self, model: TaskModel, prompt_T: Tensor, expected: list[int] | None = None
-    ) -> list[int]:
-        """Return the greedy answer, or its tokens up to the first that differs from `expected`."""
+    def _generate(self, model: TaskModel, prompt_T: Tensor) -> list[int]:
+        """Return the tokens of the greedy answer."""
         module: Any = model.module
         own_ids = module.generation_config.eos_token_id
         end_ids = [
@@ -212,11 +211,6 @@ class ChatTask(EvalTask[ChatScores]):
             self._tokenizer.eos_token_id,
         ]
         end_ids = [token for token in end_ids if token is not None]
-
-        def has_diverged(ids_1T: Tensor, *_: Any, **__: Any) -> Tensor:
-            answer = ids_1T[0, len(prompt_T) :].tolist()
-            differs = expected is not None and answer != expected[: len(answer)]
-            return torch.tensor([differs], device=ids_1T.device)
 
         ids_1T = prompt_T[None].to(model.device)
         with torch.no_grad(), quiet_transformers(), autocast(model.dtype, model.device):
@@ -231,7 +225,6 @@ class ChatTask(EvalTask[ChatScores]):
                 max_new_tokens=min(MAX_ANSWER_TOKENS, self._max_length - len(prompt_T)),
                 eos_token_id=end_ids or None,
                 pad_token_id=next(iter(end_ids), 0),
-                stopping_criteria=[has_diverged],
             )
         answer: list[int] = output_1T[0, len(prompt_T) :].tolist()
         return answer

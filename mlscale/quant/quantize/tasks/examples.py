@@ -30,11 +30,13 @@ class TaskExample(NamedTuple):
         inputs: Model arguments, without a batch dimension.
         label: A class index, a score, C indicators or N tags. None for language modeling.
         targets_N: (N,) the token that each position predicts. Default: the next one.
+        texts: The texts or the file name that show a classifier's input to the user.
     """
 
     inputs: ModelInputs
     label: Any = None
     targets_N: Tensor | None = None
+    texts: tuple[str, ...] = ()
 
 
 class LabeledBatch(NamedTuple):
@@ -52,15 +54,15 @@ class TokenizedExamples:
     """
 
     def __init__(self) -> None:
-        self._spool = Spool[tuple[dict[str, list[int]], Any, list[int] | None]]()
+        self._spool = Spool[tuple[dict[str, list[int]], Any, list[int] | None, tuple[str, ...]]]()
         self._num_tokens = 0
         self.batch_tokens = 0
 
     def append(self, example: TaskExample) -> None:
         """Add an example."""
-        inputs, label, targets_N = example
+        inputs, label, targets_N, texts = example
         lists = {name: tensor.tolist() for name, tensor in inputs.items()}
-        self._spool.append((lists, label, None if targets_N is None else targets_N.tolist()))
+        self._spool.append((lists, label, None if targets_N is None else targets_N.tolist(), texts))
         length = estimate_num_tokens(inputs)
         self._num_tokens += length
         self.batch_tokens = max(self.batch_tokens, length, min(self._num_tokens, EVAL_BATCH_TOKENS))
@@ -69,9 +71,11 @@ class TokenizedExamples:
         return len(self._spool)
 
     def __iter__(self) -> Iterator[TaskExample]:
-        for lists, label, targets in self._spool:
+        for lists, label, targets, texts in self._spool:
             inputs = {name: torch.tensor(ids, dtype=torch.long) for name, ids in lists.items()}
-            yield TaskExample(inputs, label, None if targets is None else torch.tensor(targets))
+            yield TaskExample(
+                inputs, label, None if targets is None else torch.tensor(targets), texts
+            )
 
 
 def iter_batches(

@@ -32,6 +32,7 @@ from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.quantize.rows import TaskKind
 from mlscale.quant.quantize.tasks import folders
 from mlscale.quant.quantize.tasks.base import TaskModel
+from mlscale.quant.quantize.tasks.decisions import Classes, count_correct
 from mlscale.quant.quantize.tasks.examples import TaskExample
 from mlscale.quant.quantize.tasks.predictions import ExampleScores, PredictionTask
 
@@ -59,7 +60,9 @@ class _ImageFiles:
         for name in self.names:
             with pause_file_tracking():
                 image = read_image(self.directory / name)
-            yield TaskExample({"pixel_values": self.preprocess(image)}, self.get_label(name))
+            yield TaskExample(
+                {"pixel_values": self.preprocess(image)}, self.get_label(name), texts=(name,)
+            )
 
     def get_label(self, name: str) -> int:
         return self.classes[name.partition("/")[0]]
@@ -79,7 +82,7 @@ class ImageTask(PredictionTask):
     def measure(self, original: TaskModel) -> ExampleScores:
         """Score each image, and warn if the order of the classes is evidently not the model's."""
         scores = super().measure(original)
-        accuracy = scores.sums_N.mean()
+        accuracy = count_correct(scores.decisions).mean()
         if accuracy < min(2 * self.chance_accuracy, (1 + self.chance_accuracy) / 2 - 0.15):
             self.notes.append(
                 WarningNote(
@@ -162,7 +165,11 @@ def read_image_task(path: Path, checkpoint: Checkpoint, classes_file: Path | Non
         hashed="the name, size and class of each file",
         usage={"classes": "in the order of ImageFolder" if is_ordered else "by name"},
     )
-    task = ImageTask(images, "classification", source.to_json(), notes)
+    directories = {index: name for name, index in classes.items()}
+    class_names = [
+        directories.get(index, label or str(index)) for index, label in enumerate(labels)
+    ]
+    task = ImageTask(images, Classes("classification", class_names), source.to_json(), notes)
     if is_ordered:
         task.chance_accuracy = 1 / len(labels)
     return task

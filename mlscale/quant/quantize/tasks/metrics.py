@@ -28,6 +28,7 @@ class MetricStyle(NamedTuple):
 
 METRIC_STYLES = {
     "accuracy": MetricStyle("fraction of labels", "points", True, 0.1),
+    "entity F1": MetricStyle("", "points", True, 0.1),
     "correlation": MetricStyle("", "absolute", True, 0.1),
     "perplexity": MetricStyle("", "relative", False, 0.35),
     "word error rate": MetricStyle("fraction of words", "points", False, 0.1),
@@ -49,7 +50,8 @@ def is_function_task(task: str | Path) -> bool:
 
 def get_metric_name(measured: str) -> str:
     """Return the name of a task metric in the result and in gates, e.g. `task_word_error_rate`."""
-    return "task_" + re.sub(r"\W+", "_", measured).strip("_")
+    name = measured.lower() if measured in METRIC_STYLES else measured
+    return "task_" + re.sub(r"\W+", "_", name).strip("_")
 
 
 def list_metric_names(*, higher_is_better: bool) -> tuple[str, ...]:

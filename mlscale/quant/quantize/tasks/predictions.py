@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from mlscale.core.errors import UserError
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.output_error import compute_example_nll, make_output_comparison
-from mlscale.quant.calibration.examples import IGNORE_INDEX, CalibrationBatch
-from mlscale.quant.quantize.rows import TaskKind, TaskMetricRow, TaskTable
+from mlscale.quant.calibration.examples import CalibrationBatch
+from mlscale.quant.quantize.rows import TaskKind, TaskTable
 from mlscale.quant.quantize.tasks import changes
 from mlscale.quant.quantize.tasks.base import EvalTask, TaskModel
+from mlscale.quant.quantize.tasks.decisions import Classes, Decision
 from mlscale.quant.quantize.tasks.examples import CHUNK_EXAMPLES, TaskExample, iter_batches
 from mlscale.quant.quantize.tasks.spool import Spool
 
@@ -34,18 +34,20 @@ if TYPE_CHECKING:
         def __iter__(self) -> Iterator[TaskExample]: ...
 
 
-Objective = Literal["language modeling", "classification", "multi-label", "regression", "tagging"]
+Objective = Literal["language modeling", "regression"] | Classes
 
 
 class ExampleScores(NamedTuple):
     """The scores of the original model.
 
     Attributes:
-        sums_N: (N,) each example's summed NLL, number of right labels, or predicted score.
+        sums_N: (N,) each example's summed NLL or predicted score. Empty for a classifier.
+        decisions: The predictions of a classifier.
         outputs: The kind and the values of each batch's output, except for a language model.
     """
 
     sums_N: NDArray[np.float64]
+    decisions: Spool[Decision]
     outputs: Spool[tuple[Any, NDArray[np.float32]]]
 
 
@@ -82,12 +84,13 @@ class PredictionTask(EvalTask[ExampleScores]):
         def keep(_: CalibrationBatch, output: ForwardOutput) -> None:
             outputs.append((output.kind, output.values.cpu().numpy()))
 
-        sums_N, counts_N = self._score(original, keep)
-        if self.objective != "regression" and not counts_N.any():
+        sums_N, counts_N, decisions = self._score(original, keep)
+        has_targets = counts_N.any() or any(decision.expected for decision in decisions)
+        if self.objective != "regression" and not has_targets:
             raise UserError(
                 f"{self.source['origin']} has no token to predict", "provide longer texts"
             )
-        return ExampleScores(sums_N, outputs)
+        return ExampleScores(sums_N, decisions, outputs)
 
     def compare(self, before: ExampleScores, quantized: TaskModel) -> TaskTable:
         """Return the change of the metric and, except for a language model, the outputs' error."""
@@ -101,54 +104,45 @@ class PredictionTask(EvalTask[ExampleScores]):
                 reference = ForwardOutput(kind, torch.tensor(values).to(output.values.device))
                 comparison.add(batch, reference, output)
 
-        row = self._compare_scores(before.sums_N, *self._score(quantized, compare_output))
-        return self.make_table([row], comparison.row() if comparison else None)
-
-    def _compare_scores(
-        self,
-        before_N: NDArray[np.float64],
-        after_N: NDArray[np.float64],
-        counts_N: NDArray[np.float64],
-    ) -> TaskMetricRow:
-        if self.objective == "language modeling":
-            return changes.compare_perplexities(before_N, after_N, counts_N)
-        if self.objective == "regression":
-            return changes.compare_correlations(before_N, after_N, labels_N=counts_N)
-        if self.objective == "classification":
-            return changes.compare_means("accuracy", before_N, after_N)
-        row = changes.compare_ratios("accuracy", before_N, after_N, counts_N)
-        return changes.clip_interval(row, -1.0, 1.0)
+        sums_N, counts_N, decisions = self._score(quantized, compare_output)
+        if isinstance(self.objective, Classes):
+            rows = self.objective.compare(before.decisions, decisions)
+            self.changed_examples = self.objective.list_changed(before.decisions, decisions)
+        elif self.objective == "regression":
+            rows = [changes.compare_correlations(before.sums_N, sums_N, labels_N=counts_N)]
+        else:
+            rows = [changes.compare_perplexities(before.sums_N, sums_N, counts_N)]
+        return self.make_table(rows, comparison.row() if comparison else None)
 
     @torch.inference_mode()
     def _score(
         self, model: TaskModel, on_output: Callable[[CalibrationBatch, ForwardOutput], None]
-    ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """Return each example's sum and count of scores, or a regressor's score and label."""
+    ) -> tuple[NDArray[np.float64], NDArray[np.float64], Spool[Decision]]:
+        """Return the summed NLLs and token counts, or the scores and labels, or the decisions."""
         sums = array("d")
         counts = array("d")
+        decisions = Spool[Decision]()
+        # Batches reorder the examples, and keep only their labels.
+        numbered = (
+            example._replace(label=(number, example.texts, example.label))
+            for number, example in enumerate(self.examples)
+        )
         model.on_progress(0, len(self.examples), "examples")
-        for batch, labels in iter_batches(self.examples, self.chunk_size):
+        for batch, labels in iter_batches(numbered, self.chunk_size):
             output = model.forward(batch.inputs)
             if output.kind != "words":
                 on_output(batch, output)
-            for row, label in enumerate(labels):
-                scores_N = self._score_example(output.get_example(row), label, batch, row)
-                sums.append(float(scores_N.double().sum()))
-                counts.append(label if self.objective == "regression" else len(scores_N))
+            for row, (number, texts, label) in enumerate(labels):
+                if isinstance(self.objective, Classes):
+                    values = self.objective.decide(output.get_example(row), label)
+                    decisions.append(Decision(number, texts, *values))
+                elif self.objective == "regression":
+                    sums.append(float(output.get_example(row).double().sum()))
+                    counts.append(label)
+                else:
+                    nll_N = compute_example_nll(output.get_example(row), batch, row)
+                    sums.append(float(nll_N.double().sum()))
+                    counts.append(len(nll_N))
             del output  # before the next batch runs
-            model.on_progress(len(sums), len(self.examples), "examples")
-        return np.array(sums), np.array(counts)
-
-    def _score_example(
-        self, logits: Tensor, label: Any, batch: CalibrationBatch, row: int
-    ) -> Tensor:
-        """Return the NLL of each token, the predicted score, or whether each label is right."""
-        if self.objective == "language modeling":
-            return compute_example_nll(logits, batch, row)
-        logits = logits.float().cpu()
-        if self.objective == "regression":
-            return logits.flatten()
-        labels_N = torch.tensor(label).reshape(-1)
-        if self.objective == "multi-label":
-            return ((logits.flatten() > 0) == labels_N).float()
-        return (logits.argmax(-1) == labels_N)[labels_N != IGNORE_INDEX].float()
+            model.on_progress(len(sums) + len(decisions), len(self.examples), "examples")
+        return np.array(sums), np.array(counts), decisions

@@ -27,7 +27,8 @@ from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.loading.tokenizers import read_tokenizer
 from mlscale.quant.quantize.rows import TaskKind, TaskTable
 from mlscale.quant.quantize.tasks.base import EvalTask, TaskModel
-from mlscale.quant.quantize.tasks.changes import compare_ratios
+from mlscale.quant.quantize.tasks.changed_examples import ChangedExample
+from mlscale.quant.quantize.tasks.changes import bound_unchanged, compare_ratios
 from mlscale.quant.quantize.tasks.folders import hash_files
 from mlscale.quant.quantize.tasks.transcripts import list_recordings
 
@@ -97,12 +98,19 @@ class SpeechTask(EvalTask[list[str]]):
     def compare(self, before: list[str], quantized: TaskModel) -> TaskTable:
         """Count both models' word errors against the transcripts, or else the original's."""
         references = self._recordings.transcripts or before
-        old_N, new_N = (
-            count_word_errors(references, hypotheses)
-            for hypotheses in (before, self._transcribe_all(quantized))
-        )
+        after = self._transcribe_all(quantized)
+        old_N, new_N = (count_word_errors(references, hypotheses) for hypotheses in (before, after))
+        given = self._recordings.transcripts or [""] * len(before)
+        self.changed_examples = [
+            ChangedExample((name,), expected, old, new)
+            for name, expected, old, new in zip(
+                self._recordings.names, given, before, after, strict=True
+            )
+            if old != new
+        ]
         words_N = np.array([len(normalize_transcript(text).split()) for text in references], float)
-        return self.make_table([compare_ratios("word error rate", old_N, new_N, words_N)])
+        row = compare_ratios("word error rate", old_N, new_N, words_N)
+        return self.make_table([bound_unchanged(row)])
 
     def _transcribe_all(self, model: TaskModel) -> list[str]:
         names = self._recordings.names

@@ -56,7 +56,7 @@ def describe_metric(table: Mapping[str, Any], row: Mapping[str, Any]) -> str:
 
 def describe_task(table: Mapping[str, Any]) -> str:
     """Say in one sentence how the main metric changes, and whether the examples can show that."""
-    (row, style), *others = list_styled_rows(table)
+    row, style = list_styled_rows(table)[0]
     before, after = (format_value(row, style, key) for key in ("before", "after"))
     sample = describe_sample(table, row)
     subject = f"On {sample}, the" if sample else "The task"
@@ -68,13 +68,8 @@ def describe_task(table: Mapping[str, Any]) -> str:
     )
     if Difference("", row["change"], row["ci95"]).sign == 0:
         text += ", which is not significant"
-    if table["kind"] == "function":
-        if not sample:
-            text += "; for a confidence interval, return one value per example"
-    elif others:
-        other, other_style = others[0]
-        items = "greedy answers" if table["kind"] == "chat" else "nearest neighbors"
-        text += f", and {format_value(other, other_style, 'after')} of the {items} stay the same"
+    if table["kind"] == "function" and not sample:
+        text += "; for a confidence interval, return one value per example"
     if sample and row["texts"] < MIN_PREDICTIONS:
         text += "; these are too few examples to rely on"
     return text

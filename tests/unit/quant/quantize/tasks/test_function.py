@@ -131,7 +131,7 @@ def test_function_task_accepts_numbers_mappings_and_values(expression, measured,
 
 
 def test_function_task_pairs_shuffled_examples():
-    assert evaluate("[random.random() + float(torch.rand(())) for _ in range(9)]")["ci95"] == (0, 0)
+    assert evaluate("[random.random() + float(torch.rand(())) for _ in range(9)]")["change"] == 0
 
 
 @pytest.mark.parametrize(

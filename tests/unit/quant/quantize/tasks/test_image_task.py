@@ -39,6 +39,10 @@ def test_image_task_has_the_accuracy_of_the_original_and_the_export():
     assert table["before"] == (before == labels).double().mean()
     assert result.metrics["task_accuracy"].value == (after == labels).double().mean()
     assert result.metrics["task_top1"].value == pytest.approx((before == after).double().mean())
+    _, *changed = Path("run/changed_examples.csv").read_text().splitlines()
+    assert [Path("val", row.partition(",")[0]) for row in changed] == [
+        path for path, old, new in zip(paths, before, after, strict=True) if old != new
+    ]
     assert result.answer.startswith("On 45 task images, the accuracy changes by")
 
 

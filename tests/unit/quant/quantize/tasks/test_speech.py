@@ -1,5 +1,6 @@
 """Tests for `--task` with recordings."""
 
+import csv
 from pathlib import Path
 
 import numpy as np
@@ -40,6 +41,9 @@ def test_speech_task_has_the_word_error_rate_of_whole_recordings(has_transcripts
     expected = [jiwer.wer(references, hypotheses) for hypotheses in (before, after)]
     assert [table["before"], table["after"]] == pytest.approx(expected)
     assert table["change"] != 0
+    with Path("run/changed_examples.csv").open() as file:
+        changed = [(row["input"], row["quantized"].lower()) for row in csv.DictReader(file)]
+    assert changed == [(f"{i}.wav", text) for i, text in enumerate(after) if text != before[i]]
 
 
 @pytest.mark.slow

@@ -201,7 +201,7 @@ def test_taggers_and_multi_label_classifiers_are_scored_per_label(make_model, tm
 def test_masked_lm_is_scored_on_masked_tokens_and_other_heads_are_rejected(make_model, tmp_path):
     checkpoint = make_bert_checkpoint(make_model, tmp_path, "ForMaskedLM")
     _, perplexity = evaluate_rows(checkpoint, [{"text": "a b c " * 15}])
-    ((inputs, _, targets),) = read_task(tmp_path / "task.jsonl", checkpoint, 64).examples
+    ((inputs, _, targets, _),) = read_task(tmp_path / "task.jsonl", checkpoint, 64).examples
     assert checkpoint.tokenizer.mask_token_id in inputs["input_ids"]
     loss = checkpoint.model(inputs["input_ids"][None], labels=targets[None]).loss
     assert perplexity == pytest.approx(float(loss.exp()), rel=1e-4)

@@ -1,5 +1,6 @@
 """Tests for `--task` with plain text, conversations and embedding models."""
 
+import csv
 import json
 from pathlib import Path
 
@@ -30,15 +31,16 @@ def compute_perplexity(model, pairs):
     return float((torch.stack(losses) @ torch.tensor(counts).float() / sum(counts)).exp())
 
 
-def test_plain_text_has_one_example_per_line():
+def test_plain_text_is_scored_as_running_text():
     original = save_text_model("LlamaForCausalLM")
     lines = ['" w1 , w2', "w3 , w4 , w5 ; w6", *make_texts(6)]
     Path("diary.txt").write_text("\r\n\r\n".join([*lines, "w7"]))
     table = quantize(task="diary.txt", seq_len=32).tables["task"]
-    pairs = [(encode(line), encode(line)) for line in lines]
+    pairs = [(ids, ids) for ids in encode(" ".join([*lines, "w7"])).split(32, dim=1)]
     expected = [compute_perplexity(model, pairs) for model in (original, load_quantized("run"))]
     assert [table["before"], table["after"]] == pytest.approx(expected, rel=1e-4)
-    assert table["texts"] == 9
+    assert table["texts"] == len(pairs) > 1
+    assert not Path("run/changed_examples.csv").exists()
 
 
 @pytest.mark.parametrize(
@@ -78,6 +80,10 @@ def test_chat_task_scores_answers_and_compares_greedy_ones(monkeypatch):
     num_same = sum(answer(original, turns[:3]) == answer(exported, turns[:3]) for turns in chats)
     assert 0 < num_same < 12
     assert result.metrics["task_answer_agreement"].value == num_same / 12
+    with Path("run/changed_examples.csv").open() as file:
+        changed = list(csv.DictReader(file))
+    assert len(changed) == 12 - num_same
+    assert all(row["input"].endswith("<assistant>") for row in changed)
     assert "perplexity of the answers" in result.answer
     assert "too few" in result.answer
 
