@@ -170,6 +170,7 @@ def _to_run_result(document: Mapping[str, Any], path: Path | None) -> RunResult:
             ci95=(metric["ci95"][0], metric["ci95"][1]) if metric["ci95"] else None,
             failed_seeds=metric.get("failed_seeds", 0),
             higher_is_better=metric.get("higher_is_better"),
+            missing=tuple(metric.get("missing", ())),
         )
         for name, metric in document["metrics"].items()
     }

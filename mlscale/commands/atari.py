@@ -91,6 +91,23 @@ def _list_scored_games(document: Mapping[str, Any]) -> list[str]:
     return list(*game_sets) if len(game_sets) == 1 else sorted(map(",".join, game_sets))
 
 
+def _list_protocols(document: Mapping[str, Any]) -> list[str] | None:
+    """Return the protocols, modes and difficulties of the scored episodes, if any is known."""
+    conditions = {
+        f"{name} {value}"
+        for agent in document["tables"]["agents"]
+        for row in agent["games"]
+        for name, value in row["episode_records"].items()
+        if name in ("protocol", "mode", "difficulty")
+    }
+    return sorted(conditions) or None
+
+
+def _identify_scored_inputs(document: Mapping[str, Any]) -> list[object]:
+    origins = [row["origin"] for row in document["tables"]["agents"]]
+    return [*origins, document["config"].get("file"), document["config"].get("agents")]
+
+
 def _list_study_names(config: Mapping[str, Any]) -> dict[str, list[str]]:
     games = [game.rom_id for game in parse_games(config["games"])]
     if len(config["agents"]) == 1:
@@ -152,10 +169,12 @@ SCORE_METRICS = MetricSet(
     details=_GAME_SCORES,
     placeholders=_list_game_names,
     lower=(*_OPTIMALITY_GAPS, *prefix_names("{agent}/", *_OPTIMALITY_GAPS)),
-    conditions=_SCORING_CONDITIONS,
+    # Score tables do not state their protocol, and are comparable with any result.
+    conditions=_SCORING_CONDITIONS | {"evaluation": (_list_protocols, "study")},
     worst_values=at_least_zero("records_broken", "{agent}/records_broken"),
     synonyms=_SYNONYMS,
-    evaluated_model=lambda document: [row["origin"] for row in document["tables"]["agents"]],
+    evaluated_model=_identify_scored_inputs,
+    read_episodes="mlscale.rl.atari.metrics.episode_samples:read_episode_samples",
 )
 EVAL_METRICS = replace(
     SCORE_METRICS,
@@ -164,7 +183,6 @@ EVAL_METRICS = replace(
     | _EMULATOR_CONDITIONS
     | read_conditions("protocol", "environments"),
     evaluated_model=_list_evaluated_policies,
-    read_episodes="mlscale.rl.atari.metrics.episode_samples:read_episode_samples",
 )
 TRAIN_METRICS = MetricSet(
     higher=("mean_return", "final_return", "best_return"),

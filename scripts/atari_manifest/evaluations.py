@@ -14,6 +14,7 @@ from mlscale.core.runs.stored import StoredRun, read_run
 from mlscale.core.statistics.intervals import mean_interval
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.emulator_build import read_build
+from mlscale.rl.atari.evaluated_weights import get_policy_id
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -95,7 +96,7 @@ def read_evaluations(path: Path) -> list[GameEvaluation]:
     records = stored.read_records()
     evaluations = []
     for game, weight_info in weights.items():
-        episodes = _collect_episodes(records, game, stored)
+        episodes = _collect_episodes(records, game, get_policy_id(weight_info["sha256"]), stored)
         evaluations.append(
             GameEvaluation(
                 stored=stored,
@@ -109,7 +110,7 @@ def read_evaluations(path: Path) -> list[GameEvaluation]:
 
 
 def _collect_episodes(
-    records: list[dict[str, Any]], game: str, stored: StoredRun
+    records: list[dict[str, Any]], game: str, policy: str, stored: StoredRun
 ) -> list[dict[str, Any]]:
     config: Mapping[str, Any] = stored.config
     seeds = range(config["seed"], config["seed"] + config["seeds"])
@@ -117,7 +118,7 @@ def _collect_episodes(
         (record["seed"], record["episode"]): record
         for record in records
         if record["game"] == game
-        and "policy" not in record  # from an evaluation of several runs in the same directory
+        and record.get("policy", policy) == policy  # The directory may have other weights' too.
         and record["seed"] in seeds
         and record["episode"] < config["episodes"]
     }

@@ -10,8 +10,9 @@ from mlscale.commands.check_config import CheckConfig
 from mlscale.core.runs.results import Result, build_result_document
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari.config import ScoringOptions
+from mlscale.rl.atari.episode_record import EpisodeRecord
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.scoring import (
-    AgentRuns,
     build_agent_row,
     collect_aggregate_metrics,
     describe_scoring_options,
@@ -36,11 +37,16 @@ def make_document(result, seed=0, **config):
 def make_evaluation(episodes, seed=0, policy="same"):
     """Score the (seeds, episodes) or (episodes,) raw scores of each game, as `atari eval` does."""
     by_seed = {game: np.atleast_2d(scores).astype(float) for game, scores in episodes.items()}
-    means = {game: scores.mean(axis=1) for game, scores in by_seed.items()}
-    agent = build_agent_row(AgentRuns(agent="mine", scores=means, origin=""), OPTIONS, REFERENCE)
-    for row in agent["games"]:
-        scores = by_seed[row["game"]]
-        row |= {"episode_scores": scores.tolist(), "policies": [policy] * len(scores)}
+    records = {
+        game: [
+            [EpisodeRecord(game=game, score=x, episode=k, policy=policy) for k, x in enumerate(run)]
+            for run in scores.tolist()
+        ]
+        for game, scores in by_seed.items()
+    }
+    agent = build_agent_row(
+        AgentRuns(agent="mine", episodes=records, origin=""), OPTIONS, REFERENCE
+    )
     tables = {"agents": [agent]}
     protocol = describe_scoring_options(OPTIONS, REFERENCE)
     metrics = collect_aggregate_metrics(tables)

@@ -20,6 +20,7 @@ from mlscale.core.system.private_names import make_private_filter
 from mlscale.core.system.safe_text import escape_control_chars
 
 MAX_LISTED_FAILURES = 3
+MAX_LISTED_PASSES = 4
 _INVALID_XML_CHARS = {0xFFFE: "\\ufffe", 0xFFFF: "\\uffff"}
 
 
@@ -38,7 +39,44 @@ def format_change(value: float | None, reference: float | None) -> str:
 
 
 def summarize_gates(gates: Sequence[GateOutcome]) -> Iterator[SummaryBlock]:
-    """Yield a table of gates and the number that passed. Intervals go below their values."""
+    """Yield a table of gates and the number that passed. Baseline gates that pass get one line."""
+    passed = [gate for gate in gates if gate["kind"] == "baseline" and gate["passed"]]
+    listed = [gate for gate in gates if gate["kind"] != "baseline" or not gate["passed"]]
+    if listed:
+        yield _build_table(listed)
+    if passed:
+        yield from _summarize_passed(passed)
+    if any("detectable_drop" in gate for gate in gates):
+        yield f"An unchanged model fails about {FALSE_ALARM_RATE:.0%} of such checks, or fewer."
+        yield f"A drop of the detectable size fails about {POWER:.0%} of them, or more."
+    elif any(gate["ci95"] or gate.get("baseline_ci95") for gate in listed):
+        yield "95% confidence intervals are in brackets; gates compare the values."
+    yield f"{sum(gate['passed'] for gate in gates)} of {format_count(len(gates), 'gate')} passed"
+
+
+def _summarize_passed(gates: Sequence[GateOutcome]) -> Iterator[str]:
+    """Name the metrics that are as good as their baseline, and the extremes among them."""
+
+    def get_fraction(amount: float | None, gate: GateOutcome) -> float:
+        return amount / abs(gate["baseline"]) if amount and gate["baseline"] else 0.0
+
+    def get_worsening(gate: GateOutcome) -> float:
+        change = get_fraction((gate["value"] or 0) - (gate["baseline"] or 0), gate)
+        return -change if gate["operator"] == ">=" else change
+
+    names = format_truncated_list([gate["metric"] for gate in gates], MAX_LISTED_PASSES)
+    yield escape_control_chars(f"within the tolerance of the baseline, or better: {names}")
+    if get_worsening(worst := max(gates, key=get_worsening)) > 0:
+        change = format_change(worst["value"], worst["baseline"])
+        yield escape_control_chars(f"largest change for the worse: {worst['metric']} {change}")
+    if noisy := [gate for gate in gates if "detectable_drop" in gate]:
+        least = max(noisy, key=lambda gate: get_fraction(gate["detectable_drop"], gate))
+        drop = _format_detectable_drop(least)
+        yield escape_control_chars(f"largest detectable drop: {least['metric']} {drop}")
+
+
+def _build_table(gates: Sequence[GateOutcome]) -> TextTable:
+    """Tabulate gates, with intervals below their values."""
     has_baseline = any(gate["kind"] == "baseline" for gate in gates)
     has_noise = any("detectable_drop" in gate for gate in gates)
     headers = ["value", "required"]
@@ -52,13 +90,7 @@ def summarize_gates(gates: Sequence[GateOutcome]) -> Iterator[SummaryBlock]:
         verdict = StyledText("pass", "green") if gate["passed"] else StyledText("FAIL", "bold red")
         cells += [""] * (len(headers) - len(cells))
         table.add_row(verdict, escape_control_chars(gate["metric"]), *cells)
-    yield table
-    if has_noise:
-        yield f"An unchanged model fails about {FALSE_ALARM_RATE:.0%} of such checks, or fewer."
-        yield f"A drop of the detectable size fails about {POWER:.0%} of them, or more."
-    elif any(gate["ci95"] or gate.get("baseline_ci95") for gate in gates):
-        yield "95% confidence intervals are in brackets; gates compare the values."
-    yield f"{sum(gate['passed'] for gate in gates)} of {format_count(len(gates), 'gate')} passed"
+    return table
 
 
 def _format_cells(gate: GateOutcome, *, shows_intervals: bool) -> list[str]:

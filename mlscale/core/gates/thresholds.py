@@ -18,6 +18,7 @@ from mlscale.core.system.shell import quote_argument
 
 OPERATORS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
 MAX_LISTED_METRICS = 60
+MAX_LISTED_MISSING = 10
 _SCALES = {"": Decimal(1), "%": Decimal("0.01"), "k": Decimal(1_000), "M": Decimal(1_000_000)}
 # The last operator counts, because a metric's name may contain any character.
 _EXPRESSION = re.compile(r"(.*)(>=|<=|>(?!=)|<(?!=))([^<>]*)", re.DOTALL)
@@ -103,6 +104,8 @@ def evaluate_gate(gate: Gate, metrics: Mapping[str, Any], status: str) -> GateOu
         reason = "the metric has no finite value"
     elif num_failed := metric.get("failed_seeds"):
         reason = f"{format_count(num_failed, 'seed')} diverged or gave no result"
+    elif missing := metric.get("missing"):
+        reason = f"the value omits {format_truncated_list(missing, MAX_LISTED_MISSING)}"
     elif not OPERATORS[gate.operator](value, gate.threshold):
         shown, required = format_distinct(value, gate.threshold)
         reason = f"{shown} is not {gate.operator} {required}"

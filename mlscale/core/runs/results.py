@@ -23,6 +23,8 @@ class Metric:
         ci95: Bounds of the 95% confidence interval, or None if there is none.
         failed_seeds: Number of seeds that diverged or gave no result, and that the value omits. A
             gate on the metric fails unless this is 0.
+        missing: Names of the requested parts that an aggregate omits, such as games without
+            scores. A gate on the metric fails unless there are none.
         higher_is_better: The direction of a custom task's metric, if the task declares it.
 
     Example:
@@ -38,6 +40,7 @@ class Metric:
     ci95: tuple[float, float] | None = None
     failed_seeds: int = 0
     higher_is_better: bool | None = None
+    missing: tuple[str, ...] = ()
 
 
 class GateOutcome(TypedDict):
@@ -142,6 +145,8 @@ def _metric_to_json(metric: Metric) -> dict[str, Any]:
     document = {"value": metric.value, "ci95": interval, "n": metric.n, "unit": metric.unit}
     if metric.failed_seeds:
         document["failed_seeds"] = metric.failed_seeds
+    if metric.missing:
+        document["missing"] = list(metric.missing)
     if metric.higher_is_better is not None:
         document["higher_is_better"] = metric.higher_is_better
     cleaned: dict[str, Any] = to_jsonable(document)

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from mlscale.core.report.answers import format_estimate, join_sentences
-from mlscale.core.report.numbers import format_count, format_percent
+from mlscale.core.errors import format_truncated_list
+from mlscale.core.report.answers import format_estimate, format_names, join_sentences
+from mlscale.core.report.numbers import format_count, format_headline, format_percent
 from mlscale.core.report.summary import Document, SummaryBlock
-from mlscale.rl.atari.episode_notes import count_truncated_episodes
+from mlscale.rl.atari.episode_notes import get_variant
+from mlscale.rl.atari.games import find_game
+from mlscale.rl.atari.metrics.origins import is_own_agent
 from mlscale.rl.atari.metrics.rows import AgentScoreRow
 from mlscale.rl.atari.metrics.scales import ScoreScale, get_metric_scales
 from mlscale.rl.atari.metrics.verdict import Verdict
 from mlscale.rl.atari.report.labels import shorten_agent_labels
+from mlscale.rl.atari.report.tables import get_shown_aggregate, has_truncation_mark
 from mlscale.rl.atari.terminal import (
     describe_environments,
     summarize_checkpoints,
@@ -21,6 +25,8 @@ from mlscale.rl.atari.terminal import (
 )
 
 MAX_BRIEF_GAMES = 12
+MAX_NAMED_GAMES = 15
+MAX_AGENTS_WITH_CAVEATS = 3
 
 
 def answer_scores(document: Document) -> str:
@@ -29,23 +35,96 @@ def answer_scores(document: Document) -> str:
         return ""
     scale = get_metric_scales(document["config"]["metric"])[0]
     agents: list[AgentScoreRow] = shorten_agent_labels(document["tables"])["agents"]
-    agents = [agent for agent in agents if _list_scored_games(agent, scale)]
-    if not agents:
-        return f"None of the games has a score of the {scale.full} to compare with."
-    is_single = len(agents) == 1
-    text = _describe_agent(agents[0], scale) if is_single else _describe_agents(agents, scale)
-    return join_sentences(text.removesuffix("."))
+    scored = [agent for agent in agents if _list_scored_games(agent, scale)]
+    if len(scored) == 1:
+        text, comment = _describe_agent(scored[0], scale)
+    elif scored:
+        text, comment = _describe_agents(scored, scale)
+    elif len(agents) == 1 and len(rows := agents[0]["games"]) == 1 and get_variant(rows[0]):
+        score = format_headline(rows[0]["score"])
+        text = f"The agent '{_get_name(agents[0])}' scores {score} points in {rows[0]['name']}"
+        comment = ""
+    else:
+        text, comment = f"None of the games has a score of the {scale.full} to compare with", ""
+    return join_sentences(text, _describe_caveats(agents, is_subject=len(agents) == 1) or comment)
 
 
 def answer_comparison(document: Document) -> str:
-    """Say which agent is better, or that the data cannot tell."""
+    """Say which agent is better, or that the data cannot tell. The user's agents come first."""
     tables = document["tables"]
     if "verdict" not in tables:
         return answer_scores(document)
-    verdict: Verdict | None = tables["verdict"]
-    if verdict is None:
-        return "The data cannot tell which agent is better, because no game has scores of all."
-    return join_sentences(*_describe_verdict(verdict, len(tables["agents"])))
+    agents: list[AgentScoreRow] = tables["agents"]
+    own = [agent for agent in agents if is_own_agent(str(agent["origin"]))]
+    verdict: Verdict | None = tables.get("own_verdict", tables["verdict"])
+    if len(own) == 1:
+        text, comment = _describe_standing(own[0], [item for item in agents if item is not own[0]])
+    elif verdict is None:
+        text = "The data cannot tell which agent is better, because no game has scores of all"
+        comment = ""
+    else:
+        text, comment = _describe_verdict(verdict, len(own or agents))
+    if caveats := _describe_caveats(agents, is_subject=False):
+        comment = f"{comment}; {caveats[0].lower()}{caveats[1:]}" if comment else caveats
+    return join_sentences(text, comment)
+
+
+def _describe_caveats(agents: Sequence[AgentScoreRow], *, is_subject: bool) -> str:
+    """Name the missing games, truncated episodes and other modes behind the agents' scores.
+
+    `is_subject` is whether the previous sentence is about the only agent.
+    """
+    clauses = []
+    for agent in agents:
+        owner = "" if is_subject else f" of {agent['agent']}"
+        if missing := [find_game(game).display_name for game in agent.get("missing_games", ())]:
+            names = format_truncated_list(missing, MAX_NAMED_GAMES)
+            clauses.append(f"scores{owner} are missing for {names}")
+    clauses = [format_truncated_list(clauses, MAX_AGENTS_WITH_CAVEATS, "; ")] if clauses else []
+    truncated = [
+        (agent["agent"], row["game"])
+        for agent in agents
+        for row in agent["games"]
+        if has_truncation_mark(row)
+    ]
+    if truncated:  # In Skiing, a truncated episode can exceed the record.
+        owner = "" if is_subject else f" of {format_names(list(dict(truncated)))}"
+        games = format_count(len({game for _, game in truncated}), "game")
+        clauses.append(f"episodes{owner} ended before game over in {games}")
+    rows = [row for agent in agents for row in agent["games"] if get_variant(row)]
+    if variants := sorted({f"{row['name']} ({get_variant(row)})" for row in rows}):
+        clauses.append(f"no record applies to {format_names(variants)}")
+    text = "; ".join(clauses)
+    return text[:1].upper() + text[1:]
+
+
+def _describe_standing(agent: AgentScoreRow, others: Sequence[AgentScoreRow]) -> tuple[str, str]:
+    """Place the user's only agent among published ones, which have no seeds to give intervals."""
+    scores = {row["game"]: row["score"] for row in agent["games"] if not get_variant(row)}
+    margins_by_name = {
+        other["agent"]: margins
+        for other in others
+        if (
+            margins := [
+                scores[r["game"]] - r["score"] for r in other["games"] if r["game"] in scores
+            ]
+        )
+    }
+    if not margins_by_name:
+        return f"{agent['agent']} shares no game with the other agents", ""
+    comment = "With fewer than three seeds, the data cannot tell which agent is better"
+    names_by_relation: dict[str, list[str]] = {"ahead of": [], "level with": [], "behind": []}
+    for name, margins in margins_by_name.items():
+        ahead = sum(margin > 0 for margin in margins)
+        behind = sum(margin < 0 for margin in margins)
+        if len(margins_by_name) == 1:
+            games = format_count(len(margins), "common game")
+            lead = f"is ahead of {name} in {ahead} of {games}, and behind in {behind}"
+            return f"{agent['agent']} {lead}", comment
+        relation = "level with" if ahead == behind else "ahead of" if ahead > behind else "behind"
+        names_by_relation[relation].append(name)
+    parts = [f"{text} {format_names(names)}" for text, names in names_by_relation.items() if names]
+    return f"By the number of games won, {agent['agent']} is {', and '.join(parts)}", comment
 
 
 def _describe_verdict(verdict: Verdict, num_agents: int) -> tuple[str, str]:
@@ -79,49 +158,48 @@ def _list_scored_games(agent: AgentScoreRow, scale: ScoreScale) -> list[str]:
 
 
 def _format_aggregate(agent: AgentScoreRow, scale: ScoreScale, statistic: str) -> str:
-    aggregate = agent["aggregates"][f"{scale.name}_{statistic}"]
+    aggregate = get_shown_aggregate(agent, f"{scale.name}_{statistic}")
     text = format_percent(aggregate["value"])
     if aggregate["ci95"]:
         text += f" (95% CI {' to '.join(map(format_percent, aggregate['ci95']))})"
     return text
 
 
-def _describe_agent(agent: AgentScoreRow, scale: ScoreScale) -> str:
+def _get_name(agent: AgentScoreRow) -> str:
+    return agent.get("full_name", agent["agent"])
+
+
+def _describe_agent(agent: AgentScoreRow, scale: ScoreScale) -> tuple[str, str]:
     games = _list_scored_games(agent, scale)
     median = _format_aggregate(agent, scale, "median")
     # The name may be any word, such as that of scores.csv, so it is not the subject.
-    name = agent.get("full_name", agent["agent"])
-    text = f"The agent '{name}' reaches {median} of the {scale.full}"
+    text = f"The agent '{_get_name(agent)}' reaches {median} of the {scale.full}"
     if len(games) == 1:
-        text += f" in {games[0]}, where random play is 0%."
+        text += f" in {games[0]}, where random play is 0%"
     else:
         mean = _format_aggregate(agent, scale, "mean")
         cap = ", with each game capped at 200%" if scale.name == "saber" else ""
-        text += f" in the median of {len(games)} games, and {mean} on average{cap}."
-    truncated = [row for row in agent["games"] if count_truncated_episodes(row)]
-    if truncated:  # In Skiing, a truncated episode can exceed the record.
-        return f"{text} Episodes ended before game over in {format_count(len(truncated), 'game')}."
+        text += f" in the median of {len(games)} games, and {mean} on average{cap}"
     if scale.name == "hns":
-        return text
+        return text, ""
     num_records = sum(bool(row["record_broken"]) for row in agent["games"])
-    records = format_count(num_records, "record") if num_records else "no record"
-    return f"{text} It reaches {records}."
+    return text, f"It reaches {format_count(num_records, 'record') if num_records else 'no record'}"
 
 
-def _describe_agents(agents: list[AgentScoreRow], scale: ScoreScale) -> str:
+def _describe_agents(agents: list[AgentScoreRow], scale: ScoreScale) -> tuple[str, str]:
     key = f"{scale.name}_median"
     ranked = sorted(agents, key=lambda agent: agent["aggregates"][key]["value"] or 0)
     lowest, highest = (
         f"{_format_aggregate(agent, scale, 'median')} for {agent['agent']}"
         for agent in (ranked[0], ranked[-1])
     )
-    text = f"Relative to the {scale.full}, the median score ranges from {lowest} to {highest}."
+    text = f"Relative to the {scale.full}, the median score ranges from {lowest} to {highest}"
     if len({agent["aggregates"][key]["value"] for agent in agents}) == 1:
         median = format_percent(ranked[0]["aggregates"][key]["value"])
-        text = f"Every agent has a median score of {median} of the {scale.full}."
+        text = f"Every agent has a median score of {median} of the {scale.full}"
     if len({tuple(_list_scored_games(agent, scale)) for agent in agents}) > 1:
-        return f"{text} The agents were scored on different games."
-    return text
+        return text, "The agents were scored on different games"
+    return text, ""
 
 
 def suggest_comparison(document: Document, run_path: Path) -> tuple[str, list[str]] | None:
@@ -151,6 +229,7 @@ def summarize_eval_briefly(document: Document) -> Iterator[SummaryBlock]:
         yield f"the {half} highest and {half} lowest of {len(scored)} games:"
         games = scored[:half] + scored[-half:]
     yield from summarize_game_scores({**agent, "games": games}, scale)
-    yield f"{scale.title}: 0% is random play, and 100% is the {scale.full}"
+    if scored:
+        yield f"{scale.title}: 0% is random play, and 100% is the {scale.full}"
     yield f"protocol: {document['protocol']['name']}"
     yield from describe_environments(document["protocol"])

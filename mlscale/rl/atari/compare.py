@@ -8,8 +8,6 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-import numpy as np
-
 from mlscale.core.data.reader_flags import replace_flags, replace_flags_in_errors
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.report.numbers import format_count
@@ -20,11 +18,15 @@ from mlscale.rl.atari.agents.files import COMPARE_POLICIES_HINT
 from mlscale.rl.atari.agents.registry import find_builtin_agent, list_runnable_agents
 from mlscale.rl.atari.config import CompareConfig, ScoreConfig
 from mlscale.rl.atari.games import parse_games
-from mlscale.rl.atari.metrics.scoring import AgentRuns, filter_games
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns, filter_games
+from mlscale.rl.atari.metrics.origins import (
+    EVALUATED_ORIGIN_PREFIX,
+    PUBLISHED_ORIGIN_PREFIX,
+    is_own_agent,
+)
+from mlscale.rl.atari.metrics.published_baselines import load_published_runs
 from mlscale.rl.atari.published import (
-    PublishedAgent,
     find_published_agent,
-    get_published_scores,
     is_published_agent,
     load_published_agents,
 )
@@ -32,11 +34,8 @@ from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report.labels import format_label_list
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
 from mlscale.rl.atari.scores.pooling import MERGE_HINT
-from mlscale.rl.atari.scores.recorded_games import find_recorded_files
-from mlscale.rl.atari.scores.sources import is_score_file
 from mlscale.rl.atari.scores.table import read_scores
-from mlscale.rl.atari.stored_agents import load_stored_agents
-from mlscale.rl.atari.stored_scores import STORED_ORIGIN_SUFFIX, load_stored_runs
+from mlscale.rl.atari.stored_scores import load_stored_runs
 
 MERGE_IN_SCORE_HINT = (
     "to combine evaluations as the training runs of one agent, run `mlscale atari score DIR "
@@ -54,11 +53,9 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
     agents = [agent for name in config.agents for agent in load_agent_scores(name, run, config)]
     _check_unique_names(agents)
     agents = filter_games(agents, config.games) if config.games else _match_own_games(agents, run)
-    if any(agent.origin.startswith("published") for agent in agents):
+    if any(agent.origin.startswith(PUBLISHED_ORIGIN_PREFIX) for agent in agents):
         run.note(PROTOCOL_MISMATCH_NOTE)
-    origins = {
-        agent.origin for agent in agents if agent.origin.startswith("evaluated with protocol")
-    }
+    origins = {agent.origin for agent in agents if agent.origin.startswith(EVALUATED_ORIGIN_PREFIX)}
     if len(origins) > 1:
         run.note(f"the evaluations used different settings: {'; '.join(sorted(origins))}")
     title = format_label_list([agent.agent for agent in agents], " vs. ")
@@ -70,13 +67,13 @@ def _match_own_games(agents: list[AgentRuns], run: Run) -> list[AgentRuns]:
 
     A mean over the whole benchmark says nothing next to a mean over a few games.
     """
-    own_games = {game for agent in agents if not _is_reference(agent) for game in agent.scores}
+    own_games = {game for agent in agents if is_own_agent(agent.origin) for game in agent.scores}
     matched = []
     restricted = []
     for agent in agents:
         shared = own_games & agent.scores.keys()
-        if _is_reference(agent) and 0 < len(shared) < len(agent.scores):
-            matched += filter_games([agent], ",".join(shared))
+        if not is_own_agent(agent.origin) and 0 < len(shared) < len(agent.scores):
+            matched.append(agent.select_games(shared))
             restricted.append(agent.agent)
         else:
             matched.append(agent)
@@ -86,10 +83,6 @@ def _match_own_games(agents: list[AgentRuns], run: Run) -> list[AgentRuns]:
             f"{format_count(len(own_games), 'game')} of your own agents; --games atari57 uses all"
         )
     return matched
-
-
-def _is_reference(agent: AgentRuns) -> bool:
-    return agent.origin.startswith("published: ") or agent.origin.endswith(STORED_ORIGIN_SUFFIX)
 
 
 def load_agent_scores(name: str, run: Run, options: CompareConfig) -> list[AgentRuns]:
@@ -114,11 +107,7 @@ def load_agent_scores(name: str, run: Run, options: CompareConfig) -> list[Agent
     if is_published_agent(name) and not (path / "result.json").exists():  # a run takes precedence
         return [load_published_runs(find_published_agent(name))]
     if path.is_dir():
-        if not (path / "result.json").exists() and (
-            any(map(is_score_file, path.rglob("*"))) or find_recorded_files(path)
-        ):
-            return read_score_file_agents(path, run, options)
-        return load_stored_agents(path, run)
+        return read_score_file_agents(path, run, options)
     if (entry := find_builtin_agent(name)) and entry.stored_scores:
         runs, notes = load_stored_runs(entry)
         for note in notes:
@@ -134,24 +123,13 @@ def load_agent_scores(name: str, run: Run, options: CompareConfig) -> list[Agent
     raise make_unknown_name_error("agent", name, choices, listing=listing)
 
 
-def load_published_runs(agent: PublishedAgent) -> AgentRuns:
-    """Load a published agent's score table as one run per game."""
-    return AgentRuns(
-        agent=agent.id,
-        scores={game: np.array([score]) for game, score in get_published_scores(agent).items()},
-        frames=agent.frames,
-        origin=f"published: {agent.paper}",
-        caveats=agent.caveats,
-    )
-
-
 def _check_unique_names(agents: list[AgentRuns]) -> None:
     names = [agent.agent for agent in agents]
     for name in names:
         if names.count(name) > 1:
             hint = "rename one agent with LABEL=NAME, e.g. first=RUN_DIRECTORY"
             origins = [agent.origin for agent in agents if agent.agent == name]
-            if all(origin.startswith("evaluated with protocol") for origin in origins):
+            if all(origin.startswith(EVALUATED_ORIGIN_PREFIX) for origin in origins):
                 hint += f"; or, {MERGE_IN_SCORE_HINT}"
             raise UserError(f"duplicate agent name {name!r}", hint)
 

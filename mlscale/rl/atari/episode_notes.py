@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from mlscale.core.runs.reporter import WarningNote
+from mlscale.rl.atari.episode_record import GAME_OVER, SCORE_CAP, describe_variant
 from mlscale.rl.atari.metrics.rows import EpisodeStats, GameScoreRow
 from mlscale.rl.atari.report.labels import format_label_list
 
@@ -13,7 +14,7 @@ TRUNCATION_NOTES = {
         "episodes timed out without a reward in {games}; stalling can score above a random policy"
     ),
     "frame cap": "episodes were truncated at the frame limit in {games}",
-    "score cap": (
+    SCORE_CAP: (
         "episodes were stopped by --stop-at-record in {games}; these scores are lower bounds"
     ),
     "wrapper": "episodes were truncated by a wrapper of the environment in {games}",
@@ -29,9 +30,24 @@ def count_truncated_episodes(stats: EpisodeStats) -> int:
     return sum(count for end, count in stats.get("ends", {}).items() if end in TRUNCATION_NOTES)
 
 
-def find_truncated_games(rows: Iterable[GameScoreRow]) -> frozenset[str]:
-    """Return the ROM IDs of the games with an episode that ended before game over."""
-    return frozenset(row["game"] for row in rows if count_truncated_episodes(row))
+def is_truncated(row: GameScoreRow) -> bool:
+    """Return whether a game's score includes an episode that ended before game over."""
+    if "ends" in row:
+        return count_truncated_episodes(row) > 0
+    return bool(set(list_field_values(row, "end")) - {GAME_OVER})
+
+
+def get_variant(row: GameScoreRow) -> str:
+    """Return the mode and difficulty of a game's row as a phrase, or "" for the default game."""
+    fields = row.get("episode_records", {})
+    return describe_variant(fields.get("mode"), fields.get("difficulty"))
+
+
+def list_field_values(row: GameScoreRow, name: str) -> list[str]:
+    """Return the distinct known values of a text field of a game's episodes."""
+    value = row.get("episode_records", {}).get(name)
+    values = [item for run in value for item in run] if isinstance(value, list) else [value]
+    return sorted(set(values) - {None})
 
 
 def describe_masked_actions(games: str, num_policy_actions: int) -> str:
@@ -74,6 +90,11 @@ def build_episode_notes(rows: Sequence[GameScoreRow]) -> Iterator[str]:
                     "--max-frames for a valid score"
                 )
             )
+    if variants := [f"{row['name']} ({text})" for row in rows if (text := get_variant(row))]:
+        yield (
+            f"only raw scores for {format_label_list(variants, max_length=80)}: world records, and "
+            "human and random scores, apply to the default mode and difficulty"
+        )
     inferred = {row["name"]: row["inferred_actions"] for row in rows if "inferred_actions" in row}
     if inferred:
         yield describe_inferred_actions(inferred)

@@ -30,11 +30,11 @@ from mlscale.rl.atari.agents.checkpoint_directory import (
 )
 from mlscale.rl.atari.agents.files import SB3_SUFFIX, WEIGHTS_SUFFIXES, find_file_format
 from mlscale.rl.atari.agents.registry import check_games_supported, choose_observation, find_agent
-from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.config import DEFAULT_NUM_ENVS, EvalConfig
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.evaluated_weights import (
     check_weights_unchanged,
+    get_policy_id,
     read_recorded_policies,
     save_weights_metadata,
 )
@@ -46,7 +46,10 @@ from mlscale.rl.atari.evaluation_scores import (
     score_evaluation,
 )
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game, parse_games
-from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
+from mlscale.rl.atari.metrics.published_baselines import (
+    load_published_runs,
+    score_published_baselines,
+)
 from mlscale.rl.atari.observations import ObservationSpec
 from mlscale.rl.atari.play.fire import resolve_fire_reset
 from mlscale.rl.atari.play.inline_emulator import supports_inline
@@ -77,7 +80,9 @@ from mlscale.rl.atari.scores.names import find_game_in_path
 from mlscale.rl.atari.stored_scores import describe_default_games, describe_long_episodes
 from mlscale.rl.atari.training_runs import (
     TrainingRun,
+    add_policy,
     has_several_runs_per_game,
+    is_in_study,
     load_training_runs,
     make_training_run_jobs,
 )
@@ -108,12 +113,18 @@ def run(config: EvalConfig, run: Run) -> Result:
     check_games_supported(games, entry.games, entry.name, entry.other_games)
     training_runs = [trained for trained in training_runs if trained.game in games]
     weights = {game: entry.weights[game] for game in games if game in entry.weights}
-    check_weights_unchanged(run, weights)
+    # A study's training runs continue when it gets more frames. Their episodes name the weights,
+    # so that those of earlier weights are not counted.
+    may_grow = bool(config.ckpt and weights) and all(map(is_in_study, config.ckpt))
+    if not may_grow:
+        check_weights_unchanged(run, weights)
 
     # One job per game and seed
     engine = _fit_engine(config, run, entry, observation, len(training_runs or games))
     fire = resolve_fire_reset(config.fire, entry, games, run)
-    grid = _make_grid(config, run, reference, entry, games, training_runs, fire=fire)
+    grid = _make_grid(
+        config, run, reference, entry, games, training_runs, fire=fire, may_grow=may_grow
+    )
     num_finished = sum(
         len(index_episodes(records, config)) for records in grid.group_records(run).values()
     )
@@ -184,6 +195,7 @@ def _make_grid(
     training_runs: Sequence[TrainingRun],
     *,
     fire: bool,
+    may_grow: bool,
 ) -> JobGrid:
     """Create one job per evaluation seed and game, or per evaluation seed and training run."""
     make_jobs = functools.partial(
@@ -197,6 +209,12 @@ def _make_grid(
     )
     if training_runs:
         jobs = make_training_run_jobs(training_runs, make_jobs)
+        recorded_policies = read_recorded_policies(run)
+    elif may_grow:
+        jobs = [
+            add_policy(job, get_policy_id(entry.weights[job.payload["game"]]["sha256"]))
+            for job in make_jobs(games, entry.checkpoints)
+        ]
         recorded_policies = read_recorded_policies(run)
     else:
         jobs = make_jobs(games, entry.checkpoints)
@@ -376,7 +394,7 @@ def _score_published(config: EvalConfig, run: Run, reference: ReferenceScores) -
     run.note(PROTOCOL_MISMATCH_NOTE)
     return build_scoring_result(
         run,
-        [dataclasses.replace(runs, scores={game: runs.scores[game] for game in chosen})],
+        [dataclasses.replace(runs, episodes={game: runs.episodes[game] for game in chosen})],
         config,
         reference,
         title=published.display_name,

@@ -26,7 +26,11 @@ def get_policy_id(sha256: str) -> str:
 def read_recorded_policies(run: Run) -> dict[str, str]:
     """Return the weights behind the episode records that do not name theirs, by game."""
     stored = _read_weights_metadata(run) if run.records else {}
-    return {game: get_policy_id(metadata["sha256"]) for game, metadata in stored.items()}
+    return {game: get_policy_id(_get_first_hash(metadata)) for game, metadata in stored.items()}
+
+
+def _get_first_hash(metadata: Mapping[str, Any]) -> str:
+    return str(metadata.get("first_sha256", metadata["sha256"]))
 
 
 def describe_lr_restarts(weights: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
@@ -43,14 +47,18 @@ def describe_lr_restarts(weights: Iterable[Mapping[str, Any]]) -> tuple[str, ...
 def save_weights_metadata(run: Run, weights: Weights) -> None:
     """Merge the per-game weights metadata into the run's `weights.json`.
 
-    Call this after `check_weights_unchanged` and before logging the first new episode.
+    Call this before logging the first new episode. If a game's weights have changed, as those of a
+    study can, `first_sha256` keeps the hash for the episode records that do not name theirs.
     """
-    if weights:
-        stored = _read_weights_metadata(run) if run.records else {}
-        run.write(
-            WEIGHTS_FILE,
-            to_json(stored | {game: dict(metadata) for game, metadata in weights.items()}) + "\n",
-        )
+    if not weights:
+        return
+    stored = _read_weights_metadata(run) if run.records else {}
+    for game, metadata in weights.items():
+        first_hash = _get_first_hash(stored.get(game, metadata))
+        stored[game] = dict(metadata)
+        if first_hash != metadata["sha256"]:
+            stored[game]["first_sha256"] = first_hash
+    run.write(WEIGHTS_FILE, to_json(stored) + "\n")
 
 
 def check_weights_unchanged(run: Run, weights: Weights) -> None:

@@ -26,24 +26,18 @@ from mlscale.rl.atari.agents.suspect_scores import (
     note_random_like_scores,
 )
 from mlscale.rl.atari.checkpoint_curves import build_checkpoint_curves
-from mlscale.rl.atari.config import EvalConfig
-from mlscale.rl.atari.episode_notes import count_truncated_episodes
+from mlscale.rl.atari.config import EvalConfig, ScoringOptions
+from mlscale.rl.atari.episode_record import EpisodeRecord
 from mlscale.rl.atari.evaluated_weights import describe_lr_restarts, get_policy_id
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes, filter_games
+from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX, FIXED_WEIGHTS_ORIGIN_SUFFIX
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
-from mlscale.rl.atari.metrics.rows import EpisodeStats
-from mlscale.rl.atari.metrics.scoring import (
-    FIXED_WEIGHTS_ORIGIN_SUFFIX,
-    AgentRuns,
-    describe_scoring_options,
-)
+from mlscale.rl.atari.metrics.scoring import describe_scoring_options
 from mlscale.rl.atari.records import ReferenceScores
 from mlscale.rl.atari.results import build_scoring_result
+from mlscale.rl.atari.stored_agents import EPISODES_FILE
 from mlscale.rl.atari.stored_scores import describe_budgets
 from mlscale.rl.atari.training_runs import TrainingRun
-
-EPISODES_FILE = "scores.csv"
-"""One row per episode, which `mlscale atari score` can read."""
-EPISODE_COLUMNS = ("game", "seed", "episode", "score")
 
 
 def index_episodes(records: Sequence[Record], config: EvalConfig) -> dict[int, Record]:
@@ -66,8 +60,8 @@ def collect_agent(
         The agent, or nothing if no pair is complete.
     """
     finished = _get_finished_episodes(config, run, grid)
-    complete: dict[str, list[list[Record]]] = {}
-    policies: dict[str, list[str | None]] = {}
+    complete: dict[str, list[RunEpisodes]] = {}
+    played: list[Record] = []
     checkpoint_scores: dict[tuple[str, int, int | None], float] = {}
     identify_policy = functools.cache(functools.partial(_identify_policy, entry))
     for job in sorted(grid.jobs, key=lambda job: (job.payload["game"], job.payload["seed"])):
@@ -75,28 +69,35 @@ def collect_agent(
             game = job.payload["game"]
             key = game, job.payload["seed"], job.payload.get("step")
             checkpoint_scores[key] = float(np.mean([record["score"] for record in episodes]))
-            if "step" not in job.payload:
-                complete.setdefault(game, []).append(episodes)
-                policies.setdefault(game, []).append(identify_policy(game, job.payload["agent"]))
+            if "step" in job.payload:
+                continue
+            known = {
+                "protocol": protocol["name"],
+                "policy": identify_policy(game, job.payload["agent"]),
+                "train_frames": entry.get_train_frames([game]),
+                "training_seed": entry.weights.get(game, {}).get("seed"),
+            }
+            if entry.policy_files:
+                known["training_seed"] = job.payload["seed"]
+            complete.setdefault(game, []).append(
+                [EpisodeRecord.from_played(record, **known) for record in episodes]
+            )
+            played += episodes
     if not complete:
         return []
 
-    agent = _build_agent(entry.name, complete, policies, _describe_origin(config, protocol))
+    agent = _build_agent(entry.name, complete, _describe_origin(config, protocol))
     scores = {game: runs_R.tolist() for game, runs_R in agent.scores.items()}
     if entry.is_custom:
-        records = [record for seeds in complete.values() for seed in seeds for record in seed]
-        for note in note_minimal_action_indices(records):
+        for note in note_minimal_action_indices(played):
             run.note(note)
-        shortened = {r["game"] for r in records if config.max_frames and r["end"] == "frame cap"}
-        whole = {game: runs for game, runs in scores.items() if game not in shortened}
+        shortened = {r["game"] for r in played if config.max_frames and r["end"] == "frame cap"}
+        excluded = shortened | agent.variants.keys()
+        whole = {game: runs for game, runs in scores.items() if game not in excluded}
         for note in note_random_like_scores(whole, reference):
             run.note(note)
-    rows = [
-        {"agent": entry.name, **{name: record[name] for name in EPISODE_COLUMNS}}
-        for seeds in complete.values()
-        for episodes in seeds
-        for record in episodes
-    ]
+    columns = ("game", "seed", "episode", "score")
+    rows = [{"agent": entry.name, **{name: record[name] for name in columns}} for record in played]
     run.write(EPISODES_FILE, to_csv(ExportTable.from_records(rows)))
     frames = entry.get_train_frames(scores)
     if frames is None and scores.keys() == entry.stored_scores.keys():
@@ -137,8 +138,7 @@ def collect_training_runs(
     for name in dict.fromkeys(trained.agent for trained in training_runs):
         own_runs = [trained for trained in training_runs if trained.agent == name]
         has_training_seeds = len({trained.game for trained in own_runs}) < len(own_runs)
-        complete: dict[str, list[list[Record]]] = {}
-        policies: dict[str, list[str | None]] = {}
+        complete: dict[str, list[RunEpisodes]] = {}
         for trained in sorted(own_runs, key=lambda trained: trained.game):
             keys = {seed: f"{trained.game}/{seed}/{trained.policy}" for seed in seeds}
             if not all(key in finished for key in keys.values()):
@@ -147,8 +147,15 @@ def collect_training_runs(
             if has_training_seeds:
                 by_seed = {trained.seed: list(itertools.chain(*by_seed.values()))}
             for seed, episodes in by_seed.items():
-                complete.setdefault(trained.game, []).append(episodes)
-                policies.setdefault(trained.game, []).append(trained.policy)
+                known = {
+                    "protocol": protocol["name"],
+                    "policy": trained.policy,
+                    "train_frames": trained.weights["frames"],
+                    "training_seed": trained.seed,
+                }
+                complete.setdefault(trained.game, []).append(
+                    [EpisodeRecord.from_played(record, **known) for record in episodes]
+                )
                 cells: Record = {"agent": name, "game": trained.game, "seed": seed}
                 cells["frames"] = trained.weights["frames"]
                 rows += [
@@ -165,7 +172,7 @@ def collect_training_runs(
         budgets = {metadata["frames"] for metadata in weights}
         agents.append(
             replace(
-                _build_agent(name, complete, policies, origin),
+                _build_agent(name, complete, origin),
                 frames=budgets.pop() if len(budgets) == 1 else None,
                 caveats=describe_lr_restarts(weights),
             )
@@ -187,14 +194,16 @@ def score_evaluation(
     if not agents:
         protocol_info = protocol | describe_scoring_options(config, reference)
         return Result(study=run.study, protocol=protocol_info, status=status)
+    agents = filter_games(agents, config.games)
     baselines = None
-    if len(agents) == 1:
+    if len(agents) == 1 and not agents[0].variants:
         baselines = score_published_baselines(list(agents[0].scores), config, reference)
     names = " vs. ".join(agent.agent for agent in agents)
     return build_scoring_result(
         run,
         agents,
-        config,
+        # `--seed` selects the episodes. Their intervals are those that `atari score` computes.
+        replace(config, seed=ScoringOptions().seed),
         reference,
         title=f"{names} (evaluation protocol: {protocol['name']})",
         protocol=protocol,
@@ -227,7 +236,7 @@ def _identify_policy(entry: AgentEntry, game: str, agent: str) -> str | None:
 
 
 def _describe_protocol(protocol: Mapping[str, Any]) -> str:
-    return f"evaluated with protocol {protocol['name']}"
+    return f"{EVALUATED_ORIGIN_PREFIX}{protocol['name']}"
 
 
 def _describe_origin(config: EvalConfig, protocol: Mapping[str, Any]) -> str:
@@ -235,49 +244,17 @@ def _describe_origin(config: EvalConfig, protocol: Mapping[str, Any]) -> str:
 
 
 def _build_agent(
-    name: str,
-    complete: Mapping[str, Sequence[Sequence[Record]]],
-    policies: Mapping[str, list[str | None]],
-    origin: str,
+    name: str, episodes: Mapping[str, Sequence[RunEpisodes]], origin: str
 ) -> AgentRuns:
-    """Build an agent from the episodes and policies of each game's seeds."""
-    stats = {}
-    for game, seeds in complete.items():
-        stats[game] = _summarize_episodes(seeds)
-        stats[game]["episode_scores"] = [
-            [float(record["score"] or 0) for record in episodes] for episodes in seeds
-        ]
-        stats[game]["policies"] = policies[game]
-    return AgentRuns(
-        agent=name,
-        scores={game: np.mean(stats[game]["episode_scores"], axis=1) for game in stats},
-        origin=origin,
-        truncated_games=frozenset(game for game in stats if count_truncated_episodes(stats[game])),
-        episode_stats=stats,
-    )
-
-
-def _summarize_episodes(seeds: Sequence[Sequence[Record]]) -> EpisodeStats:
-    """Count a game's episodes, emulator frames and episode end reasons.
+    """Build an agent from the episodes of each game's runs.
 
     Raises:
-        UserError: Only some episodes used an inferred action set.
+        UserError: Only some episodes of a game used an inferred action set.
     """
-    records = [record for episodes in seeds for record in episodes]
-    ends = [str(record["end"]) for record in records]
-    stats: EpisodeStats = {
-        "episodes": len(records),
-        "frames": sum(int(record["frames"] or 0) for record in records),
-        "ends": {end: ends.count(end) for end in sorted(set(ends))},
-    }
-    if num_actions := max(int(record.get("policy_actions") or 0) for record in records):
-        stats["policy_actions"] = num_actions
-    inferred = {int(record.get("inferred_actions") or 0) for record in records}
-    if len(inferred) > 1:
-        raise UserError(
-            f"the episodes of {records[0]['game']} used different actions for the policy's outputs",
-            "restart the evaluation with --overwrite",
-        )
-    if num_outputs := inferred.pop():
-        stats["inferred_actions"] = num_outputs
-    return stats
+    for game, runs in episodes.items():
+        if len({episode.inferred_actions or 0 for run in runs for episode in run}) > 1:
+            raise UserError(
+                f"the episodes of {game} used different actions for the policy's outputs",
+                "restart the evaluation with --overwrite",
+            )
+    return AgentRuns(agent=name, episodes=episodes, origin=origin)

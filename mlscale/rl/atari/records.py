@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +50,14 @@ class ReferenceScores:
     human: Mapping[str, float]
     record: Mapping[str, float]
     source: str
+
+    def without(self, games: Collection[str]) -> ReferenceScores:
+        """Return the list without any score of the given games, which thus stay unnormalized."""
+        random, human, record = (
+            {game: score for game, score in scores.items() if game not in games}
+            for scores in (self.random, self.human, self.record)
+        )
+        return replace(self, random=random, human=human, record=record)
 
 
 @functools.cache

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from mlscale.core.runs.reporter import DetailNote
+from mlscale.core.runs.reporter import DetailNote, WarningNote
 from mlscale.core.runs.results import Result, RunStatus
 from mlscale.core.runs.run import Run
 from mlscale.core.statistics import bootstrap as stats
 from mlscale.rl.atari.config import ScoringOptions
-from mlscale.rl.atari.episode_notes import build_episode_notes
+from mlscale.rl.atari.episode_notes import build_episode_notes, get_variant
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics import atari5
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.improvement import MAX_AGENTS_FOR_ALL_PAIRS
+from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX, FIXED_WEIGHTS_ORIGIN_SUFFIX
 from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
 from mlscale.rl.atari.metrics.rows import AgentScoreRow, GameScoreRow
 from mlscale.rl.atari.metrics.scoring import (
-    FIXED_WEIGHTS_ORIGIN_SUFFIX,
-    AgentRuns,
     collect_aggregate_metrics,
     describe_scoring_options,
     score_agents,
@@ -62,14 +62,10 @@ def build_scoring_result(
         status: "failed" if some jobs did not complete.
 
     Raises:
-        UserError: An agent has no scores, or none of its games has reference scores.
+        UserError: An agent has no scores.
     """
     run.reporter.progress(0, None, "scoring")
     tables = score_agents(agents, config, reference)
-    for agent, runs in zip(tables["agents"], agents, strict=True):
-        for row in agent["games"]:
-            row["scores"] = runs.scores[row["game"]].tolist()
-            row |= runs.episode_stats.get(row["game"], {})
     protocol = dict(protocol or {})
     if environments := [
         f"{runs.agent}: {runs.environment}" if len(agents) > 1 else runs.environment
@@ -104,7 +100,8 @@ def build_score_notes(
     """Build the warnings and caveats that accompany the tables of `scoring.score_agents`."""
     agents = tables["agents"]
     return [
-        *(note for agent in agents for note in build_episode_notes(agent["games"])),
+        *_note_missing_games(agents),
+        *_note_episodes(agents),
         *_note_lower_bounds(agents),
         *_note_normalized_input(agents),
         *_note_missing_records(agents, reference),
@@ -116,9 +113,29 @@ def build_score_notes(
     ]
 
 
+def _note_missing_games(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
+    for agent in agents:
+        if games := agent.get("missing_games"):
+            yield WarningNote(
+                f"{agent['agent']} has no scores for {', '.join(games)}, so its aggregates do not "
+                "cover --games, and a gate on them fails"
+            )
+
+
+def _note_episodes(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
+    for agent in agents:
+        prefix = f"{agent['agent']}: " if len(agents) > 1 else ""
+        for note in build_episode_notes(agent["games"]):
+            yield (
+                WarningNote(prefix + note.text) if isinstance(note, WarningNote) else prefix + note
+            )
+
+
 def _note_lower_bounds(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
     for agent in agents:
-        if games := [find_game(game).display_name for game in agent.get("lower_bound_games", ())]:
+        bounds = agent.get("lower_bound_games", ())
+        # Rows that count their episodes have a note with these counts.
+        if games := [r["name"] for r in agent["games"] if r["game"] in bounds and "ends" not in r]:
             yield (
                 f"the scores of {agent['agent']} on {format_label_list(games)} are lower bounds, "
                 "because --stop-at-record ended some episodes"
@@ -168,7 +185,8 @@ def detect_normalized_scores(rows: Sequence[GameScoreRow]) -> GameScoreRow | Non
 def _note_missing_records(
     agents: Sequence[AgentScoreRow], reference: ReferenceScores
 ) -> Iterator[str]:
-    skipped = sorted({game for agent in agents for game in agent["without_record"]})
+    rows = [row for agent in agents for row in agent["games"] if not get_variant(row)]
+    skipped = sorted({row["game"] for row in rows if row["hwrns"] is None})
     if skipped:
         names = ", ".join(find_game(game).display_name for game in skipped)
         yield f"no record in {reference.name} for {names}: excluded from world record metrics"
@@ -220,7 +238,7 @@ def _note_confidence_intervals(
 
 
 def _note_different_games(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
-    if len({len(agent["record_games"]) for agent in agents}) > 1:
+    if len({tuple(sorted(agent["record_games"])) for agent in agents} - {()}) > 1:
         yield (
             "the agents cover different games, so their aggregates are not directly comparable; "
             "use --games common to score only the shared games"
@@ -258,7 +276,7 @@ def _note_agent_caveats(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
 
 
 def _has_video_pinball_zero(agent: AgentScoreRow, reference: ReferenceScores) -> bool:
-    played = str(agent["origin"]).startswith("evaluated with protocol")
+    played = str(agent["origin"]).startswith(EVALUATED_ORIGIN_PREFIX)
     return (
         played and "video_pinball" in agent["hns_games"] and not reference.random["video_pinball"]
     )

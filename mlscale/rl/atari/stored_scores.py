@@ -9,13 +9,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.rl.atari.agents.base import AgentEntry
+from mlscale.rl.atari.episode_record import SCORE_CAP, EpisodeRecord
 from mlscale.rl.atari.games import find_game, get_benchmark_games
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.aggregates import normalize_scores
-from mlscale.rl.atari.metrics.scoring import AgentRuns
+from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX, STORED_ORIGIN_SUFFIX
 from mlscale.rl.atari.published import find_published_agent, get_published_scores
 from mlscale.rl.atari.report.labels import format_label_list
-
-STORED_ORIGIN_SUFFIX = ", stored with the weights"
 
 
 def load_stored_runs(entry: AgentEntry) -> tuple[AgentRuns, list[str]]:
@@ -28,13 +28,21 @@ def load_stored_runs(entry: AgentEntry) -> tuple[AgentRuns, list[str]]:
         f"{len(get_benchmark_games())} games, under the {protocols} protocol, from one training "
         f"run per game of {describe_budgets(frames)}"
     ]
+    records = [
+        EpisodeRecord(
+            game=game,
+            score=score.mean,
+            protocol=score.protocol,
+            end=SCORE_CAP if score.is_lower_bound else None,
+            train_frames=frames[game],
+        )
+        for game, score in stored.items()
+    ]
     runs = AgentRuns(
         agent=entry.name,
-        scores={game: np.array([score.mean]) for game, score in stored.items()},
+        episodes={record.game: [[record]] for record in records},
         frames=round(mean(frames.values())),
-        frames_by_game=frames,
-        origin=f"evaluated with protocol {protocols}{STORED_ORIGIN_SUFFIX}",
-        lower_bound_games=frozenset(game for game in stored if stored[game].is_lower_bound),
+        origin=EVALUATED_ORIGIN_PREFIX + protocols + STORED_ORIGIN_SUFFIX,
     )
     return runs, notes
 

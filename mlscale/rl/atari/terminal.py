@@ -16,23 +16,28 @@ from mlscale.core.report.summary import (
     short_table,
     to_plain_text,
 )
-from mlscale.rl.atari.episode_notes import count_truncated_episodes
+from mlscale.rl.atari.episode_notes import get_variant
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics.rows import AgentScoreRow, ImprovementRow
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.report.figure_games import rank_games
 from mlscale.rl.atari.report.labels import (
     INTERVAL_METHOD_LABELS,
+    describe_protocols,
     describe_scored_data,
     shorten_agent_labels,
 )
 from mlscale.rl.atari.report.tables import (
     COMPARISON_AGGREGATES,
+    TRUNCATION_LEGEND,
+    TRUNCATION_MARK,
     build_agents_table,
     build_aggregates_table,
     build_comparison_table,
     build_games_table,
     build_improvement_table,
+    has_one_game,
+    has_truncation_mark,
 )
 from mlscale.rl.atari.user_env.settings import CUSTOM_PROTOCOL
 
@@ -91,13 +96,20 @@ def summarize_score(document: Document) -> Iterator[SummaryBlock]:
     agents = tables["agents"]
     scales = get_metric_scales(document["config"]["metric"])
     names = {name for scale in scales for name in COMPARISON_AGGREGATES[scale.name]}
+    is_one_game = has_one_game(agents)
     if len(agents) == 1:
         yield from summarize_game_scores(agents[0], scales[0])
+    elif is_one_game:
+        table = build_games_table(agents, scales[0])
+        table = dataclasses.replace(table, columns=tuple(map(_hide_shared_column, table.columns)))
+        yield from (short_table(table), "")
     elif len(agents) > MAX_AGENT_COLUMNS or not any(agent["num_resamples"] for agent in agents):
         names = set()
         for scale in scales:
             yield short_table(build_comparison_table(agents, scale, show_bounds=True))
             yield ""
+    if is_one_game:  # Each further scale has one number, which the games table does not show.
+        names = {f"{scale.name}_mean" for scale in scales[1:]}
 
     # One row per aggregate leaves room for its confidence interval.
     aggregates = build_aggregates_table(agents, {*names, PREDICTED_MEDIAN_KEY}, show_bounds=True)
@@ -105,11 +117,15 @@ def summarize_score(document: Document) -> Iterator[SummaryBlock]:
         yield short_table(aggregates)
         yield ""
     yield short_table(build_agents_table(agents, scales[0], show_bounds=True))
-    if len(agents) > MAX_AGENT_COLUMNS:
-        yield "see the report or --json for per-game scores, P(X > Y) and confidence intervals"
-    elif len(agents) > 1:
+    if len(agents) > 1:
         yield from _summarize_pairs(agents, scales[0], tables["improvement"])
     yield from _summarize_protocol(document["protocol"], agents, scales)
+
+
+def _hide_shared_column(column: Column) -> Column:
+    """Make room for the agents' names in the table of one game, which the summary names below."""
+    is_shared = column.short in ("game", "record", "human")
+    return dataclasses.replace(column, short="") if is_shared else column
 
 
 def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
@@ -145,8 +161,8 @@ def summarize_game_scores(agent: AgentScoreRow, scale: ScoreScale) -> Iterator[S
         agent["games"], key=lambda row: (row[scale.name] is None, -(row[scale.name] or 0))
     )
     table = build_games_table([{**agent, "games": rows}], scale)
-    num_extra_columns = bool(agent["num_resamples"]) + any(map(count_truncated_episodes, rows))
-    if num_extra_columns > 1:  # no room for the bars
+    num_extra_columns = bool(agent["num_resamples"]) + any(map(has_truncation_mark, rows))
+    if num_extra_columns > 1 or any(map(get_variant, rows)):  # no room for the bars
         yield from (short_table(table), "")
         return
     width = SCORE_BAR_WIDTH // 2 if num_extra_columns else SCORE_BAR_WIDTH
@@ -174,18 +190,44 @@ def _format_bar(value: float | None, width: int) -> str:
 def _summarize_pairs(
     agents: list[AgentScoreRow], scale: ScoreScale, improvement: list[ImprovementRow]
 ) -> Iterator[SummaryBlock]:
-    """Tabulate per-game scores with one column per agent (best in bold), then P(X > Y)."""
+    """Tabulate the scores by game and P(X > Y), unless there are too many agents."""
+    is_one_game = has_one_game(agents)  # Its table has come first.
+    if len(agents) > MAX_AGENT_COLUMNS:
+        yield "see the report or --json for per-game scores, P(X > Y) and confidence intervals"
+    else:
+        if not is_one_game:
+            yield from _summarize_games_by_agent(agents, scale)
+        yield from ("", short_table(build_improvement_table(improvement)))
+    rows = [row for agent in agents for row in agent["games"]]
+    if not is_one_game and any(map(has_truncation_mark, rows)):
+        yield TRUNCATION_LEGEND
+
+
+def _summarize_games_by_agent(
+    agents: list[AgentScoreRow], scale: ScoreScale
+) -> Iterator[SummaryBlock]:
+    """Tabulate per-game scores with one column per agent (best in bold), then unnormalized ones."""
     names = [agent["agent"] for agent in agents]
     table = plain_table(f"{scale.title} (%)", *names, right=names)
     percent = Column("", "percent")
+    marked = [
+        {row["name"] for row in agent["games"] if has_truncation_mark(row)} for agent in agents
+    ]
     for game, values in sorted(rank_games(agents, scale)):
         best = max(value for value in values if value is not None)
         styles = ("bold" if value == best else "" for value in values)
-        shown = (to_plain_text(percent.show(value)) for value in values)
+        shown = (
+            (TRUNCATION_MARK if game in games else "") + to_plain_text(percent.show(value))
+            for value, games in zip(values, marked, strict=True)
+        )
         table.add_row(game, *map(StyledText, shown, styles))
-    for part in (table, short_table(build_improvement_table(improvement))):
-        yield ""
-        yield part
+    if table.rows:
+        yield from ("", table)
+    raw: list[AgentScoreRow] = [
+        {**agent, "games": list(filter(get_variant, agent["games"]))} for agent in agents
+    ]
+    if any(agent["games"] for agent in raw):
+        yield from ("", short_table(build_games_table(raw, scale)))
 
 
 def describe_environments(protocol: dict[str, Any]) -> Iterator[str]:
@@ -198,6 +240,8 @@ def _summarize_protocol(
     protocol: dict[str, Any], agents: list[AgentScoreRow], scales: Sequence[ScoreScale]
 ) -> Iterator[SummaryBlock]:
     """Describe the evaluation protocol, the scoring options and the games that were scored."""
+    if "name" not in protocol:
+        yield from (f"{label}: {text}" for label, text in describe_protocols(agents).items())
     yield from describe_environments(protocol)
     if "sticky_prob" in protocol and protocol["name"] != CUSTOM_PROTOCOL:
         actions = "all 18 actions" if protocol["full_actions"] else "minimal action set"
@@ -215,6 +259,7 @@ def _summarize_protocol(
         yield f"95% CI: {INTERVAL_METHOD_LABELS[protocol['interval_method']]}"
     for scale in scales:
         yield f"{scale.title}: {scale.long_title}; 100% is the {scale.full}"
-    yield "IQM: interquartile mean; optimality gap: shortfall from 100%, lower is better"
+    if not has_one_game(agents):
+        yield "IQM: interquartile mean; optimality gap: shortfall from 100%, lower is better"
     for name, games in describe_scored_data(agents).items():
         yield f"{name}: {games}"

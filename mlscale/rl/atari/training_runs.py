@@ -17,7 +17,7 @@ from mlscale.core.gates.comparability import list_differences
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.agents.base import AgentEntry
-from mlscale.rl.atari.agents.registry import find_agent, find_checkpoint
+from mlscale.rl.atari.agents.registry import CHECKPOINTS_DIR, find_agent, find_checkpoint
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.evaluated_weights import get_policy_id
 from mlscale.rl.atari.games import find_game
@@ -66,6 +66,17 @@ def has_several_runs_per_game(paths: Sequence[Path]) -> bool:
     agents = {run.config.get("agent") for run in stored}
     games = {find_game(str(run.config.get("game"))).rom_id for run in stored}
     return len(agents) > 1 or len(games) < len(paths)
+
+
+def is_in_study(path: Path) -> bool:
+    """Return whether a path of `--ckpt` is in one of the training runs of an `atari study`."""
+    directory = path.resolve()
+    if directory.parent.name == CHECKPOINTS_DIR:
+        directory = directory.parents[1]
+    try:
+        return read_run(directory.parent).study == "atari.study"
+    except UserError:
+        return False
 
 
 def load_training_runs(config: EvalConfig) -> tuple[AgentEntry, list[TrainingRun]]:
@@ -130,9 +141,14 @@ def make_training_run_jobs(
 
     `make_jobs` creates the jobs of some games, given a checkpoint for each.
     """
-    jobs = {}
-    for run in runs:
-        for job in make_jobs([run.game], {run.game: run.checkpoint}):
-            key = f"{job.key}/{run.policy}"
-            jobs[key] = Job(key, {**job.payload, "policy": run.policy})
-    return list(jobs.values())
+    jobs = [
+        add_policy(job, run.policy)
+        for run in runs
+        for job in make_jobs([run.game], {run.game: run.checkpoint})
+    ]
+    return list({job.key: job for job in jobs}.values())
+
+
+def add_policy(job: Job, policy: str) -> Job:
+    """Return a job whose key and records name the weights that it evaluates."""
+    return Job(f"{job.key}/{policy}", {**job.payload, "policy": policy})

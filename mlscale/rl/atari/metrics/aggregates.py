@@ -184,8 +184,8 @@ def score_agent(
         seed: Bootstrap seed.
 
     Raises:
-        UserError: A game has no runs, a score is not finite, a reference score equals the random
-            score, or no game has the reference scores for any metric.
+        UserError: A game has no runs, a score is not finite, or a reference score equals the
+            random score.
     """
     games = tuple(scores)
     runs = [_validate_runs(game, scores[game]) for game in games]
@@ -195,8 +195,6 @@ def score_agent(
     is_truncated_G = np.array([game in truncated_games for game in games], np.bool_)
     is_unfinished_G = is_truncated_G & (refs.record < 0)
     resampling = _Resampling(method, num_resamples, seed)
-    if not (has_human_G | has_record_G).any():
-        raise UserError("no game has a random score and a human average or world record")
     families = (
         _aggregate(runs, has_human_G, refs.random, refs.human, _HNS_FAMILY, resampling),
         _aggregate(

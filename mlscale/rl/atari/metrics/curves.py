@@ -8,7 +8,7 @@ Shape suffixes: S seeds of one game, N runs concatenated over games, P curve poi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -99,11 +99,14 @@ def compute_learning_curves(
     reference: ReferenceScores,
     clip: SaberClipMode,
     *,
+    raw_only: Collection[tuple[str, str]] = (),
     method: stats.IntervalMethod = "t",
     num_resamples: int,
     seed: int,
 ) -> dict[str, Any]:
     """Compute the `learning_curves` result table from one curve per agent and game.
+
+    `raw_only` lists the pairs of an agent and a game to which the reference scores do not apply.
 
     Returns:
         `aggregates` holds the normalized `iqm` over games for each scale and agent. `games` holds
@@ -117,7 +120,8 @@ def compute_learning_curves(
     }
     by_agent: dict[str, list[LearningCurve]] = {}
     for curve in curves:
-        by_agent.setdefault(curve.agent, []).append(curve)
+        if (curve.agent, curve.game) not in raw_only:
+            by_agent.setdefault(curve.agent, []).append(curve)
     aggregates = [
         {"metric": scale.name, "agent": agent, **band.to_dict("iqm")}
         for scale in scales

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-
-import numpy as np
+from dataclasses import dataclass, replace
 
 from mlscale.rl.atari.config import ScoringOptions
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
+from mlscale.rl.atari.metrics.origins import PUBLISHED_ORIGIN_PREFIX
 from mlscale.rl.atari.metrics.rows import AgentScoreRow
-from mlscale.rl.atari.metrics.scoring import AgentRuns, build_agent_row
+from mlscale.rl.atari.metrics.scoring import build_agent_row
 from mlscale.rl.atari.published import PublishedAgent, get_published_scores, load_published_agents
 from mlscale.rl.atari.records import ReferenceScores
 
@@ -28,6 +28,17 @@ class PublishedBaselines:
     excluded: tuple[tuple[PublishedAgent, tuple[str, ...]], ...]
 
 
+def load_published_runs(agent: PublishedAgent) -> AgentRuns:
+    """Load a published agent's score table as one run per game."""
+    return AgentRuns.from_scores(
+        agent=agent.id,
+        scores={game: [score] for game, score in get_published_scores(agent).items()},
+        frames=agent.frames,
+        origin=PUBLISHED_ORIGIN_PREFIX + agent.paper,
+        caveats=agent.caveats,
+    )
+
+
 def score_published_baselines(
     games: Sequence[str],
     config: ScoringOptions,
@@ -44,15 +55,10 @@ def score_published_baselines(
     for agent in load_published_agents():
         if agent == skip:
             continue
-        scores = get_published_scores(agent)
-        if missing := tuple(game for game in games if game not in scores):
+        runs = load_published_runs(agent)
+        if missing := tuple(game for game in games if game not in runs.episodes):
             excluded.append((agent, missing))
             continue
-        runs = AgentRuns(
-            agent=agent.display_name,
-            scores={game: np.array([scores[game]]) for game in games},
-            frames=agent.frames,
-            origin=f"published: {agent.paper}",
-        )
+        runs = replace(runs.select_games(games), agent=agent.display_name)
         scored.append((agent, build_agent_row(runs, config, reference)))
     return PublishedBaselines(tuple(scored), tuple(excluded))

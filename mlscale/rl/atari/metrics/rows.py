@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NotRequired, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 type ScaleName = Literal["hwrns", "hns", "saber"]
 """Key of a normalized score in a `GameScoreRow`."""
@@ -21,15 +21,16 @@ class AggregateScoreRow(TypedDict):
 
 
 class EpisodeStats(TypedDict, total=False):
-    """Per-game statistics that `atari eval` and `RecordAtariScores` record.
+    """The episodes behind a game's score. The counts exist only if single episodes are known.
 
     Attributes:
         episodes: Number of episodes over all seeds.
         frames: Number of emulator frames over all episodes.
         ends: Number of episodes by end reason.
         scores: Mean raw score of each seed.
-        episode_scores: For `atari eval`, the raw scores of each seed's episodes.
-        policies: For `atari eval`, a hash of each seed's weights, or None if they are unknown.
+        episode_scores: The raw scores of each seed's episodes.
+        episode_records: Their other known fields, as `episode_columns` describes.
+        policies: A hash of each seed's weights, or None if they are unknown.
         policy_actions: Number of the policy's actions, only if the protocol masked some of them.
         inferred_actions: Number of the policy's outputs, only if its action set was inferred.
     """
@@ -39,6 +40,7 @@ class EpisodeStats(TypedDict, total=False):
     ends: dict[str, int]
     scores: list[float]
     episode_scores: list[list[float]]
+    episode_records: dict[str, Any]
     policies: list[str | None]
     policy_actions: int
     inferred_actions: int
@@ -72,6 +74,7 @@ class AgentScoreRow(TypedDict):
     caveats: list[str]
     score_columns: NotRequired[list[str]]
     lower_bound_games: NotRequired[list[str]]
+    missing_games: NotRequired[list[str]]
     frames: int | None
     aggregates: dict[str, AggregateScoreRow]
     games: list[GameScoreRow]

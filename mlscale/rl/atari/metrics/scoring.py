@@ -4,12 +4,14 @@ The tables are plain data, so the terminal, the report and user scripts read the
 
 - `agents`: one entry per agent with `agent`, `origin`, `caveats`, `frames`, `aggregates` (value and
   ci95 by name), `games` (one row per game), `record_games`, `hns_games`, `without_record`,
-  `score_columns`, `lower_bound_games`, `learning_efficiency` (per frame) and `game_days`.
+  `score_columns`, `lower_bound_games`, `learning_efficiency` (per frame), `game_days` and any
+  `missing_games`. A game in another mode or difficulty has only raw scores.
 - `profiles`: performance profiles, i.e. each agent's fraction of runs above each of the
   `thresholds`, for the selected `metric`. With "all", `more_profiles` holds the other metrics.
 - `improvement`: P(X > Y) for ordered agent pairs over their shared games. With many agents, only
   pairs with the first and best agents (`improvement_against`) are included.
 - `verdict`: with several agents, the leader and its closest rival. None without a shared game.
+- `own_verdict`: the same among the user's agents, if there are several next to published ones.
 - `learning_curves`: present if several training steps were scored. See `curves`.
 """
 
@@ -18,35 +20,31 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.results import Metric
 from mlscale.core.statistics import bootstrap as stats
 from mlscale.rl.atari.config import ScoringOptions
-from mlscale.rl.atari.games import find_game, parse_games
+from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics import atari5
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.aggregates import (
     GameMetrics,
     compute_learning_efficiency,
     frames_to_game_days,
     score_agent,
 )
-from mlscale.rl.atari.metrics.curves import LearningCurve, compute_learning_curves
+from mlscale.rl.atari.metrics.curves import compute_learning_curves
+from mlscale.rl.atari.metrics.episode_columns import encode_episodes
 from mlscale.rl.atari.metrics.improvement import (
     compute_improvement_probabilities,
     select_comparison_pairs,
 )
-from mlscale.rl.atari.metrics.rows import (
-    AgentScoreRow,
-    AggregateScoreRow,
-    EpisodeStats,
-    GameScoreRow,
-)
+from mlscale.rl.atari.metrics.origins import is_own_agent
+from mlscale.rl.atari.metrics.rows import AgentScoreRow, AggregateScoreRow, GameScoreRow
 from mlscale.rl.atari.metrics.scales import SABER_SCALE, ScoreScale, get_metric_scales
 from mlscale.rl.atari.metrics.verdict import compute_verdict
 from mlscale.rl.atari.records import ReferenceScores
@@ -73,83 +71,6 @@ PROFILE_THRESHOLDS = {
     "hns": np.logspace(-2, 2, 81),
 }
 
-FIXED_WEIGHTS_ORIGIN_SUFFIX = ", one training run per game"
-"""Suffix of a stored `origin` whose seeds all evaluate the same trained weights."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentRuns:
-    """The raw per-seed scores of one agent.
-
-    Args:
-        agent: Agent name.
-        scores: (R,) raw scores by ROM ID, one per seed.
-        frames: Training frames per game, if known.
-        origin: Source of the scores. Starts with "evaluated with protocol" for evaluations and
-            "published" for published agents.
-        caveats: Known problems with the scores.
-        curves: One learning curve per game, if several training steps were scored. `scores` then
-            holds a single step.
-        frames_by_game: Training frames by ROM ID, if `frames` is their mean.
-        truncated_games: ROM IDs of the games with an episode that ended before game over.
-        curve_unit: What the curves' `frames` count: "frames", or the "steps" of checkpoints.
-        environment: How the user's environment relates to the protocols, if it was observed.
-        episode_stats: Statistics of the scored episodes by ROM ID, if they were recorded.
-        score_columns: The columns or tags that the scores were read from, if any.
-        lower_bound_games: ROM IDs of the games whose stored episodes were stopped at a score.
-    """
-
-    agent: str
-    scores: Mapping[str, NDArray[np.float64]]
-    frames: int | None = None
-    origin: str
-    caveats: tuple[str, ...] = ()
-    curves: tuple[LearningCurve, ...] = ()
-    frames_by_game: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    truncated_games: frozenset[str] = frozenset()
-    curve_unit: str = "frames"
-    environment: str = ""
-    episode_stats: Mapping[str, EpisodeStats] = dataclasses.field(default_factory=dict)
-    score_columns: tuple[str, ...] = ()
-    lower_bound_games: frozenset[str] = frozenset()
-
-
-def filter_games(agents: Sequence[AgentRuns], games: str) -> list[AgentRuns]:
-    """Restrict each agent's scores to the games selected by `--games`.
-
-    Args:
-        agents: At least one agent.
-        games: Input for `parse_games`, "common" for the games shared by all agents, or empty to
-            keep all games.
-
-    Raises:
-        UserError: A game is unknown, or an agent has none of the selected games.
-    """
-    if not games:
-        return list(agents)
-    if games == "common":
-        selected = set.intersection(*(set(agent.scores) for agent in agents))
-    else:
-        selected = {game.rom_id for game in parse_games(games)}
-    for agent in agents:
-        if not selected.intersection(agent.scores):
-            raise UserError(
-                f"agent {agent.agent!r} has no scores for the selected games",
-                f"available games: {', '.join(sorted(agent.scores))}",
-            )
-    return [_select_games(agent, selected) for agent in agents]
-
-
-def _select_games(agent: AgentRuns, games: set[str]) -> AgentRuns:
-    frames = {game: count for game, count in agent.frames_by_game.items() if game in games}
-    return dataclasses.replace(
-        agent,
-        scores={game: runs for game, runs in agent.scores.items() if game in games},
-        frames=round(sum(frames.values()) / len(frames)) if frames else agent.frames,
-        curves=tuple(curve for curve in agent.curves if curve.game in games),
-        frames_by_game=frames,
-    )
-
 
 def describe_scoring_options(config: ScoringOptions, reference: ReferenceScores) -> dict[str, Any]:
     """Return the scoring options to store in the result's `protocol`."""
@@ -168,7 +89,7 @@ def score_agents(
     """Compute the result tables for one or more uniquely named agents.
 
     Raises:
-        UserError: An agent has no scores, or none of its games has reference scores.
+        UserError: An agent has no scores.
     """
     scales = get_metric_scales(config.metric)
     agent_rows = [build_agent_row(runs, config, reference) for runs in agents]
@@ -191,6 +112,7 @@ def score_agents(
             scales,
             reference,
             config.saber_clip,
+            raw_only={(runs.agent, game) for runs in agents for game in runs.variants},
             method=config.interval_method,
             num_resamples=config.resamples,
             seed=config.seed,
@@ -213,6 +135,7 @@ def collect_aggregate_metrics(tables: Mapping[str, Any]) -> dict[str, Metric]:
                 unit=METRIC_UNITS[family],
                 n=len(games),
                 ci95=tuple(aggregate["ci95"]) if aggregate["ci95"] else None,
+                missing=tuple(agent.get("missing_games", ())),
             )
         for row in agent["games"]:
             by_key[f"{prefix}score_{row['game']}"] = Metric(
@@ -230,11 +153,12 @@ def build_agent_row(
     """Compute an agent's row of the `agents` table: per-game scores, aggregates and budget.
 
     Raises:
-        UserError: The agent has no scores, or none of its games has reference scores.
+        UserError: The agent has no scores.
     """
     if not runs.scores:
         raise UserError(f"agent {runs.agent!r} has no scores")
 
+    reference = reference.without(runs.variants)
     scored = score_agent(
         runs.scores,
         random=reference.random,
@@ -247,9 +171,14 @@ def build_agent_row(
         num_resamples=config.resamples,
         seed=config.seed,
     )
-    predicted = atari5.predict_atari57_median(
-        runs.scores, method=config.interval_method, num_resamples=config.resamples, seed=config.seed
-    )
+    predicted = None
+    if not runs.variants:
+        predicted = atari5.predict_atari57_median(
+            runs.scores,
+            method=config.interval_method,
+            num_resamples=config.resamples,
+            seed=config.seed,
+        )
     all_aggregates = {
         **scored.aggregates,
         **({atari5.PREDICTED_MEDIAN_KEY: predicted} if predicted else {}),
@@ -259,15 +188,15 @@ def build_agent_row(
         name: {"value": aggregate.value, "ci95": aggregate.ci95}
         for name, aggregate in all_aggregates.items()
     }
-    return {
+    row: AgentScoreRow = {
         "agent": runs.agent,
         "origin": runs.origin,
         "caveats": list(runs.caveats),
         "score_columns": list(runs.score_columns),
-        "lower_bound_games": sorted(runs.lower_bound_games & runs.scores.keys()),
+        "lower_bound_games": sorted(runs.lower_bound_games),
         "frames": runs.frames,
         "aggregates": aggregates,
-        "games": [_build_game_row(game, reference) for game in scored.games],
+        "games": [_build_game_row(game, runs, reference) for game in scored.games],
         "hns_games": list(scored.hns_games),
         "record_games": list(scored.record_games),
         "without_record": list(scored.without_record),
@@ -276,9 +205,12 @@ def build_agent_row(
         "learning_efficiency": _compute_efficiencies(aggregates, runs.frames),
         "game_days": frames_to_game_days(runs.frames) if runs.frames else None,
     }
+    if runs.missing_games:
+        row["missing_games"] = list(runs.missing_games)
+    return row
 
 
-def _build_game_row(game: GameMetrics, reference: ReferenceScores) -> GameScoreRow:
+def _build_game_row(game: GameMetrics, runs: AgentRuns, reference: ReferenceScores) -> GameScoreRow:
     return {
         "game": game.game,
         "name": find_game(game.game).display_name,
@@ -295,6 +227,8 @@ def _build_game_row(game: GameMetrics, reference: ReferenceScores) -> GameScoreR
         "score_ci95": game.score_ci95,
         "hns_ci95": game.hns_ci95,
         "hwrns_ci95": game.hwrns_ci95,
+        "scores": runs.scores[game.game].tolist(),
+        **encode_episodes(runs.episodes[game.game]),
     }
 
 
@@ -354,7 +288,9 @@ def _build_improvement_tables(
     HNS and HWRNS preserve the order of raw scores. SABER does not, because clipped runs tie.
     """
     comparable = [
-        _normalize_runs(runs, scale, config, reference) if scale is SABER_SCALE else runs.scores
+        _normalize_runs(runs, scale, config, reference)
+        if scale is SABER_SCALE
+        else _key_by_variant(runs)
         for runs in agents
     ]
     iqms = [
@@ -376,7 +312,15 @@ def _build_improvement_tables(
     if len(agents) > 1:
         by_name = {runs.agent: scores for runs, scores in zip(agents, comparable, strict=True)}
         tables["verdict"] = compute_verdict(by_name, config)
+        own = {runs.agent: by_name[runs.agent] for runs in agents if is_own_agent(runs.origin)}
+        if 1 < len(own) < len(agents):
+            tables["own_verdict"] = compute_verdict(own, config)
     return tables
+
+
+def _key_by_variant(runs: AgentRuns) -> dict[str, stats.FloatArray]:
+    """Return the raw scores under keys that two agents share only for the same mode of a game."""
+    return {game + runs.variants.get(game, ""): runs_R for game, runs_R in runs.scores.items()}
 
 
 def _normalize_runs(
@@ -386,5 +330,5 @@ def _normalize_runs(
     return {
         game: scale.normalize(game, runs_R, reference, config.saber_clip)
         for game, runs_R in runs.scores.items()
-        if scale.covers(game, reference)
+        if scale.covers(game, reference) and game not in runs.variants
     }

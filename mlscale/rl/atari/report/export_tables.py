@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Cell
 from mlscale.core.report.exports import ExportTable
-from mlscale.rl.atari.episode_notes import count_truncated_episodes
+from mlscale.rl.atari.episode_notes import count_truncated_episodes, get_variant
 from mlscale.rl.atari.metrics.rows import AgentScoreRow, ScoreKey
 from mlscale.rl.atari.report.tables import STATISTIC_TITLES, count_aggregate_games, format_truncated
 
@@ -83,10 +83,12 @@ def build_publication_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) 
         name = _TITLES[metric]
         return f"{agent['agent']} {name}" if len(agents) > 1 else name
 
-    # One row per game. Only a single agent leaves room for its truncated episodes.
-    has_truncated = len(agents) == 1 and any(map(count_truncated_episodes, agents[0]["games"]))
+    # One row per game
     records: dict[str, dict[str, Cell]] = {}
     for agent in agents:
+        prefix = f"{agent['agent']} " if len(agents) > 1 else ""
+        has_truncated = any(map(format_truncated, agent["games"]))
+        has_variants = any(map(get_variant, agent["games"]))
         for row in agent["games"]:
             record = records.setdefault(
                 row["game"],
@@ -95,7 +97,9 @@ def build_publication_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) 
             for metric in metric_keys:
                 record[header(agent, metric)] = _to_percent(row[metric], metric)
             if has_truncated:
-                record["truncated"] = format_truncated(row)
+                record[f"{prefix}truncated"] = format_truncated(row)
+            if has_variants:
+                record[f"{prefix}variant"] = get_variant(row) or None
 
     # Aggregates go in the footer
     footer: list[dict[str, Cell]] = [

@@ -25,7 +25,7 @@ from mlscale.rl.atari.report.ratio_axis import (
     format_score_axis_label,
     set_log_percent_ticks,
 )
-from mlscale.rl.atari.report.tables import COMPARISON_AGGREGATES
+from mlscale.rl.atari.report.tables import COMPARISON_AGGREGATES, shows_efficiency
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -69,8 +69,8 @@ def plot_performance_profiles(
 
 
 def has_efficiency_data(agent: AgentScoreRow, scale: ScoreScale) -> bool:
-    """Return whether an agent has both a training budget and aggregates on the given scale."""
-    return bool(agent["frames"]) and f"{scale.name}_mean" in agent["aggregates"]
+    """Return whether an agent has trained long enough, and has aggregates on the given scale."""
+    return shows_efficiency(agent) and f"{scale.name}_mean" in agent["aggregates"]
 
 
 def plot_learning_efficiency(

@@ -26,12 +26,14 @@ from mlscale.rl.atari.report.export_tables import (
 )
 from mlscale.rl.atari.report.labels import (
     INTERVAL_METHOD_LABELS,
+    describe_protocols,
     describe_scored_data,
     get_extra_legend_height,
     shorten_agent_labels,
 )
 from mlscale.rl.atari.report.published_comparison import build_published_section
 from mlscale.rl.atari.report.tables import (
+    MIN_FRAMES_FOR_EFFICIENCY,
     build_agents_table,
     build_aggregates_table,
     build_comparison_table,
@@ -39,6 +41,9 @@ from mlscale.rl.atari.report.tables import (
     build_improvement_table,
     count_aggregate_games,
     format_aggregate_title,
+    format_marked_name,
+    get_shown_aggregate,
+    has_one_game,
     is_count_aggregate,
 )
 
@@ -108,12 +113,14 @@ def write_scoring_report(
     agents = tables["agents"]
 
     # Building the sections also saves their figures.
-    by_choice = sorted(SCORE_SCALES.values(), key=lambda scale: scale not in scales)
-    compared = (
-        [build_comparison_table(agents, scale) for scale in by_choice] if len(agents) > 1 else []
-    )
-    aggregate_figures = list(_build_aggregate_figures(run, agents, scales))
-    aggregates = [build_agents_table(agents, scales[0]), *compared, build_aggregates_table(agents)]
+    aggregate_figures = []
+    aggregates = [build_agents_table(agents, scales[0])]
+    if not has_one_game(agents):
+        aggregate_figures = list(_build_aggregate_figures(run, agents, scales))
+        if len(agents) > 1:
+            by_choice = sorted(SCORE_SCALES.values(), key=lambda scale: scale not in scales)
+            aggregates += [build_comparison_table(agents, scale) for scale in by_choice]
+        aggregates.append(build_aggregates_table(agents))
     game_figures = [_build_game_figure(run, agents, scale) for scale in scales]
     sections = [
         Section("Agents and aggregates", [*aggregate_figures, *aggregates]),
@@ -153,12 +160,15 @@ def write_scoring_report(
 
 def _build_cards(agents: Sequence[AgentScoreRow], wanted: Sequence[str]) -> tuple[MetricCard, ...]:
     """Build summary cards: all `wanted` aggregates for one agent, or the first one per agent."""
+    if has_one_game(agents):
+        wanted = [name for name in wanted if name.endswith("_mean") or is_count_aggregate(name)]
     if len(agents) == 1:
         named = [(format_aggregate_title(name), agents[0], name) for name in wanted]
     else:
         name = wanted[0]
         named = [
-            (f"{agent['agent']}: {format_aggregate_title(name)}", agent, name) for agent in agents
+            (f"{format_marked_name(agent)}: {format_aggregate_title(name)}", agent, name)
+            for agent in agents
         ]
     cards = [
         _build_card(title, agent, name)
@@ -176,7 +186,7 @@ def _build_card(title: str, agent: AgentScoreRow, name: str) -> MetricCard:
     def show(value: float | None) -> str:
         return format_fixed(value, 0) if is_count_aggregate(name) else format_percent(value)
 
-    aggregate = agent["aggregates"][name]
+    aggregate = get_shown_aggregate(agent, name)
     num_games = count_aggregate_games(agent, name)
     is_gap = name.endswith("_gap")
     unit = "" if is_count_aggregate(name) else CARD_UNIT_LABELS[name.split("_")[0]]
@@ -296,7 +306,10 @@ def _build_efficiency_figure(
         f"{scale.full}."
     )
     if omitted:
-        caption += f" Omitted because the training budget is unknown: {', '.join(omitted)}."
+        caption += (
+            " Omitted because the training budget is unknown or under "
+            f"{MIN_FRAMES_FOR_EFFICIENCY:,} frames: {', '.join(omitted)}."
+        )
     return build_figure_block(
         run,
         f"learning_efficiency_{scale.name}",
@@ -347,6 +360,8 @@ def _build_protocol_facts(
         PROTOCOL_KEY_LABELS.get(name, name.replace("_", " ")): _format_protocol_value(value)
         for name, value in result.protocol.items()
     }
+    if "name" not in result.protocol:
+        entries |= describe_protocols(agents)
     return KeyValueList(entries | describe_scored_data(agents))
 
 

@@ -15,6 +15,7 @@ from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.figures import FIGURE_WIDTH_IN
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.rl.atari.games import get_benchmark_games
+from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX
 from mlscale.rl.atari.metrics.rows import AgentScoreRow
 
 MAX_LABEL_LENGTH = 22
@@ -103,6 +104,17 @@ def describe_scored_data(agents: Sequence[AgentScoreRow]) -> dict[str, str]:
     """Describe the score columns and the games behind each agent's aggregates, as {label: text}."""
     columns = _group_agents("scores read from", agents, _describe_score_columns)
     return columns | _group_agents("games scored", agents, _describe_agent_games)
+
+
+def describe_protocols(agents: Sequence[AgentScoreRow]) -> dict[str, str]:
+    """Name the protocol of each agent that mlscale has evaluated, as {label: text}."""
+    return _group_agents("protocol", agents, _describe_origin)
+
+
+def _describe_origin(agent: AgentScoreRow) -> str:
+    origin = str(agent["origin"])
+    is_evaluated = origin.startswith(EVALUATED_ORIGIN_PREFIX)
+    return escape_control_chars(origin.replace(EVALUATED_ORIGIN_PREFIX, "")) if is_evaluated else ""
 
 
 def _group_agents(

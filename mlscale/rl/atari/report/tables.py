@@ -10,8 +10,19 @@ from mlscale.core.report.blocks import Cell, Column, SortableTable
 from mlscale.core.report.numbers import format_fixed, format_interval
 from mlscale.core.report.tables import Field, Row, build_table
 from mlscale.core.system.safe_text import escape_control_chars
-from mlscale.rl.atari.episode_notes import count_truncated_episodes
-from mlscale.rl.atari.metrics.rows import AgentScoreRow, GameScoreRow, ImprovementRow
+from mlscale.rl.atari.episode_notes import (
+    count_truncated_episodes,
+    get_variant,
+    is_truncated,
+    list_field_values,
+)
+from mlscale.rl.atari.episode_record import SCORE_CAP
+from mlscale.rl.atari.metrics.rows import (
+    AgentScoreRow,
+    AggregateScoreRow,
+    GameScoreRow,
+    ImprovementRow,
+)
 from mlscale.rl.atari.report.labels import truncate_name
 
 if TYPE_CHECKING:
@@ -50,6 +61,10 @@ COMPARISON_AGGREGATES = {
 }
 """The aggregates used to compare agents on each scale, with their column titles."""
 MILLION_FRAMES = 1_000_000
+MIN_FRAMES_FOR_EFFICIENCY = 100_000
+"""Below this budget, dividing a score by the training frames only magnifies its noise."""
+TRUNCATION_MARK = "*"
+TRUNCATION_LEGEND = f"{TRUNCATION_MARK} includes episodes that ended before game over"
 
 
 def format_aggregate_title(name: str) -> str:
@@ -69,6 +84,47 @@ def count_aggregate_games(agent: AgentScoreRow, name: str) -> int:
     """Return the number of games included in one of an agent's aggregates."""
     by_human = name.startswith(("hns", "chns", "atari57"))
     return len(agent["hns_games"] if by_human else agent["record_games"])
+
+
+def has_one_game(agents: Sequence[AgentScoreRow]) -> bool:
+    """Return whether all scores are of one game, so that aggregates would only repeat them."""
+    return len({row["game"] for agent in agents for row in agent["games"]}) == 1
+
+
+def get_shown_aggregate(agent: AgentScoreRow, name: str) -> AggregateScoreRow:
+    """Return an aggregate. The mean or median of one game has the interval of that game's row."""
+    aggregate = agent["aggregates"][name]
+    family, _, statistic = name.partition("_")
+    if statistic not in ("mean", "median") or count_aggregate_games(agent, name) != 1:
+        return aggregate
+    for row in agent["games"]:
+        if family == "hns" and row["hns"] is not None:
+            return {"value": aggregate["value"], "ci95": row["hns_ci95"]}
+        if family == "hwrns" and row["hwrns"] is not None:
+            return {"value": aggregate["value"], "ci95": row["hwrns_ci95"]}
+    return aggregate
+
+
+def shows_efficiency(agent: AgentScoreRow) -> bool:
+    """Return whether an agent has trained long enough for its learning efficiency to be shown."""
+    return (agent["frames"] or 0) >= MIN_FRAMES_FOR_EFFICIENCY
+
+
+def format_marked_name(agent: AgentScoreRow) -> str:
+    """Return an agent's name, with `TRUNCATION_MARK` if any of its episodes were truncated."""
+    return agent["agent"] + (
+        TRUNCATION_MARK if any(map(has_truncation_mark, agent["games"])) else ""
+    )
+
+
+def has_truncation_mark(row: GameScoreRow) -> bool:
+    """Return whether a score is marked as truncated. A stored lower bound is shown as one."""
+    return is_truncated(row) and ("ends" in row or list_field_values(row, "end") != [SCORE_CAP])
+
+
+def _add_legend(caption: str, agents: Sequence[AgentScoreRow]) -> str:
+    is_marked = any(has_truncation_mark(row) for agent in agents for row in agent["games"])
+    return f"{caption}. {TRUNCATION_LEGEND}" if is_marked else caption
 
 
 def mark_lower_bound(value: float | None, *, is_bound: bool, digits: int = 2) -> Cell:
@@ -98,7 +154,11 @@ def build_games_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> Sor
     truncated = Column("Truncated", help="Episodes that ended before game over", short="truncated")
     fields: list[Field] = [
         (Column("Game", short="game"), "name"),
-        (Column("Agent"), "agent"),
+        (Column("Agent", short="agent"), "agent"),
+        (
+            Column("Variant", help="Mode and difficulty, unless the default", short="variant"),
+            "variant",
+        ),
         (Column("Score", "number", 1, short="score"), "score"),
         (truncated, format_truncated),
         make_score_field("hns", "(score - random) / (human - random)"),
@@ -116,7 +176,11 @@ def build_games_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> Sor
         (Column("Episode end reasons"), _format_end_reasons),
     ]
     rows = [
-        {**row, "agent": agent["agent"] if len(agents) > 1 else None}
+        {
+            **row,
+            "agent": agent["agent"] if len(agents) > 1 else None,
+            "variant": get_variant(row) or None,
+        }
         for agent in agents
         for row in agent["games"]
     ]
@@ -146,7 +210,9 @@ def _format_game_interval(ends: Sequence[float] | None) -> str | None:
 def format_truncated(row: GameScoreRow) -> str | None:
     """Format how many episodes of a game were truncated, or return None if none were."""
     count = count_truncated_episodes(row)
-    return f"{count} of {row['episodes']}" if count else None
+    if count:
+        return f"{count} of {row['episodes']}"
+    return "yes" if has_truncation_mark(row) else None
 
 
 def _format_end_reasons(row: GameScoreRow) -> str | None:
@@ -163,6 +229,8 @@ def build_agents_table(
     """
 
     def get_efficiency(agent: AgentScoreRow, statistic: str) -> Cell:
+        if not shows_efficiency(agent):
+            return None
         name = f"{scale.name}_{statistic}"
         value = _per_million_frames((agent["learning_efficiency"] or {}).get(name))
         is_bound = show_bounds and _is_lower_bound(agent, name)
@@ -217,11 +285,11 @@ def build_comparison_table(
         value = agent["aggregates"][name]["value"] if name in agent["aggregates"] else None
         return mark_lower_bound(value, is_bound=show_bounds and _is_lower_bound(agent, name))
 
-    fields: list[Field] = [(Column("Agent", short=f"{scale.title} (%)"), "agent")]
+    fields: list[Field] = [(Column("Agent", short=f"{scale.title} (%)"), format_marked_name)]
     for name, title in COMPARISON_AGGREGATES[scale.name].items():
         fields.append((Column(title, "percent", short=short(title)), partial(get_value, name=name)))
     caption = f"{scale.title} aggregated over games, in percent. 100% is the {scale.full}"
-    return build_table(caption, agents, fields, omit_empty_columns=True)
+    return build_table(_add_legend(caption, agents), agents, fields, omit_empty_columns=True)
 
 
 def build_aggregates_table(
@@ -236,12 +304,15 @@ def build_aggregates_table(
     """
     known = dict.fromkeys(name for agent in agents for name in agent["aggregates"])
     rows = [
-        {**aggregate, "name": name, "agent": agent}
+        {**get_shown_aggregate(agent, name), "name": name, "agent": agent}
         for name in known
         if not is_count_aggregate(name) and (names is None or name in names)
         for agent in agents
-        if (aggregate := agent["aggregates"].get(name))
+        if name in agent["aggregates"]
     ]
+
+    def get_agent_name(row: Row) -> Cell:
+        return format_marked_name(row["agent"]) if len(agents) > 1 else None
 
     def get_value(row: Row) -> Cell:
         is_bound = show_bounds and _is_lower_bound(row["agent"], row["name"])
@@ -249,7 +320,7 @@ def build_aggregates_table(
 
     fields: list[Field] = [
         (Column("Aggregate", short="aggregate"), lambda row: format_aggregate_title(row["name"])),
-        *([(Column("Agent", short="agent"), ("agent", "agent"))] if len(agents) > 1 else []),
+        (Column("Agent", short="agent"), get_agent_name),
         (Column("Value (%)", "percent", short="value (%)"), get_value),
         (Column("95% CI lower (%)", "percent", short="95% CI low"), ("ci95", 0)),
         (Column("95% CI upper (%)", "percent", short="95% CI high"), ("ci95", 1)),
@@ -259,11 +330,15 @@ def build_aggregates_table(
         ),
     ]
     caption = "All aggregates over games, with 95% confidence intervals if there are enough seeds"
+    caption = _add_legend(caption, agents) if len(agents) > 1 else caption
     return build_table(caption, rows, fields, omit_empty_columns=True)
 
 
 def build_improvement_table(pairs: Sequence[ImprovementRow]) -> SortableTable:
-    """Build a table of P(X > Y) for each agent pair in the `improvement` result table."""
+    """Build a table of P(X > Y) from the `improvement` result table, with each pair once."""
+    by_agents: dict[frozenset[str], ImprovementRow] = {}
+    for pair in pairs:
+        by_agents.setdefault(frozenset((pair["x"], pair["y"])), pair)
     fields: list[Field] = [
         (Column("X", short="X"), "x"),
         (Column("Y", short="Y"), "y"),
@@ -272,4 +347,4 @@ def build_improvement_table(pairs: Sequence[ImprovementRow]) -> SortableTable:
         (Column("95% CI", short="95% CI"), lambda pair: _format_interval(pair["ci95"], 3)),
     ]
     caption = "Probability of improvement, with 95% confidence intervals if there are enough seeds"
-    return build_table(caption, pairs, fields, omit_empty_columns=True)
+    return build_table(caption, list(by_agents.values()), fields, omit_empty_columns=True)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 
 import numpy as np
-from numpy.typing import NDArray
 
 from mlscale.core.runs.reporter import WarningNote
+from mlscale.rl.atari.episode_record import TRUNCATED, EpisodeRecord
 from mlscale.rl.atari.games import get_benchmark_games
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes
 from mlscale.rl.atari.metrics.curves import LearningCurve, SeedCurve
-from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
+from mlscale.rl.atari.scores.evaluations import check_same_conditions, describe_evaluations
 from mlscale.rl.atari.scores.pooling import SAME_BUDGET_TOLERANCE, ScoredRun
 
 MAX_FINISHED_SKIING_SCORE = -3_000
@@ -21,11 +22,19 @@ MAX_FINISHED_SKIING_SCORE = -3_000
 def build_agent_runs(
     agent: str, games: dict[int, list[ScoredRun]], source: str, notes: list[str]
 ) -> AgentRuns:
-    """Collect an agent's runs by game index; `source` names the file or directory."""
-    scores: dict[str, NDArray[np.float64]] = {}
+    """Collect an agent's runs by game index; `source` names the file or directory.
+
+    Raises:
+        UserError: The runs include evaluations under different conditions.
+    """
+    all_runs = [run for seeds in games.values() for run in seeds]
+    check_same_conditions(agent, all_runs)
+    episodes: dict[str, list[RunEpisodes]] = {}
     curves: list[LearningCurve] = []
     ends: list[int] = []
     for game, seeds in sorted(games.items()):
+        if all(run.evaluation for run in seeds):  # as in one evaluation, whatever the shards' names
+            seeds.sort(key=lambda run: run.seed or 0)
         rom_id = get_benchmark_games()[game].rom_id
         first_frames = last_frames = UNKNOWN_FRAMES
         if all(run.has_frames for run in seeds):
@@ -34,19 +43,17 @@ def build_agent_runs(
         if first_frames < last_frames:
             curve = LearningCurve(agent, rom_id, tuple(map(_build_seed_curve, seeds)))
             curves.append(curve)
-            scores[rom_id] = np.array([seed.scores[-1] for seed in curve.seeds])
+            scores = [float(seed.scores[-1]) for seed in curve.seeds]
         else:
-            scores[rom_id] = np.array([_compute_final_score(run) for run in seeds])
-        ends += [run.evaluated_frames or last_frames for run in seeds]
-    truncated = {
-        rom_id
-        for game, seeds in games.items()
-        for run in seeds
-        if (rom_id := get_benchmark_games()[game].rom_id) in run.source.truncated_games
-    }
-    best_skiing = max(scores.get("skiing", ()), default=-np.inf)
-    if best_skiing > MAX_FINISHED_SKIING_SCORE and "skiing" not in truncated:
-        truncated.add("skiing")
+            scores = [_compute_final_score(run) for run in seeds]
+        episodes[rom_id] = [
+            run.episodes or [_make_record(rom_id, score)]
+            for run, score in zip(seeds, scores, strict=True)
+        ]
+        ends += [run[0].train_frames or last_frames for run in episodes[rom_id]]
+    skiing = [run[0] for run in episodes.get("skiing", ()) if run[0].end == TRUNCATED]
+    if skiing:
+        best_skiing = max(record.score for record in skiing)
         notes.append(
             WarningNote(
                 f"Skiing is not a broken record for {agent!r}: {best_skiing:,.6g} is too short a "
@@ -55,14 +62,20 @@ def build_agent_runs(
             )
         )
     same = min(ends) >= (1 - SAME_BUDGET_TOLERANCE) * max(ends)
-    return AgentRuns(
+    runs = AgentRuns(
         agent=agent,
-        scores=scores,
+        episodes=episodes,
         frames=max(ends) if same and max(ends) > 0 else None,
         origin=source.replace(os.sep, "/"),
         curves=tuple(curves),
-        truncated_games=frozenset(truncated),
     )
+    return describe_evaluations(runs, all_runs)
+
+
+def _make_record(game: str, score: float) -> EpisodeRecord:
+    """Return the record of a run of which only the score is known."""
+    is_too_fast = game == "skiing" and score > MAX_FINISHED_SKIING_SCORE
+    return EpisodeRecord(game=game, score=score, end=TRUNCATED if is_too_fast else None)
 
 
 def _compute_final_score(run: ScoredRun) -> float:

@@ -21,6 +21,8 @@ from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
+from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX
+from mlscale.rl.atari.scores.evaluations import check_same_conditions
 from mlscale.rl.atari.scores.names import SEED_PATTERN, ParsedRunPath, match_cleanrl_name
 from mlscale.rl.atari.scores.pooling import MERGE_HINT, ScoredRun
 
@@ -42,8 +44,8 @@ def merge_evaluations(
     """Give all `atari eval` runs one agent name, and a training seed each.
 
     Raises:
-        UserError: There are no evaluations, their protocols differ, two are of one training run, or
-            `training_seeds` does not fit them.
+        UserError: There are no evaluations, two are of one training run, or `training_seeds` does
+            not fit them.
     """
     evaluations = [run for run in runs if run.source.is_evaluation]
     if not evaluations:
@@ -51,14 +53,7 @@ def merge_evaluations(
             "--merge-as applies to `atari eval` runs, but there are none",
             "pass the directory that contains them",
         )
-    for first, second in itertools.pairwise(evaluations):
-        protocols = [run.source.settings.get("protocol") for run in (first, second)]
-        if protocols[0] != protocols[1]:
-            raise UserError(
-                f"{first.file} and {second.file} differ in the protocol "
-                f"({protocols[0]} and {protocols[1]})",
-                "score them separately",
-            )
+    check_same_conditions(agent, evaluations)
     by_evaluation: dict[tuple[int, str], list[ScoredRun]] = {}
     for run in evaluations:
         by_evaluation.setdefault((run.game, run.file), []).append(run)
@@ -80,10 +75,8 @@ def merge_evaluations(
                 if key.partition(".")[0] not in _POLICY_KEYS
             }
             source = replace(run.source, name=ParsedRunPath(agent=agent), settings=settings)
-            frames = _get_weights_entry(run, "frames")
-            merged.append(
-                replace(run, agent=agent, seed=seed, source=source, evaluated_frames=frames)
-            )
+            episodes = [replace(episode, training_seed=seed) for episode in run.episodes]
+            merged.append(replace(run, agent=agent, seed=seed, source=source, episodes=episodes))
     if repeats:
         notes.append(_describe_repeats(repeats))
     return merged + [run for run in runs if not run.source.is_evaluation]
@@ -167,7 +160,12 @@ def _get_training_runs(seeds: Sequence[ScoredRun], seed: int | None) -> Sequence
         seed = _get_weights_entry(first, "seed")
     if seed is None:
         seed = _find_seed([*names, directory.parent.name, *Path(_get_policy(first)).parts[::-1]])
-    return [replace(first, seed=seed, totals=totals, columns={})]
+    episodes = [episode for run in seeds for episode in run.episodes]
+    evaluation = first.evaluation
+    if evaluation:
+        origin = f"{episodes[0].protocol}, {len(episodes)} episodes per training run"
+        evaluation = replace(evaluation, origin=EVALUATED_ORIGIN_PREFIX + origin)
+    return [replace(first, seed=seed, totals=totals, episodes=episodes, evaluation=evaluation)]
 
 
 def _find_seed(names: Iterable[str]) -> int | None:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from mlscale.core.errors import UserError
 from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.games import get_benchmark_games
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.columns import get_score_kind
 from mlscale.rl.atari.scores.names import (
@@ -58,7 +59,8 @@ class ScoredRun:
         env_ids: Spellings of the game.
         score_name: Column or tag of the scores, if there is exactly one.
         columns: Values of the unused columns that may be settings, by folded name.
-        evaluated_frames: The training frames of the weights in a merged evaluation, if known.
+        episodes: The episodes that the final score averages, if mlscale has recorded them.
+        evaluation: The agent of the `atari eval` run that these come from, if any.
     """
 
     source: ScoreSource
@@ -71,7 +73,8 @@ class ScoredRun:
     env_ids: Collection[str] = ()
     score_name: str = ""
     columns: dict[str, ColumnValues] = field(default_factory=dict)
-    evaluated_frames: int | None = None
+    episodes: RunEpisodes = ()
+    evaluation: AgentRuns | None = None
 
     @property
     def step_means(self) -> StepMeans:

@@ -22,10 +22,10 @@ from typing import NamedTuple
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.reporter import WarningNote
-from mlscale.rl.atari.episode_notes import TRUNCATION_NOTES
+from mlscale.rl.atari.episode_record import EpisodeRecord
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game
-from mlscale.rl.atari.metrics.rows import EpisodeStats
-from mlscale.rl.atari.metrics.scoring import AgentRuns
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
+from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX
 from mlscale.rl.atari.scores.agent_runs import build_agent_runs
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES, describe_trend
@@ -54,11 +54,10 @@ class RecordedGame(NamedTuple):
 
 
 class _RunFacts(NamedTuple):
-    """A run's purpose and settings, and the games that its score averages."""
+    """A run's purpose and settings."""
 
     purpose: str
     settings: EnvSettings
-    games: list[RecordedGame]
 
 
 def find_recorded_files(path: Path) -> list[Path]:
@@ -210,17 +209,40 @@ def _build_run(
         mean = fmean(scores[max(0, end - window) : end])
         means.append(MeanScoreAtStep(0, game_index, 0, frames, mean, 1))
     scored = [game for game, _ in finished[-window:]]
-    is_truncated = any(game.end in TRUNCATION_NOTES for game in scored)
     source = ScoreSource(
         files=[first.file],
         name=parse_score_path(directory, root, is_log=True),
         settings=read_settings(directory),
-        truncated_games=frozenset([first.game] if is_truncated else []),
     )
     run = ScoredRun(
-        source=source, file=str(directory), agent="", game=game_index, seed=None, totals=means
+        source=source,
+        file=str(directory),
+        agent="",
+        game=game_index,
+        seed=None,
+        totals=means,
+        episodes=_make_records(scored),
     )
-    return run, _RunFacts(first.purpose, first.settings, scored)
+    return run, _RunFacts(first.purpose, first.settings)
+
+
+def _make_records(games: Sequence[RecordedGame]) -> list[EpisodeRecord]:
+    settings = games[0].settings
+    protocol = match_protocol([settings]).name
+    return [
+        EpisodeRecord(
+            game=game.game,
+            score=game.score,
+            mode=settings.mode,
+            difficulty=settings.difficulty,
+            protocol=protocol,
+            env_settings=settings,
+            end=game.end,
+            frames=game.frames,
+            episode=number,
+        )
+        for number, game in enumerate(games)
+    ]
 
 
 def _count_sessions(games: Sequence[RecordedGame]) -> int:
@@ -286,17 +308,8 @@ def _build_agent(
 ) -> AgentRuns:
     all_facts = [facts[run] for runs in by_game.values() for run in runs]
     match = match_protocol([item.settings for item in all_facts])
-    stats: dict[str, EpisodeStats] = {}
-    for runs in by_game.values():
-        games = [game for run in runs for game in facts[run].games]
-        stats[games[0].game] = {
-            "episodes": len(games),
-            "frames": sum(game.frames for game in games),
-            "ends": dict(sorted(Counter(game.end for game in games).items())),
-        }
-    origin = f"evaluated with protocol {match.name}, recorded {all_facts[0].purpose} games"
+    origin = f"{EVALUATED_ORIGIN_PREFIX}{match.name}, recorded {all_facts[0].purpose} games"
     return dataclasses.replace(
         build_agent_runs(agent, by_game, origin, notes),
         environment=f"{match.describe()} (wrappers outside RecordAtariScores are not observed)",
-        episode_stats=stats,
     )

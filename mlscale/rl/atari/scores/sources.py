@@ -5,16 +5,16 @@ from __future__ import annotations
 import importlib.util
 import os
 import re
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from mlscale.core.data.compression import COMPRESSED_SUFFIXES
 from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.errors import UserError, format_truncated_list
-from mlscale.core.runs.stored import read_run
-from mlscale.rl.atari.episode_notes import build_episode_notes, find_truncated_games
+from mlscale.core.runs.manifest import RUN_MANIFEST_FILE
+from mlscale.core.runs.stored import StoredRun, read_run
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.scores.artifacts import (
@@ -36,6 +36,7 @@ from mlscale.rl.atari.scores.names import (
 from mlscale.rl.atari.scores.rllib import TUNE_STATE_FILE, is_rllib_trial, normalize_trial_name
 from mlscale.rl.atari.scores.saved_settings import SETTINGS_FILE, flatten_settings, read_settings
 from mlscale.rl.atari.scores.vocabulary import split_words
+from mlscale.rl.atari.stored_agents import EPISODES_FILE
 from mlscale.rl.atari.user_env.games import RECORD_SUFFIX
 
 MARKDOWN_SUFFIXES = frozenset({".md", ".markdown"})
@@ -58,9 +59,7 @@ class ScoreSource:
         name: The parsed path.
         settings: Hyperparameters and evaluation conditions that were saved with the run.
         env_id: Environment ID from the run's own files, if any.
-        notes: What the run recorded about how its scores arose.
         is_evaluation: Whether the files are the episodes of an `atari eval` run.
-        truncated_games: ROM IDs of its games with an episode that ended before game over.
         score_column: Column or tag to read instead of the inferred one, if any.
         outranked_column: Its conventional score column or tag, which another may have outranked.
         outranked_monitors: Its monitor files, if the evaluations in its log have outranked them.
@@ -72,9 +71,7 @@ class ScoreSource:
     name: ParsedRunPath
     settings: dict[str, Any] = field(default_factory=dict)
     env_id: str | None = None
-    notes: tuple[str, ...] = ()
     is_evaluation: bool = False
-    truncated_games: frozenset[str] = frozenset()
     score_column: str = ""
     outranked_column: str = ""
     outranked_monitors: list[Path] = field(default_factory=list)
@@ -134,8 +131,6 @@ def find_score_sources(path: Path, score_column: str, notes: list[str]) -> list[
     """
     if not path.is_dir():
         source = _make_source([path], path.parent, None)
-        if path.name == "scores.csv" and _is_mlscale_run(path.parent):
-            source = _add_evaluation_facts(source, read_run(path.parent).result)
         source.settings = read_settings(path.parent) if _get_log_format(path) else {}
         return [source]
     skipped: dict[str, list[Path]] = {}
@@ -369,6 +364,22 @@ def read_monitor_env_id(monitor: Path) -> str | None:
     return match[1] if match and match[1] != "None" else None
 
 
+def find_stored_run(path: Path) -> StoredRun | None:
+    """Return the run whose result a path stands for: its directory, or an evaluation's episodes.
+
+    Raises:
+        UserError: The directory has a corrupt run.
+    """
+    if path.name == EPISODES_FILE and path.is_file() and _is_mlscale_run(path.parent):
+        stored = read_run(path.parent)
+        return stored if stored.study == "atari.eval" else None
+    if not _is_mlscale_run(path) and not (path / RUN_MANIFEST_FILE).is_file():
+        return None
+    stored = read_run(path)
+    has_own_table = stored.study != "atari.eval" and (path / EPISODES_FILE).is_file()
+    return None if has_own_table else stored
+
+
 def _is_mlscale_run(directory: Path) -> bool:
     if not all((directory / name).is_file() for name in ("result.json", "config.json")):
         return False
@@ -389,8 +400,11 @@ def _read_evaluation(
             f"the evaluation in {directory} is {stored.status}",
             "finish it with `mlscale runs resume`, or move it elsewhere",
         )
-    if not (directory / "scores.csv").is_file():
+    if not (directory / EPISODES_FILE).is_file():
         skipped.setdefault("the run has no evaluation episodes", []).append(directory)
+        return
+    if stored.study != "atari.eval":  # The user's table, next to the result of scoring it.
+        yield _make_source([directory / EPISODES_FILE], directory, root)
         return
     protocol = stored.result.get("protocol", {})
     settings = {"protocol": protocol.get("name"), "observation": str(DEFAULT_OBSERVATION)}
@@ -401,18 +415,9 @@ def _read_evaluation(
     if "weights" not in protocol:
         settings["agent"] = stored.config.get("agent")
     name = ParsedRunPath(agent=parse_score_path(directory, root).agent)
-    source = ScoreSource(
-        files=[directory / "scores.csv"], name=name, settings=flatten_settings(settings)
-    )
-    yield _add_evaluation_facts(source, stored.result)
-
-
-def _add_evaluation_facts(source: ScoreSource, result: Mapping[str, Any]) -> ScoreSource:
-    """Add what the result of an `atari eval` run says about its episodes."""
-    rows = [row for agent in result.get("tables", {}).get("agents", ()) for row in agent["games"]]
-    return replace(
-        source,
-        notes=tuple(build_episode_notes(rows)),
+    yield ScoreSource(
+        files=[directory / EPISODES_FILE],
+        name=name,
+        settings=flatten_settings(settings),
         is_evaluation=True,
-        truncated_games=find_truncated_games(rows),
     )

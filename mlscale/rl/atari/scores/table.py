@@ -19,7 +19,7 @@ from mlscale.core.data.tables import InputTable
 from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.metrics.scoring import AgentRuns
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.records import ReferenceScores
 from mlscale.rl.atari.scores.accumulate import (
     AgentNameEncoder,
@@ -34,6 +34,7 @@ from mlscale.rl.atari.scores.columns import NoScoresError
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout, iter_entry_batches
 from mlscale.rl.atari.scores.episode_rows import drop_changing_columns, select_episodes
 from mlscale.rl.atari.scores.episode_windows import average_logged_episodes, is_episode_metric
+from mlscale.rl.atari.scores.evaluations import read_evaluation_runs
 from mlscale.rl.atari.scores.frame_skip import (
     UNKNOWN_STEP_NOTE,
     describe_frame_skip,
@@ -58,11 +59,13 @@ from mlscale.rl.atari.scores.settings import RunKey, classify_column, collect_se
 from mlscale.rl.atari.scores.sources import (
     ScoreSource,
     find_score_sources,
+    find_stored_run,
     is_event_file,
     is_markdown_file,
 )
 from mlscale.rl.atari.scores.step_means import StepMeans
 from mlscale.rl.atari.scores.vocabulary import NORMALIZED_SCORE_PATTERN, clean_name
+from mlscale.rl.atari.stored_agents import load_stored_agents
 
 LOOKS_NORMALIZED_NOTE = (
     "looks already normalized, but is read as raw scores; see --human-normalized"
@@ -100,7 +103,7 @@ def read_scores(
     games: Sequence[str] = (),
     normalized_by: ReferenceScores | None = None,
 ) -> ScoreTable:
-    """Read a score table or training log, or all of them in a directory tree.
+    """Read a run of mlscale, a score table or a training log, or all of them in a directory tree.
 
     Args:
         path: A file or a directory; `-` is standard input.
@@ -121,6 +124,25 @@ def read_scores(
             and game differ in more than the seed.
     """
     notes: list[str] = []
+    stored = find_stored_run(path)
+    if stored and merge_as:
+        path = stored.path
+    elif stored:
+        options: dict[str, object] = {
+            "--frame-skip": frame_skip,
+            "--frames-per-iteration": frames_per_iteration,
+            "--table": table_number,
+            "--human-normalized": normalized_by,
+            "--score-column": score_column or None,
+            "--last-episodes": last_episodes,
+        }
+        stored_agents = tuple(load_stored_agents(stored))
+        notes += _describe_ignored_flags(str(path), options, ())
+        if stored.study != "atari.eval" and "learning_curves" in stored.result["tables"]:
+            notes.append(
+                f"{path}: using the final scores; for learning curves, pass the logs themselves"
+            )
+        return ScoreTable(str(path), stored_agents, tuple(notes))
     prefers_other_files = path.is_dir() and (score_column or merge_as)
     if not prefers_other_files and find_recorded_files(path):
         recorded = read_recorded_agents(path, last_episodes, ignore_columns, notes)
@@ -199,6 +221,9 @@ def _read_sources(
     }
     used: set[str] = set()
     for source in sources:
+        if source.is_evaluation:
+            runs += read_evaluation_runs(source)
+            continue
         column = source.score_column or score_column
         try:
             with open_source(source, column, table_number, games, notes, used) as tables:
@@ -226,23 +251,23 @@ def _read_sources(
             continue
         runs += source_runs
         used |= cells.applicable_flags
-        for note in (*source.notes, *source_notes):
+        for note in source_notes:
             files_by_note.setdefault(note, []).append(tables[0].name)
     if not runs:
         raise unreadable[0] if unreadable else _make_empty_error(name, skipped)
     notes += [f"skipped {error.message}" for error in unreadable]
     notes += _describe_ignored_flags(name, options, used)
-    for note, noted_files in files_by_note.items():
-        files = format_truncated_list(noted_files, 1)
-        if isinstance(note, WarningNote):
-            notes.append(WarningNote(f"{files}: {note.text}"))
-        else:
-            notes.append(f"{files}: {note}")
+    notes += [_name_files(note, files) for note, files in files_by_note.items()]
     if skipped:
         notes.append(
             f"{name}: skipped, not among the 57 benchmark games: {_format_first_names([*skipped])}"
         )
     return name, runs, notes
+
+
+def _name_files(note: str, files: Sequence[str]) -> str:
+    prefix = f"{format_truncated_list(files, 1)}: "
+    return WarningNote(prefix + note.text) if isinstance(note, WarningNote) else prefix + note
 
 
 def _describe_ignored_flags(
@@ -307,7 +332,7 @@ def _read_runs(
         ]
         notes.append(f"not used, because they are not agents: {', '.join(sorted(statistics))}")
     columns = collect_setting_columns(table, layout, agents, ignore_columns)
-    if layout.has_episodes and not cells.iteration_length and not source.is_evaluation:
+    if layout.has_episodes and not cells.iteration_length:
         all_totals, is_training_log = select_episodes(layout, cells, agents, all_totals, notes)
         columns = drop_changing_columns(columns) if is_training_log else columns
     elif is_episode_metric(layout.score_name) and not layout.is_averaged:

@@ -16,8 +16,8 @@ from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.agents.base import StoredScore
 from mlscale.rl.atari.config import CompareConfig, EvalConfig, GamesConfig
 from mlscale.rl.atari.games import get_benchmark_games
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.scales import HWRNS_SCALE
-from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.published import (
     find_published_agent,
     get_published_scores,
@@ -182,7 +182,7 @@ def test_compare_rejects_run_of_other_study() -> None:
 
 def test_compare_rejects_empty_directory(workdir: Path) -> None:
     (workdir / "empty").mkdir()
-    assert get_error("empty")[0].startswith("empty is not a run directory")
+    assert get_error("empty")[0] == "empty contains no score tables"
 
 
 @pytest.mark.parametrize(

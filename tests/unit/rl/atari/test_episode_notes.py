@@ -4,6 +4,7 @@ import pytest
 import torch
 from inline_engine import InlineEngine
 
+import mlscale
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari import evaluate
@@ -13,7 +14,6 @@ from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.compare import run_compare
 from mlscale.rl.atari.config import CompareConfig, EvalConfig
 from mlscale.rl.atari.report.export_tables import build_games_csv_table
-from mlscale.rl.atari.scores.table import read_scores
 
 
 @pytest.fixture
@@ -40,7 +40,10 @@ def test_stop_at_record_ends_only_games_whose_score_cannot_fall(run_eval, tmp_pa
     assert rows["pong"]["ends"] == {"frame cap": 1}
     assert result.protocol["stop_at_record"] == 2
     assert "can subtract points or have no record: Pong" in notes
-    for text in (notes, "\n".join(read_scores(tmp_path / "run").notes)):
+    scored = mlscale.run(
+        "atari.score", file=tmp_path / "run", out=tmp_path / "scored", report=False
+    )
+    for text in (notes, "\n".join(scored.notes)):
         assert "Alien (1 of 1); these scores are lower bounds" in text
         assert "frame limit in Pong (1 of 1)" in text
     assert [row[-1] for row in build_games_csv_table(result.tables["agents"]).rows] == [1, 1]

@@ -16,11 +16,11 @@ from scripted_evaluation import (
 import mlscale
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
+from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
-from mlscale.rl.atari.config import ScoringOptions
-from mlscale.rl.atari.metrics.scoring import filter_games
+from mlscale.rl.atari.metrics.agent_runs import filter_games
 from mlscale.rl.atari.stored_agents import load_stored_agents
 
 
@@ -119,7 +119,7 @@ def test_whole_benchmark_reports_mean_training_budget(monkeypatch, tmp_path):
     monkeypatch.setattr(evaluate, "make_engine", lambda *_, **__: ScriptedEngine())
     out = tmp_path / "eval"
     mlscale.run("atari.eval", agent="dqn_mbe", games="atari57", episodes=1, out=out, report=False)
-    (runs,) = load_stored_agents(out, Run("atari.compare", ScoringOptions()))
+    (runs,) = load_stored_agents(read_run(out))
     assert runs.frames == pytest.approx((56 * 10e6 + 37e6) / 57, rel=1e-3)
     (pong,) = filter_games([runs], "pong")
     assert pong.frames == pytest.approx(10e6, rel=1e-3)

@@ -197,8 +197,6 @@ def test_score_agent_omits_aggregates_without_eligible_games() -> None:
         ({"pong": []}, RECORD, "pong: expected a list of one or more finite scores"),
         ({"pong": [1.0, math.nan]}, RECORD, "pong: expected a list of one or more finite scores"),
         ({"pong": [1.0]}, {"pong": 0.0}, "pong: the world record equals the random score"),
-        ({"skiing": [1.0]}, RECORD, "no game has a random score and a human average or"),
-        ({}, RECORD, "no game has a random score and a human average or"),
     ],
 )
 def test_score_agent_rejects_invalid_scores_and_references(

@@ -8,13 +8,14 @@ import pytest
 
 from mlscale.rl.atari.config import ScoreConfig
 from mlscale.rl.atari.games import ATARI_5_GAMES, find_game
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.atari5 import (
     ATARI5_PREDICTION_NOTE,
     ATARI5_REGRESSION_WEIGHTS,
     predict_atari57_median,
     predict_median_hns,
 )
-from mlscale.rl.atari.metrics.scoring import AgentRuns, collect_aggregate_metrics, score_agents
+from mlscale.rl.atari.metrics.scoring import collect_aggregate_metrics, score_agents
 from mlscale.rl.atari.published import find_published_agent, get_published_scores
 from mlscale.rl.atari.records import load_builtin_reference
 from mlscale.rl.atari.report.tables import build_aggregates_table
@@ -106,7 +107,7 @@ def test_atari5_prediction_has_interval_with_three_runs() -> None:
 
 def test_atari5_prediction_appears_in_metrics_notes_and_report() -> None:
     scores = {game: np.array(runs) for game, runs in get_atari5_scores("agent57").items()}
-    agent = AgentRuns(agent="agent57", scores=scores, origin="published")
+    agent = AgentRuns.from_scores(agent="agent57", scores=scores, origin="published")
     reference = load_builtin_reference("saber-2019")
     config = ScoreConfig(file=Path("s.csv"), resamples=100)
     tables = score_agents([agent], config, reference)
@@ -117,7 +118,6 @@ def test_atari5_prediction_appears_in_metrics_notes_and_report() -> None:
     rows = build_aggregates_table(tables["agents"]).rows
     assert rows[-1][0] == "predicted Atari-57 median HNS"
     assert rows[-1][-1] == 5
-    del scores["qbert"]
-    tables = score_agents([agent], config, reference)
+    tables = score_agents([agent.select_games(scores.keys() - {"qbert"})], config, reference)
     assert "atari57_median_predicted" not in collect_aggregate_metrics(tables)
     assert ATARI5_PREDICTION_NOTE not in build_score_notes(tables, reference)

@@ -10,14 +10,13 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.core.runs.results import Metric, to_jsonable
 from mlscale.rl.atari.config import ScoreConfig
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns, filter_games
 from mlscale.rl.atari.metrics.curves import LearningCurve, SeedCurve
+from mlscale.rl.atari.metrics.origins import FIXED_WEIGHTS_ORIGIN_SUFFIX
 from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE
 from mlscale.rl.atari.metrics.scoring import (
-    FIXED_WEIGHTS_ORIGIN_SUFFIX,
-    AgentRuns,
     collect_aggregate_metrics,
     describe_scoring_options,
-    filter_games,
     score_agents,
 )
 from mlscale.rl.atari.published import get_published_scores, load_published_agents
@@ -41,7 +40,7 @@ REFERENCE = ReferenceScores(
 
 def make_runs(agent: str = "a", frames: int | None = None, **scores: list[float]) -> AgentRuns:
     arrays = {game: np.array(values, float) for game, values in scores.items()}
-    return AgentRuns(agent=agent, scores=arrays, frames=frames, origin="test")
+    return AgentRuns.from_scores(agent=agent, scores=arrays, frames=frames, origin="test")
 
 
 def compute_tables(*agents: AgentRuns, config: ScoreConfig = CONFIG) -> dict:
@@ -105,6 +104,8 @@ def test_score_agents_matches_hand_computed_agent_row() -> None:
         "score_ci95": None,
         "hns_ci95": None,
         "hwrns_ci95": None,
+        "scores": [20],
+        "episode_records": {},
     }
     assert [pong[key] for key in ("record", "hwrns", "saber", "record_broken")] == [None] * 4
 

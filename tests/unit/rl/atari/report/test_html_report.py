@@ -18,10 +18,10 @@ from mlscale.core.runs import open_run
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari.config import CompareConfig
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.curves import LearningCurve, SeedCurve
 from mlscale.rl.atari.metrics.scales import HWRNS_SCALE
 from mlscale.rl.atari.metrics.scoring import (
-    AgentRuns,
     collect_aggregate_metrics,
     describe_scoring_options,
     score_agents,
@@ -79,14 +79,14 @@ def make_result(*agents: AgentRuns) -> Result:
 
 
 def make_agent_runs(name: str = "a", frames: int | None = 200_000_000) -> AgentRuns:
-    return AgentRuns(agent=name, scores=MULTI_SEED_SCORES, frames=frames, origin="test")
+    return AgentRuns.from_scores(agent=name, scores=MULTI_SEED_SCORES, frames=frames, origin="test")
 
 
 @pytest.fixture(scope="module")
 def result() -> Result:
     return make_result(
         dataclasses.replace(make_agent_runs("a"), curves=(CURVE,)),
-        AgentRuns(
+        AgentRuns.from_scores(
             agent=SCRIPT_TAG_NAME,
             scores=SINGLE_SEED_SCORES,
             frames=None,
@@ -230,7 +230,7 @@ def test_report_caption_mentions_off_scale_values_only_if_present(
     scores = {game: MULTI_SEED_SCORES[game] for game in ("pong", "alien")}
     write_scoring_report(
         above,
-        make_result(AgentRuns(agent="a", scores=scores, frames=None, origin="test")),
+        make_result(AgentRuns.from_scores(agent="a", scores=scores, frames=None, origin="test")),
         title="t",
     )
     strip = "triangles in the gray strip."
@@ -359,7 +359,9 @@ def test_report_cards_show_percent_interval_and_game_count(tmp_path: Path) -> No
 
 
 def test_report_has_no_figures_if_no_game_has_record(tmp_path: Path) -> None:
-    agent = AgentRuns(agent="a", scores={"surround": np.array([1.0])}, frames=5, origin="test")
+    agent = AgentRuns.from_scores(
+        agent="a", scores={"surround": np.array([1.0])}, frames=5, origin="test"
+    )
     run = Run("atari.score", CONFIG, tmp_path)
     write_scoring_report(run, make_result(agent), title="t")
     assert not any(name.startswith("figures/") for name in run.artifacts)
@@ -445,7 +447,7 @@ def test_improvement_heatmap_shows_only_reference_columns_for_many_agents(
 ) -> None:
     monkeypatch.setattr("mlscale.rl.atari.metrics.improvement.MAX_AGENTS_FOR_ALL_PAIRS", 3)
     agents = [
-        AgentRuns(agent=name, scores={"pong": np.array([points])}, origin="test")
+        AgentRuns.from_scores(agent=name, scores={"pong": np.array([points])}, origin="test")
         for name, points in (("a", 1.0), ("b", 2.0), ("c", 9.0), ("d", 3.0))
     ]
     tables = make_result(*agents).tables

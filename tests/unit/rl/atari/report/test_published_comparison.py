@@ -14,9 +14,10 @@ from mlscale.core.report.figures import use_figure_style
 from mlscale.core.runs.run import Run
 from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.config import CompareConfig, EvalConfig
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
 from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE
-from mlscale.rl.atari.metrics.scoring import AgentRuns, build_agent_row
+from mlscale.rl.atari.metrics.scoring import build_agent_row
 from mlscale.rl.atari.published import load_published_agents
 from mlscale.rl.atari.records import load_builtin_reference
 from mlscale.rl.atari.report import published_comparison
@@ -30,7 +31,7 @@ REFERENCE = load_builtin_reference()
 
 def make_agent_row(**scores: list[float]) -> Any:
     arrays = {game: np.array(values, float) for game, values in scores.items()}
-    runs = AgentRuns(
+    runs = AgentRuns.from_scores(
         agent="mine", scores=arrays, frames=10_000_000, origin="evaluated with protocol"
     )
     return build_agent_row(runs, CONFIG, REFERENCE)

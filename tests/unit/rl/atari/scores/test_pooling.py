@@ -269,8 +269,10 @@ def write_evaluation(out: Path, agent: str, seed: int, **protocol: Any) -> None:
     run = open_run("atari.eval", EvalConfig(agent=agent, seed=seed), out=out)
     run.write("scores.csv", f"agent,game,seed,episode,score\n{agent},pong,{seed},0,{seed}\n")
     run.write("games.csv", f"agent,game,score\n{agent},pong,{seed}\n")
-    protocol = {"name": "saber", "fire": False, "weights": {"pong": "ab"}} | protocol
-    run.finish(Result(study="atari.eval", protocol=protocol))
+    protocol = {"name": "saber", "fire": False, "weights": {"pong": {"sha256": "ab"}}} | protocol
+    row = {"game": "pong", "scores": [seed], "episode_records": {"seed": seed}}
+    agents = [{"agent": agent, "frames": 0, "origin": "", "caveats": [], "games": [row]}]
+    run.finish(Result(study="atari.eval", protocol=protocol, tables={"agents": agents}))
 
 
 def test_read_scores_pools_evaluation_runs(tmp_path: Path) -> None:
@@ -290,7 +292,7 @@ def test_read_scores_pools_evaluation_runs(tmp_path: Path) -> None:
         (0, {}, "both have seed 0"),
         (1, {"name": "nature"}, r"protocol \(saber and nature\)"),
         (1, {"fire": True}, "differ in fire"),
-        (1, {"weights": {"pong": "cd"}}, "differ in weights.pong"),
+        (1, {"weights": {"pong": {"sha256": "cd"}}}, "differ in weights.pong"),
     ],
 )
 def test_read_scores_rejects_different_evaluation_runs(

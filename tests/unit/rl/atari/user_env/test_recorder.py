@@ -108,7 +108,7 @@ def test_recorder_marks_games_that_wrappers_end_and_those_that_are_abandoned(tmp
     env.close()
     assert [game["end"] for game in read_games(tmp_path)] == ["life lost", "abandoned", "abandoned"]
     table = read_scores(tmp_path)
-    assert table.agents[0].episode_stats["breakout"]["ends"] == {"life lost": 1}
+    assert [episode.end for episode in table.agents[0].iter_episodes()] == ["life lost"]
     assert table.agents[0].truncated_games == {"breakout"}
     assert "not scored: 2 games abandoned by a reset or close" in table.notes
 

@@ -1,6 +1,7 @@
 """Tests for `atari eval` of a study's runs, and for scoring and comparing its result."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -55,8 +56,10 @@ def engine(tmp_path, monkeypatch):
 
 @pytest.fixture
 def write_study(train_run):
-    def write(agents=AGENTS, games=GAMES, seeds=2):
-        config = AtariStudyConfig(games=",".join(games), agents=agents, seeds=seeds, frames=400)
+    def write(agents=AGENTS, games=GAMES, seeds=2, steps=100):
+        config = AtariStudyConfig(
+            games=",".join(games), agents=agents, seeds=seeds, frames=4 * steps
+        )
         if Path("study").exists():
             Path("study").rename("earlier")
         open_run("atari.study", config, out=Path("study")).finish(Result(study="atari.study"))
@@ -66,6 +69,7 @@ def write_study(train_run):
                 for seed in range(seeds):
                     number = 100 * AGENTS.index(agent) + 10 * GAMES.index(game) + seed
                     settings = {"agent": agent, "game": game, "seed": seed, "network": "compact"}
+                    settings |= {"steps": (steps,), "frames": 4 * steps}
                     train_run(f"study/{game}-{agent}-s{seed}", network_seed=number, **settings)
 
     return write
@@ -119,6 +123,21 @@ def test_eval_of_grown_study_plays_only_new_runs(write_study, engine):
     grown = run_eval(out="ev")
     assert sorted(engine.played) == [f"pong-{agent}-s{seed}" for agent in AGENTS for seed in (0, 1)]
     assert grown.tables == run_eval(out="fresh").tables
+
+
+@pytest.mark.parametrize("seeds", [1, 2])
+def test_eval_of_study_with_more_frames_plays_the_new_weights(write_study, engine, seeds):
+    write_study(agents=("dqn",), games=("pong",), seeds=seeds)
+    run_eval(out="ev")
+    records = Path("ev/metrics.jsonl")
+    if seeds == 1:  # as stored by an evaluation of the training run's own copy
+        records.write_text(re.sub(r'"policy": "\w+", ', "", records.read_text()))
+    write_study(agents=("dqn",), games=("pong",), seeds=seeds, steps=200)
+    run_eval(out="ev")
+    repeated = run_eval(out="ev")
+    assert len(engine.played) == 2 * seeds
+    assert repeated.tables["agents"][0]["frames"] == 800
+    assert repeated.tables == run_eval(out="fresh").tables
 
 
 def test_eval_of_study_skips_unfinished_and_leftover_runs(write_study, train_run, engine):
