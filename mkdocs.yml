@@ -75,6 +75,7 @@ nav:
       - docs/guides/tokenizers.md
       - docs/guides/adapt_encoder.md
       - docs/guides/evaluate_atari.md
+      - docs/guides/atari_ci_matrix.md
       - docs/guides/train_atari.md
       - docs/guides/exploration.md
       - docs/guides/locomotion.md

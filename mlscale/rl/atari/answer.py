@@ -112,7 +112,7 @@ def _describe_standing(agent: AgentScoreRow, others: Sequence[AgentScoreRow]) ->
     }
     if not margins_by_name:
         return f"{agent['agent']} shares no game with the other agents", ""
-    comment = "With fewer than three seeds, the data cannot tell which agent is better"
+    comment = "Published and bundled scores have no seeds, so the data cannot tell which is better"
     names_by_relation: dict[str, list[str]] = {"ahead of": [], "level with": [], "behind": []}
     for name, margins in margins_by_name.items():
         ahead = sum(margin > 0 for margin in margins)

@@ -8,7 +8,6 @@ import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from statistics import mean
 from typing import Any
 
 import numpy as np
@@ -29,7 +28,12 @@ from mlscale.rl.atari.checkpoint_curves import build_checkpoint_curves
 from mlscale.rl.atari.config import EvalConfig, ScoringOptions
 from mlscale.rl.atari.episode_record import EpisodeRecord
 from mlscale.rl.atari.evaluated_weights import describe_lr_restarts, get_policy_id
-from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes, filter_games
+from mlscale.rl.atari.metrics.agent_runs import (
+    AgentRuns,
+    RunEpisodes,
+    filter_games,
+    find_train_frames,
+)
 from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX, FIXED_WEIGHTS_ORIGIN_SUFFIX
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
 from mlscale.rl.atari.metrics.scoring import describe_scoring_options
@@ -99,18 +103,14 @@ def collect_agent(
     columns = ("game", "seed", "episode", "score")
     rows = [{"agent": entry.name, **{name: record[name] for name in columns}} for record in played]
     run.write(EPISODES_FILE, to_csv(ExportTable.from_records(rows)))
-    frames = entry.get_train_frames(scores)
-    if frames is None and scores.keys() == entry.stored_scores.keys():
-        # dqn_mbe on all 57 games, where only Assault has another budget: match `atari compare`.
+    if agent.frames and entry.get_train_frames(scores) is None:
         frames_by_game = {game: entry.train_frames_by_game[game] for game in scores}
-        frames = round(mean(frames_by_game.values()))
         run.note(
             f"using the mean training budget; each game has {describe_budgets(frames_by_game)}"
         )
     return [
         replace(
             agent,
-            frames=frames,
             origin=agent.origin + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
             caveats=describe_lr_restarts(protocol.get("weights", {}).values()),
             curves=build_checkpoint_curves(entry, checkpoint_scores),
@@ -169,11 +169,9 @@ def collect_training_runs(
             num_episodes = config.episodes * config.seeds
             origin = f"{_describe_protocol(protocol)}, {num_episodes} episodes per training run"
         weights = [trained.weights for trained in own_runs if trained.game in complete]
-        budgets = {metadata["frames"] for metadata in weights}
         agents.append(
             replace(
                 _build_agent(name, complete, origin),
-                frames=budgets.pop() if len(budgets) == 1 else None,
                 caveats=describe_lr_restarts(weights),
             )
         )
@@ -257,4 +255,6 @@ def _build_agent(
                 f"the episodes of {game} used different actions for the policy's outputs",
                 "restart the evaluation with --overwrite",
             )
-    return AgentRuns(agent=name, episodes=episodes, origin=origin)
+    return AgentRuns(
+        agent=name, episodes=episodes, frames=find_train_frames(episodes), origin=origin
+    )

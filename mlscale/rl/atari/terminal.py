@@ -217,7 +217,8 @@ def _summarize_games_by_agent(
         best = max(value for value in values if value is not None)
         styles = ("bold" if value == best else "" for value in values)
         shown = (
-            (TRUNCATION_MARK if game in games else "") + to_plain_text(percent.show(value))
+            (TRUNCATION_MARK if game in games and value is not None else "")
+            + to_plain_text(percent.show(value))
             for value, games in zip(values, marked, strict=True)
         )
         table.add_row(game, *map(StyledText, shown, styles))

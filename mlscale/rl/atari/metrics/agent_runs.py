@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.episode_record import SCORE_CAP, EpisodeRecord
-from mlscale.rl.atari.games import parse_games
+from mlscale.rl.atari.games import get_benchmark_games, parse_games
 from mlscale.rl.atari.metrics.curves import LearningCurve
 from mlscale.rl.atari.metrics.origins import is_own_agent
 
@@ -100,10 +100,22 @@ class AgentRuns:
         budgets = [runs[0][0].train_frames or 0 for runs in episodes.values()]
         if frames is not None and 0 < len(episodes) < len(self.episodes) and all(budgets):
             frames = round(fmean(budgets))
+        elif frames is None:
+            frames = find_train_frames(episodes)
         curves = tuple(curve for curve in self.curves if curve.game in games)
         return dataclasses.replace(
             self, episodes=episodes, frames=frames, curves=curves, missing_games=()
         )
+
+
+def find_train_frames(episodes: Mapping[str, Sequence[RunEpisodes]]) -> int | None:
+    """Return the training frames that all runs share, or their mean over the whole benchmark."""
+    budgets = [run[0].train_frames for runs in episodes.values() for run in runs]
+    known = [frames for frames in budgets if frames is not None]
+    if len(known) < len(budgets):
+        return None
+    is_whole_benchmark = len(episodes) == len(get_benchmark_games())
+    return round(fmean(known)) if is_whole_benchmark or len(set(known)) == 1 else None
 
 
 def filter_games(agents: Sequence[AgentRuns], games: str) -> list[AgentRuns]:

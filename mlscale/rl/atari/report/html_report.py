@@ -113,10 +113,9 @@ def write_scoring_report(
     agents = tables["agents"]
 
     # Building the sections also saves their figures.
-    aggregate_figures = []
+    aggregate_figures = list(_build_aggregate_figures(run, agents, scales))
     aggregates = [build_agents_table(agents, scales[0])]
     if not has_one_game(agents):
-        aggregate_figures = list(_build_aggregate_figures(run, agents, scales))
         if len(agents) > 1:
             by_choice = sorted(SCORE_SCALES.values(), key=lambda scale: scale not in scales)
             aggregates += [build_comparison_table(agents, scale) for scale in by_choice]

@@ -10,7 +10,7 @@ from statistics import fmean
 from mlscale.core.errors import UserError
 from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.games import find_game, get_benchmark_games
-from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes, find_train_frames
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.pooling import ScoredRun
 from mlscale.rl.atari.scores.sources import ScoreSource
@@ -108,10 +108,10 @@ def describe_evaluations(agent: AgentRuns, runs: Sequence[ScoredRun]) -> AgentRu
         if run.evaluation
         and getattr(run.episodes[0].env_settings, "action_set", "") != BOTH_ACTION_SETS
     ] or evaluations
-    budgets = {evaluation.frames for evaluation in evaluations}
+    frames = find_train_frames(agent.episodes)
     return dataclasses.replace(
         agent,
-        frames=budgets.pop() if len(budgets) == 1 else agent.frames,
+        frames=agent.frames if frames is None else frames,
         origin="; ".join(dict.fromkeys(evaluation.origin for evaluation in described)),
         environment=next((item.environment for item in described if item.environment), ""),
     )

@@ -21,6 +21,7 @@ from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.metrics.agent_runs import filter_games
+from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.atari.stored_agents import load_stored_agents
 
 
@@ -121,6 +122,7 @@ def test_whole_benchmark_reports_mean_training_budget(monkeypatch, tmp_path):
     mlscale.run("atari.eval", agent="dqn_mbe", games="atari57", episodes=1, out=out, report=False)
     (runs,) = load_stored_agents(read_run(out))
     assert runs.frames == pytest.approx((56 * 10e6 + 37e6) / 57, rel=1e-3)
+    assert read_scores(tmp_path).agents[0].frames == runs.frames  # read as a shard
     (pong,) = filter_games([runs], "pong")
     assert pong.frames == pytest.approx(10e6, rel=1e-3)
 

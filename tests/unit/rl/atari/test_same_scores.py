@@ -222,8 +222,9 @@ def test_baseline_check_lists_only_the_gates_that_fail(capsys):
     for name, score in (("base", 9_000), ("new", 8_000)):  # both above the average human
         Path(f"{name}.csv").write_text(f"game,score\nalien,{score}\n")
         run_score(f"{name}.csv", out=name)
-    output = get_output(capsys, "runs check new --baseline base --tolerance 1%", 3)
-    gates = mlscale.run("runs.check", run="new", baseline="base", tolerance="1%").gates
+    command = "runs check new --baseline base --tolerance 1%"
+    output = get_output(capsys, command, 3)
+    gates = json.loads(get_output(capsys, f"{command} --json", 3))["gates"]
     failed = [gate["metric"] for gate in gates if not gate["passed"]]
     assert re.findall(r"^(?:FAIL|pass) +(\w+)", output, re.MULTILINE) == failed
     assert "or better: chns_mean" in output

@@ -8,12 +8,17 @@ from pathlib import Path
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
+from mlscale.rl.atari.config import ScoringOptions
+from mlscale.rl.atari.episode_notes import build_episode_notes
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.curves import (
     LearningCurve,
     SeedCurve,
     find_shared_frames,
     interpolate_scores,
 )
+from mlscale.rl.atari.metrics.scoring import build_agent_row
+from mlscale.rl.atari.records import load_builtin_reference
 from mlscale.rl.atari.report.labels import format_label_list
 from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.dqn.atari.study.results import ReferenceCurveRow, summarize_curves
@@ -49,6 +54,7 @@ def read_reference_curves(
         )
     for note in table.notes:
         run.note(note)
+    _note_episodes(table.agents, games, run)
     if missing := sorted(set(games) - {row["game"] for row in rows}):
         run.note(f"{table.source} has no curve within {frames:,} frames for {', '.join(missing)}")
     scored = {game for agent in table.agents for game in agent.scores}
@@ -56,6 +62,17 @@ def read_reference_curves(
     if unused := sorted(scored - set(games)):
         run.note(f"--compare-with: ignored games outside the study: {format_label_list(unused)}")
     return rows
+
+
+def _note_episodes(agents: Sequence[AgentRuns], games: Sequence[str], run: Run) -> None:
+    """Note truncated episodes and other modes among the curves, as `atari score` does."""
+    for agent in agents:
+        if agent.episodes.keys() & set(games):
+            row = build_agent_row(
+                agent.select_games(games), ScoringOptions(), load_builtin_reference()
+            )
+            for note in build_episode_notes(row["games"]):
+                run.note(f"--compare-with, {agent.agent}: {note}")
 
 
 def _average_curve(curve: LearningCurve, frames: int) -> ReferenceCurveRow | None:

@@ -25,6 +25,7 @@ from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.sweeps.report import CI_BAND_CAPTION, plot_mean_curve, use_compact_ticks
 from mlscale.rl.atari.games import find_game
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.dqn.atari.study.record_curves import build_record_curve_blocks
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ PANEL_HEIGHT_IN = 1.8
 MIN_FIGURE_HEIGHT_IN = 3.2
 
 
-def write_report(run: Run, result: Result) -> None:
+def write_report(run: Run, result: Result, agents: Sequence[AgentRuns]) -> None:
     """Plot the learning curves and write `report.html` to the run directory.
 
     Does nothing if no training run has completed.
@@ -67,7 +68,7 @@ def write_report(run: Run, result: Result) -> None:
         alt=f"Learning curves on {', '.join(games)}",
         height_in=max(MIN_FIGURE_HEIGHT_IN, 0.5 + PANEL_HEIGHT_IN * _count_panel_rows(games)),
     )
-    record_blocks = build_record_curve_blocks(run, rows, tables["curve_frames"])
+    record_blocks = build_record_curve_blocks(run, agents)
     comparisons = [
         build_differences_table(tables["differences"]),
         build_reference_table(references),

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
+import numpy as np
 from numpy.typing import ArrayLike
 
 from mlscale.core.runs.results import Result, RunStatus
@@ -28,7 +29,10 @@ from mlscale.core.sweeps.seed_sweep import (
     get_seeds,
     make_metric,
 )
+from mlscale.rl.atari.episode_record import EpisodeRecord
 from mlscale.rl.atari.games import find_game
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns
+from mlscale.rl.atari.metrics.curves import LearningCurve, SeedCurve
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 from mlscale.rl.dqn.atari.study.job import compute_curve_steps
@@ -85,21 +89,66 @@ def make_sweep(config: AtariStudyConfig, games: Sequence[str]) -> SeedSweep:
     )
 
 
+def collect_agents(config: AtariStudyConfig, games: Sequence[str], run: Run) -> list[AgentRuns]:
+    """Read each agent's final returns and learning curves from the completed training runs."""
+    steps = compute_curve_steps(config.steps).tolist()
+    sweep = make_sweep(config, games)
+    agents = []
+    for agent in config.agents:
+        episodes = {}
+        curves = []
+        for game in games:
+            if not (runs := _collect_runs(sweep, config, agent, game, run)):
+                continue
+            episodes[game] = [
+                [_read_final_return(config, game, seed, records)] for seed, records in runs.items()
+            ]
+            seeds = tuple(_read_curve(records, steps) for records in runs.values())
+            curves.append(LearningCurve(agent, game, seeds))
+        agents.append(
+            AgentRuns(
+                agent=agent,
+                episodes=episodes,
+                frames=config.frames,
+                origin="training returns",
+                curves=tuple(curves),
+            )
+        )
+    return agents
+
+
+def _read_final_return(
+    config: AtariStudyConfig, game: str, seed: int, records: Sequence[Mapping[str, Any]]
+) -> EpisodeRecord:
+    return EpisodeRecord(
+        game=game,
+        score=[record["final_return"] for record in records if "outcome" in record][-1],
+        protocol=config.protocol,
+        training_seed=seed,
+        train_frames=config.frames,
+    )
+
+
+def _read_curve(records: Sequence[Mapping[str, Any]], steps: Sequence[int]) -> SeedCurve:
+    by_step = {record["step"]: record["return"] for record in records if "step" in record}
+    returns_K = np.array([by_step[step] for step in steps], np.float64)
+    return SeedCurve(FRAME_SKIP * np.array(steps, np.int64), returns_K)
+
+
 def compare_agents(
     config: AtariStudyConfig,
+    agents: Sequence[AgentRuns],
     games: Sequence[str],
     run: Run,
     *,
     status: RunStatus,
     references: Sequence[ReferenceCurveRow] = (),
 ) -> Result:
-    """Compare the agents on each game over the completed training runs in `run.records`."""
-    steps = compute_curve_steps(config.steps).tolist()
-    sweep = make_sweep(config, games)
+    """Compare the agents of `collect_agents` on each game."""
     rows = [
-        _build_row(game, agent, runs, steps)
-        for game, agent in itertools.product(games, config.agents)
-        if (runs := _collect_runs(sweep, config, agent, game, run))
+        _build_row(agent, game)
+        for game, agent in itertools.product(games, agents)
+        if game in agent.episodes
     ]
     for game in map(find_game, games):
         warn_if_not_better(
@@ -133,7 +182,7 @@ def compare_agents(
         tables={
             "games": rows,
             "differences": _compute_differences(rows, config.versus),
-            "curve_frames": [FRAME_SKIP * step for step in steps],
+            "curve_frames": (FRAME_SKIP * compute_curve_steps(config.steps)).tolist(),
             "compare_with": list(references),
         },
         status=status,
@@ -160,20 +209,15 @@ def _collect_runs(
     return runs
 
 
-def _build_row(game: str, agent: str, runs: RecordsBySeed, steps: Sequence[int]) -> GameReturnRow:
+def _build_row(agent: AgentRuns, game: str) -> GameReturnRow:
     """Summarize the final returns and learning curves of an agent on a game over seeds."""
-    returns = []
-    curves = []
-    for records in runs.values():
-        returns.append([record["final_return"] for record in records if "outcome" in record][-1])
-        by_step = {record["step"]: record["return"] for record in records if "step" in record}
-        curves.append([by_step[step] for step in steps])
+    curve = next(curve for curve in agent.curves if curve.game == game)
     return {
         "game": game,
-        "agent": agent,
-        "seeds": list(runs),
-        "final_return": summarize_values(returns),
-        "curve": summarize_curves(curves),
+        "agent": agent.agent,
+        "seeds": [episodes[0].training_seed or 0 for episodes in agent.episodes[game]],
+        "final_return": summarize_values(agent.scores[game].tolist()),
+        "curve": summarize_curves([seed.scores for seed in curve.seeds]),
     }
 
 

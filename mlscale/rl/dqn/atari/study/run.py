@@ -29,7 +29,12 @@ from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 from mlscale.rl.dqn.atari.study.job import count_training_frames
 from mlscale.rl.dqn.atari.study.reference_curves import read_reference_curves
 from mlscale.rl.dqn.atari.study.report import write_report
-from mlscale.rl.dqn.atari.study.results import compare_agents, get_trained_frames, make_sweep
+from mlscale.rl.dqn.atari.study.results import (
+    collect_agents,
+    compare_agents,
+    get_trained_frames,
+    make_sweep,
+)
 from mlscale.rl.dqn.config import AgentName
 
 JOB_FUNCTION_PATH = "mlscale.rl.dqn.atari.study.job:train_job"
@@ -72,8 +77,11 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
     outcome = run_sweep(
         run, grid, engine, unit="frames", job_size=num_frames, progress_type=StudyProgress
     )
-    result = compare_agents(config, games, run, status=outcome.status, references=references)
-    write_report(run, result)
+    agents = collect_agents(config, games, run)
+    result = compare_agents(
+        config, agents, games, run, status=outcome.status, references=references
+    )
+    write_report(run, result, agents)
     return outcome.raise_on_failure(result)
 
 

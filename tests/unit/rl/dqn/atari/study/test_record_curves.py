@@ -4,32 +4,47 @@ import numpy as np
 import pytest
 from scipy.stats import trim_mean
 
+import mlscale
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari.games import find_game, get_benchmark_games
+from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 from mlscale.rl.dqn.atari.study.record_curves import compute_record_curves
+from mlscale.rl.dqn.atari.study.results import collect_agents, compare_agents
 
 
-def test_record_curves_are_iqm_over_games_with_record_and_all_agents():
+def test_study_has_the_curves_and_intervals_of_score_on_games_of_all_agents(tmp_path):
     without_record = next(game.rom_id for game in get_benchmark_games() if game.record is None)
-    cells = [(agent, game) for agent in "ab" for game in ("pong", "breakout", without_record)]
-    cells.append(("a", "qbert"))
+    games = ["pong", "breakout", without_record, "qbert"]
+    cells = [(agent, game) for agent in ("dqn", "dqn_mbe") for game in games][:-1]
+    config = AtariStudyConfig(games=",".join(games), agents=("dqn", "dqn_mbe"), seeds=3, frames=8)
+    run = Run("atari.study", config)
     rng = np.random.default_rng(0)
-    records = [
-        {"agent": agent, "game": game, "seed": seed, "step": step, "return": rng.uniform(0, 20)}
-        for agent, game in cells
-        for seed in range(4)
-        for step in (8, 16, 24)
-    ]
-    rows = [{"agent": agent, "game": game, "seeds": [0, 1, 2]} for agent, game in cells]
-    curves, games = compute_record_curves(records, rows, [32, 64])
-    assert games == ["pong", "breakout"]
-    for curve, agent in zip(curves, "ab", strict=True):
-        normalized = {8: [], 16: [], 24: []}
-        for record in records:
-            game = find_game(record["game"])
-            if record["agent"] == agent and record["game"] in games and record["seed"] < 3:
-                ratio = (record["return"] - game.random) / (game.record - game.random)
-                normalized[record["step"]].append(ratio)
-        assert curve["frames"] == [32, 64]
-        assert curve["iqm"] == pytest.approx([trim_mean(normalized[s], 0.25) for s in (8, 16)])
-        assert curve["low"][-1] < curve["iqm"][-1] < curve["high"][-1]
-    assert compute_record_curves(records, [rows[2]], [32, 64]) == ([], [])
+    lines = ["agent,game,seed,frames,score"]
+    normalized = {"dqn": [], "dqn_mbe": []}
+    for agent, game in cells:
+        for seed in range(3):
+            names = {"agent": agent, "game": game, "seed": seed}
+            first, last = rng.uniform(0, 20, 2).tolist()
+            run.records += [
+                {**names, "step": 1, "return": first},
+                {**names, "step": 2, "return": last},
+                {**names, "outcome": "trained", "frames": 8, "final_return": last},
+            ]
+            if game in games[:2]:
+                lines += [f"{agent},{game},{seed},4,{first}", f"{agent},{game},{seed},8,{last}"]
+                low, high = find_game(game).random, find_game(game).record
+                normalized[agent].append((last - low) / (high - low))
+    agents = collect_agents(config, games, run)
+    curves, shared = compute_record_curves(agents)
+    assert shared == ["breakout", "pong"]
+    for curve in curves:
+        assert curve["iqm"][-1] == pytest.approx(trim_mean(normalized[curve["agent"]], 0.25))
+
+    (tmp_path / "returns.csv").write_text("\n".join(lines))
+    scored = mlscale.run(
+        "atari.score", file=tmp_path / "returns.csv", out=tmp_path / "run", report=False
+    )
+    assert curves == scored.tables["learning_curves"]["aggregates"]
+    metric = compare_agents(config, agents, games, run, status="complete").metrics["pong/dqn"]
+    assert metric.ci95 == pytest.approx(scored.metrics["dqn/score_pong"].ci95)
+    assert compute_record_curves([agents[0].select_games([without_record])]) == ([], [])

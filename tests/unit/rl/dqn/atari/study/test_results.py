@@ -14,7 +14,7 @@ from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 from mlscale.rl.dqn.atari.study.job import compute_curve_steps
 from mlscale.rl.dqn.atari.study.reference_curves import read_reference_curves
 from mlscale.rl.dqn.atari.study.report import write_report
-from mlscale.rl.dqn.atari.study.results import compare_agents
+from mlscale.rl.dqn.atari.study.results import collect_agents, compare_agents
 from mlscale.rl.dqn.terminal import summarize_atari_study
 
 pytestmark = pytest.mark.renders_figures
@@ -43,9 +43,10 @@ def compute_result(
         if config.compare_with
         else []
     )
-    result = compare_agents(config, games, run, status="complete", references=references)
+    agents = collect_agents(config, games, run)
+    result = compare_agents(config, agents, games, run, status="complete", references=references)
     if path is not None:
-        write_report(run, result)
+        write_report(run, result, agents)
     return result, run
 
 
