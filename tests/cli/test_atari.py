@@ -116,7 +116,7 @@ def run_expecting_error(capsys: Capture, workdir: Path, *arguments: str) -> tupl
         ("compare agent57 agent57", "'agent57' is listed twice", "once"),
         ("compare agent57 Agent57", "duplicate agent name 'agent57'", "LABEL=NAME"),
         ("compare random", "agent 'random' has no published scores", "`mlscale atari eval"),
-        ("compare data", "data is not a run directory", "`mlscale runs list`"),
+        ("compare data", "data contains no score tables", "expected .csv"),
     ],
 )
 def test_atari_cli_rejects_invalid_arguments(

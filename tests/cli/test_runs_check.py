@@ -179,8 +179,8 @@ def test_atari_baseline_needs_the_same_games(capsys):
 
 def test_check_lists_differences_and_intervals(capsys):
     write_run("base", {"accuracy": Metric(0.5, "", 3, (0.25, 0.75))}, config={"task": "digits"})
-    write_run("run", {"accuracy": 0.75}, config={"task": "digits-cnn", "seed": 1})
-    assert check("--baseline", "base") == 0
+    write_run("run", {"accuracy": 0.4}, config={"task": "digits-cnn", "seed": 1})
+    assert check("--baseline", "base") == 3
     out = capsys.readouterr().out
     assert "[0.2500, 0.7500]" in out
     lines = [line.split() for line in out.splitlines()]

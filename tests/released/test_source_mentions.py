@@ -22,6 +22,7 @@ LOADERS = {
     "quant/quantize/gguf/tensor_errors.py": "stored tensor errors",
     "decentral/training/initial_weights.py": "checkpoints",
     "interlock/training/learner.py": "checkpoints",
+    "rl/atari/stored_agents.py": "Atari results",
     "rl/qd/search_state.py": "checkpoints",
 }
 """The loaders that read an earlier form of what mlscale stores, with what they read."""

@@ -227,5 +227,5 @@ def test_baseline_check_lists_only_the_gates_that_fail(capsys):
     gates = json.loads(get_output(capsys, f"{command} --json", 3))["gates"]
     failed = [gate["metric"] for gate in gates if not gate["passed"]]
     assert re.findall(r"^(?:FAIL|pass) +(\w+)", output, re.MULTILINE) == failed
-    assert "or better: chns_mean" in output
+    assert "or better: hns_gap, chns_mean" in output
     assert f"{len(gates) - len(failed)} of {len(gates)} gates passed" in output

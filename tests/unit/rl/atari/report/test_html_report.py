@@ -179,7 +179,7 @@ def test_report_states_scoring_options_and_omitted_data(run: Run) -> None:
         "3 for HWRNS, SABER and records, 4 for HNS; ",
         "(no record: surround)",
         "the human world record is unknown: Surround.",
-        "the training budget is unknown: &lt;script&gt;",
+        "the training budget is unknown or under 100,000 frames: &lt;script&gt;",
     ):
         assert text in page
 

@@ -67,7 +67,7 @@ def test_published_baselines_exclude_agents_that_lack_a_game() -> None:
         "gdi_i3": ("pong",),
     }
     assert len(baselines.scored) + len(baselines.excluded) == len(load_published_agents())
-    assert all(row["hns_games"] == games for _, row in baselines.scored)
+    assert all(row["hns_games"] == sorted(games) for _, row in baselines.scored)
 
 
 def test_published_ranking_plot_shows_scores_budgets_and_off_scale_values() -> None:
