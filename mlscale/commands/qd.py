@@ -30,7 +30,7 @@ def _trust_named_task[ConfigT: (RunConfig, StudyConfig)](
 
 
 RUN_METRICS = MetricSet(
-    higher=("qd_score", "coverage", "max_fitness"),
+    higher=("qd_score", "coverage", "max_fitness", "held_out_fitness"),
     conditions={
         **read_conditions("protocol", "task", "offset", "descriptors"),
         **read_conditions("config", "cells", "genes", "gene_bounds"),

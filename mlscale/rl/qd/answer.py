@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from mlscale.core.report.answers import get_metric_values, join_sentences
+from mlscale.core.report.answers import format_estimate, get_metric_values, join_sentences
 from mlscale.core.report.numbers import format_count, format_headline, format_percent
 from mlscale.core.report.summary import Document
+from mlscale.rl.qd.tasks.config import is_gym_task
 
 
 def answer_run(document: Document) -> str:
@@ -15,9 +16,24 @@ def answer_run(document: Document) -> str:
     if not values.get("coverage"):
         return join_sentences(f"{budget}, the archive is empty")
     num_filled = round(values["coverage"] * protocol["cells"])
+    best = f"The best fitness is {format_headline(values['max_fitness'])}"
+    if "held_out_fitness" in values:
+        best = _describe_held_out_fitness(document)
+    score = "a QD-score needs --offset"
+    if "qd_score" in values:
+        score = f"the QD-score is {format_headline(values['qd_score'])}"
     return join_sentences(
         f"{budget}, the archive has a solution in {num_filled:,} of "
         f"{format_count(protocol['cells'], 'cell')} ({format_percent(values['coverage'])})",
-        f"The best fitness is {format_headline(values['max_fitness'])}, and the QD-score is "
-        f"{format_headline(values['qd_score'])}",
+        f"{best}, and {score}",
     )
+
+
+def _describe_held_out_fitness(document: Document) -> str:
+    metric = document["metrics"]["held_out_fitness"]
+    value = format_estimate(metric["value"], metric["ci95"], format_headline)
+    if is_gym_task(document["protocol"]["task"]):
+        episodes = format_count(metric["n"], "new episode")
+        return f"The best policy's mean return on {episodes} is {value}"
+    evaluations = format_count(metric["n"], "new evaluation")
+    return f"The best solution's mean fitness in {evaluations} is {value}"

@@ -161,10 +161,18 @@ class Archive:
         """Highest fitness in the archive, or None if the archive is empty."""
         return float(self.fitness_C.max()) if len(self.filled_F) else None
 
-    def qd_score(self, offset: float) -> float:
-        """Compute the QD-score: the sum of `fitness - offset` over all elites."""
+    def qd_score(self, offset: float, *, clamp: bool = False) -> float:
+        """Sum `fitness - offset` over all elites. With `clamp`, a negative term counts as zero."""
+        terms_F = self._subtract_offset(offset)
+        return float((terms_F.clamp(min=0) if clamp else terms_F).sum())
+
+    def count_below(self, offset: float) -> int:
+        """Return the number of elites whose fitness is below an offset."""
+        return int((self._subtract_offset(offset) < 0).sum())
+
+    def _subtract_offset(self, offset: float) -> Tensor:
         fitness_F = self.fitness_C.index_select(0, self.filled_F).cpu()  # MPS has no float64.
-        return float((fitness_F.double() - offset).sum())
+        return fitness_F.double() - offset
 
     def elites(self) -> Elites:
         """Return the cell indices, genomes, fitness and descriptors of all elites."""

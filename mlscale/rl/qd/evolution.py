@@ -47,6 +47,7 @@ class QdSearchLoop:
     Attributes:
         search: The search.
         task: The task that is optimized.
+        evaluator: Evaluates the task's solutions.
         on_generation: Called after every generation.
         on_evaluation_error: Called with an error or interrupt of the evaluator before it
             propagates. The search is then in a consistent state, and would repeat the batch.
@@ -58,7 +59,7 @@ class QdSearchLoop:
         self._config = config
         self.task = task
         self.search = search
-        self._evaluator = evaluator
+        self.evaluator = evaluator
         self.on_generation: Callable[[], None] = lambda: None
         self.on_evaluation_error: Callable[[BaseException], None] = lambda _: None
 
@@ -83,7 +84,7 @@ class QdSearchLoop:
         num = min(self._config.batch_size, self._config.evaluations - step)
         genomes_BD = search.ask(num, copy=False)
         try:
-            evaluation = self._evaluator.evaluate(genomes_BD, step)
+            evaluation = self.evaluator.evaluate(genomes_BD, step)
         except BaseException as error:
             self.on_evaluation_error(error)
             raise
@@ -99,7 +100,7 @@ class QdSearchLoop:
 
     def close(self) -> None:
         """Stop the evaluator's workers."""
-        self._evaluator.close()
+        self.evaluator.close()
 
     def get_metrics(self) -> dict[str, Any]:
         """Return the progress counters, QD-score, coverage and maximum fitness."""

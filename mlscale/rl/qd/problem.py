@@ -24,7 +24,8 @@ class QdProblem(BaseProblem):
         gene_bounds: One (low, high) pair for all genes, or one pair per gene. A bound may be
             infinite or None. Default: unbounded.
         offset: Lower bound on fitness. It is subtracted from each elite's fitness in the QD-score,
-            and is the default minimum threshold of CMA-MAE. If omitted, the QD-score uses 0.
+            and is the default minimum threshold of CMA-MAE. An elite below it counts as zero. If
+            it is omitted, the QD-score uses 0, and is None while an elite has a negative fitness.
         descriptor_names: Axis labels for the report.
         name: Title of the report.
 
@@ -57,6 +58,7 @@ class QdProblem(BaseProblem):
         self.gene_bounds = _parse_gene_bounds(gene_bounds, self.num_genes)
         self.min_fitness = None if offset is None else float(offset)
         self.offset = self.min_fitness or 0.0
+        self.is_offset_known = offset is not None
 
         bounds_K2 = _parse_pairs("descriptor_bounds", descriptor_bounds)
         if not np.isfinite(bounds_K2).all():

@@ -10,6 +10,7 @@ from mlscale.core.report.figures import render_figure
 from mlscale.core.report.numbers import (
     format_count,
     format_headline,
+    format_interval,
     format_magnitude,
     format_percent,
 )
@@ -48,7 +49,7 @@ def render_search_report(state: SearchState) -> str:
     run = Run("qd.run", state.config)
     run.format_answer = answer_run
     run.notes = [flags_to_keywords(note) for note in generate_notes(state)]
-    run.records = [dict(zip(HISTORY_KEYS, row, strict=True)) for row in state.history.records]
+    run.records = state.history.to_records()
     if run.records and run.records[-1]["step"] < state.step:
         run.records.append(state.get_metrics())
     return _write_search_page(run, build_search_result(state, run.study), state)
@@ -67,17 +68,23 @@ def _write_search_page(run: Run, result: Result, state: SearchState) -> str:
     ]
     metrics = result.metrics
     num_cells = archive.cells.num_cells
-    cards = (
+    cards = [
         MetricCard(
             name="elites", value=f"{len(archive.filled_F):,}", n=format_count(num_cells, "cell")
         ),
         MetricCard(name="coverage", value=format_percent(metrics["coverage"].value)),
-        MetricCard(
-            name="QD-score",
-            value=format_headline(metrics["qd_score"].value),
-            n=f"sum of {metrics['qd_score'].unit} over all cells",
-        ),
-        MetricCard(name="max fitness", value=format_magnitude(metrics["max_fitness"].value)),
-    )
+    ]
+    if score := metrics.get("qd_score"):
+        definition = f"sum of {score.unit} over all cells"
+        cards.append(MetricCard(name="QD-score", value=format_headline(score.value), n=definition))
+    best = MetricCard(name="max fitness", value=format_magnitude(metrics["max_fitness"].value))
+    if held_out := metrics.get("held_out_fitness"):
+        best = MetricCard(
+            name="held-out fitness",
+            value=format_magnitude(held_out.value),
+            interval=format_interval(held_out.ci95, format_magnitude),
+            n=held_out.unit,
+        )
+    cards.append(best)
     title = f"Quality-diversity search: {task.name}"
     return write_page(run, result, title, sections, cards=cards, protocol_title="Setup")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.results import Metric, Result, RunStatus
 from mlscale.rl.qd.emitters.cma_mae import CmaMaeEmitter
 from mlscale.rl.qd.search_state import SearchState
@@ -33,16 +34,14 @@ def build_search_result(state: SearchState, study: str, status: RunStatus = "com
     if isinstance(state.emitter, CmaMaeEmitter):
         protocol["emitters"] = state.emitter.num_emitters
         protocol["min_threshold"] = state.emitter.min_threshold
-    return Result(
-        study=study,
-        status=status,
-        metrics={
-            "qd_score": Metric(metrics["qd_score"], f"fitness above {problem.offset:g}", 1),
-            "coverage": Metric(metrics["coverage"], "fraction of cells", 1),
-            "max_fitness": Metric(metrics["max_fitness"], problem.fitness, 1),
-        },
-        protocol=protocol,
-    )
+    reported = {
+        "qd_score": Metric(metrics["qd_score"], f"fitness above {problem.offset:g}", 1),
+        "coverage": Metric(metrics["coverage"], "fraction of cells", 1),
+        "max_fitness": Metric(metrics["max_fitness"], problem.fitness, 1),
+    }
+    if metrics["qd_score"] is None:
+        del reported["qd_score"]
+    return Result(study=study, status=status, metrics=reported, protocol=protocol)
 
 
 def describe_best_elite(state: SearchState) -> dict[str, Any] | None:
@@ -60,7 +59,6 @@ def describe_best_elite(state: SearchState) -> dict[str, Any] | None:
 
 def generate_notes(state: SearchState) -> Iterator[str]:
     """Warn about dropped solutions, clipped descriptors, and unsuitable offsets or thresholds."""
-    offset = state.problem.offset
     total = state.step + state.num_added
     if state.num_dropped:
         yield (
@@ -73,11 +71,8 @@ def generate_notes(state: SearchState) -> Iterator[str]:
             f"{state.num_outside:,} of {total:,} solutions had out-of-bounds descriptors and "
             f"were assigned to edge cells{hint}"
         )
-    if num_below := int((state.archive.fitness_C[state.archive.filled_F] < offset).sum()):
-        yield (
-            f"{num_below:,} solutions have fitness below the offset of {offset:g} and lower the "
-            "QD-score; set a lower --offset"
-        )
+    if num_below := state.archive.count_below(state.problem.offset):
+        yield state.problem.describe_elites_below_offset(format_count(num_below, "elite"))
     emitter = state.emitter
     if isinstance(emitter, CmaMaeEmitter) and (
         emitter.num_below_threshold > MAX_FRACTION_BELOW_THRESHOLD * state.step

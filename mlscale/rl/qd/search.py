@@ -326,6 +326,7 @@ class QdSearch:
         """Return `step` (evaluations), `generation`, `qd_score`, `coverage` and `max_fitness`.
 
         `num_dropped` and `num_outside` count the non-finite and the out-of-bounds solutions.
+        `qd_score` is None if the problem has no offset and an elite has a negative fitness.
         """
         state = self.state
         counts = {"num_dropped": state.num_dropped, "num_outside": state.num_outside}

@@ -21,6 +21,8 @@ from mlscale.rl.qd.tasks.base import BaseProblem
 
 COUNTER_NAMES = ("step", "generation", "num_dropped", "num_outside")
 HISTORY_KEYS = ("step", "qd_score", "coverage")
+MISSING_METRIC = float("-inf")
+"""Stands for None in the history, which is saved as a tensor. NaN would not equal itself."""
 MAX_HISTORY_RECORDS = 64
 RNG_KEY = "draws"
 ARCHIVE_PREFIX = "archive/"
@@ -46,11 +48,17 @@ class MetricHistory:
         return (generation - 1) % self.interval == 0
 
     def append(self, metrics: Mapping[str, Any]) -> None:
-        """Record the metrics named in `HISTORY_KEYS`."""
-        self.records.append([metrics[key] for key in HISTORY_KEYS])
+        """Record the metrics named in `HISTORY_KEYS`, with `MISSING_METRIC` for None."""
+        values = (metrics[key] for key in HISTORY_KEYS)
+        self.records.append([MISSING_METRIC if value is None else value for value in values])
         if len(self.records) > MAX_HISTORY_RECORDS:
             self.records = self.records[::2]
             self.interval = 2 * self.interval
+
+    def to_records(self) -> list[dict[str, Any]]:
+        """Return the metrics by name, with None for a missing one."""
+        rows = ([None if x == MISSING_METRIC else x for x in row] for row in self.records)
+        return [dict(zip(HISTORY_KEYS, row, strict=True)) for row in rows]
 
 
 class SearchState:
@@ -89,10 +97,16 @@ class SearchState:
         return {
             "step": self.step,
             "generation": self.generation,
-            "qd_score": self.archive.qd_score(self.problem.offset),
+            "qd_score": self._compute_qd_score(),
             "coverage": self.archive.coverage,
             "max_fitness": self.archive.max_fitness,
         }
+
+    def _compute_qd_score(self) -> float | None:
+        problem = self.problem
+        if not problem.is_offset_known and self.archive.count_below(problem.offset):
+            return None  # Any score would either fall as the archive fills, or ignore these elites.
+        return self.archive.qd_score(problem.offset, clamp=not problem.is_benchmark)
 
 
 def save_search_state(state: SearchState, structure: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -15,7 +15,13 @@ def summarize_run(document: Document) -> Iterator[SummaryBlock]:
     protocol = document["protocol"]
     if not metrics:
         return
-    yield metrics_table(metrics, labels={"qd_score": "QD-score"})
+    labels = {"qd_score": "QD-score"}
+    if "held_out_fitness" in metrics:
+        labels |= {
+            "max_fitness": "max fitness (search)",
+            "held_out_fitness": "held-out fitness",
+        }
+    yield metrics_table(metrics, labels=labels)
     yield (
         f"{protocol['task']}, {protocol['search']}: {protocol['evaluations']:,} evaluations in "
         f"{protocol['generations']:,} generations, {protocol['cells']:,} cells"

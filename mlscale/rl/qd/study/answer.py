@@ -17,6 +17,8 @@ from mlscale.rl.qd.study.results import EQUIVALENCE_MARGIN, EquivalenceVerdict
 def answer_study(document: Document) -> str:
     """Say which batch sizes keep the baseline's QD-score, and which change it."""
     rows = {f"batch size {row['batch_size']:,}": row for row in document["tables"]["batch_sizes"]}
+    if any(row["qd_score"] is None for row in rows.values()):
+        return "There is no QD-score to compare, because the task needs a lower --offset."
     baselines = [
         name for name, row in rows.items() if row["verdict"] == EquivalenceVerdict.BASELINE
     ]

@@ -117,7 +117,8 @@ def _make_record(search: QdSearchLoop, config: RunConfig, seconds: float) -> Rec
         record["physics"] = search.task.protocol["physics"]
     if search.step == config.evaluations:
         record["outcome"] = "finished"
-        fitness_F = search.archive.fitness_C[search.archive.filled_F]
-        if num_below := int((fitness_F < search.task.offset).sum()):
-            record["num_below_offset"] = num_below
+        task = search.task
+        if num_below := search.archive.count_below(task.offset):
+            is_clamped = task.is_offset_known and not task.is_benchmark
+            record["num_counted_as_zero" if is_clamped else "num_below_offset"] = num_below
     return record

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.report.blocks import Column, KeyValueList, Section, SortableTable
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.core.report.figures import add_legend, build_figure_block
 from mlscale.core.report.page import write_page
 from mlscale.core.report.tables import Field, build_table
@@ -30,8 +30,18 @@ MAX_DECIMALS = 9
 def write_report(run: Run, result: Result) -> None:
     """Plot the QD-score curves and write `report.html` to the run directory."""
     rows = result.tables["batch_sizes"]
-    curves = average_curves(run.records, [row["batch_size"] for row in rows])
-    figure = build_figure_block(
+    findings = (KeyValueList(result.tables["verdict"]), build_batch_sizes_table(rows))
+    sections = [Section("Findings", findings, "batch_sizes", keep_empty=True)]
+    if rows[0]["qd_score"] is not None:
+        sections.insert(0, Section("QD-score curves", [_build_curves_figure(run, result)]))
+    title = f"Batch size study: {result.protocol['search']} on {result.protocol['task']}"
+    write_page(run, result, title, sections)
+
+
+def _build_curves_figure(run: Run, result: Result) -> FigureBlock:
+    batch_sizes = [row["batch_size"] for row in result.tables["batch_sizes"]]
+    curves = average_curves(run.records, batch_sizes)
+    return build_figure_block(
         run,
         "qd_score_curves",
         lambda figure: plot_qd_score_curves(figure, curves),
@@ -39,13 +49,6 @@ def write_report(run: Run, result: Result) -> None:
         f"{result.protocol['seconds']}. Each line is one batch size.",
         alt="QD-score by batch size",
     )
-    findings = (KeyValueList(result.tables["verdict"]), build_batch_sizes_table(rows))
-    sections = [
-        Section("QD-score curves", [figure]),
-        Section("Findings", findings, "batch_sizes", keep_empty=True),
-    ]
-    title = f"Batch size study: {result.protocol['search']} on {result.protocol['task']}"
-    write_page(run, result, title, sections)
 
 
 def average_curves(
@@ -63,6 +66,7 @@ def average_curves(
         batch_size: [
             {name: float(np.mean([point[name] for point in group])) for name in names}
             for _, group in sorted(points_by_step.items())
+            if all(point["qd_score"] is not None for point in group)
         ]
         for batch_size, points_by_step in points.items()
     }
@@ -96,7 +100,7 @@ def plot_qd_score_curves(
 
 def build_batch_sizes_table(rows: Sequence[BatchSizeRow]) -> SortableTable:
     """Build the table of QD-score, coverage and time, with one row per batch size."""
-    largest = max(abs(row["qd_score"]["mean"]) for row in rows)
+    largest = max((abs(row["qd_score"]["mean"]) for row in rows if row["qd_score"]), default=0.0)
     decimals = min(max(SCORE_DIGITS - 1 - math.floor(math.log10(largest or 1)), 0), MAX_DECIMALS)
     fields: list[Field] = [
         (Column("batch size", "number", 0, short="batch"), "batch_size"),

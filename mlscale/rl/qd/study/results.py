@@ -49,12 +49,13 @@ class BatchSizeRow(TypedDict):
 
     `absolute_difference` is the 95% CI of the QD-score minus the baseline's. `difference` is that
     CI as a fraction of the magnitude of the baseline's score, or None if the score is near zero.
+    `qd_score` is None in every row if one of the searches has none.
     """
 
     batch_size: int
     generations: int
     seeds: int
-    qd_score: SeedSummary
+    qd_score: SeedSummary | None
     coverage: SeedSummary
     difference: list[float] | None
     absolute_difference: NotRequired[list[float] | None]
@@ -111,20 +112,25 @@ def compare_batch_sizes(
         for batch_size in config.batch_sizes
     }
     batch_sizes = [batch_size for batch_size in sorted(config.batch_sizes) if runs[batch_size]]
-    rows = [_build_row(batch_size, runs[batch_size], runs[baseline]) for batch_size in batch_sizes]
+    # Only a benchmark's score may fall as the archive fills.
+    is_lowered = any("num_below_offset" in record for record in final_records)
+    has_scores = task.is_benchmark or not is_lowered
+    rows = [
+        _build_row(batch_size, runs[batch_size], runs[baseline], has_scores=has_scores)
+        for batch_size in batch_sizes
+    ]
     costs = fit_cost_model(batch_sizes, [row["seconds"] / config.evaluations for row in rows])
     cost_table = {**costs._asdict(), "enough": costs.min_efficient_batch_size} if costs else None
     findings = describe_findings(rows, baseline, costs)
-    if any(record.get("num_below_offset") for record in final_records):
-        findings["offset"] = (
-            f"Some elites have a fitness below the offset of {task.offset:g}, so filling more "
-            "cells can lower the QD-score. Set a lower --offset to reward coverage."
-        )
+    if is_lowered or any("num_counted_as_zero" in record for record in final_records):
+        text = task.describe_elites_below_offset("some elites")
+        findings["offset"] = f"{text[0].upper()}{text[1:]}."
     return Result(
         study=run.study,
         metrics={
             f"batch_{row['batch_size']}/qd_score": make_metric(row["qd_score"], "QD-score")
             for row in rows
+            if row["qd_score"] is not None
         },
         protocol={
             "task": task.name,
@@ -156,12 +162,14 @@ def _summarize_qd_scores(runs: RecordsBySeed) -> SeedSummary:
     return summarize_values(records[-1]["qd_score"] for records in runs.values())
 
 
-def _build_row(batch_size: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) -> BatchSizeRow:
+def _build_row(
+    batch_size: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed, *, has_scores: bool
+) -> BatchSizeRow:
     """Summarize the searches of one batch size and compare their QD-score with the baseline's."""
     final_records = [records[-1] for records in runs.values()]
-    qd_score = _summarize_qd_scores(runs)
+    qd_score = _summarize_qd_scores(runs) if has_scores else None
     absolute_ci = relative_ci = None
-    if baseline_runs and runs is not baseline_runs:
+    if has_scores and baseline_runs and runs is not baseline_runs:
         baseline = SeedValues(list(baseline_runs), _summarize_qd_scores(baseline_runs))
         paired, _ = compare_paired(SeedValues(list(runs), qd_score), baseline)
         if paired and paired["ci95"]:

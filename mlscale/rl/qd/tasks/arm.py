@@ -28,6 +28,7 @@ class ArmTask(QdTask):
     name = "arm"
     descriptors = (BehaviorDescriptor("hand x", 0.0, 1.0), BehaviorDescriptor("hand y", 0.0, 1.0))
     offset = min_fitness = -1.0
+    is_benchmark = True
     always_in_bounds = True
     fitness = "negative standard deviation of the joint angles"
 

@@ -59,6 +59,10 @@ class BaseProblem:
         gene_bounds: Lower and upper bounds, each shared or per gene. None if genes are unbounded.
         descriptors: Name and bounds of each descriptor.
         offset: Value subtracted from each elite's fitness in the QD-score.
+        is_offset_known: Whether the task or the user chose the offset. If not, an archive with an
+            elite below it has no QD-score.
+        is_benchmark: Whether the QD-score follows a paper, in which an elite below the offset
+            lowers it. Otherwise such an elite counts as zero.
         min_fitness: Known lower bound on useful fitness, the default minimum threshold of CMA-MAE.
         always_in_bounds: Whether fitness is always finite and descriptors are always within their
             bounds, so that these checks can be skipped.
@@ -72,6 +76,8 @@ class BaseProblem:
     gene_bounds: GeneBounds = (0.0, 1.0)
     descriptors: tuple[BehaviorDescriptor, ...]
     offset: float = 0.0
+    is_offset_known: bool = True
+    is_benchmark: bool = False
     min_fitness: float | None = None
     always_in_bounds: bool = False
     fitness: str = "fitness"
@@ -82,6 +88,19 @@ class BaseProblem:
         """Build the report visualization for these elites, or return None if there is none."""
         del elites
         return None
+
+    def describe_elites_below_offset(self, elites: str) -> str:
+        """Say what elites below the offset do to the QD-score. `elites` is e.g. "some elites"."""
+        if not self.is_offset_known:
+            return (
+                f"there is no QD-score, because the fitness of {elites} is negative; set --offset "
+                "to a lower bound of the fitness"
+            )
+        effect = "lowers" if self.is_benchmark else "counts as zero in"
+        return (
+            f"the fitness of {elites} is below the offset of {self.offset:g}, and {effect} the "
+            "QD-score; set a lower --offset"
+        )
 
     def sample(self, num: int, generator: Generator) -> Tensor:
         """Sample (num, D) initial genomes on the generator's device. Default: uniformly."""

@@ -32,6 +32,7 @@ class LinearProjectionTask(QdTask):
 
     gene_bounds = None
     min_fitness = 0.0
+    is_benchmark = True
 
     def __init__(self, num_genes: int | None = None) -> None:
         self.num_genes = DEFAULT_NUM_GENES if num_genes is None else num_genes

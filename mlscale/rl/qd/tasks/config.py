@@ -71,7 +71,7 @@ class TaskSettings:
         None,
         help=(
             "Offset subtracted from each elite's fitness in the QD-score. Default: the task's "
-            "offset, or 0 for a custom task."
+            "offset. A custom task uses 0, and has no QD-score if an elite's fitness is negative."
         ),
     )
     trust: bool = opt(

@@ -40,6 +40,7 @@ class CustomTask(UserTask):
 
     def __init__(self, config: RunConfig) -> None:
         self.name = config.task
+        self.is_offset_known = config.offset is not None
         location, _, function_name = config.task.rpartition(":")
         if not function_name:
             raise UserError(

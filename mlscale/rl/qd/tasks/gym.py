@@ -36,7 +36,12 @@ from mlscale.rl.qd.tasks.config import (
 )
 from mlscale.rl.qd.tasks.outputs import FloatArray
 from mlscale.rl.qd.tasks.policy import MlpPolicy
-from mlscale.rl.qd.tasks.user_task import IMPORT_SEED, UserTask, seed_global_generators
+from mlscale.rl.qd.tasks.user_task import (
+    IMPORT_SEED,
+    UserTask,
+    seed_generators,
+    seed_global_generators,
+)
 
 if TYPE_CHECKING:
     from torch import Generator, Tensor
@@ -119,6 +124,11 @@ class GymTask(UserTask):
             outcomes.append(np.divide(total, len(self._seeds)))
         outcomes_Bk = np.concatenate(outcomes)
         return outcomes_Bk[:, 0].copy(), outcomes_Bk[:, 1:].copy()
+
+    def play_episode(self, genome_1D: FloatArray, seed: int) -> float:
+        """Return one policy's return in the episode that starts with `reset(seed=seed)`."""
+        seed_generators(seed)  # for an environment that does not sample from `np_random`
+        return float(self._rollout(genome_1D, seed, self._max_steps)[0][0])
 
     @run_as_script()
     def close(self) -> None:

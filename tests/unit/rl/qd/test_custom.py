@@ -33,6 +33,9 @@ def raises(genomes): raise ValueError("legs must be longer\\nthan arms")
 def writes(genomes):
     genomes *= 0
     return genomes[:, 0], genomes[:, :2]
+def signed(genomes): return np.where(genomes[:, 0] > 0.5, 1.0, -1.0), genomes[:, :2]
+def noisy(genomes): return np.random.randn(len(genomes)), genomes[:, :2]
+def no_single_rows(genomes): return solve(genomes.squeeze())
 number = 3
 """,
     "with_torch": """
@@ -107,7 +110,34 @@ def test_qd_run_warns_once_about_dropped_and_clipped_solutions() -> None:
     assert "out-of-bounds" in note
     assert "widen --bounds" in note
     _, run = run_custom_task("with_numpy:solve", offset=0.0)
-    assert "fitness below the offset of 0" in run.notes[0]
+    assert "below the offset of 0, and counts as zero" in run.notes[0]
+
+
+def test_qd_score_needs_an_offset_only_if_an_elite_is_negative() -> None:
+    result, run = run_custom_task("with_numpy:solve", offset=None)
+    assert "qd_score" not in result.metrics
+    assert "--offset" in run.notes[0]
+    assert {record["qd_score"] for record in run.records} == {None}
+    result, _ = run_custom_task("with_numpy:signed", offset=None, bounds=(0.5, 1.0), cells="1,1")
+    assert result.metrics["qd_score"].value == 1
+
+
+def test_qd_score_counts_an_elite_below_the_offset_as_zero() -> None:
+    result, _ = run_custom_task("with_numpy:signed", offset=0.5, cells="2,2")
+    assert result.metrics["qd_score"].value == 2 * (1 - 0.5)
+
+
+def test_noisy_task_reports_the_fitness_of_its_best_elite_in_new_evaluations() -> None:
+    metrics = run_custom_task("with_numpy:noisy")[0].metrics
+    low, high = metrics["held_out_fitness"].ci95
+    assert low < 0 < high < 1 < 3 < metrics["max_fitness"].value
+    assert "held_out_fitness" not in run_custom_task("with_numpy:solve")[0].metrics
+
+
+def test_search_keeps_its_result_if_the_best_elite_cannot_be_evaluated_again() -> None:
+    result, run = run_custom_task("with_numpy:no_single_rows")
+    assert result.metrics["coverage"].value == 1
+    assert "could not be evaluated again" in run.notes[0]
 
 
 @pytest.mark.parametrize(

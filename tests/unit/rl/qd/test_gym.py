@@ -12,6 +12,7 @@ from gymnasium import spaces
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
+from mlscale.core.seeding import derive_seed
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.tasks.policy import make_policy
@@ -83,6 +84,24 @@ def test_make_policy_reproduces_the_stored_elites(env_id: str, tmp_path: Path) -
                 visited.append(float(observation[2]))
             outcomes.append([total, observation[0], np.mean(visited)])
         np.testing.assert_allclose(row[-5:-2], np.mean(outcomes, axis=0), rtol=1e-6)
+
+
+def test_search_reports_the_return_of_its_best_policy_on_new_episodes(tmp_path: Path) -> None:
+    config = RunConfig(
+        task="Pendulum-v1", max_episode_steps=10, batch_size=16, evaluations=16, report=False
+    )
+    metrics = runs.run(config, Run("qd.run", config, path=tmp_path)).metrics
+    rows = np.loadtxt(tmp_path / "archive.csv", delimiter=",", skiprows=1)
+    env = gymnasium.make("Pendulum-v1")
+    policy = make_policy(rows[rows[:, -5].argmax(), :-5], env)
+    total = 0.0
+    for index in range(32):
+        observation, _ = env.reset(seed=derive_seed(0, "held-out episode", index))
+        for _ in range(10):
+            observation, reward, *_ = env.step(policy(observation))
+            total += float(reward)
+    assert metrics["held_out_fitness"].value == pytest.approx(total / 32, rel=1e-5)
+    assert metrics["held_out_fitness"].value < metrics["max_fitness"].value
 
 
 def test_make_policy_scales_observations_and_actions() -> None:

@@ -214,7 +214,8 @@ def test_report_and_csv_contain_the_elites(tmp_path):
 
     html = (tmp_path / "new" / "report.html").read_text()
     assert "&lt;b&gt;mine" in html
-    assert "set a lower offset" in html
+    assert "set offset to a lower bound" in html
+    assert search.get_metrics()["qd_score"] is None
     genomes = read_archive_genomes(tmp_path / "new").astype(np.float32)
     np.testing.assert_array_equal(genomes, search.elites().genomes)
 

@@ -224,6 +224,7 @@ def test_qd_study_runs_custom_task_and_requires_trust_to_resume(
     assert (protocol["task"], protocol["search"]) == ("study_task:evaluate", "cma-me")
     assert protocol["seconds"] == "wall time"
     assert "--offset" in document["tables"]["verdict"]["offset"]
+    assert not document["metrics"]
     assert "cma-me on study_task:evaluate" in Path("run/report.html").read_text()
     assert run_command(["runs", "resume", "run"]) == 2
     assert "--trust" in capsys.readouterr().err
