@@ -108,12 +108,15 @@ def answer_study(document: Document) -> str:
         for name in config["agents"]
         if name not in rows or len(rows[name]["seeds"]) < config["seeds"]
     )
+    if not rows:
+        return join_sentences(f"No run has a result to compare{exclusions}")
     returns = _describe_metric(document, "final_return", "final return") + exclusions
     successes = [row["successes"]["mean"] for row in rows.values() if row["successes"]]
     if not successes:
         return join_sentences(returns)
     if not any(successes):
-        return join_sentences(returns, f"No agent succeeded within {config['steps']:,} steps")
+        subject = "No other run" if exclusions else "No agent"
+        return join_sentences(returns, f"{subject} succeeded within {config['steps']:,} steps")
     return join_sentences(returns, _describe_metric(document, "successes", "number of successes"))
 
 
@@ -121,7 +124,13 @@ def _describe_metric(document: Document, key: str, title: str) -> str:
     summaries = {row["agent"]: row[key] for row in document["tables"]["agents"]}
     first = document["protocol"].get("versus") or next(iter(summaries), "")
     differences = [
-        Difference(row["second"], row["difference"], row["ci95"], len(row["seeds"])).negate()
+        Difference(
+            row["second"],
+            row["difference"],
+            row["ci95"],
+            len(row["seeds"]),
+            is_biased=row.get("is_biased", False),
+        ).negate()
         for row in document["tables"]["differences"]
         if (row["metric"], row["first"]) == (key, first)
     ]

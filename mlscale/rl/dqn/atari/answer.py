@@ -49,11 +49,13 @@ def answer_study(document: Document) -> str:
     protocol = document["protocol"]
     rows: list[GameReturnRow] = tables["games"]
     if not rows:
-        return "No episode ended during training, so there are no returns to compare."
+        return "No episode ended or every run diverged, so there are no returns to compare."
+    num_seeds = {(row["agent"], row["game"]): len(row["seeds"]) for row in rows}
     exclusions = describe_exclusions(
-        _format_name(row["agent"], row["game"])
-        for row in rows
-        if len(row["seeds"]) < protocol["seeds"]
+        _format_name(agent, game)
+        for game in dict.fromkeys(row["game"] for row in rows)
+        for agent in protocol["agents"]
+        if num_seeds.get((agent, game), 0) < protocol["seeds"]
     )
     baseline = protocol.get("versus") or protocol["agents"][0]
     differences = [

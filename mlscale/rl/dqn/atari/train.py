@@ -17,6 +17,7 @@ from mlscale.core.resources.devices import (
     set_torch_threads,
 )
 from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Result, RunStatus
 from mlscale.core.runs.run import Run
 from mlscale.core.system.shell import format_shell_command
@@ -81,7 +82,11 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
 
     def make_result(status: RunStatus) -> Result:
         note_unfinished_episodes(run, trainer.step, config.num_envs)
-        return build_result(config, run, status, budget.describe(trainer.step, config.frames))
+        trained: dict[str, object] = {**budget.describe(trainer.step, config.frames)}
+        if isinstance(trainer, DqnTrainer) and (why := trainer.value_range.describe_divergence()):
+            run.note(WarningNote(why))
+            trained["divergence"] = why
+        return build_result(config, run, status, trained)
 
     with limit_training_threads(config.threads):
         return train_agent(trainer, budget, run, make_result)
@@ -136,9 +141,9 @@ def note_unfinished_episodes(run: Run, num_steps: int, num_envs: int) -> None:
 
 
 def build_result(
-    config: AtariTrainConfig, run: Run, status: RunStatus, trained: Mapping[str, int]
+    config: AtariTrainConfig, run: Run, status: RunStatus, trained: Mapping[str, object]
 ) -> Result:
-    """Build the result from the logged episodes; `trained` describes the training length."""
+    """Build the result from the logged episodes; `trained` has further protocol entries."""
     return Result(
         study=run.study,
         metrics=compute_episode_metrics(run.records, REPORTED_METRICS),

@@ -47,6 +47,7 @@ VERDICT_PHRASES = {
     0: "no significant difference in",
     None: "no interval for",
 }
+BIASED_PHRASE = "diverged seeds allow no conclusion on"
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -99,18 +100,19 @@ def _make_return_card(row: AgentMetricsRow) -> MetricCard:
 
 def describe_differences(rows: Sequence[AgentDifferenceRow]) -> dict[str, str]:
     """Describe in which metrics the second agent of each pair is better or worse than the first."""
-    titles_by_pair: dict[tuple[str, str], dict[int | None, list[str]]] = {}
+    titles_by_pair: dict[tuple[str, str], dict[str, list[str]]] = {}
     for row in rows:
         sign = get_interval_sign(row["ci95"])
         if sign and row["metric"] != "first_success_step":  # the only one where lower is better
             sign = -sign
         titles = titles_by_pair.setdefault((row["first"], row["second"]), {})
-        titles.setdefault(sign, []).append(METRIC_TITLES[row["metric"]])
+        verdict = BIASED_PHRASE if row.get("is_biased") else VERDICT_PHRASES[sign]
+        titles.setdefault(verdict, []).append(METRIC_TITLES[row["metric"]])
     return {
         f"{second} vs. {first}": "; ".join(
-            f"{verdict} {', '.join(titles[sign])}"
-            for sign, verdict in VERDICT_PHRASES.items()
-            if sign in titles
+            f"{verdict} {', '.join(titles[verdict])}"
+            for verdict in (*VERDICT_PHRASES.values(), BIASED_PHRASE)
+            if verdict in titles
         )
         for (first, second), titles in titles_by_pair.items()
     }

@@ -12,6 +12,7 @@ from typing import Any, Literal, TypedDict, cast
 
 import numpy as np
 
+from mlscale.core.runs.reporter import WARNING_PREFIX, WarningNote
 from mlscale.core.runs.results import Result, RunStatus
 from mlscale.core.runs.run import Run
 from mlscale.core.statistics.comparison import (
@@ -46,7 +47,10 @@ METRIC_UNITS: dict[StudyMetricName, str] = {
 
 
 class AgentMetricsRow(TypedDict):
-    """A row of the `agents` table. Success metrics are None if success is unknown."""
+    """A row of the `agents` table, over the seeds whose Q-values did not diverge.
+
+    Success metrics are None if success is unknown.
+    """
 
     agent: str
     seeds: list[int]
@@ -59,7 +63,10 @@ class AgentMetricsRow(TypedDict):
 
 
 class AgentDifferenceRow(TypedDict):
-    """A row of the `differences` table: agent `first` minus agent `second`, paired by seed."""
+    """A row of the `differences` table: agent `first` minus agent `second`, paired by seed.
+
+    `is_biased` says that it has no interval because more seeds of one agent diverged.
+    """
 
     metric: StudyMetricName
     first: str
@@ -67,6 +74,7 @@ class AgentDifferenceRow(TypedDict):
     seeds: list[int]
     difference: float
     ci95: ConfidenceInterval | None
+    is_biased: bool
 
 
 def make_sweep(config: StudyConfig) -> SeedSweep:
@@ -97,9 +105,6 @@ def compare_agents(
         (record for record in records if "trained_steps" in record),
         key=operator.itemgetter("agent", "seed"),
     )
-    for record in finished:
-        if "warning" in record:
-            run.note(f"{record['agent']}/{record['seed']}: {record['warning']}")
     return Result(
         study=run.study,
         metrics={
@@ -176,9 +181,10 @@ def _compute_differences(rows: Sequence[AgentMetricsRow]) -> list[AgentDifferenc
             len(second["seeds"]) - len(first["seeds"]),
             higher_is_better=name != "first_success_step",
         )
-        if paired is None:
-            continue
+        # Two lower bounds do not show that the agents need equally many steps.
         is_censored = name == "first_success_step" and all(map(_is_fully_censored, (first, second)))
+        if paired is None or is_censored:
+            continue
         differences.append(
             {
                 "metric": name,
@@ -186,19 +192,27 @@ def _compute_differences(rows: Sequence[AgentMetricsRow]) -> list[AgentDifferenc
                 "second": second["agent"],
                 "seeds": paired["seeds"],
                 "difference": paired["mean"],
-                "ci95": None if is_censored else paired["ci95"],
+                "ci95": paired["ci95"],
+                "is_biased": paired.get("is_biased", False),
             }
         )
     return differences
 
 
 def _collect_episodes(agent: str, config: StudyConfig, run: Run) -> RecordsBySeed:
-    """Return the episodes that ended within the budget, for each of an agent's completed seeds."""
+    """Return the episodes that ended within the budget, for each of an agent's usable seeds."""
     runs = make_sweep(config).group_by_seed(
         run.records, lambda records: has_finished_training(records, config.steps), agent=agent
     )
     episodes_by_seed = {}
     for seed, records in runs.items():
+        # A run that was repeated with more steps has several ends, and may have diverged later.
+        ends = (record for record in records if has_finished_training([record], config.steps))
+        end = min(ends, key=operator.itemgetter("trained_steps"))
+        if "warning" in end:
+            reason = end["warning"].removeprefix(WARNING_PREFIX)
+            run.note(WarningNote(f"{agent}/{seed}: excluded because {reason}"))
+            continue
         episodes = {
             record["episode"]: record
             for record in records

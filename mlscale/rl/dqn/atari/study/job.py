@@ -95,7 +95,7 @@ def train_job(
         while wait([training], PROGRESS_POLL_INTERVAL_S).not_done:
             yield from reporter.drain()
     yield from reporter.drain()
-    training.result()
+    divergence = training.result().protocol.get("divergence")
 
     # Yield the curve points that are not yet logged, then the summary.
     recorded = {record.get("step") for record in finished}
@@ -112,10 +112,11 @@ def train_job(
         "frames": config.frames,
         "episodes": summary["episodes"],
         "final_return": summary["final_return"],
+        **({"warning": divergence} if divergence else {}),
     }
 
 
-def _train(config: AtariTrainConfig, training_run: Run) -> None:
+def _train(config: AtariTrainConfig, training_run: Run) -> Result:
     """Train in a run directory and write the same files as `mlscale atari train`."""
     assert training_run.path is not None  # noqa: S101 - train_job always passes a directory
     if not training_run.path.parent.is_dir():
@@ -134,6 +135,7 @@ def _train(config: AtariTrainConfig, training_run: Run) -> None:
             training_run.finish(partial or Result(study=training_run.study, status="failed"))
         raise
     training_run.finish(result)
+    return result
 
 
 def compute_curve_steps(steps: int) -> NDArray[np.int64]:

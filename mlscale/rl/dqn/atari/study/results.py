@@ -192,7 +192,7 @@ def compare_agents(
 def _collect_runs(
     sweep: SeedSweep, config: AtariStudyConfig, agent: str, game: str, run: Run
 ) -> RecordsBySeed:
-    """Return the records of an agent's completed runs on a game that finished an episode."""
+    """Return the records of an agent's completed runs on a game that have a usable return."""
     completed = sweep.group_by_seed(
         run.records,
         lambda records: get_trained_frames(records) == config.frames,
@@ -201,10 +201,13 @@ def _collect_runs(
     )
     runs = {}
     for seed, records in completed.items():
-        if any("step" in record for record in records):
+        name = config.get_run_name(agent, game, seed)
+        end = [record for record in records if "outcome" in record][-1]
+        if "warning" in end:
+            run.note(f"{name}: excluded because {end['warning']}")
+        elif any("step" in record for record in records):
             runs[seed] = records
         else:
-            name = config.get_run_name(agent, game, seed)
             run.note(f"{name}: excluded because no episode ended within {config.frames:,} frames")
     return runs
 

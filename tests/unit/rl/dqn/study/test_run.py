@@ -11,6 +11,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.run import Run
 from mlscale.rl.dqn import evaluate, explore
+from mlscale.rl.dqn.answer import answer_study
 from mlscale.rl.dqn.config import EvalConfig, ExplorationConfig, StudyConfig, TrainConfig
 from mlscale.rl.dqn.explore import StateCoverage
 from mlscale.rl.dqn.hyperparameters import ExploreConfig, LearnConfig, MbeConfig
@@ -122,7 +123,35 @@ def test_compare_agents_omits_ci_if_no_seed_succeeds() -> None:
         run.records += [*make_records("dqn", seed, None), *make_records("dqn_rnd", seed, None)]
     result = compare_agents(config, run, GOAL, status="complete")
     assert result.metrics["dqn/first_success_step"].ci95 is None
-    assert result.tables["differences"][0]["ci95"] is None
+    assert "first_success_step" not in [row["metric"] for row in result.tables["differences"]]
+
+
+@pytest.mark.parametrize(
+    ("diverged", "expected"),
+    [({0}, "is inconclusive for dqn_mbe"), ({0, 1, 2, 3}, "return of dqn")],
+)
+def test_compare_agents_does_not_rank_diverged_runs(diverged: set[int], expected: str) -> None:
+    config = StudyConfig(agents=("dqn", "dqn_mbe"), seeds=4, steps=1000)
+    run = Run("rl.study", config)
+    for seed in range(4):
+        run.records += make_records("dqn", seed, None) + make_records("dqn_mbe", seed, seed % 2)
+        if seed in diverged:
+            run.records[-1]["warning"] = "the Q-values diverged"
+    result = compare_agents(config, run, GOAL, status="complete")
+    seeds = {row["agent"]: row["seeds"] for row in result.tables["agents"]}
+    assert seeds.get("dqn_mbe", []) == sorted({0, 1, 2, 3} - diverged)
+    assert "better" not in str(describe_differences(result.tables["differences"]))
+    answer = answer_study(dataclasses.asdict(result) | {"config": dataclasses.asdict(config)})
+    assert expected in answer
+    assert "runs of dqn_mbe are excluded" in answer
+
+
+def test_compare_agents_ignores_divergence_after_the_step_budget() -> None:
+    config = StudyConfig(agents=("dqn",), seeds=1, steps=1000)
+    run = Run("rl.study", config)
+    run.records += make_records("dqn", 0, 1)
+    run.records.append({"agent": "dqn", "seed": 0, "trained_steps": 2000, "warning": "diverged"})
+    assert compare_agents(config, run, GOAL, status="complete").tables["agents"][0]["seeds"] == [0]
 
 
 def test_compare_agents_excludes_incomplete_training_run() -> None:

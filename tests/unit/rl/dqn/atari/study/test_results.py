@@ -87,6 +87,14 @@ def test_compare_agents_pairs_differences_by_seed() -> None:
     assert list(result.metrics) == ["pong/dqn", "pong/dqn_mbe", "breakout/dqn"]
 
 
+def test_compare_agents_excludes_a_run_whose_q_values_diverged() -> None:
+    records = make_records("pong", 0, 1.0) + make_records("pong", 1, 9.0)
+    records[-1]["warning"] = "the Q-values diverged"
+    result, run = compute_result(records, agents=("dqn",))
+    assert result.tables["games"][0]["final_return"]["values"] == [1.0]
+    assert "excluded because the Q-values diverged" in run.notes[0]
+
+
 def test_compare_agents_excludes_shorter_runs_and_runs_without_episodes() -> None:
     shorter = make_records("pong", 1, 5.0, frames=4)
     without_end = make_records("pong", 2, None)

@@ -20,6 +20,7 @@ from mlscale.rl.dqn.atari.study.job import BufferedReporter, train_job
 from mlscale.rl.dqn.atari.study.run import StudyProgress, make_jobs
 from mlscale.rl.dqn.atari.study.run import run as study
 from mlscale.rl.dqn.atari.train import run as train
+from mlscale.rl.dqn.learning.value_range import ValueRange
 
 
 def make_config(**changes: Any) -> AtariStudyConfig:
@@ -59,6 +60,15 @@ def test_train_job_matches_atari_train_command(tmp_path: Path) -> None:
     # Interrupted while logging: the job yields the missing records without retraining.
     assert run_job(job, records[:5]) == records[5:]
     assert standalone.records == read_records(tmp_path / "breakout-s1" / "metrics.jsonl")
+
+
+@pytest.mark.slow
+def test_train_job_records_diverged_q_values(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ValueRange, "describe_divergence", lambda _: "the Q-values diverged")
+    (job, _) = make_jobs(make_config(learner="replay", frames=64), ["breakout"], tmp_path)
+    assert run_job(job, [])[-1]["warning"] == "the Q-values diverged"
 
 
 def test_study_progress_forwards_each_note_once(tmp_path: Path) -> None:
