@@ -287,7 +287,8 @@ class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
         None,
         help=(
             "Test loss at which the strategies' training times are compared. Default: each seed's "
-            "final loss with local or end-to-end training, whichever is higher."
+            "final loss with local or end-to-end training, whichever is higher, or a lower loss "
+            "if a strategy passes that before its first evaluation."
         ),
         may_change=True,
         section="Comparison",

@@ -143,9 +143,9 @@ def build_methods_table(
     accuracy: list[Field] = [(column, "accuracy")] if "accuracy" in rows[0] else []
     is_wide = bool(accuracy) and (loss.kind == "magnitude" or column != ACCURACY_COLUMN)
     return build_table(
-        "Each method at its best learning rate. The target is the final loss of the best fixed "
-        "batch size plus the tolerance; cells are empty if it was never reached. Times are "
-        "projected.",
+        "Each method at its best learning rate. The protocol states the target loss. Its cells "
+        "are empty if it was never reached, and have an upper bound if it was passed before the "
+        "first evaluation. Times are projected.",
         rows,
         [
             METHOD_FIELD,
@@ -159,7 +159,7 @@ def build_methods_table(
                 "mean_batch",
             ),
             (Column("steps", "number", 0, short="steps"), "steps"),
-            (Column("steps to target", "number", 0, short="to target"), "steps_to_quality"),
+            _make_target_field(rows),
             (Column("samples to target", "number", 0), "samples_to_quality"),
             (
                 Column(f"loss vs. {protocol.get('versus', BASELINE_VERDICT)}"),
@@ -168,6 +168,20 @@ def build_methods_table(
             *map(_make_time_field, rows[0]["rounds"]),
         ],
     )
+
+
+def _make_target_field(rows: Sequence[MethodSummaryRow]) -> Field:
+    """Create the field with the steps to the target, which is text if it has an upper bound."""
+    column = Column("steps to target", "number", 0, short="to target")
+    if not any("max_steps_to_quality" in row for row in rows):
+        return column, "steps_to_quality"
+
+    def format_steps(row: MethodSummaryRow) -> str:
+        if "max_steps_to_quality" in row:
+            return f"<= {column.show(row['max_steps_to_quality'])}"
+        return column.show(row["steps_to_quality"])
+
+    return Column(column.name, short=column.short), format_steps
 
 
 def _make_time_field(workers: str) -> Field:

@@ -35,6 +35,7 @@ from mlscale.supervised.sweeps.lr_tuning import (
     select_reported_records,
     warn_if_lr_at_edge,
 )
+from mlscale.supervised.sweeps.targets import choose_target_loss
 
 
 def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
@@ -89,8 +90,11 @@ def compare_methods(
         reference = next((row for row in rows if row["method"] == config.reference_method), None)
         _add_differences(rows, reference, REFERENCE_VERDICT)
     findings: dict[str, str] = {}
+    target: dict[str, Any] = {}
     if baseline is not None:
-        _add_costs_to_target(rows, baseline, config.loss_margin)
+        target_loss, definition = _choose_target(rows, baseline, config.loss_margin)
+        target = {"quality": definition, "target_loss": target_loss}
+        _add_costs_to_target(rows, target_loss)
         for row in rows:
             if row not in fixed_rows:
                 row["nearest_fixed"] = compare_with_nearest_fixed(row, fixed_rows)
@@ -109,8 +113,7 @@ def compare_methods(
             "learning_rates": list(config.lrs),
             "seeds": config.seeds,
             "chosen": describe_lr_selection(config.seeds, config.tuning_seeds),
-            "quality": "final loss of the best fixed batch size "
-            f"plus {100 * config.loss_margin:g}%",
+            **target,
             "confidence_interval": INTERVAL_METHOD,
             **versus,
         },
@@ -195,18 +198,38 @@ def _add_differences(
             row["difference"], row["verdict"] = compare_losses(row, reference)
 
 
-def _add_costs_to_target(
-    rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow, tolerance: float
-) -> None:
-    """Add each row's cost to reach the target loss, and its projected times."""
-    baseline_loss = baseline["test_loss"]["mean"]
-    target_loss = baseline_loss * (1 + tolerance if baseline_loss >= 0 else 1 - tolerance)
+def _choose_target(
+    rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow, margin: float
+) -> tuple[float, str]:
+    """Return the target loss and its definition.
+
+    If the baseline overfits or barely improves, methods pass its final loss plus the margin before
+    their first evaluation. Its lowest loss may still separate them.
+    """
+    final = baseline["test_loss"]["mean"]
+    lowest = min(baseline["curve"]["test_loss"])
+    source = "loss of the best fixed batch size"
+    definitions = {
+        lowest: f"lowest {source}",
+        lowest + margin * abs(lowest): f"lowest {source} plus {100 * margin:g}%",
+        final + margin * abs(final): f"final {source} plus {100 * margin:g}%",
+    }
+    target_loss = choose_target_loss(definitions, [row["curve"]["test_loss"] for row in rows])
+    return target_loss, definitions[target_loss]
+
+
+def _add_costs_to_target(rows: Sequence[MethodSummaryRow], target_loss: float) -> None:
+    """Add each row's cost to reach the target loss or its upper bound, and its projected times."""
     micro_batch_s = float(np.median([row["each_s"] for row in rows]))
     for row in rows:
         curve = row["curve"]
         reached = [index for index, loss in enumerate(curve["test_loss"]) if loss <= target_loss]
-        row["samples_to_quality"] = curve["step"][reached[0]] if reached else None
-        row["steps_to_quality"] = curve["steps"][reached[0]] if reached else None
+        row["samples_to_quality"] = row["steps_to_quality"] = None
+        if reached and reached[0] == 0:
+            row["max_steps_to_quality"] = curve["steps"][0]
+        elif reached:
+            row["samples_to_quality"] = curve["step"][reached[0]]
+            row["steps_to_quality"] = curve["steps"][reached[0]]
         row["projected_s"] = {
             workers: micro_batch_s * rounds for workers, rounds in row["rounds"].items()
         }
@@ -241,6 +264,16 @@ def describe_controller_findings(
                 "and "
                 f"{format_fixed(samples / baseline_samples)}x the samples of the best fixed batch "
                 "size"
+            )
+        elif steps:
+            cost = (
+                f"reached the target loss in {steps:,.0f} steps, for which the best fixed batch "
+                "size has only an upper bound"
+            )
+        elif "max_steps_to_quality" in row:
+            cost = (
+                "passed the target loss before its first evaluation, in at most "
+                f"{row['max_steps_to_quality']:,.0f} steps"
             )
         if row.get("verdict", REFERENCE_VERDICT) != REFERENCE_VERDICT:
             comparison = f"final loss vs. {versus}" if versus else "final loss"

@@ -38,7 +38,8 @@ class MethodSummaryRow(LearningRateRow):
     `name` is the method's name in tables and figures. `metrics` holds the user's metrics, if the
     task has any. `difference` and `verdict` are present if the reference method completed. The
     other optional fields are present if any fixed batch size did, and `nearest_fixed` only for
-    controllers.
+    controllers. A method that meets the target loss at its first evaluation has the upper bound
+    `max_steps_to_quality` in place of its steps and samples.
     """
 
     method: str
@@ -54,4 +55,5 @@ class MethodSummaryRow(LearningRateRow):
     nearest_fixed: NotRequired[NearestFixedComparison]
     samples_to_quality: NotRequired[float | None]
     steps_to_quality: NotRequired[float | None]
+    max_steps_to_quality: NotRequired[float]
     projected_s: NotRequired[dict[str, float]]

@@ -171,22 +171,26 @@ def build_versus_table(rows: Sequence[StrategyRow], protocol: Mapping[str, Any])
 def build_time_table(rows: Sequence[StrategyRow]) -> SortableTable:
     """Build the table of the loss relative to local training and the time to the target loss."""
 
-    def make_field(name: str, key: str, missing: str | None) -> Field:
-        return (
-            Column(name, short=name),
-            lambda row: (
-                format_mean_with_ci(row[key], format_magnitude) if row.get(key) else missing
-            ),
-        )
+    def format_estimate(summary: Mapping[str, Any] | None) -> str | None:
+        return format_mean_with_ci(summary, format_magnitude) if summary else None
+
+    def format_time(row: StrategyRow) -> str:
+        if "max_time_to_target" in row:
+            return f"at most {format_magnitude(row['max_time_to_target'])}"
+        return format_estimate(row["time_to_target"]) or "not reached"
 
     return build_table(
         "Means with 95% t-intervals over seeds. The time is predicted, as a fraction of the time "
-        "of all epochs with 1F1B. The protocol states the target loss.",
-        [row for row in rows if "time_to_target" in row],  # None means not reached
+        "of all epochs with 1F1B. The protocol states the target loss. A strategy that passes it "
+        "before its first evaluation has only an upper bound.",
+        [row for row in rows if "time_to_target" in row],
         [
             STRATEGY_FIELD,
-            make_field("loss reduction vs. local", "loss_vs_local", None),
-            make_field("time to target loss", "time_to_target", "not reached"),
+            (
+                Column("loss reduction vs. local", short="loss reduction vs. local"),
+                lambda row: format_estimate(row.get("loss_vs_local")),
+            ),
+            (Column("time to target loss", short="time to target loss"), format_time),
         ],
     )
 

@@ -11,10 +11,7 @@ from mlscale.core.runs.run import Run
 from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     REFERENCE_VERDICT,
-    SeedSummary,
     assess_noninferiority,
-    index_by_seed,
-    summarize_seeds,
     summarize_values,
 )
 from mlscale.core.sweeps.baselines import TRAIN_LONGER_ADVICE, TrivialBaseline
@@ -42,7 +39,7 @@ from mlscale.supervised.sweeps.lr_tuning import (
     select_reported_records,
     warn_if_lr_at_edge,
 )
-from mlscale.supervised.sweeps.targets import find_cost_to_loss
+from mlscale.supervised.sweeps.targets import choose_target_loss, find_cost_to_loss
 
 if TYPE_CHECKING:
     from mlscale.interlock.bench.costs import StrategyCostRow
@@ -50,7 +47,8 @@ if TYPE_CHECKING:
 BASELINE_STRATEGY = "end-to-end"
 LOCAL_STRATEGY = "local"
 DEFAULT_TARGET_LOSS = (
-    "each seed's final loss with local or end-to-end training, whichever is higher"
+    "each seed's final loss with local or end-to-end training, whichever is higher, or a lower "
+    "loss of theirs if a strategy passes that before its first evaluation"
 )
 MIN_LOSS_CHANGE = 0.001
 """Fraction by which training must move the test loss. Not every task has a trivial baseline."""
@@ -188,9 +186,13 @@ def _build_rows(
         if num_completed < config.seeds:
             run.note(f"{name}: only {num_completed} of {config.seeds} seeds completed")
     warn_if_lr_at_edge(run, {name: row["lr"] for name, row in rows.items()}, config.lrs)
+    runs_by_strategy = {
+        name: sweep.group_by_seed(records, is_job_complete, strategy=name, lr=row["lr"])
+        for name, row in rows.items()
+    }
+    targets = {seed: _choose_target(seed, runs_by_strategy, config) for seed in sweep.seeds}
     for name, row in rows.items():
-        runs = sweep.group_by_seed(records, is_job_complete, strategy=name, lr=row["lr"])
-        row["time_to_target"] = _summarize_time_to_target(name, runs, rows, config)
+        _add_time_to_target(row, runs_by_strategy[name], targets, config)
         if name != LOCAL_STRATEGY and (local := rows.get(LOCAL_STRATEGY)):
             losses = (SeedValues(entry["seeds"], entry["test_loss"]) for entry in (row, local))
             row["loss_vs_local"] = compare_paired(*losses, higher_is_better=False).difference
@@ -255,24 +257,41 @@ def _build_row(
     return row
 
 
-def _summarize_time_to_target(
-    strategy: str, runs: RecordsBySeed, rows: Mapping[str, StrategyRow], config: BenchConfig
-) -> SeedSummary | None:
-    """Summarize the predicted time to the target loss, or return None if a seed misses it."""
-    references = [
-        index_by_seed(rows[name]["seeds"], rows[name]["test_loss"])
-        for name in (LOCAL_STRATEGY, BASELINE_STRATEGY)
-        if name in rows
-    ]
+def _choose_target(
+    seed: int, runs_by_strategy: Mapping[str, RecordsBySeed], config: BenchConfig
+) -> float | None:
+    """Return a seed's target loss, or None if no run that could set the default has completed."""
+    if config.target_loss is not None:
+        return config.target_loss
+    curves = {
+        name: [record["test_loss"] for record in runs[seed]]
+        for name, runs in runs_by_strategy.items()
+        if seed in runs
+    }
+    references = [curves[name] for name in (LOCAL_STRATEGY, BASELINE_STRATEGY) if name in curves]
+    candidates = [loss for losses in references for loss in (losses[-1], min(losses))]
+    return choose_target_loss(candidates, list(curves.values())) if candidates else None
+
+
+def _add_time_to_target(
+    row: StrategyRow, runs: RecordsBySeed, targets: Mapping[int, float | None], config: BenchConfig
+) -> None:
+    """Add the predicted time to the target loss or its upper bound, if every seed reaches it."""
+    row["time_to_target"] = None
     times = []
+    is_bound = False
     for seed, records in runs.items():
-        target = config.target_loss
-        if target is None:
-            target = max((losses[seed] for losses in references if seed in losses), default=None)
+        target = targets[seed]
         curve = [(record["epoch"], record["test_loss"]) for record in records]
-        epochs = None if target is None else find_cost_to_loss(curve, target)
-        times.append(None if epochs is None else predict_time(strategy, config, epochs))
-    return summarize_seeds(times) if len(runs) == config.seeds else None
+        if target is not None and (epochs := find_cost_to_loss(curve, target)) is not None:
+            times.append(predict_time(row["strategy"], config, epochs))
+            is_bound = is_bound or records[0]["test_loss"] <= target
+    if len(times) < config.seeds:
+        return
+    if is_bound:
+        row["max_time_to_target"] = summarize_values(times)["mean"]
+    else:
+        row["time_to_target"] = summarize_values(times)
 
 
 def _make_metrics(row: StrategyRow, loss_unit: str) -> dict[str, Metric]:

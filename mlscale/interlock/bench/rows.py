@@ -16,7 +16,8 @@ class StrategyRow(LearningRateRow):
     gain in accuracy or, for a task without accuracy, the reduction in test loss. `metrics` has the
     task's custom metrics, and `activation_rms` is the largest final RMS of a stage's output.
     `time_to_target` is the predicted time to the target loss, relative to a complete 1F1B run. It
-    is None unless every seed reaches the target. `loss_vs_local` is the reduction in test loss
+    is None unless every seed reaches the target. If a seed is there at its first evaluation, the
+    row has only the upper bound `max_time_to_target`. `loss_vs_local` is the reduction in test loss
     relative to local training. With `--versus`, `difference` and `verdict` refer to that strategy.
     """
 
@@ -25,6 +26,7 @@ class StrategyRow(LearningRateRow):
     curve: list[float]
     epochs: NotRequired[list[float]]
     time_to_target: NotRequired[SeedSummary | None]
+    max_time_to_target: NotRequired[float]
     loss_vs_local: NotRequired[MeanDifference | None]
     metrics: NotRequired[dict[str, SeedSummary]]
     activation_rms: NotRequired[float]

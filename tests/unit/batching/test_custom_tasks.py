@@ -288,7 +288,7 @@ def test_study_handles_tiny_negative_losses(monkeypatch: pytest.MonkeyPatch) -> 
     rows = result.tables["methods"]
     assert [row["method"] for row in rows] == ["fixed 16", "fixed 64"]
     assert rows[0]["verdict"] == "best fixed"
-    assert rows[0]["steps_to_quality"] is not None
+    assert rows[0]["steps_to_quality"] or rows[0]["max_steps_to_quality"]
     assert rows[0]["metrics"]["mae"]["mean"] > 0
     table = build_methods_table(rows, result.protocol)
     assert table.columns[3].show(table.rows[0][3]).endswith("e\N{MINUS SIGN}6")

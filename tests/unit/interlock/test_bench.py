@@ -9,6 +9,7 @@ from mlscale.core.report.summary import TextTable
 from mlscale.core.runs.run import Run
 from mlscale.core.sweeps.baselines import TrivialBaseline
 from mlscale.interlock.bench import run as bench
+from mlscale.interlock.bench.report import build_time_table
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
 from mlscale.interlock.config import BenchConfig
 from mlscale.interlock.terminal import summarize_bench
@@ -52,19 +53,32 @@ def test_compare_strategies_reports_accuracy_loss_and_speedup() -> None:
     assert result.tables["answer"].startswith("only at a loss of accuracy")
 
 
-@pytest.mark.parametrize(
-    ("target", "expected"),
-    [(None, [3.3 / 5.25, 0.625]), (0.8, [None, 0.9]), (9.0, [0.5 * 3.3 / 5.25, 0.5])],
-)
-def test_compare_strategies_interpolates_time_to_target_loss(target, expected) -> None:
+def compare_two_epochs(target: float | None, local_losses: tuple[float, float]) -> list[dict]:
     config = BenchConfig(
         strategies=("local", "end-to-end"), epochs=2, lrs=(0.1,), seeds=1, target_loss=target
     )
     run = Run("interlock.bench", config)
-    for strategy, losses in (("local", (2.0, 1.35)), ("end-to-end", (1.6, 0.6))):
+    for strategy, losses in (("local", local_losses), ("end-to-end", (1.6, 0.6))):
         for epoch, loss in enumerate(losses, start=1):
             run.log(make_records(strategy, 0.1, (0.5,))[0] | {"epoch": epoch, "test_loss": loss})
-    rows = compare_strategies_with_1f1b(config, run, [], status="complete").tables["strategies"]
+    return compare_strategies_with_1f1b(config, run, [], status="complete").tables["strategies"]
+
+
+def test_time_to_a_target_that_the_first_evaluation_meets_is_an_upper_bound() -> None:
+    table = build_time_table(compare_two_epochs(9.0, (2.0, 1.35)))
+    assert [row[2] for row in table.rows] == ["at most 0.314", "at most 0.500"]
+
+
+def test_default_target_is_lowered_if_a_strategy_starts_below_it() -> None:
+    local, end_to_end = compare_two_epochs(None, (2.0, 1.9))
+    assert (local["time_to_target"], end_to_end["time_to_target"]["mean"]) == (None, 1)
+
+
+@pytest.mark.parametrize(
+    ("target", "expected"), [(None, [3.3 / 5.25, 0.625]), (0.8, [None, 0.9]), (9.0, [None, None])]
+)
+def test_compare_strategies_interpolates_time_to_target_loss(target, expected) -> None:
+    rows = compare_two_epochs(target, (2.0, 1.35))
     times = [row["time_to_target"] and row["time_to_target"]["mean"] for row in rows]
     assert times == [value and pytest.approx(value, rel=1e-3) for value in expected]
     assert rows[1]["loss_vs_local"]["mean"] == pytest.approx(0.75)
