@@ -65,6 +65,8 @@ def resolve_config[ConfigT: DataclassInstance](
         except UserError as error:
             raise UserError(f"{config_file}: {error.message}", error.hint) from None
         check_config_file_trust(config_file, file_values, list(options))
+    if "lr" in options:  # A stored config may have a default grid, which would replace this rate.
+        file_values.pop("lrs", None)
     nested_options = _nest(options)
     overrides = merge_over_default(file_values, nested_options)
     values = _get_base_values(command, preset, overrides)
@@ -122,6 +124,8 @@ def _get_dependent_defaults[ConfigT: DataclassInstance](
             is_changed = getattr(preset_config, field.name) != field.default
             if is_changed and field.name in PRESET_BUDGET_FIELDS:
                 defaults.pop(field.name, None)
+            if is_changed and field.name == "lr":  # A default grid would replace the preset's rate.
+                defaults.pop("lrs", None)
     return defaults
 
 

@@ -142,11 +142,12 @@ class TuningRow(BenchCellKeys):
 
 
 class TargetRow(BenchCellKeys):
-    """The cost of reaching a test loss, which is None unless all seeds reach it.
+    """The cost of reaching a test loss, which is None unless it was measured for all seeds.
 
     Attributes:
         num_ending_above: Number of seeds whose final loss is above the target.
-        is_reached_at_once: Whether every seed is there at its first evaluation.
+        is_reached_at_once: Whether a seed is there at its first evaluation. The steps are then
+            only bounded by `max_steps`, and the bytes by `max_bytes`, both means over seeds.
         bytes: Bytes sent per replica.
         steps_ratio: Geometric mean of the ratio to the reference, paired by seed.
         bytes_ratio: The same for the bytes.
@@ -161,6 +162,8 @@ class TargetRow(BenchCellKeys):
     bytes: SeedSummary | None
     steps_ratio: SeedSummary | None
     bytes_ratio: SeedSummary | None
+    max_steps: float | None
+    max_bytes: float | None
 
 
 class CorrelationRow(TypedDict):

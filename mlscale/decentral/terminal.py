@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from mlscale.core.errors import format_truncated_list
@@ -24,6 +24,7 @@ from mlscale.decentral.bench.tables import (
     build_loss_table,
     build_metrics_table,
     build_quality_table,
+    build_target_table,
     build_traffic_table,
 )
 from mlscale.decentral.graphs.report import build_properties_table
@@ -84,44 +85,50 @@ def _summarize_label_skew(protocol: dict[str, Any]) -> Iterator[SummaryBlock]:
 
 
 def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the topology comparison and its findings at each world size."""
+    """Show the tables at each world size. The answer states the result, and the report the rest."""
     tables = document["tables"]
     rows = tables.get("cells", [])
     quality = choose_quality_metric(rows)
     versus = document["protocol"].get("versus", "")  # An interrupted run has no protocol.
     for variant, num_ranks in dict.fromkeys((row["variant"], row["n"]) for row in rows):
-        size_rows = [row for row in rows if (row["variant"], row["n"]) == (variant, num_ranks)]
+        size_rows = _select_rows(rows, variant, num_ranks)
         has_multiple_algorithms = (
             len({row["algorithm"] for row in size_rows} - {BASELINE_ALGORITHM}) > 1
         )
-        labeled = [
-            row | {"label": _format_row_label(row, with_algorithm=has_multiple_algorithms)}
-            for row in size_rows
-        ]
+        labeled = _label_rows(size_rows, with_algorithm=has_multiple_algorithms)
+        targets = _select_rows(tables.get("targets", []), variant, num_ranks)
         yield f"n = {num_ranks}" + (f", {variant}" if variant else "")
         yield from summarize_tables(
             build_loss_table(labeled, versus),
             build_quality_table(labeled, quality, versus),
             build_metrics_table(labeled),
             build_traffic_table(labeled),
+            build_target_table(
+                _label_rows(targets, with_algorithm=has_multiple_algorithms), versus
+            ),
         )
-        yield ""
-        for entry in tables.get("verdict", []):
-            if (entry["variant"], entry["n"]) == (variant, num_ranks):
-                prefix = f"{entry['algorithm_name']}: " if has_multiple_algorithms else ""
-                for sentence in entry["sentences"].values():
-                    yield f"{prefix}{sentence}"
-        for entry in tables.get("target_verdict", []):
-            if (entry["variant"], entry["n"]) == (variant, num_ranks):
-                yield entry["sentence"]
+        for entry in _select_rows(tables.get("target_verdict", []), variant, num_ranks):
+            yield entry["sentence"]
         yield ""
     if rows:
         yield from _summarize_label_skew(document["protocol"])
-        yield "degree: maximum number of replicas that one receives from in a step"
+        if not any(row.get("lr") for row in rows):
+            yield "degree: maximum number of replicas that one receives from in a step"
         yield f"vs. {versus}: {quality.difference_unit}, paired by seed; CIs are over seeds"
         yield "consensus dist.: mean squared distance of the replicas from their average"
         yield "Gini: dispersion of tensor norms across replicas"
         yield "MB/step: data sent per replica; x all-reduce: relative to all-reduce"
+    if tables.get("targets"):
+        yield "reached: seeds that reach the target; steps, MB: a replica's cost until then"
+        yield f"step ratio: relative to {versus}, paired by seed"
+
+
+def _select_rows(rows: Sequence[Any], variant: str, num_ranks: int) -> list[Any]:
+    return [row for row in rows if (row["variant"], row["n"]) == (variant, num_ranks)]
+
+
+def _label_rows(rows: Sequence[Any], *, with_algorithm: bool) -> list[Any]:
+    return [row | {"label": _format_row_label(row, with_algorithm=with_algorithm)} for row in rows]
 
 
 def _format_row_label(row: BenchCellKeys, *, with_algorithm: bool) -> str:

@@ -138,7 +138,7 @@ def test_atari_study_compares_with_first_agent_or_random_play():
     games = make_rows("game agent seeds final_return", ("pong", "a", SEEDS, summary(-18.7, 1)))
     protocol = {"agents": ["a", "b"], "seeds": 2, "frames": 100}
     text = answer("atari.study", {}, protocol, games=games, differences=[])
-    assert text.endswith("higher for a on Pong (+2.0, 95% CI +1.0 to +3.0).")
+    assert "higher for a on Pong (+2.0, 95% CI +1.0 to +3.0); diverged or incomplete" in text
     difference = {"game": "pong", "first": "b", "second": "a", **summary(-3, 1)}
     assert "lower for b on Pong" in answer(
         "atari.study", {}, protocol, games=games, differences=[difference]
@@ -257,8 +257,8 @@ def make_cell(graph, **overrides):
     return {
         "label": graph or "all-reduce",
         "graph": graph or "none",
-        "algorithm": "dsgd" if graph else "allreduce",
-        "algorithm_name": "dsgd" if graph else "allreduce",
+        "algorithm": "atc" if graph else "allreduce",
+        "algorithm_name": "atc" if graph else "allreduce",
         "versus_algorithm": "allreduce",
         "versus_graph": "none",
         "accuracy_name": "accuracy",

@@ -96,7 +96,7 @@ NIGHTLY_CASES = {
     "decentral-untuned": Growth(
         f"decentral bench --task {shlex.quote(task_reference('regression'))} --graphs ring"
         " --epochs 1 --batch-size 8",
-        "--n 2 --algorithms idea.py:Echo --seeds 1",
+        "--n 2 --algorithms idea.py:Echo --seeds 1 --lr 0.05",
         "--n 2,4 --algorithms idea.py:Echo,diloco --inner-steps 2 --seeds 2 --lrs 0.000001,0.05",
         ("diloco", "diloco"),
     ),

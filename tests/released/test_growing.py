@@ -32,7 +32,7 @@ def extend(commit: str, name: str, old: str, new: str, folder: Path):
 @pytest.mark.parametrize(
     ("commit", "name", "old", "new"),
     [
-        ("18552b64", "custom-grown", "py:Lookahead", "py:Lookahead,stateful.py:Delayed"),
+        ("18552b64", "custom-grown", "py:Lookahead", "py:Lookahead,stateful.py:Delayed --lr 0.01"),
         nightly("18552b64", "bench", "--graphs ring", "--graphs ring,exp"),
         *(nightly(commit, *case) for commit in ("afd388e5", "18552b64") for case in EXTENSIONS),
     ],
@@ -49,7 +49,7 @@ def test_stored_sweep_trains_only_the_added_method(commit, name, old, new, tmp_p
     )
     records = read_run(tmp_path / name).read_records()
     assert records[: len(earlier_records)] == earlier_records
-    added = new.rpartition(",")[2]
+    added = new.rpartition(",")[2].split()[0]
     assert all(added in map(str, record.values()) for record in records[len(earlier_records) :])
 
 

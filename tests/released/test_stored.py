@@ -355,6 +355,8 @@ def test_command_reproduces_result_from_stored_run(
             before["tables"]["verification"]["gguf"].pop("llama_cpp_relative_error", None)
     for part in ("metrics", "tables"):
         found = omit_redefined_metrics(differences(before[part], today[part]))
+        if command.out == "bench-report":  # After one epoch, the costs are only upper bounds.
+            found = [item for item in found if not item.startswith("/targets/")]
         if command.out == "vocabulary-eval":  # The intervals of few words have become wider.
             found = [item for item in found if "/ci95/" not in item]
         assert (commit, command.out) in NOT_COMPARED or not found

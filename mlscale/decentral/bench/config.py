@@ -131,7 +131,8 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         (),
         help=(
             "Comma-separated base learning rates to try instead of --lr. Each method gets its "
-            "best one, chosen on additional seeds that are not reported."
+            "best one, chosen on additional seeds that are not reported. Default: 1/8 to 16 times "
+            "the default rate, unless --lr or a preset gives a rate, or --algorithms is only atc."
         ),
     )
     tuning_seeds: int = opt(
@@ -146,7 +147,7 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         None,
         help=(
             "Test loss for which the steps and bytes are reported. Default: the lowest one that "
-            "every run reaches."
+            "every run reaches, or a lower one if a run passes that before its first evaluation."
         ),
         may_change=True,
         metavar="LOSS",
@@ -193,6 +194,13 @@ class BenchConfig(TrainingRecipe, SweepSettings):
     def max_evaluated_replicas(self) -> int:
         """The maximum number of replicas to evaluate, stored as `judged`."""
         return self.judged
+
+    @property
+    def shared_lr(self) -> float | None:
+        """The base learning rate of all methods, or None if each one is tuned."""
+        if len(self.lrs) > 1:
+            return None
+        return self.lrs[0] if self.lrs else self.lr
 
     def list_shared_code(self) -> list[str]:
         """See `MethodSweepConfig`."""

@@ -40,11 +40,15 @@ from mlscale.decentral.rows import (
 
 
 def build_findings(
-    rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow], versus: str = BASELINE_NAME
+    rows: Sequence[BenchCellRow],
+    correlated: Sequence[CorrelationRow],
+    versus: str = BASELINE_NAME,
+    shared_lr: str = "",
 ) -> list[dict[str, Any]]:
     """Summarize each group of compared topologies in a sentence or two per topic.
 
-    `versus` is the name of the reference of the rows' paired differences.
+    `versus` is the name of the reference of the rows' paired differences, and `shared_lr` is the
+    result of `describe_shared_lr`.
     """
     findings = []
     quality = choose_ranking_metric(rows)
@@ -77,6 +81,9 @@ def build_findings(
         described.add(key)
         if nonempty := _describe_method(row, rows, quality, versus):
             findings.append(_make_finding(row, nonempty))
+    if shared_lr:
+        for finding in findings:
+            finding["sentences"]["learning rate"] = f"These findings hold at {shared_lr}."
     return findings
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from mlscale.core.report.answers import NEXT_TOKEN_ACCURACY
 from mlscale.core.runs.results import Metric, Result, RunStatus
 from mlscale.core.statistics.comparison import INTERVAL_METHOD
+from mlscale.decentral.bench.answer import describe_shared_lr
 from mlscale.decentral.bench.comparison import DEFAULT_COMPARISON, Comparison
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.findings import build_findings
@@ -63,12 +64,13 @@ def build_bench_result(
         "task": config.task_label,
         "seeds": config.seeds,
         "replica_engine": config.replica_engine,
-        "lr": None if config.lrs else config.lr,
+        "lr": config.shared_lr,
         "lr_scaling": config.lr_scaling,
         "split": config.split,
         "examples": ", ".join(f"{scale.examples:,} at n = {scale.n}" for scale in scales),
     }
     if tuning:
+        protocol["learning_rates"] = list(config.lrs)
         protocol["lr_selection"] = describe_tuning(config)
     return compare_training_runs(
         study,
@@ -100,6 +102,9 @@ def compare_training_runs(
     key = quality.key
     ranking = choose_ranking_metric(rows)
     targets = build_target_rows(training_runs, target_loss, comparison)
+    findings = build_findings(
+        rows, compute_correlations(rows, ranking), comparison.versus, describe_shared_lr(protocol)
+    )
     metrics = {}
     for row in rows:
         names = (key, f"local_{key}", *HEADLINE_METRICS, ranking.key)
@@ -131,11 +136,11 @@ def compare_training_runs(
             "cells": rows,
             "correlations": correlated,
             "tensors": build_tensor_dispersion_rows(training_runs, comparison),
-            "verdict": build_findings(rows, compute_correlations(rows, ranking), comparison.versus),
+            "verdict": findings,
             "scales": list(scales),
             "lr_tuning": list(tuning),
             "targets": targets,
-            "target_verdict": describe_targets(targets, comparison.versus),
+            "target_verdict": describe_targets(targets),
         },
         status=status,
     )

@@ -51,6 +51,7 @@ from mlscale.decentral.bench.tuning import (
     collect_reported_runs,
     select_lrs,
 )
+from mlscale.decentral.training.config import DEFAULT_LR
 from mlscale.decentral.training.memory import make_replica_estimator
 from mlscale.decentral.training.run import choose_device
 from mlscale.decentral.training.setup import build_training_setup, describe_label_skew
@@ -79,6 +80,8 @@ def run(config: BenchConfig, run: Run) -> Result:
     algorithms = (name for name in config.algorithms if name != BASELINE_ALGORITHM)
     names = name_methods([*algorithms, *config.graphs], config.names)
     task = load_task(config)
+    if config.lrs and config.lr != DEFAULT_LR and not config.use_task_lr:
+        run.note(f"--lrs replaces the learning rate of {config.lr:g}")
     config = apply_task_lr(config, task)
     report_task(run, task)
 
@@ -148,8 +151,6 @@ def _train_cells(
     Raises:
         WorkFailed: A tuning run failed, other than by diverging.
     """
-    if config.lrs and config.lr != BenchConfig().lr:
-        run.note(f"--lrs replaces the learning rate of {config.lr:g}")
     rates = config.lrs or (config.lr,)
     make = functools.partial(make_jobs, config, cells, scales, directory)
 

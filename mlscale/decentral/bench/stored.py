@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -95,15 +95,12 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     where = str(path / "config.json")
     settings = dict(stored.config)
     rules = {"earlier_rules": ", ".join(stored.result.get("earlier_rules", ())) or None}
-    lr = stored.result.get("protocol", {}).get("lr")
-    if settings.get("use_task_lr") and lr:
-        settings["lr"] = lr  # the task's optimizer replaced the default
+    if settings.get("use_task_lr"):
+        settings |= _find_task_lrs(stored.config, stored.result.get("protocol") or {}, records)
     accuracy_name = name_accuracy("accuracy", stored.result.get("protocol") or {})
     test_set = stored.result.get("test_set", {})
     if stored.study == BENCH_STUDY:
         bench = from_dict(BenchConfig, settings, where=where)
-        if bench.use_task_lr and not lr:  # Without a result, only the records name the rate.
-            bench = dataclasses.replace(bench, lr=records[-1].get(GRID_LR_KEY, bench.lr))
         methods = [*bench.algorithms, *bench.graphs]
         assigned = name_methods(methods, bench.names).items() - name_methods(methods).items()
         return LoadedRun(
@@ -127,12 +124,23 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     return LoadedRun(path, options, [training], [config] if graph else [], accuracy_name, test_set)
 
 
+def _find_task_lrs(
+    config: Mapping[str, Any], protocol: Mapping[str, Any], records: Sequence[Mapping[str, Any]]
+) -> dict[str, Any]:
+    """Return the `lr` or `lrs` with which the task has replaced the defaults in a stored config."""
+    # Without a result, only a benchmark's records name the rates.
+    recorded = [record[GRID_LR_KEY] for record in records if GRID_LR_KEY in record]
+    if config.get("lrs") and recorded:
+        return {"lrs": protocol.get("learning_rates") or sorted(set(recorded))}
+    return {"lr": protocol.get("lr") or (recorded[-1] if recorded else config["lr"])}
+
+
 def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
     names = {field.name for field in dataclasses.fields(TrainingRecipe)} | {"weights", "form"}
     values = to_dict(config)
     options = {name: value for name, value in values.items() if name in names - IGNORED_OPTIONS}
-    if values.get("lrs"):
-        options["lr"] = "tuned"
+    if isinstance(config, BenchConfig):
+        options["lr"] = config.shared_lr or "tuned"
     # A benchmark has no sync options, and trains with their defaults.
     return options | {
         field.name: values.get(field.name, field.default)

@@ -82,6 +82,9 @@ def build_quality_table(
     def make_count_field(key: str) -> Field:
         return Column(key, "number", 0, short=key), lambda row: len(row[key])
 
+    has_lrs = any(row.get("lr") for row in rows)
+    # A terminal has room for either the degree or the learning rate.
+    degree = Column("degree", "number", 1, "Maximum in-degree of any replica", "degree")
     missing = [
         name for name in ("diverged", "unfinished") if any(get_row_value(row, name) for row in rows)
     ]
@@ -91,10 +94,7 @@ def build_quality_table(
         rows,
         [
             *ROW_ID_FIELDS,
-            (
-                Column("degree", "number", 1, "Maximum in-degree of any replica", "degree"),
-                "neighbors",
-            ),
+            (replace(degree, short="") if has_lrs else degree, "neighbors"),
             (value, quality.key),
             make_interval_field(difference, quality.key),
             (difference, "difference"),
@@ -102,7 +102,7 @@ def build_quality_table(
             (replicas, f"local_{quality.key}"),
             SEEDS_FIELD,
             *map(make_count_field, missing),
-            *([LEARNING_RATE_FIELD] if any(row.get("lr") for row in rows) else []),
+            *([LEARNING_RATE_FIELD] if has_lrs else []),
         ],
     )
 
@@ -127,6 +127,15 @@ def build_loss_table(rows: Sequence[BenchCellRow], versus: str) -> SortableTable
 def build_target_table(rows: Sequence[TargetRow], versus: str) -> SortableTable:
     """Build the table of the steps and bytes needed to reach the target loss."""
     ratio = Column("ratio", "number", 2)
+    bounds: list[Field] = []
+    if any(row.get("max_steps") for row in rows):
+        bounds = [
+            (Column("steps, upper bound", "number", 0, short="at most"), "max_steps"),
+            (
+                Column("MB per replica, upper bound", "number", 3),
+                lambda row: None if row["max_bytes"] is None else 1e-6 * row["max_bytes"],
+            ),
+        ]
     return build_table(
         "Cost of first reaching the target, interpolated between epochs. It is given only if all "
         f"seeds reach the target. Ratios to {versus} are paired by seed.",
@@ -134,18 +143,19 @@ def build_target_table(rows: Sequence[TargetRow], versus: str) -> SortableTable:
         [
             *ROW_ID_FIELDS,
             (Column("target loss", "magnitude", 4), "target_loss"),
-            (Column("seeds that reach it", "number", 0), "num_reached"),
-            (Column("steps", "number", 0), "steps"),
+            (Column("seeds that reach it", "number", 0, short="reached"), "num_reached"),
+            (Column("steps", "number", 0, short="steps"), "steps"),
+            *bounds,
             (Column("steps, 95% CI"), lambda row: format_summary_interval(row["steps"], 0)),
             (
-                Column("MB per replica", "number", 3),
+                Column("MB per replica", "number", 3, short="MB"),
                 lambda row: get_scaled_mean(row["bytes"], 1e-6),
             ),
             (Column("MB, 95% CI"), lambda row: format_summary_interval(row["bytes"], 3, 1e-6)),
-            (Column(f"steps / {versus}", "number", 2), "steps_ratio"),
+            (Column(f"steps / {versus}", "number", 2, short="step ratio"), "steps_ratio"),
             make_interval_field(ratio, "steps_ratio", "step ratio, 95% CI"),
             (Column(f"bytes / {versus}", "number", 2), "bytes_ratio"),
-            make_interval_field(ratio, "bytes_ratio", "byte ratio, 95% CI"),
+            make_interval_field(ratio, "bytes_ratio", "byte ratio, 95% CI", short=""),
         ],
     )
 

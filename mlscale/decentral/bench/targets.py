@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
-from mlscale.core.report.numbers import format_compact, format_magnitude, format_mean_with_ci
-from mlscale.core.resources.allocations import format_bytes
+from mlscale.core.report.answers import format_names
+from mlscale.core.report.numbers import format_magnitude, get_scaled_mean
 from mlscale.core.statistics.comparison import (
     SeedSummary,
     compute_paired_difference,
@@ -16,9 +16,8 @@ from mlscale.core.statistics.comparison import (
     summarize_seeds,
 )
 from mlscale.decentral.bench.comparison import DEFAULT_COMPARISON, Comparison
-from mlscale.decentral.bench.config import BASELINE_NAME
 from mlscale.decentral.rows import BenchCellKeys, TargetRow, find_reference_row, format_method_name
-from mlscale.supervised.sweeps.targets import find_cost_to_loss
+from mlscale.supervised.sweeps.targets import choose_target_loss, find_cost_to_loss
 
 if TYPE_CHECKING:
     from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
@@ -32,7 +31,9 @@ def build_target_rows(
     """Return the cost of reaching the target for each configuration.
 
     By default, the target is the lowest loss that all runs with the same number of replicas reach.
-    A mean is given only if every seed reaches the target, since the others would bias it.
+    If one configuration is so slow that others pass its loss before their first evaluation, the
+    loss of a faster one is used. A mean is given only if every seed reaches the target, since the
+    others would bias it.
     """
     groups: dict[tuple[str, int], dict[BenchCell, list[TrainingRun]]] = {}
     diverged: defaultdict[BenchCell, list[int]] = defaultdict(list)
@@ -44,10 +45,7 @@ def build_target_rows(
             cells.setdefault(training.cell, []).append(training)
     rows: list[TargetRow] = []
     for cells in groups.values():
-        target = target_loss
-        if target is None:
-            curves = (_list_losses(item, "step") for runs in cells.values() for item in runs)
-            target = max(min(loss for _, loss in curve) for curve in curves)
+        target = _choose_default_target(cells.values()) if target_loss is None else target_loss
         group_rows = [
             _build_row(comparison.make_row_keys(cell), runs, diverged[cell], target)
             for cell, runs in cells.items()
@@ -58,6 +56,16 @@ def build_target_rows(
                 row["bytes_ratio"] = _compute_ratio(row, reference, "bytes")
         rows += group_rows
     return rows
+
+
+def _choose_default_target(runs_by_cell: Iterable[Sequence[TrainingRun]]) -> float:
+    curves: list[list[float]] = []
+    reached = []
+    for runs in runs_by_cell:
+        cell_curves = [[loss for _, loss in _list_losses(item, "step")] for item in runs]
+        curves += cell_curves
+        reached.append(max(min(losses) for losses in cell_curves))
+    return choose_target_loss(reached, curves)
 
 
 def _list_losses(training: TrainingRun, cost: str) -> list[tuple[float, float]]:
@@ -72,17 +80,22 @@ def _build_row(
 ) -> TargetRow:
     steps = [find_cost_to_loss(_list_losses(item, "step"), target) for item in runs]
     sent = [find_cost_to_loss(_list_losses(item, "sent_bytes"), target) for item in runs]
+    is_bound = any(_list_losses(item, "step")[0][1] <= target for item in runs)
+    mean_steps = None if diverged else _summarize_costs(steps)
+    mean_bytes = None if diverged else _summarize_costs(sent)
     row = {
         **keys,
         "target_loss": target,
         "seeds": sorted([*(training.seed for training in runs), *diverged]),
         "num_reached": sum(value is not None for value in steps),
         "num_ending_above": sum(_list_losses(item, "step")[-1][1] > target for item in runs),
-        "is_reached_at_once": all(_list_losses(item, "step")[0][1] <= target for item in runs),
-        "steps": None if diverged else _summarize_costs(steps),
-        "bytes": None if diverged else _summarize_costs(sent),
+        "is_reached_at_once": is_bound,
+        "steps": None if is_bound else mean_steps,
+        "bytes": None if is_bound else mean_bytes,
         "steps_ratio": None,
         "bytes_ratio": None,
+        "max_steps": get_scaled_mean(mean_steps) if is_bound else None,
+        "max_bytes": get_scaled_mean(mean_bytes) if is_bound else None,
     }
     return cast("TargetRow", row)
 
@@ -110,42 +123,26 @@ def _compute_ratio(row: Any, reference: Any, cost: str) -> SeedSummary | None:
     }
 
 
-def describe_targets(
-    rows: Sequence[TargetRow], versus: str = BASELINE_NAME
-) -> list[dict[str, Any]]:
-    """Summarize the costs of reaching the target, in one entry per variant and world size."""
+def describe_targets(rows: Sequence[TargetRow]) -> list[dict[str, Any]]:
+    """Name the target and the limits of its costs, in one entry per variant and world size."""
     entries = []
     for variant, n in dict.fromkeys((row["variant"], row["n"]) for row in rows):
         group_rows = [row for row in rows if (row["variant"], row["n"]) == (variant, n)]
-        costs = "; ".join(_describe_cost(row, group_rows) for row in group_rows)
-        sentence = (
-            f"To reach a test loss of {format_magnitude(group_rows[0]['target_loss'])}: {costs}."
-        )
-        if versus != BASELINE_NAME and any(row["steps_ratio"] for row in group_rows):
-            sentence += f" The ratios refer to {versus}."
+        sentence = f"The target is a test loss of {format_magnitude(group_rows[0]['target_loss'])}."
         relapsed = [
-            row
+            format_method_name(row, group_rows)
             for row in group_rows
             if row["steps"] and 2 * row["num_ending_above"] > len(row["seeds"])
         ]
         if relapsed:
-            names = ", ".join(format_method_name(row, group_rows) for row in relapsed)
-            sentence += f" In most seeds, the loss rises above the target again for {names}."
+            sentence += (
+                f" In most seeds, the loss rises above the target again for "
+                f"{format_names(relapsed)}."
+            )
         if any(row["is_reached_at_once"] for row in group_rows):
             sentence += (
-                " Some methods are there at their first evaluation, so these are upper bounds; "
-                "pass a lower --target-loss to `mlscale decentral bench`."
+                " Methods that pass it before their first evaluation have only upper bounds, and "
+                "no ratios; use a lower --target-loss or more --epochs."
             )
         entries.append({"variant": variant, "n": n, "sentence": sentence})
     return entries
-
-
-def _describe_cost(row: TargetRow, group_rows: Sequence[TargetRow]) -> str:
-    name = format_method_name(row, group_rows)
-    if row["steps"] is None or row["bytes"] is None:
-        return f"{name} reaches it in {row['num_reached']} of {len(row['seeds'])} seeds"
-    if row["steps_ratio"] is None or row["bytes_ratio"] is None:
-        steps, sent = format_compact(row["steps"]["mean"]), format_bytes(int(row["bytes"]["mean"]))
-        return f"{name} needs {steps} steps and {sent} per replica"
-    steps, sent = (format_mean_with_ci(x) for x in (row["steps_ratio"], row["bytes_ratio"]))
-    return f"{name} {steps} times the steps and {sent} times the bytes"

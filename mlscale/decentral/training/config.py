@@ -51,6 +51,7 @@ DEFAULT_ALPHA = 0.5
 CodecName = Literal["top-k", "sign", "quantize"]
 SLOW_LINKS_SECTION = "Slow links (local and diloco)"
 ELASTIC_SECTION = "Elastic training (local and diloco)"
+DEFAULT_LR = 0.05
 DEFAULT_ELASTIC_REPLICAS = 2
 MIN_TIMEOUT_IN_ROUNDS = 6
 """The last round of an epoch may take twice as long, and must fit in a third of the timeout."""
@@ -112,7 +113,7 @@ class TrainingRecipe(SeededConfig, TaskOptions):
         section="Optimization",
     )
     lr: float = opt(
-        0.05, help="Base learning rate, before --lr-scaling.", gt=0, section="Optimization"
+        DEFAULT_LR, help="Base learning rate, before --lr-scaling.", gt=0, section="Optimization"
     )
     momentum: float = opt(
         0.9,
@@ -406,6 +407,12 @@ FINETUNING_DEFAULTS = {
     "batch_size": 8,
 }
 """The defaults of `--model` runs."""
+DEFAULT_LR_FACTORS = (1 / 8, 1 / 4, 1 / 2, 1, 2, 4, 8, 16)
+"""The default `--lrs` of `decentral bench`, as multiples of the default rate.
+
+The grid is wide, because a method with larger steps wins if the best rate lies above it. Its lower
+median must be 1, which `apply_task_lr` moves to the task's own rate.
+"""
 _get_task_defaults = make_task_defaults(FINETUNING_DEFAULTS)
 
 
@@ -421,17 +428,26 @@ def get_train_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def get_bench_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults of `decentral bench` that depend on the given options."""
-    return (
+    defaults = (
         _get_task_defaults(options) | _find_explicit_options(options) | get_size_defaults(options)
     )
+    # An algorithm can change the effective step size, so a shared rate would favor one of them.
+    if set(_list_algorithms(options)) - {"atc"} and options.keys().isdisjoint(("lr", "lrs")):
+        lr = defaults.get("lr", DEFAULT_LR)
+        defaults["lrs"] = [factor * lr for factor in DEFAULT_LR_FACTORS]
+    return defaults
+
+
+def _list_algorithms(options: Mapping[str, Any]) -> list[str]:
+    algorithms = options.get("algorithms") or options.get("algorithm") or ()
+    if not isinstance(algorithms, list | tuple):
+        algorithms = str(algorithms).split(",")
+    return [str(name).strip() for name in algorithms]
 
 
 def _find_explicit_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Record the options of a custom algorithm that are given, but equal their defaults."""
-    algorithms = options.get("algorithms") or options.get("algorithm") or ()
-    if not isinstance(algorithms, list | tuple):
-        algorithms = str(algorithms).split(",")
-    is_custom = any(is_class_reference(str(name).strip()) for name in algorithms)
+    is_custom = any(map(is_class_reference, _list_algorithms(options)))
     if not is_custom or "use_task_lr" in options:  # a run's config.json lists every default
         return {}
     names = [key for key, value in OPTION_DEFAULTS.items() if value and options.get(key) == value]

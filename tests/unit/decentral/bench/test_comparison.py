@@ -8,6 +8,9 @@ from custom_tasks import task_reference
 from inline_engine import InlineEngine
 from matplotlib.figure import Figure
 
+import mlscale
+from mlscale.commands.registry import get_command
+from mlscale.commands.resolution import resolve_config
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.run import Run
 from mlscale.decentral.bench import run as bench
@@ -68,12 +71,25 @@ def test_cost_to_a_target_has_no_mean_unless_every_seed_reaches_it():
     _, ring = tables["targets"]
     assert ring["num_reached"] == 1
     assert ring["steps"] is None
-    assert "ring reaches it in 1 of 2 seeds" in tables["target_verdict"][0]["sentence"]
 
 
-def test_cost_to_a_target_is_an_upper_bound_if_the_first_evaluation_reaches_it():
-    (entry,) = compare(make_runs_with_falling_loss(), target_loss=4).tables["target_verdict"]
-    assert "upper bounds" in entry["sentence"]
+def test_cost_to_a_target_is_only_a_bound_if_one_seed_starts_below_it():
+    runs = [*make_runs_with_falling_loss(), make_run(ALL_REDUCE, 2, (5, 3, 0))]
+    tables = compare(runs, target_loss=4).tables
+    baseline, ring = tables["targets"]
+    assert (baseline["steps"], baseline["bytes"]) == (None, None)
+    assert baseline["max_steps"] == pytest.approx((10 + 10 + 15) / 3)
+    assert ring["steps"]["values"] == [15, 15]
+    assert (ring["steps_ratio"], ring["bytes_ratio"], ring["max_steps"]) == (None, None, None)
+    assert "upper bounds" in tables["target_verdict"][0]["sentence"]
+
+
+def test_default_target_ignores_a_method_that_ends_where_the_others_start():
+    runs = [*make_runs_with_falling_loss(), make_run(DILOCO, 0, (8, 7, 6))]
+    baseline, ring, slow = compare(runs).tables["targets"]
+    assert baseline["target_loss"] == 1
+    assert ring["steps_ratio"]["values"] == pytest.approx([30 / 25, 1])
+    assert slow["num_reached"] == 0
 
 
 def test_target_verdict_names_a_method_whose_loss_rises_again():
@@ -157,3 +173,64 @@ def test_tuned_bench_equals_plain_benches_at_the_selected_rates(tmp_path, monkey
     }
     figures = {path.stem for path in (tmp_path / "run/figures").iterdir()}
     assert figures == {"learning_curves"}
+
+
+DEFAULT_GRID = (0.00625, 0.0125, 0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
+
+
+@pytest.mark.parametrize(
+    ("options", "preset", "lrs"),
+    [
+        ({}, None, ()),
+        ({"algorithms": "atc"}, None, ()),
+        ({"algorithms": "sgp"}, None, DEFAULT_GRID),
+        ({"algorithms": ["atc", "diloco"]}, None, DEFAULT_GRID),
+        ({"algorithms": "sgp", "lr": 0.05}, None, ()),
+        ({"algorithms": "sgp", "lrs": [0.1, 0.3]}, None, (0.1, 0.3)),
+        ({"algorithms": "sgp"}, "tiny", ()),
+        ({"algorithms": "sgp"}, "findings_convergence", (0.002, 0.004, 0.008, 0.016, 0.032)),
+        ({"algorithms": "sgp", "model": "m", "data": "d"}, None, [x / 1000 for x in DEFAULT_GRID]),
+    ],
+)
+def test_bench_tunes_other_algorithms_unless_a_rate_is_given(options, preset, lrs):
+    config = resolve_config(get_command("decentral.bench"), options, preset=preset)
+    assert config.lrs == pytest.approx(tuple(lrs))
+
+
+def test_lr_option_overrides_the_grid_of_a_config_file(tmp_path):
+    file = tmp_path / "config.json"
+    file.write_text('{"algorithms": ["sgp"], "lrs": [0.1, 0.2]}')
+    config = resolve_config(get_command("decentral.bench"), {"lr": 0.3}, config_file=file)
+    assert config.shared_lr == 0.3
+
+
+@pytest.mark.slow
+def test_bench_grows_from_a_shared_rate_to_a_grid_around_the_rate_of_the_task(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(bench, "make_job_engine", lambda *args, **kwargs: InlineEngine())
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "tuned_task.py").write_text(
+        """import torch
+import mlscale
+
+def make():
+    x = torch.randn(80, 2, generator=torch.Generator().manual_seed(0))
+    data = torch.utils.data.TensorDataset(x, x.sum(dim=1, keepdim=True))
+    return mlscale.Task(
+        model=lambda: torch.nn.Linear(2, 1), train=data, test=data,
+        loss=torch.nn.functional.mse_loss,
+        optimizer=lambda params: torch.optim.SGD(params, lr=0.08),
+    )
+"""
+    )
+    options = {"task": "tuned_task.py:make", "graphs": ["ring"], "n": [2], "seeds": 1, "epochs": 1}
+    options |= {"batch_size": 8, "report": False, "quiet": True}
+    shared = mlscale.run("decentral.bench", out="grown", **options)
+    assert "holds at a shared learning rate of 0.08" in shared.answer
+    grown = mlscale.run("decentral.bench", out="grown", algorithms=["sgp"], **options)
+    once = mlscale.run("decentral.bench", out="once", algorithms=["sgp"], **options)
+    assert grown.protocol["learning_rates"] == [0.01 * 2**k for k in range(8)]
+    assert "shared" not in grown.answer
+    assert grown.metrics == once.metrics
+    assert mlscale.run("decentral.report", runs=["grown"], quiet=True).metrics == once.metrics

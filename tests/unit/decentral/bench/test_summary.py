@@ -279,9 +279,9 @@ def test_bench_summary_fits_80_columns() -> None:
         ["torus", "3.0", "82.00", "77.03", "to", "86.97", "-9.00", "-11.48", "to", "-6.52"]
     )
     # The torus sends 300 bytes, and all-reduce 200.
-    (torus_line,) = [line for line in lines[6:] if line.startswith("torus ")]
+    torus_line, _ = [line for line in lines[6:] if line.startswith("torus ")]
     assert torus_line.split() == ["torus", "0.600", "150.000", "0.0003", "1.50"]
-    assert lines[13].startswith("Every seed gives the same correlation of degree")
+    assert lines[13].split()[:5] == ["graph", "reached", "steps", "at", "most"]
 
 
 def test_bench_summary_counts_diverged_and_unfinished_runs() -> None:

@@ -1,6 +1,8 @@
 """`--versus`, `--names`, changeable options, and benchmarks that `decentral report` combines."""
 
 import dataclasses
+import itertools
+import textwrap
 
 import pytest
 
@@ -15,6 +17,7 @@ from mlscale.decentral.bench.comparison import list_methods, make_comparison
 from mlscale.decentral.bench.config import BenchConfig, ReportConfig
 from mlscale.decentral.bench.results import compare_training_runs
 from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun
+from mlscale.decentral.terminal import summarize_bench
 
 ECHO = "my/idea.py:Echo"
 ACCURACIES = {
@@ -69,6 +72,58 @@ def test_versus_selects_the_reference_of_differences_and_ratios(versus, name, po
     assert answer.endswith(f"as much as with {name}.")
     assert "idea.py" not in answer + str([entry["sentences"] for entry in result.tables["verdict"]])
     assert f"{ECHO}/ring/n4/accuracy" in result.metrics
+
+
+@pytest.mark.parametrize(
+    ("gains", "num_seeds", "expected"),
+    [
+        ((0, 0.1), 3, "is significantly higher for Echo on 6 graphs."),
+        ((-0.1, 0.1), 3, "higher for Echo on 6 graphs, and lower for atc on 6 graphs."),
+        ((0.1, 0.1), 3, "is significantly higher for 12 of 12 methods."),
+        (
+            (0, 0),
+            3,
+            "significantly for atc on complete, atc on exp, atc on torus and 9 more.",
+        ),
+        ((0, 0.1), 1, "differs by -0.10 to +9.9 points (no confidence interval)."),
+    ],
+)
+def test_answer_on_many_methods_has_short_sentences_that_the_summary_does_not_repeat(
+    gains, num_seeds, expected
+):
+    graphs = BenchConfig().graphs
+    accuracies = {
+        BenchCell(algorithm, graph, 4): 0.5 + gain
+        for (algorithm, gain), graph in itertools.product(
+            zip(("atc", ECHO), gains, strict=True), graphs
+        )
+    }
+    runs = [
+        TrainingRun(
+            cell=cell, seed=seed, epochs=make_epochs(value + (seed - 1) / 1000), outcome="trained"
+        )
+        for (cell, value), seed in itertools.product(accuracies.items(), range(num_seeds))
+    ]
+    baseline = BenchCell("allreduce", None, 4)
+    runs += [
+        TrainingRun(cell=baseline, seed=seed, epochs=make_epochs(0.5), outcome="trained")
+        for seed in range(num_seeds)
+    ]
+    comparison = make_comparison(
+        list(accuracies), name_methods(list_methods(accuracies)), None, print
+    )
+    result = compare_training_runs(
+        "decentral.bench", runs, protocol={"lr": 0.2}, comparison=comparison
+    )
+    document = {"tables": result.tables, "protocol": result.protocol}
+    answer = answer_bench(document)
+    assert f"{expected} This holds at a shared learning rate of 0.2" in answer
+    assert all(
+        "rate of 0.2" in entry["sentences"]["learning rate"] for entry in result.tables["verdict"]
+    )
+    summary = " ".join(block for block in summarize_bench(document) if isinstance(block, str))
+    assert "significant" not in summary
+    assert all(len(textwrap.wrap(sentence, 78)) <= 2 for sentence in answer.split(". "))
 
 
 @pytest.mark.parametrize("versus", ["sgp", "diloco/ring", "ring/atc", ""])
@@ -137,11 +192,13 @@ def test_report_rejects_shared_cells_with_different_results(tmp_path):
 
 
 def test_report_separates_grids_that_select_different_rates(tmp_path):
-    runs = [write_bench(tmp_path / str(lr), lr=lr, lrs=(lr,), offset=lr / 10) for lr in (0.1, 0.2)]
+    runs = [
+        write_bench(tmp_path / str(lr), lr=lr, lrs=(lr, 1), offset=lr / 10) for lr in (0.1, 0.2)
+    ]
     rows = combine(*runs)[0].tables["cells"]
     assert [(row["variant"], row["lr"]) for row in rows[::2]] == [
-        ("lrs 0.1", 0.1),
-        ("lrs 0.2", 0.2),
+        ("lrs 0.1 1", 0.1),
+        ("lrs 0.2 1", 0.2),
     ]
 
 
