@@ -34,7 +34,7 @@ from helpers.tiny_inputs import make_scratch_dir, write_tiny_model
 from helpers.tiny_mode import IS_TINY, parse_arguments
 from text_corpus import read_held_out_texts, read_package
 
-from mlscale.quant.calibration.mixed_text import load_mixed_text
+from mlscale.quant.calibration.default_text import load_mixed_text
 from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.quantize.gguf.activity import count_bytes_per_token
 

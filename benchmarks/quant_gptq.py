@@ -130,7 +130,7 @@ def compare(model: str, args: argparse.Namespace) -> None:
     from text_corpus import read_held_out_texts
 
     from mlscale.core.data.hub_models import resolve_model_path
-    from mlscale.quant.calibration.mixed_text import load_mixed_text
+    from mlscale.quant.calibration.default_text import load_mixed_text
 
     directory, ids_path = resolve_model_path(Path(model)), args.dir / "ids.npy"
     num_sequences = NUM_EVAL_SEQUENCES + NUM_CALIBRATION_SEQUENCES

@@ -170,7 +170,7 @@ def write_gptq_inputs(directory: Path) -> None:
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer, Qwen3Config
 
-    from mlscale.quant.calibration.mixed_text import load_mixed_text
+    from mlscale.quant.calibration.default_text import load_mixed_text
 
     torch.manual_seed(0)
     config = Qwen3Config(

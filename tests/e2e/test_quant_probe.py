@@ -195,7 +195,7 @@ def test_probe_of_smollm2_matches_reference_sqnr_and_kl(smollm2: Path, tmp_path:
         assert kl / 2 < by_scheme[scheme]["kl"] < kl * 2
         assert by_scheme[scheme]["top1"] == pytest.approx(top1, abs=0.08)
     massive = result["tables"]["massive"]
-    # Feature 247 is near the threshold, so it depends on the default text of this Python version.
+    # Feature 247 is near the threshold.
     assert {row["feature"] for row in massive if row["hits"] == 4} - {247} == {507}
     assert {row["site"] for row in massive} >= {f"model.layers.{n}" for n in range(11, 28)}
     assert all(row["positions"] == [0] for row in massive if row["feature"] == 507)

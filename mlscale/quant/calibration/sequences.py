@@ -29,6 +29,7 @@ from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.reporter import Reporter, WarningNote
 from mlscale.quant.calibration.columns import DETECTED_COLUMNS, select_columns
 from mlscale.quant.calibration.dataset_reader import mark_sampling
+from mlscale.quant.calibration.default_text import load_mixed_text
 from mlscale.quant.calibration.examples import (
     IGNORE_INDEX,
     INPUT_IDS_KEY,
@@ -36,7 +37,6 @@ from mlscale.quant.calibration.examples import (
     ShortfallNote,
 )
 from mlscale.quant.calibration.images import describe_too_few_examples
-from mlscale.quant.calibration.mixed_text import load_mixed_text
 from mlscale.quant.calibration.sampling import is_causal_lm, sample_sequences
 from mlscale.quant.calibration.selection import select_tokens
 from mlscale.quant.calibration.text import (

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-import platform
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -31,6 +29,7 @@ from mlscale.quant.calibration.dataset_reader import (
     mark_extent,
     name_text_roles,
 )
+from mlscale.quant.calibration.default_text import load_default_text
 from mlscale.quant.calibration.spread import SpreadReader, iter_spread_indices, spread_items
 
 TEXT_OPTION_HINT = "--text takes a file, hf:NAME or ids.npy"
@@ -284,60 +283,6 @@ def get_special_token_ids(tokenizer: Any) -> tuple[list[int], list[int]]:
         if full_ids[start : start + len(plain_ids)] == plain_ids:
             return full_ids[:start], full_ids[start + len(plain_ids) :]
     return [], []
-
-
-MIN_PARAGRAPH_WORDS = 30
-MIN_PROSE_LETTER_FRACTION = 0.93
-"""Minimum fraction of letters and spaces for a paragraph to count as prose."""
-
-
-def load_default_text() -> tuple[str, DataSource]:
-    """Return the default calibration text, prose from the Python reference, and its source.
-
-    Raises:
-        UserError: This Python installation does not include `pydoc_data`.
-    """
-    try:
-        from pydoc_data.topics import topics
-    except ImportError:
-        raise UserError(
-            "the default calibration text is unavailable: this Python installation has no "
-            "pydoc_data",
-            "pass a text file with --text FILE",
-        ) from None
-    unique_paragraphs = {
-        text for page in topics.values() for text in extract_prose_paragraphs(page)
-    }
-    text = "\n\n".join(sorted(unique_paragraphs, key=_hash))
-    source = DataSource(
-        name="prose from the Python language reference",
-        origin="standard library, pydoc_data",
-        version=platform.python_version(),
-        license="PSF-2.0",
-        sha256=_hash(text),
-        hashed="the text in UTF-8",
-    )
-    return text, source
-
-
-def extract_prose_paragraphs(page: str) -> list[str]:
-    """Extract the prose paragraphs of a help page, each on one line and without markup."""
-    blocks = (" ".join(block.split()) for block in re.split(r"\n\s*\n", page))
-    return [text for text in map(_strip_markup, blocks) if _is_prose(text)]
-
-
-def _strip_markup(text: str) -> str:
-    text = re.sub(r'"([^"]*)"', r"\1", text)
-    return re.sub(r"\*(\w[^*]*)\*", r"\1", text)
-
-
-def _is_prose(text: str) -> bool:
-    if not text or not text[0].isupper() or not text.endswith("."):
-        return False
-    letters = sum(char.isalpha() or char == " " for char in text)
-    return len(text.split()) >= MIN_PARAGRAPH_WORDS and letters >= MIN_PROSE_LETTER_FRACTION * len(
-        text
-    )
 
 
 def _hash(text: str) -> str:

@@ -109,7 +109,7 @@ def test_load_sequences_returns_one_short_sequence_for_short_text(text: str) -> 
 def test_load_sequences_defaults_to_builtin_prose() -> None:
     sequences = load_with_defaults("")
     assert len(sequences.ids) == 3
-    assert sequences.source.origin == "standard library, pydoc_data"
+    assert sequences.source.origin == "a bundled excerpt of Python"
 
 
 @pytest.mark.parametrize(
