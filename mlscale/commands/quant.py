@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
@@ -26,6 +27,7 @@ from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
 from mlscale.quant.quantize.tasks.metrics import is_function_task, list_metric_names
 from mlscale.quant.recipe.config import PRESETS as RECIPE_PRESETS
 from mlscale.quant.recipe.config import UNFINISHED_JOB_FILES, RecipeConfig
+from mlscale.quant.survey.checkpoints import expand_trainer_directories
 from mlscale.quant.survey.config import SURVEY_PRESETS, SurveyConfig
 
 
@@ -36,6 +38,12 @@ def _select_variant(invocation: Invocation[RecipeConfig]) -> Invocation[RecipeCo
         if invocation.config.plan
         else invocation
     )
+
+
+def _list_surveyed_checkpoints(invocation: Invocation[SurveyConfig]) -> Invocation[SurveyConfig]:
+    """List the checkpoints of `Trainer` directories in the config, where gates find them."""
+    ckpts = expand_trainer_directories(invocation.config.ckpts, invocation.working_dir or Path())
+    return replace(invocation, config=replace(invocation.config, ckpts=ckpts))
 
 
 def _label_quantize_run(config: QuantizeConfig) -> str:
@@ -139,7 +147,8 @@ SURVEY_METRICS = MetricSet(
     lower=prefix_names("{model}/", "outlier_features", "max_activation", "kl"),
     placeholders=lambda config: {"model": config["ckpts"]},
     conditions={
-        **read_conditions("protocol", "data", "num_sequences", "seq_len"),
+        "data": ("protocol.data_sha256", "protocol.data"),
+        **read_conditions("protocol", "num_sequences", "seq_len"),
         "sampling": _read_spread,
     },
 )
@@ -230,7 +239,8 @@ QUANT_SURVEY_COMMAND = Command(
     answer="mlscale.quant.survey.answer:answer_survey",
     metrics=SURVEY_METRICS,
     presets=SURVEY_PRESETS,
-    label=lambda config: f"{len(config.ckpts)}-models",
+    label=lambda config: f"{len(expand_trainer_directories(config.ckpts, Path()))}-models",
+    rewrite=_list_surveyed_checkpoints,
 )
 QUANT_RECIPE_COMMAND = Command(
     name="quant.recipe",

@@ -36,8 +36,8 @@ def answer_survey(document: Document) -> str:
     if len({row["data"] for row in rows}) > 1:
         values += ", but the models ran on different data"
     trend = "There are too few different models to test a correlation with size"
-    if find_training_steps(rows):
-        first, *_, last = (row for row in tables["models"] if row[metric] is not None)
+    if steps := find_training_steps(rows):
+        first, *_, last = (row for row in tables["models"] if row["model"] in steps)
         trend = (
             f"It is {format_magnitude(first[metric])}{unit} at the first checkpoint, and "
             f"{format_magnitude(last[metric])}{unit} at the last"

@@ -38,7 +38,10 @@ class SurveyConfig(ModelExecutionConfig, TextCalibrationOptions):
     """Configuration of `mlscale quant survey`."""
 
     ckpts: tuple[Path, ...] = opt(
-        help="Comma-separated checkpoint files, model directories or Hugging Face Hub model IDs.",
+        help=(
+            "Comma-separated checkpoint files, model directories or Hugging Face Hub model IDs. A "
+            "Trainer's output directory stands for all its checkpoints."
+        ),
         metavar="PATH,PATH",
         may_change=True,
         section=MODEL_HELP_SECTION,

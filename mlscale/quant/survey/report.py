@@ -118,6 +118,8 @@ def plot_against_step(figure: Figure, rows: Sequence[ModelRow]) -> None:
     from matplotlib.ticker import MaxNLocator
 
     steps = find_training_steps(rows)
+    if steps:
+        rows = [row for row in rows if row["model"] in steps]
     positions = [steps.get(row["model"], number) for number, row in enumerate(rows, 1)]
     names = " ".join(steps).lower()
     xlabel = "epoch" if "epoch" in names and "step" not in names else "training step"

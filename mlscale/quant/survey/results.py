@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal, TypedDict, cast
+from typing import Literal, NotRequired, TypedDict, cast
 
 from mlscale.core.report.numbers import format_mean_with_ci
 from mlscale.core.runs.reporter import WarningNote
@@ -46,12 +46,16 @@ METRIC_DEFINITIONS = {
 
 
 class ModelRow(TypedDict):
-    """A log record and a row of the `models` table. Metrics that do not apply are None."""
+    """A log record and a row of the `models` table. Metrics that do not apply are None.
+
+    Generated tokens change with the seed and the model, so they have no `data_sha256`.
+    """
 
     model: str
     family: str
     parameters: int
     data: str
+    data_sha256: NotRequired[str | None]
     outlier_features: int | None
     max_activation: float
     kl: float | None
@@ -77,7 +81,7 @@ def build_survey_result(config: SurveyConfig, run: Run) -> Result:
     order = [ckpt.as_posix() for ckpt in config.ckpts]
     rows.sort(key=lambda row: (row["parameters"], order.index(row["model"])))
     if steps := find_training_steps(rows):
-        rows.sort(key=lambda row: steps[row["model"]])
+        rows.sort(key=lambda row: steps.get(row["model"], math.inf))
     for row in rows:
         if row["warning"]:
             run.note(WarningNote(f"{row['model']}: {row['warning']}"))
@@ -99,6 +103,7 @@ def build_survey_result(config: SurveyConfig, run: Run) -> Result:
         },
         protocol={
             "data": data,
+            "data_sha256": _list_data_hashes(rows),
             "num_sequences": config.num_sequences,
             "seq_len": config.seq_len,
             **METRIC_DEFINITIONS,
@@ -113,13 +118,25 @@ def build_survey_result(config: SurveyConfig, run: Run) -> Result:
     )
 
 
+def _list_data_hashes(rows: Sequence[ModelRow]) -> list[str] | None:
+    """Identify the data by its hashes, and generated tokens by name. None if a record has none."""
+    if any("data_sha256" not in row for row in rows):
+        return None
+    return sorted({row["data_sha256"] or row["data"] for row in rows})
+
+
 def have_one_size(rows: Sequence[ModelRow]) -> bool:
     """Return whether several models have one architecture and size, like a run's checkpoints."""
     return len(rows) > 1 and len({(row["family"], row["parameters"]) for row in rows}) == 1
 
 
 def find_training_steps(rows: Sequence[ModelRow]) -> dict[str, int]:
-    """Return the step of each model if all are checkpoints of one run, or else {}."""
+    """Return the step of each model if all are checkpoints of one run, or else {}.
+
+    The model in the directory that contains the checkpoints may be any of them, and has no step.
+    """
+    directories = {Path(row["model"]).parent for row in rows}
+    rows = [row for row in rows if Path(row["model"]) not in directories]
     found = {row["model"]: parse_training_step(Path(row["model"])) for row in rows}
     steps = {name: step for name, step in found.items() if step is not None}
     return steps if len(set(steps.values())) == len(rows) and have_one_size(rows) else {}

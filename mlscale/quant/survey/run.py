@@ -101,6 +101,7 @@ def _measure_model(
         "family": checkpoint.family or type(checkpoint.model).__name__,
         "parameters": sum(param.numel() for param in checkpoint.model.parameters()),
         "data": examples.source.name,
+        "data_sha256": None if examples.kind in ("random", "sampled") else examples.source.sha256,
         "outlier_features": len(inputs.outliers[OUTLIER_RULE].pooled()) if inputs.sites else None,
         "max_activation": max(float(stats.maxima_I.max()) for stats in inputs.by_name.values()),
         "kl": error["kl"],

@@ -12,6 +12,7 @@ from scipy import stats
 from transformers import BertConfig, BertModel, GPT2Config, GPT2LMHeadModel
 
 import mlscale
+from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
 from mlscale.quant.survey import run as survey
 from mlscale.quant.survey.report import plot_against_step
@@ -103,13 +104,30 @@ def test_compute_spearman_interval_rarely_excludes_zero_for_unrelated_ranks(num_
     assert np.mean([low > 0 or high < 0 for low, high in intervals]) < 0.06
 
 
-def test_survey_of_one_run_plots_its_checkpoints_by_step():
-    names = [f"checkpoint-{step}" for step in (1400, 700)]
+def test_survey_baseline_is_compared_by_the_hash_of_its_text():
+    options = {**CALIBRATION, "config": "no_report.json", "ckpts": "small"}
+    mlscale.run("quant.survey", out="baseline", **options)
+    shutil.copy("ids.npy", "renamed.npy")
+    mlscale.run("quant.survey", out="renamed", **options | {"text": "renamed.npy"})
+    np.save("ids.npy", np.load("ids.npy")[::-1])
+    mlscale.run("quant.survey", out="changed", **options)
+    for name, exit_code in (("renamed", 0), ("changed", 2)):
+        arguments = ["runs", "check", name, "--baseline", "baseline", "--tolerance", "2%"]
+        assert run_command(arguments) == exit_code
+
+
+def test_survey_of_a_trainer_directory_plots_its_checkpoints_by_step():
+    names = [f"out/checkpoint-{step}" for step in (700, 1400)]
     for name in names:
         shutil.copytree("small", name)
-    result = mlscale.run("quant.survey", ckpts=",".join(names), out="survey", **CALIBRATION)
+    options = {"out": "survey", "require": [f"{names[0]}/kl<1"], **CALIBRATION}
+    result = mlscale.run("quant.survey", ckpts=f"{names[1]},out", **options)
+    assert [row["model"] for row in result.tables["models"]] == names
+    shutil.copytree("small", "out", dirs_exist_ok=True)  # the model of `Trainer.save_model`
+    result = mlscale.run("quant.survey", ckpts="out", **options)
     rows = result.tables["models"]
-    assert [row["model"] for row in rows] == names[::-1]
+    assert [row["model"] for row in rows] == [*names, "out"]
+    assert "at the first checkpoint" in result.answer
     assert "by training step" in Path("survey/report.html").read_text()
     figure = Figure()
     plot_against_step(figure, rows)
