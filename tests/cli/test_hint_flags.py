@@ -1,6 +1,8 @@
 """Every flag that a message names exists on the command that the message is about.
 
-A message is about the commands of its package, unless it names another, e.g. `quant probe`.
+A message is about the commands of its package, unless it names another, e.g. `quant probe`. A flag
+within a quoted command line, or directly before "to", "of" or "in" and a command, must exist on
+that command.
 """
 
 import ast
@@ -102,10 +104,33 @@ def find_unknown_flags(module, text):
     else:
         known = set().union(*(flags[name] for name in find_owners(module)))
     known |= FOREIGN_FLAGS
+    misplaced = []
     for name, own_flags in flags.items():
         if name.replace(".", " ") in text or name in lookup(OTHER_SUBJECTS, module):
             known |= own_flags
-    return [flag for flag in FLAG.findall(text) if flag not in known]
+            addressed = find_addressed_flags(name.replace(".", " "), text)
+            misplaced += [flag for flag in addressed if flag not in own_flags]
+    return list(dict.fromkeys([*misplaced, *(x for x in FLAG.findall(text) if x not in known)]))
+
+
+def find_addressed_flags(command, text):
+    """Return the flags that a message tells the user to pass to a command that it names."""
+    arguments = rf"(?:mlscale |`){command}( [^`;|&\n]*)"
+    preceding = rf"({FLAG.pattern})`?(?: [A-Z0-9]\S*)? (?:to|of|in) `?(?:mlscale )?{command}\b"
+    return FLAG.findall(" ".join([*re.findall(arguments, text), *re.findall(preceding, text)]))
+
+
+def test_get_flags_by_command_covers_every_command():
+    def list_names(command, words):
+        if not hasattr(command, "commands"):
+            return [".".join(words)]
+        return [
+            name
+            for word in command.list_commands(None)
+            for name in list_names(command.get_command(None, word), [*words, word])
+        ]
+
+    assert set(list_names(typer.main.get_command(app), [])) == set(get_flags_by_command())
 
 
 def test_flags_in_messages_exist_on_their_commands():
@@ -124,6 +149,13 @@ def test_flags_in_messages_exist_on_their_commands():
 def test_flags_in_memory_hints_exist_on_their_commands():
     for name, hint in MEMORY_HINTS.items():
         assert set(FLAG.findall(hint)) <= get_flags_by_command()[name], name
+
+
+def test_find_unknown_flags_rejects_own_flag_that_the_named_command_lacks():
+    for module in ("quant.quantize.run", "core.errors"):
+        for hint in ("run `mlscale quant probe --keep X`", "pass --keep X to `quant probe`"):
+            assert find_unknown_flags(module, hint) == ["--keep"]
+        assert not find_unknown_flags(module, "run `mlscale quant probe`, then pass --keep")
 
 
 def test_find_unknown_flags_needs_the_name_of_another_command():
