@@ -121,7 +121,7 @@ def test_readme_shows_the_real_output_of_the_probe(run_cli):
     assert number.sub("#", output) == number.sub("#", shown)
     exact = re.compile(r"[\d.,]+ (?:MB|tokens|layers|bits|examples)")
     assert exact.findall(output) == exact.findall(shown)
-    # The default text comes with Python, and rounding depends on the processor.
+    # Rounding depends on the processor.
     expected = pytest.approx([float(x) for x in number.findall(shown)], rel=0.15)
     assert [float(x) for x in number.findall(output)] == expected
 
@@ -147,6 +147,7 @@ def test_probe_answer_calls_a_gain_uncertain_unless_the_intervals_are_separate(r
     _, result = probe_small_model(run_cli)
     table = result.tables["recommendation"]
     table["verdict"] = {"status": "not good enough", "reason": None}
+    table["best"] = "recommended"
     table["keep"] = ["transformer.h.0.mlp.c_proj"]
     table["models"]["w8a8"] |= {"error": 0.5, "ci95": [0.4, 0.6], "bytes": 100_000_000}
     for interval, is_uncertain in [([0.2, 0.39], False), ([0.2, 0.4], True), (None, True)]:

@@ -144,7 +144,7 @@ def test_printed_command_writes_a_model_with_the_probed_error(name):
         Image.fromarray(image).save(f"images/{index}.png")
     probe = run("mlscale quant probe --ckpt model.pt --images images --num-sequences 5", "probe")
     expected = probe["tables"]["recommendation"]["models"]["recommended"]
-    result = run(probe["protocol"]["quantize_command"], "int8")
+    result = run(probe["protocol"]["row_commands"]["recommended"], "int8")
     assert result["metrics"]["bytes"]["value"] == expected["bytes"]
     assert result["metrics"]["size_ratio"]["value"] < 0.33
 

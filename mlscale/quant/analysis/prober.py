@@ -177,6 +177,12 @@ class Prober:
         other.forward = other.lazy_logits_forward = run_on_device(forward, self.device, self._dtype)
         return other
 
+    def with_examples(self, examples: CalibrationData) -> Prober:
+        """Return a prober of the same model for other calibration data."""
+        other = copy.copy(self)
+        other.examples = examples
+        return other
+
     def _enable_lazy_logits(self, inputs: ModelInputs) -> None:
         lm_head = find_lm_head(self.model, self.exact_forward, inputs)
         if lm_head is None:

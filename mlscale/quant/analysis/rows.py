@@ -226,9 +226,10 @@ class VerdictRow(TypedDict):
 class RecommendationTable(TypedDict):
     """The `recommendation` table: the layers of `advice/keep.json` and their measured effect.
 
-    `models` has the entries "w8a8" and "recommended", and possibly other schemes. `unsupported`
-    names the layers that `quant quantize` leaves in 16 bits in both, and `weight_only` the
-    parameters that it stores in int8 but multiplies in floating point. `weight_only_fraction` is
+    `models` has the entries "w8a8" and "recommended", which is w8a8 with `keep`, and other schemes.
+    `best` is the entry that the probe recommends. The errors are those of the export `formats`.
+    `unsupported` names the layers that w8a8 leaves in 16 bits in any case, and `weight_only` the
+    parameters that are stored in int8 but multiplied in floating point. `weight_only_fraction` is
     their fraction of the matmul weights. `compares_schemes` is false if an export would differ from
     the simulation in the `model` table.
     """
@@ -238,6 +239,8 @@ class RecommendationTable(TypedDict):
     examples: int
     is_held_out: bool
     models: dict[str, MeasuredModelRow]
+    best: str
+    formats: list[str]
     acceptable_error: float
     verdict: VerdictRow
     weight_only: list[str]

@@ -93,3 +93,8 @@ class Int8WeightCache:
             self._free_bytes -= weight.quantized.codes.nbytes
             self._weights[key] = weight
         return weight
+
+    def release(self) -> None:
+        """Free the weights, and keep no further ones."""
+        self._weights.clear()
+        self._free_bytes = 0

@@ -19,7 +19,7 @@ from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.loading.contents import drop_tied_weights
 from mlscale.quant.options import ModelOutput
 from mlscale.quant.probe import run as probe_run
-from mlscale.quant.probe.config import DEFAULT_KEEP_BUDGET, ProbeConfig
+from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.streaming.offload import has_spare_memory
 
 IN_MEMORY_KIND = "in-memory model"
@@ -35,7 +35,7 @@ def probe_model(
     sweep: bool = False,
     target_kl: float | None = None,
     min_sqnr_db: float | None = None,
-    keep_budget: float = DEFAULT_KEEP_BUDGET,
+    keep_budget: float | None = None,
     model_output: ModelOutput = "auto",
     batch_tokens: int = 1024,
     seed: int = 0,
@@ -56,6 +56,7 @@ def probe_model(
         target_kl: Find the fewest layers to keep in 16-bit precision for this KL divergence.
         min_sqnr_db: Recommend remedies for the layers below this output SQNR, instead of by budget.
         keep_budget: Size that the layers in 16 bits may add, in percent of the plain int8 model.
+            Default: as for `--keep-budget`.
         model_output: Output type of a custom module: "logits", "scores", "features" or "auto".
         batch_tokens: Maximum number of tokens per forward pass of a Transformers model.
         seed: Seed of the random projections, and of a shuffling `DataLoader`.

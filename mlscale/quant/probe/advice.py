@@ -72,7 +72,7 @@ def write_quantization_advice(
 
     @functools.cache
     def select_for_budget(scheme: str) -> list[str]:
-        max_extra_bytes = int(layout.plain_bytes * config.keep_budget / 100)
+        max_extra_bytes = layout.compute_budget(errors[scheme], config.keep_budget)
         return layout.select_layers(errors[scheme], max_extra_bytes)
 
     # Select the layers to keep in 16-bit precision.

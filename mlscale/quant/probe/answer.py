@@ -36,16 +36,16 @@ def answer_probe(document: Document) -> str:
     verdict = describe_recommendation(tables, document["protocol"])["recommendation"]
     table: RecommendationTable = tables["recommendation"]
     plain = table["models"][PRIMARY_SCHEME]
-    kept = table["models"]["recommended"]
+    best = table["models"][table["best"]]
     status = table["verdict"]["status"]
-    extra_bytes = (kept["bytes"] or 0) - (plain["bytes"] or 0)  # Only other schemes have no size.
-    if extra_bytes and table["keep"] and status not in ("withheld", "undecided"):
-        verdict += f"; the kept layers add {format_bytes(extra_bytes)}"
-        claims_gain = status == "not good enough" and get_error(kept) < get_error(plain)
-        is_gain_clear = plain["ci95"] and kept["ci95"] and kept["ci95"][1] < plain["ci95"][0]
-        if claims_gain and not is_gain_clear:
+    if get_error(best) < get_error(plain) and status not in ("withheld", "undecided"):
+        if best["bytes"] and (extra_bytes := best["bytes"] - (plain["bytes"] or 0)):
+            verdict += f"; the kept layers add {format_bytes(extra_bytes)}"
+        is_gain_clear = plain["ci95"] and best["ci95"] and best["ci95"][1] < plain["ci95"][0]
+        if status == "not good enough" and not is_gain_clear:
             examples = format_count(table["examples"], "example")
-            verdict += f", and their gain is uncertain with {examples}"
+            gain = "their gain" if best["bytes"] else "the gain"
+            verdict += f", and {gain} is uncertain with {examples}"
     return join_sentences(f"{_describe_change(document)}{verdict[0].upper()}{verdict[1:]}")
 
 
@@ -110,4 +110,4 @@ def summarize_probe_briefly(document: Document) -> Iterator[SummaryBlock]:
             yield StyledText(to_plain_text(f"{label}: {text}"), style)
     if warning := protocol.get("ranking_warning"):
         yield StyledText(f"WARNING: {warning}", "bold red")
-    yield from summarize_export_commands(protocol)
+    yield from summarize_export_commands(tables, protocol)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.probe.config import DEFAULT_KEEP_BUDGET, DOMINANT_GROUP_BUDGET
 from mlscale.quant.quantize.allocation import Candidate, SizeErrorFrontier
 from mlscale.quant.quantize.formats.compressed_support import find_layers_to_exclude
 from mlscale.quant.quantize.mixed_precision import INT8_SCHEME, UNQUANTIZED, compute_layer_bytes
@@ -35,7 +36,9 @@ class Int8Layout:
         self.is_exportable = is_exportable
         self.module_plan = module_plan
         is_transformers_export = is_exportable and module_plan is None
-        self.unsupported = _find_unsupported_layers(prober) if is_transformers_export else []
+        self._prober = prober
+        self._irreplaceable = _find_irreplaceable_layers(prober) if is_transformers_export else []
+        self.unsupported = self.list_unquantized(INT8_SCHEME) if is_transformers_export else []
         self._groups = prober.wiring.fused
         self._task_heads = prober.coverage.task_heads
         self._extra_bytes = {
@@ -54,6 +57,16 @@ class Int8Layout:
                 self._groups += (weight.layers,)
         self.plain_bytes -= sum(self._extra_bytes.values())
 
+    def list_unquantized(
+        self, scheme: str, kept: Collection[str] = (), export_format: str = "auto"
+    ) -> list[str]:
+        """Return the layers that the export of a Transformers model leaves in 16 bits."""
+        names = [*self._irreplaceable, *kept]
+        if export_format == "auto":
+            layers = [layer for name, layer in self._prober.linears.items() if name not in names]
+            names += find_layers_to_exclude(self._prober.model, layers, scheme)
+        return names
+
     def count_extra_bytes(self, kept: Iterable[str]) -> int:
         """Return the bytes that keeping some layers in 16 bits adds to `plain_bytes`."""
         names = expand_to_fused_groups(kept, self._groups) if self.module_plan else set(kept)
@@ -62,6 +75,28 @@ class Int8Layout:
     def quantizes_any(self, kept: Iterable[str]) -> bool:
         """Return whether any layer remains to be quantized."""
         return bool(self._extra_bytes.keys() - set(kept))
+
+    def compute_budget(self, errors: Mapping[str, float], keep_budget: float | None) -> int:
+        """Return the bytes that the kept layers may add.
+
+        Args:
+            errors: Predicted error of quantizing each layer.
+            keep_budget: The user's budget in percent. Without one, the default grows to fit a fused
+                group that causes more error than all others together.
+        """
+        if keep_budget is not None:
+            return int(self.plain_bytes * keep_budget / 100)
+        budget = int(self.plain_bytes * DEFAULT_KEEP_BUDGET / 100)
+        heads = expand_to_fused_groups(self._task_heads, self._groups)
+        errors = _replace_nonfinite(errors)
+        names = [name for name in self._extra_bytes if name not in heads]
+        total = sum(errors[name] for name in names)
+        for unit in split_into_fused_units(names, self._groups):
+            if sum(errors[name] for name in unit) > total / 2:
+                needed = self.count_extra_bytes([*heads, *unit])
+                if needed <= self.plain_bytes * DOMINANT_GROUP_BUDGET / 100:
+                    return max(budget, needed)
+        return budget
 
     def select_layers(self, errors: Mapping[str, float], max_extra_bytes: int) -> list[str]:
         """Return the task head, and the fused groups that remove the most error within a budget.
@@ -72,8 +107,7 @@ class Int8Layout:
             errors: Predicted error of quantizing each layer.
             max_extra_bytes: Limit on `count_extra_bytes`, which only the task head may exceed.
         """
-        total = sum(filter(math.isfinite, errors.values()))
-        errors = {name: x if math.isfinite(x) else 1 + total for name, x in errors.items()}
+        errors = _replace_nonfinite(errors)
         kept = expand_to_fused_groups(self._task_heads, self._groups)
         names = (name for name in self._extra_bytes if errors[name] > 0 and name not in kept)
         units = split_into_fused_units(names, self._groups)
@@ -92,11 +126,14 @@ class Int8Layout:
         return sorted(kept, key=lambda name: -errors[name])
 
 
-def _find_unsupported_layers(prober: Prober) -> list[str]:
+def _replace_nonfinite(errors: Mapping[str, float]) -> dict[str, float]:
+    total = sum(filter(math.isfinite, errors.values()))
+    return {name: x if math.isfinite(x) else 1 + total for name, x in errors.items()}
+
+
+def _find_irreplaceable_layers(prober: Prober) -> list[str]:
     with prober.memory.cache_products():
         skipped = find_irreplaceable_layers(prober, ReferenceOutput(prober))
     # `quant quantize` splits fused experts into linear layers first.
     names = (layer.name for layer in skipped if prober.linears[layer.name].kind != "expert")
-    unsupported = expand_to_fused_groups(names, prober.wiring.fused)
-    layers = [layer for name, layer in prober.linears.items() if name not in unsupported]
-    return unsupported + find_layers_to_exclude(prober.model, layers, INT8_SCHEME)
+    return expand_to_fused_groups(names, prober.wiring.fused)

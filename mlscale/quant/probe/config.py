@@ -19,6 +19,8 @@ from mlscale.quant.options import (
 )
 
 DEFAULT_KEEP_BUDGET = 10.0
+DOMINANT_GROUP_BUDGET = 50.0
+"""In a model with a few layers, each of them exceeds the default budget."""
 ANALYSIS_HELP_SECTION = "Analysis"
 
 
@@ -45,9 +47,13 @@ class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
         ge=1,
         section=ANALYSIS_HELP_SECTION,
     )
-    keep_budget: float = opt(
-        DEFAULT_KEEP_BUDGET,
-        help="Size that the layers kept in 16 bits may add, in percent of the plain int8 model.",
+    keep_budget: float | None = opt(
+        None,
+        help=(
+            "Size that the layers kept in 16 bits may add, in percent of the plain int8 model. "
+            f"Default: {DEFAULT_KEEP_BUDGET:g}, or up to {DOMINANT_GROUP_BUDGET:g} for a layer "
+            "that causes most of the error."
+        ),
         ge=0,
         le=100,
         metavar="PERCENT",
@@ -97,7 +103,8 @@ class ProbeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
             )
         if self.sampling == "spread" and self.weights_only:
             raise UserError("--sampling spread cannot be combined with --weights-only")
-        if self.keep_budget != DEFAULT_KEEP_BUDGET and (self.weights_only or not self.uses_budget):
+        has_budget = self.keep_budget not in (None, DEFAULT_KEEP_BUDGET)
+        if has_budget and (self.weights_only or not self.uses_budget):
             raise UserError(
                 "--keep-budget cannot be combined with --min-sqnr-db, --target-kl or --weights-only"
             )

@@ -26,13 +26,13 @@ class Ranking(NamedTuple):
         description: The method.
         scores: Higher is more sensitive.
         errors: Additive errors by scheme and layer, for spending a size budget.
-        num_inputs: Number of leading examples on which the ranking depends.
+        uses_all_examples: Whether it depends on more examples than those of the backward pass.
     """
 
     description: str
     scores: dict[str, float]
     errors: dict[str, dict[str, float]]
-    num_inputs: int
+    uses_all_examples: bool = False
 
 
 def compute_ranking(
@@ -68,11 +68,11 @@ def compute_ranking(
             scheme: {name: 10 ** (-db.get(scheme, math.inf) / 10) for name, db in sqnr.items()}
             for scheme in schemes
         }
-        return Ranking(SQNR_RANKING_DESCRIPTION, scores, errors, len(prober.examples.inputs))
+        return Ranking(SQNR_RANKING_DESCRIPTION, scores, errors, uses_all_examples=True)
     errors = {
         name: estimator.compute_scores(bitsandbytes=name != PRIMARY_SCHEME) for name in schemes
     }
     inputs = select_gradient_inputs(prober.examples)
     if not isinstance(prober.examples, UserBatches):
         run.note(InfoNote(f"the ranking uses {describe_sequences(inputs)}"))
-    return Ranking(GRADIENT_RANKING_DESCRIPTION, errors[PRIMARY_SCHEME], errors, len(inputs))
+    return Ranking(GRADIENT_RANKING_DESCRIPTION, errors[PRIMARY_SCHEME], errors)

@@ -1,148 +1,173 @@
-"""Measure the recommended model end to end, and format the command that writes it.
-
-With `--keep-budget`, the first examples, up to about 512 tokens, rank the layers. Up to 16 of the
-remaining examples measure the error. `--target-kl` and `--min-sqnr-db` select the layers on all
-examples. Whenever no example remains, the probe reads up to four more from the data.
-"""
+"""Measure the candidate exports, choose one of them, and format the commands that write them."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
-from collections.abc import Mapping, Sequence
+import math
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
-
-import torch
+from typing import Any, NamedTuple
 
 from mlscale.core.config.fields import get_display_name
-from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_percent
+from mlscale.core.runs.run import Run
 from mlscale.core.system.shell import format_shell_command
-from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.analysis.output_error import ErrorEstimate, OutputComparison
+from mlscale.quant.analysis.output_error import OutputComparison
 from mlscale.quant.analysis.prober import CalibrationStats, Prober
-from mlscale.quant.analysis.rows import RecommendationTable, VerdictRow
-from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData, ModelInputs
-from mlscale.quant.calibration.load import load_calibration_data
+from mlscale.quant.analysis.rows import MeasuredModelRow, RecommendationTable, VerdictRow
+from mlscale.quant.calibration.examples import CalibrationData
+from mlscale.quant.evidence import is_default_data
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.options import CalibrationOptions, CheckpointConfig, ModuleOptions
+from mlscale.quant.probe.advice import KEEP_FILE
 from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.config import ProbeConfig
+from mlscale.quant.probe.evaluation_data import EvaluationData
+from mlscale.quant.probe.simulation import simulate_export, unfuse_layers
 from mlscale.quant.probe.verdict import judge_plain_int8
 from mlscale.quant.quantize.config import DEFAULT_NUM_EVAL_SEQUENCES
+from mlscale.quant.quantize.evaluation import ReferenceOutputs
 from mlscale.quant.quantize.module_plan import WeightOnlyParameter
-from mlscale.quant.schemes.declarations import PRIMARY_SCHEME, REMEDY_SCHEMES
+from mlscale.quant.schemes.declarations import (
+    END_TO_END_SCHEMES,
+    EXPORT_SCHEMES,
+    FULL_SCHEMES,
+    PRIMARY_SCHEME,
+    REMEDY_SCHEMES,
+    SCHEMES,
+)
 from mlscale.quant.structure.linears import EMBEDDING_AND_HEAD_REASONS
 
-RECOMMENDED = "recommended"
-NUM_ADDITIONAL_EXAMPLES = 4
-MAX_HELD_OUT_EXAMPLES = 16
+WITH_KEPT_LAYERS = "recommended"
+"""The row of w8a8 with the recommended layers in 16 bits."""
+FULL_EXPORT_SCHEMES = tuple(
+    name for name in FULL_SCHEMES if name in EXPORT_SCHEMES and name not in END_TO_END_SCHEMES
+)
+"""The export schemes that only `--full` measures."""
 NEGLIGIBLE_KL = 0.005
 """Nats per position. It raises the perplexity of a calibrated model by about 0.5%."""
 NEGLIGIBLE_RELATIVE_ERROR = 0.001
 """Squared error of hidden states or scores, relative to their energy or variance (30 dB)."""
 
 
-class EvaluationData(NamedTuple):
-    """The examples on which the recommendation is measured.
+class Export(NamedTuple):
+    """A model that `quant quantize` can write: a scheme, and the layers that stay in 16 bits."""
 
-    Attributes:
-        examples: The calibration data, or a longer selection from its source.
-        indices: The entries of `examples.inputs` to use.
-        is_held_out: False if they also chose the layers, because there are no others.
-        needs_count: Whether `quant quantize` may take further examples unless it gets a count.
+    scheme: str
+    kept: tuple[str, ...] = ()
+
+    @property
+    def format(self) -> str:
+        """The value of `--format`. compressed-tensors smooths only the layers after a norm."""
+        return "mlscale" if SCHEMES[self.scheme].smooths else "auto"
+
+
+def _get_export(row: str, kept: Sequence[str]) -> Export:
+    return Export(PRIMARY_SCHEME, tuple(kept)) if row == WITH_KEPT_LAYERS else Export(row)
+
+
+def choose_export(exports: Mapping[str, Export], errors: Mapping[str, float]) -> str:
+    """Return the export with the least error among those that compute in integers.
+
+    The first of several with equal errors is chosen, so list the simplest first.
     """
-
-    examples: CalibrationData
-    indices: range
-    is_held_out: bool = True
-    needs_count: bool = False
-
-    def list_numbers(self) -> range:
-        """Return the numbers that the selected examples have in the batches of `examples`."""
-        start = self.examples.split(self.indices.start)[0].num_examples
-        return range(start, start + self.examples.select(self.indices).num_examples)
-
-
-def select_evaluation_data(
-    config: ProbeConfig, checkpoint: Checkpoint, examples: CalibrationData, num_used: int
-) -> EvaluationData:
-    """Return examples after the first `num_used`, loading further ones if there are none."""
-    indices = range(len(examples.inputs))
-    if unused := indices[num_used:][:MAX_HELD_OUT_EXAMPLES]:
-        return EvaluationData(examples, unused)
-    is_pipe = config.text == "-" or Path(config.text).is_fifo()
-    if not (config.model_factory or is_pipe) and len(indices) == config.num_sequences:
-        count = config.num_sequences + min(config.num_sequences, NUM_ADDITIONAL_EXAMPLES)
-        try:
-            longer = load_calibration_data(
-                dataclasses.replace(config, num_sequences=count), checkpoint
-            )
-        except UserError:  # e.g. an invalid record after the requested ones
-            longer = examples
-        added = longer.inputs[len(indices) :]
-        if added and not any(_are_equal(new, old) for new in added for old in examples.inputs):
-            return EvaluationData(longer, range(len(indices), len(longer.inputs)))
-    return EvaluationData(examples, indices[:MAX_HELD_OUT_EXAMPLES], is_held_out=False)
-
-
-def _are_equal(first: ModelInputs, second: ModelInputs) -> bool:
-    return all(name in second and torch.equal(first[name], second[name]) for name in first)
+    names = [name for name, export in exports.items() if SCHEMES[export.scheme].computes_in_int8]
+    return min(names, key=lambda name: math.inf if math.isnan(errors[name]) else errors[name])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RecommendationEvaluator:
-    """Measures int8 models, reusing what the probe has computed on the calibration data.
+    """Measures the exports of a model.
 
     Args:
         prober: Holds the model.
         calibration: Statistics from the first pass.
         layout: The layers that the export quantizes.
-        comparisons: The end-to-end error of each scheme on the calibration data.
-        references: The unquantized output of each calibration batch, if they were kept.
+        probed: The end-to-end error of w8a8 on the calibration data.
+        weight_bytes: Memory for the quantized layers of a Transformers model.
     """
 
     prober: Prober
     calibration: CalibrationStats
     layout: Int8Layout
-    comparisons: Mapping[str, OutputComparison]
-    references: Sequence[ForwardOutput] | None
+    probed: OutputComparison
+    weight_bytes: int
 
     def evaluate(
         self, config: ProbeConfig, checkpoint: Checkpoint, kept: Sequence[str], data: EvaluationData
     ) -> RecommendationTable:
         """Build the `recommendation` table for the layers to keep in 16 bits."""
         layout = self.layout
-        errors, plain = self._measure(kept, data)
-        sizes = {PRIMARY_SCHEME: 0, RECOMMENDED: layout.count_extra_bytes(kept)}
+        others = data.select_others()
+        schemes = (*REMEDY_SCHEMES, *(FULL_EXPORT_SCHEMES if config.full else ()))
+        usable = (name for name in schemes if others.inputs or not SCHEMES[name].calibration)
+        names = (PRIMARY_SCHEME, WITH_KEPT_LAYERS, *usable)
+        exports = {name: _get_export(name, kept) for name in names}
+        calibration = self.calibration
+        if others.inputs:  # the first pass has also seen the examples that are measured
+            calibration = self.prober.with_examples(others).calibrate()
+        selected = data.examples.select(data.indices)
+        comparisons = self._compare(selected, list(exports.values()), calibration)
+        errors = {
+            name: comparisons[export].estimate_error(range(selected.num_examples))
+            for name, export in exports.items()
+        }
+        if not layout.quantizes_any(kept):  # `quant quantize` would have nothing to do
+            del exports[WITH_KEPT_LAYERS]
+
+        sizes = {PRIMARY_SCHEME: 0, WITH_KEPT_LAYERS: layout.count_extra_bytes(kept)}
+        models: dict[str, MeasuredModelRow] = {
+            name: {
+                "bytes": layout.plain_bytes + sizes[name] if name in sizes else None,
+                "error": error.value,
+                "ci95": error.ci95,
+            }
+            for name, error in errors.items()
+        }
         acceptable_error = config.target_kl or self._get_negligible_error()
         verdict: VerdictRow = {"status": "not good enough", "reason": None}
         if errors[PRIMARY_SCHEME].value <= acceptable_error:
-            probed = self.comparisons[PRIMARY_SCHEME]
-            if self._is_exported_as_probed and layout.module_plan is None:
-                plain = probed
-            compare = functools.partial(self._compare_plain, known=plain)
-            verdict = judge_plain_int8(config, checkpoint, self.prober, probed, compare)
+            is_known = self._is_exported_as_probed and layout.module_plan is None
+            compare = functools.partial(
+                self._compare_plain, known=self.probed if is_known else None
+            )
+            verdict = judge_plain_int8(config, checkpoint, self.prober, self.probed, compare)
         weight_only = layout.module_plan.weight_only if layout.module_plan else ()
+        is_transformers_export = layout.is_exportable and layout.module_plan is None
         return {
             "keep": list(kept),
             "unsupported": layout.unsupported,
-            "examples": data.examples.select(data.indices).num_examples,
+            "examples": selected.num_examples,
             "is_held_out": data.is_held_out,
-            "models": {
-                name: {
-                    "bytes": layout.plain_bytes + sizes[name] if name in sizes else None,
-                    "error": error.value,
-                    "ci95": error.ci95,
-                }
-                for name, error in errors.items()
-            },
+            "models": models,
+            "best": choose_export(exports, {name: error.value for name, error in errors.items()}),
+            "formats": ["compressed-tensors", "mlscale"] if is_transformers_export else ["mlscale"],
             "acceptable_error": acceptable_error,
             "verdict": verdict,
             "weight_only": [weight.name for weight in weight_only],
             "weight_only_fraction": self._compute_weight_only_fraction(weight_only),
             "compares_schemes": self._is_exported_as_probed,
+        }
+
+    def format_commands(
+        self, config: ProbeConfig, table: RecommendationTable, data: EvaluationData, run: Run
+    ) -> dict[str, Any]:
+        """Return the protocol's entries with the commands that write the models of the table."""
+        commands = {}
+        for name in table["models"] if self.layout.is_exportable else ():
+            export = _get_export(name, table["keep"])
+            has_keep_file = run.path is not None or not export.kept
+            if has_keep_file and self.layout.quantizes_any(export.kept):
+                commands[name] = self._format_command(config, data, export, run.path)
+        return {
+            "quantize_command": commands.get(table["best"]),
+            "row_commands": commands,
+            "scheme_commands": {
+                name: command for name, command in commands.items() if name in FULL_EXPORT_SCHEMES
+            },
         }
 
     def reconcile_readings(
@@ -158,7 +183,7 @@ class RecommendationEvaluator:
         Returns:
             The verdict on it as features, or "undecided" if that differs.
         """
-        evaluator = dataclasses.replace(self, prober=prober, references=None)
+        evaluator = dataclasses.replace(self, prober=prober)
         probed = evaluator._compare_plain(prober.examples)
         compare = functools.partial(evaluator._compare_plain, known=probed)
         if data.examples is prober.examples:
@@ -189,82 +214,51 @@ class RecommendationEvaluator:
         has_weight_only = layout.module_plan is not None and layout.module_plan.weight_only
         return not (layout.unsupported or has_weight_only)
 
-    def _measure(
-        self, kept: Sequence[str], data: EvaluationData
-    ) -> tuple[dict[str, ErrorEstimate], OutputComparison | None]:
-        """Return each model's error, and plain int8's comparison if it has all calibration data."""
-        prober = self.prober
-        selected = data.examples.select(data.indices)
-        batches = prober.list_batches(selected)
-        numbers = range(selected.num_examples)
-        comparisons = {}
-        references = None
-        has_all_batches = False
-        is_module = self.layout.module_plan is not None
-        alternatives = REMEDY_SCHEMES if is_module or self._is_exported_as_probed else ()
-        if data.examples is prober.examples:
-            batches = prober.list_batches()
-            numbers = data.list_numbers()
-            needed = [i for i, batch in enumerate(batches) if set(batch.numbers) & set(numbers)]
-            has_all_batches = len(needed) == len(batches)
-            batches = [batches[index] for index in needed]
-            references = [self.references[index] for index in needed] if self.references else None
-            if self._is_exported_as_probed:
-                comparisons = {name: self.comparisons[name] for name in alternatives}
-            if self._is_exported_as_probed and not is_module:
-                comparisons[PRIMARY_SCHEME] = self.comparisons[PRIMARY_SCHEME]
-        exports = {PRIMARY_SCHEME: (), RECOMMENDED: kept} if kept else {PRIMARY_SCHEME: kept}
-        comparisons |= self._compare(
-            batches,
-            {name: layers for name, layers in exports.items() if name not in comparisons},
-            [name for name in alternatives if name not in comparisons],
-            references,
-        )
-        plain = comparisons[PRIMARY_SCHEME]
-        comparisons.setdefault(RECOMMENDED, plain)
-        names = (PRIMARY_SCHEME, RECOMMENDED, *alternatives)
-        errors = {name: comparisons[name].estimate_error(numbers) for name in names}
-        return errors, plain if has_all_batches else None
-
     def _compare_plain(
         self, examples: CalibrationData, known: OutputComparison | None = None
     ) -> OutputComparison:
         """Measure the plain int8 export. `known` is its result on the calibration data, if any."""
-        is_calibration_data = examples is self.prober.examples
-        if is_calibration_data and known is not None:
+        if examples is self.prober.examples and known is not None:
             return known
-        batches = self.prober.list_batches(examples)
-        references = self.references if is_calibration_data else None
-        return self._compare(batches, {PRIMARY_SCHEME: ()}, (), references)[PRIMARY_SCHEME]
+        plain = Export(PRIMARY_SCHEME)
+        return self._compare(examples, [plain], self.calibration)[plain]
 
     def _compare(
-        self,
-        batches: Sequence[CalibrationBatch],
-        exports: Mapping[str, Sequence[str]],
-        schemes: Sequence[str],
-        references: Sequence[ForwardOutput] | None,
-    ) -> dict[str, OutputComparison]:
-        """Measure some w8a8 exports, given the layers that each keeps, and some other schemes."""
+        self, examples: CalibrationData, exports: Sequence[Export], calibration: CalibrationStats
+    ) -> dict[Export, OutputComparison]:
+        """Measure each export once, in the batches that `quant quantize` forms."""
         prober = self.prober
-        if not schemes and not exports:
-            return {}
-        models: dict[str, tuple[str, Sequence[str]]] = {name: (name, ()) for name in schemes}
-        models |= {name: (PRIMARY_SCHEME, kept) for name, kept in exports.items()}
-        plan = self.layout.module_plan
-        if plan is None:
-            handlers = {
-                name: prober.make_quantizing_handler(
-                    self.calibration, scheme, [*self.layout.unsupported, *kept]
-                )
-                for name, (scheme, kept) in models.items()
-            }
-            return prober.compare(batches, handlers, references)
-        references = references or list(prober.iter_outputs(batches))
-        comparisons: dict[str, OutputComparison] = {}
-        for name, (scheme, kept) in models.items():
-            with plan.simulate(kept, scheme, self.calibration):
-                comparisons |= prober.compare(batches, {name: None}, references)
+        batches = prober.list_batches(examples)
+        references = ReferenceOutputs(prober, batches, shares_weight=True)
+        comparisons = {}
+        for export in dict.fromkeys(exports):
+            scheme = export.scheme
+            if self.layout.is_exportable:
+                with self._simulate(export, calibration):
+                    measured = prober.compare(batches, {scheme: None}, references)
+            else:  # the model may be the caller's, and its layers may not be replaceable
+                handler = prober.make_quantizing_handler(calibration, scheme, export.kept)
+                measured = prober.compare(batches, {scheme: handler}, references)
+            comparisons[export] = measured[scheme]
         return comparisons
+
+    @contextlib.contextmanager
+    def _simulate(self, export: Export, calibration: CalibrationStats) -> Iterator[None]:
+        model = self.prober.model
+        scheme = export.scheme
+        if plan := self.layout.module_plan:
+            linears, weight_only = plan.select(export.kept)
+            with simulate_export(
+                model, scheme, linears, calibration, weight_only=weight_only, max_bytes=sys.maxsize
+            ):
+                yield
+            return
+        unquantized = self.layout.list_unquantized(scheme, export.kept, export.format)
+        with (
+            unfuse_layers(model, self.prober.linears.keys() - unquantized) as linears,
+            simulate_export(model, scheme, linears, calibration, max_bytes=self.weight_bytes),
+        ):
+            yield
 
     def _compute_weight_only_fraction(self, weights: Sequence[WeightOnlyParameter]) -> float:
         coverage = self.prober.coverage
@@ -274,25 +268,37 @@ class RecommendationEvaluator:
 
     def _get_negligible_error(self) -> float:
         if self.prober.kind == "scores":
-            spread = self.comparisons[PRIMARY_SCHEME].row()["score_spread"] or 0.0
+            spread = self.probed.row()["score_spread"] or 0.0
             return NEGLIGIBLE_RELATIVE_ERROR * spread**2
         return NEGLIGIBLE_RELATIVE_ERROR if self.prober.kind == "hidden states" else NEGLIGIBLE_KL
 
-
-def format_quantize_command(config: ProbeConfig, data: EvaluationData, *options: str) -> str:
-    """Return the command that writes a model with these options, and evaluates it on `data`."""
-    arguments = ["mlscale", "quant", "quantize"]
-    shared = (CheckpointConfig, ModuleOptions, CalibrationOptions)
-    for field in (field for options in shared for field in dataclasses.fields(options)):
-        value = getattr(config, field.name)
-        if value != field.default and field.metadata["flag"]:
-            arguments += [get_display_name(field), *([] if value is True else [str(value)])]
-    arguments += options
-    num_others = len(data.examples.inputs) - len(data.indices)
-    if num_others and data.examples.kind not in ("text", "ids"):  # these depend on their number
-        arguments += ["--num-sequences", str(num_others)]
-    if len(data.indices) != DEFAULT_NUM_EVAL_SEQUENCES or data.needs_count:
-        arguments += ["--num-eval-sequences", str(len(data.indices))]
-    if data.indices.start:
-        arguments += ["--eval-offset", str(data.indices.start)]
-    return format_shell_command(arguments)
+    def _format_command(
+        self, config: ProbeConfig, data: EvaluationData, export: Export, run_dir: Path | None
+    ) -> str:
+        """Return the command that writes an export and evaluates it on `data`."""
+        arguments = ["mlscale", "quant", "quantize"]
+        shared = (CheckpointConfig, ModuleOptions, CalibrationOptions)
+        for field in (field for options in shared for field in dataclasses.fields(options)):
+            value = getattr(config, field.name)
+            if value != field.default and field.metadata["flag"]:
+                arguments += [get_display_name(field), *([] if value is True else [str(value)])]
+        if export.scheme != PRIMARY_SCHEME:
+            arguments += ["--scheme", export.scheme]
+        if export.format != "auto":
+            arguments += ["--format", export.format]
+        if export.kept and run_dir is not None:
+            arguments += ["--keep", str(run_dir / KEEP_FILE)]
+        # Examples other than text depend on their number.
+        needs_others = SCHEMES[export.scheme].calibration or data.examples.kind not in (
+            "text",
+            "ids",
+        )
+        if needs_others and (num_others := len(data.select_others().inputs)):
+            arguments += ["--num-sequences", str(num_others)]
+        # Without a count, a model with few predictions would be evaluated on further examples.
+        may_take_more = self.prober.kind != "words" and not is_default_data(config)
+        if len(data.indices) != DEFAULT_NUM_EVAL_SEQUENCES or may_take_more:
+            arguments += ["--num-eval-sequences", str(len(data.indices))]
+        if data.indices.start:
+            arguments += ["--eval-offset", str(data.indices.start)]
+        return format_shell_command(arguments)

@@ -290,9 +290,8 @@ def build_probe_protocol(
         f"{GRADIENT_TOKEN_BUDGET} tokens in total"
     )
     if examples.kind == "batches":
-        ranked_on = (
-            f"the first {format_count(len(select_gradient_inputs(examples)), 'batch', 'batches')}"
-        )
+        num_ranked = len(select_gradient_inputs(prober.examples))
+        ranked_on = f"the first {format_count(num_ranked, 'batch', 'batches')}"
     return {
         "checkpoint": checkpoint.kind,
         "family": checkpoint.family,

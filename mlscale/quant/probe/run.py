@@ -13,6 +13,7 @@ from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
+from mlscale.quant.analysis.output_error import OutputComparison
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.progress import ProgressCounter
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
@@ -23,21 +24,15 @@ from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.forward import inspect_module_output
 from mlscale.quant.custom.load import load_model
-from mlscale.quant.evidence import is_default_data
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.planning.placement import Placement
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
-from mlscale.quant.probe.advice import KEEP_FILE, write_quantization_advice
+from mlscale.quant.probe.advice import write_quantization_advice
 from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.config import ProbeConfig
+from mlscale.quant.probe.evaluation_data import EvaluationData, select_evaluation_data
 from mlscale.quant.probe.ranking import compute_ranking
-from mlscale.quant.probe.recommendation import (
-    EvaluationData,
-    RecommendationEvaluator,
-    format_quantize_command,
-    select_evaluation_data,
-)
-from mlscale.quant.probe.reserve import extend_evaluation_data
+from mlscale.quant.probe.recommendation import RecommendationEvaluator
 from mlscale.quant.probe.results import (
     ProbeCoverageTable,
     build_coverage_table,
@@ -54,7 +49,6 @@ from mlscale.quant.schemes.declarations import (
     BITSANDBYTES,
     DEFAULT_SCHEMES,
     END_TO_END_SCHEMES,
-    EXPORT_SCHEMES,
     FULL_SCHEMES,
     PRIMARY_SCHEME,
 )
@@ -193,11 +187,19 @@ def probe_model(
         outputs, comparisons = prober.measure(
             calibration, schemes=(*schemes, BITSANDBYTES.name), end_to_end=end_to_end_schemes
         )
-        references = calibration.cache.outputs if calibration.cache else None
-        calibration = replace(calibration, cache=None)  # the backward pass reuses its memory
-        ranking = compute_ranking(prober, calibration, outputs, run, config.seed, caches.gradients)
+    calibration = replace(calibration, cache=None)  # the backward pass reuses its memory
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
+    probed = comparisons[PRIMARY_SCHEME]
+    selector, held_out = _split_examples(config, checkpoint, prober, probed)
+    with steps.track_blocks(prober.model, prober.wiring.blocks):
+        ranking = compute_ranking(
+            selector, calibration, outputs, run, config.seed, caches.gradients
+        )
+    if ranking.uses_all_examples:
+        held_out = select_evaluation_data(
+            config, checkpoint, examples, len(examples.inputs), probed
+        )
     rows = build_layer_rows(
         prober,
         calibration,
@@ -217,24 +219,17 @@ def probe_model(
         module_plan=None if checkpoint.module is None else ModulePlan(prober),
     )
     advice, kept = write_quantization_advice(
-        prober, calibration, rows, run, config, layout, ranking.errors, checkpoint.layout
+        selector, calibration, rows, run, config, layout, ranking.errors, checkpoint.layout
     )
-    num_used = ranking.num_inputs if config.uses_budget else len(examples.inputs)
-    held_out = select_evaluation_data(config, checkpoint, examples, num_used)._replace(
-        needs_count=prober.kind != "words" and not is_default_data(config)
-    )
-    held_out = extend_evaluation_data(held_out, num_used, comparisons[PRIMARY_SCHEME])
-    evaluator = RecommendationEvaluator(prober, calibration, layout, comparisons, references)
+    if layout.is_exportable:  # the layers of the export take the memory of the simulated ones
+        calibration.weights.release()
+    evaluator = RecommendationEvaluator(prober, calibration, layout, probed, caches.weights)
     with steps.track_blocks(prober.model, prober.wiring.blocks):
         recommendation = evaluator.evaluate(config, checkpoint, kept, held_out)
         if as_logits is not None:
             recommendation["verdict"] = evaluator.reconcile_readings(
                 config, checkpoint, held_out, recommendation["verdict"], as_logits
             )
-    directory = run.path if layout.is_exportable and layout.quantizes_any(kept) else None
-    command = directory and format_quantize_command(
-        config, held_out, "--keep", str(directory / KEEP_FILE)
-    )
 
     # Record the input activations of the lowest-SQNR layers.
     worst = select_heatmap_rows(rows, prober.wiring.groups(), PRIMARY_SCHEME, examples.num_examples)
@@ -242,8 +237,7 @@ def probe_model(
 
     coverage = build_coverage_table(prober.coverage, rows, checkpoint.unused_matrices)
     _note_unseen_layers(coverage, run)
-    _note_convolution_scales(prober, layout, run)
-    note_few_predictions(config, examples, comparisons[PRIMARY_SCHEME], run)
+    note_few_predictions(config, examples, probed, run)
     tables = {
         "layers": rows,
         "model": [{"scheme": name, **comparison.row()} for name, comparison in comparisons.items()],
@@ -262,14 +256,25 @@ def probe_model(
         metrics=compute_probe_metrics(tables, examples.num_examples)
         | compute_weight_metrics(prober.coverage, checkpoint.state, weights["weights"]),
         protocol=build_probe_protocol(
-            checkpoint, examples, prober, ranking=ranking.description, schemes=schemes
+            checkpoint, examples, selector, ranking=ranking.description, schemes=schemes
         )
-        | {
-            "quantize_command": command,
-            "scheme_commands": _format_scheme_commands(config, held_out, layout),
-        },
+        | evaluator.format_commands(config, recommendation, held_out, run),
         tables=tables,
     )
+
+
+def _split_examples(
+    config: ProbeConfig, checkpoint: Checkpoint, prober: Prober, probed: OutputComparison
+) -> tuple[Prober, EvaluationData]:
+    """Return a prober of the examples that may select the layers, and those that measure them."""
+    examples = prober.examples
+    used = select_gradient_inputs(examples) if config.uses_budget else examples.inputs
+    data = select_evaluation_data(config, checkpoint, examples, len(used), probed)
+    # The SQNR of a layer has already been measured on all examples.
+    if data.is_held_out or not data.indices.start or config.min_sqnr_db is not None:
+        return prober, data
+    first_half, _ = examples.split(data.indices.start)
+    return prober.with_examples(first_half), data._replace(is_held_out=True)
 
 
 def _make_probers(
@@ -341,28 +346,6 @@ def _plan_caches(prober: Prober, placement: Placement | None, cache_bytes: int) 
     # The outputs are freed before the backward pass.
     shared_bytes = placement.reserve_cache(GRADIENT_BATCH_BYTES)
     return _CacheSizes(shared_bytes, weight_bytes, shared_bytes)
-
-
-def _format_scheme_commands(
-    config: ProbeConfig, data: EvaluationData, layout: Int8Layout
-) -> dict[str, str]:
-    """Return the export command of each exportable scheme that only `--full` measures."""
-    if not (config.full and layout.is_exportable):
-        return {}
-    return {
-        name: format_quantize_command(config, data, "--scheme", name)
-        for name in FULL_SCHEMES
-        if name in EXPORT_SCHEMES and name not in END_TO_END_SCHEMES
-    }
-
-
-def _note_convolution_scales(prober: Prober, layout: Int8Layout, run: Run) -> None:
-    exported = (linear for name, linear in prober.linears.items() if name not in layout.unsupported)
-    if layout.is_exportable and any(linear.is_convolution for linear in exported):
-        run.note(
-            "convolutions are measured with one input scale per example, as in the default "
-            "export; --format onnx rounds them differently, and reports its own error"
-        )
 
 
 def _note_unseen_layers(coverage: ProbeCoverageTable, run: Run) -> None:

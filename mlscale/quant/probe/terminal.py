@@ -24,6 +24,7 @@ from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.layers import build_sensitive_layers_table
 from mlscale.quant.probe.report.recommendation import (
     build_recommendation_table,
+    describe_export_command,
     describe_recommendation,
 )
 from mlscale.quant.probe.report.schemes import build_end_to_end_table, describe_excluded_weights
@@ -177,16 +178,18 @@ def _summarize_recommendation(
         yield StyledText(to_plain_text(f"{label}: {text}"), styles.get(label, ""))
     table = build_recommendation_table(tables["recommendation"], protocol)
     yield from ("", short_table(table), table.caption)
-    yield from summarize_export_commands(protocol)
+    yield from summarize_export_commands(tables, protocol)
 
 
-def summarize_export_commands(protocol: dict[str, Any]) -> Iterator[SummaryBlock]:
+def summarize_export_commands(
+    tables: dict[str, Any], protocol: dict[str, Any]
+) -> Iterator[SummaryBlock]:
     """Yield the commands that write the probed models."""
     for name, command in protocol.get("scheme_commands", {}).items():
         yield from ("", f"write the model as {name}:")
         yield StyledText(escape_control_chars(command), wrap=False)
     if command := protocol["quantize_command"]:
-        yield from ("", "write the model with keep.json:")
+        yield from ("", f"{describe_export_command(tables['recommendation'])}:")
         yield StyledText(escape_control_chars(command), wrap=False)
 
 

@@ -42,12 +42,15 @@ class Comparison(NamedTuple):
 class ReferenceOutputs(Sequence[ForwardOutput]):
     """The outputs of the unquantized model on some batches, kept on the host or on disk.
 
-    Lazy logits get their own copy of the LM head, because quantization changes the model's.
+    Lazy logits get their own copy of the LM head, because quantization changes the model's. With
+    `shares_weight`, the copy takes no memory, and the model's weight must not be changed in place.
     """
 
-    def __init__(self, prober: Prober, batches: Sequence[CalibrationBatch]) -> None:
+    def __init__(
+        self, prober: Prober, batches: Sequence[CalibrationBatch], *, shares_weight: bool = False
+    ) -> None:
         store = ActivationStore(prober.memory)
-        copy_head = functools.cache(_copy_off_device)
+        copy_head = functools.cache(_copy_without_weight if shares_weight else _copy_off_device)
         self._outputs: list[ForwardOutput] = []
         with prober.memory.cache_weights(batches):
             for output in prober.iter_outputs(batches):
@@ -71,6 +74,11 @@ class ReferenceOutputs(Sequence[ForwardOutput]):
 
 def _map_tensors(output: ForwardOutput, function: Callable[[Any], Any]) -> ForwardOutput:
     return replace(output, values=function(output.values), boxes_BQ4=function(output.boxes_BQ4))
+
+
+def _copy_without_weight(head: nn.Linear) -> nn.Linear:
+    weight = nn.Parameter(head.weight.detach(), requires_grad=False)
+    return copy.deepcopy(head, {id(head.weight): weight})
 
 
 def _copy_off_device(head: nn.Linear) -> nn.Linear:

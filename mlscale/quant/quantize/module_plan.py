@@ -5,26 +5,16 @@ The probe measures its recommendation with the same plan, so it reports the expo
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import dataclass
 
 import torch
 from torch import nn
 
-from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.quantize.replacement import can_replace_together, find_irreplaceable_layers
 from mlscale.quant.quantize.transforms import ReferenceOutput
-from mlscale.quant.runtime.convert import (
-    find_modules_sharing_weight,
-    get_half_precision_params,
-    make_quantized_linear,
-    to_half_precision,
-)
-from mlscale.quant.runtime.convolution import make_replacement
 from mlscale.quant.runtime.module_files import Int8Tensor
-from mlscale.quant.runtime.standalone import replace_modules
-from mlscale.quant.schemes.declarations import W8A8
 from mlscale.quant.schemes.quantizers import quantize_rows
 from mlscale.quant.structure.linears import LinearRef
 
@@ -111,52 +101,6 @@ class ModulePlan:
             [linear for linear in self.replaceable if linear.name not in kept],
             [weight for weight in self.weight_only if set(weight.layers).isdisjoint(kept)],
         )
-
-    @contextlib.contextmanager
-    def simulate(
-        self,
-        kept: Collection[str],
-        scheme: str = W8A8.name,
-        calibration: CalibrationStats | None = None,
-    ) -> Iterator[None]:
-        """Turn the module into its export within this context.
-
-        Args:
-            kept: The layers that stay in 16 bits.
-            scheme: An export scheme that rounds to nearest.
-            calibration: Statistics for a scheme that needs them.
-        """
-        linears, weight_only = self.select(kept)
-        replacements: dict[nn.Module, nn.Module] = {}
-        with torch.no_grad():
-            for linear in linears:
-                maxima_I = calibration.inputs.by_name[linear.name].maxima_I if calibration else None
-                divisor_I = calibration.scales[linear.name] if calibration else None
-                for _, module in find_modules_sharing_weight(self._model, linear):
-                    bias = getattr(module, "bias", None)
-                    layer = make_quantized_linear(
-                        scheme,
-                        linear.weight.contiguous(),
-                        None if bias is None else bias.detach(),
-                        maxima_I=maxima_I,
-                        divisor_I=divisor_I,
-                    )
-                    replacements[module] = make_replacement(module, layer)
-        originals: dict[nn.Parameter, torch.Tensor] = {}
-        replace_modules(self._model, replacements)
-        try:
-            rounded = {weight.parameter: weight.quantize().dequantize() for weight in weight_only}
-            for param in get_half_precision_params(self._model):
-                originals[param] = param.data
-                if param in rounded:
-                    param.data = rounded[param]
-                else:  # the export stores the remaining weights in 16 bits
-                    param.data = to_half_precision(param.data).float()
-            yield
-        finally:
-            for param, values in originals.items():
-                param.data = values
-            replace_modules(self._model, {new: old for old, new in replacements.items()})
 
 
 def _list_weight_only_parameters(

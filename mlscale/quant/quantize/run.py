@@ -53,6 +53,7 @@ from mlscale.quant.quantize.results import build_result, measure_input_size
 from mlscale.quant.quantize.speed import SpeedComparison
 from mlscale.quant.quantize.task_run import TaskRun, limit_kernel_cache
 from mlscale.quant.quantize.tasks.load import load_task
+from mlscale.quant.schemes.declarations import MAXIMA_SCHEMES
 from mlscale.quant.terminal import MIN_PREDICTIONS
 
 
@@ -227,7 +228,9 @@ def _load_examples(
     """Return the first examples, and their split into held-out data and calibration data."""
     num_sequences = config.num_sequences or DEFAULT_NUM_SEQUENCES
     is_calibrated = config.is_calibrated
-    pack_rows = config.pack_rows or is_calibrated  # A few short rows are too few tokens.
+    # A few short rows are too few tokens, but the offset in a command of the probe counts rows.
+    counts_rows = config.eval_offset > 0 and config.scheme in MAXIMA_SCHEMES
+    pack_rows = config.pack_rows or (is_calibrated and not counts_rows)
 
     def load(count: int, *, mixed: bool = False) -> CalibrationData:
         settings: Any = dataclasses.replace(config, num_sequences=count, pack_rows=pack_rows)

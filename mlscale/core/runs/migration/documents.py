@@ -10,7 +10,7 @@ from typing import Any
 from mlscale.core.runs.migration.changed_rules import RULE_SETTINGS, EarlierRun, select_rules
 from mlscale.core.runs.migration.config_keys import rename_config
 from mlscale.core.runs.migration.misleading_values import correct_result
-from mlscale.core.runs.migration.result_fields import fill_result_fields
+from mlscale.core.runs.migration.result_fields import add_best_export, fill_result_fields
 from mlscale.core.runs.migration.result_keys import rename_result
 from mlscale.core.runs.migration.settings import fill_earlier_defaults
 from mlscale.core.runs.migration.versions import read_version
@@ -66,6 +66,8 @@ def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
         document |= {"schema": RESULT_SCHEMA_ID}
     if study in ("atari.score", "atari.compare", "atari.eval"):
         document = _add_interval_method(document)
+    if study == "quant.probe":
+        document = add_best_export(document)
     if isinstance(document.get("config"), dict):
         run = EarlierRun(config=rename_config(study, document["config"]))
         rules = select_rules(study, version)

@@ -61,6 +61,15 @@ def _fill_probe(document: Document) -> None:
         table.setdefault("compares_schemes", True)
 
 
+def add_best_export(document: Document) -> Document:
+    """Name the export that a probe recommends. Up to 0.6.0, it was always that of `keep.json`."""
+    tables = document.get("tables")
+    if not isinstance(tables, dict) or not isinstance(tables.get("recommendation"), dict):
+        return document
+    table = {"best": "recommended", "formats": ["mlscale"]} | tables["recommendation"]
+    return document | {"tables": tables | {"recommendation": table}}
+
+
 def _fill_quantize(document: Document) -> None:
     document["protocol"].setdefault("format", "mlscale")
     document["tables"].setdefault("verification", None)

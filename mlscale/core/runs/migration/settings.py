@@ -63,7 +63,7 @@ EARLIER_DEFAULTS: StudyTable[Any] = {
     CALIBRATED_STUDIES: {"sampling": "start"},
     (*CALIBRATED_STUDIES, "quant.diff"): {"device": "cpu"},
     ("quant.probe", "quant.quantize"): {"pack_rows": True},
-    ("quant.probe",): {"floor_db": 25.0},
+    ("quant.probe",): {"floor_db": 25.0, "keep_budget": 10.0},
     ("quant.quantize",): {"gptq_scales": "absmax", "sequences": 16, "check_sequences": 4},
     CORPUS_STUDIES: {"column": "text"},
     ("tokenize.encode",): {"documents": "blank-lines", "line_ends": "space", "trim_records": True},

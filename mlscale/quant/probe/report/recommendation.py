@@ -17,17 +17,16 @@ from mlscale.core.report.blocks import (
 from mlscale.core.report.numbers import format_compact, format_count
 from mlscale.core.report.tables import Field, build_table, make_interval_field
 from mlscale.core.resources.allocations import format_bytes
-from mlscale.quant.analysis.rows import LayerRow, RecommendationTable, VerdictRow
+from mlscale.quant.analysis.rows import LayerRow, RecommendationTable
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.schemes import MIN_WHOLE_MODEL_FRACTION, has_predicted_ranking
-from mlscale.quant.schemes.declarations import PRIMARY_SCHEME, SCHEMES
+from mlscale.quant.schemes.declarations import PRIMARY_SCHEME, REMEDY_SCHEMES
 
 ERROR_HEADERS = {"scores": "mean squared error", "hidden states": "relative squared error"}
 MIN_NON_EMBEDDING_FRACTION = 0.1
 """If fewer of all weights are measured, the unquantized embeddings count as left out too."""
 DOMINANT_ERROR_FRACTION = 0.25
-BETTER_SCHEME_RATIO = 0.75
-"""Another scheme needs a clear lead, because its export is calibrated on other examples."""
+MAX_STATED_GAIN = 0.99
 
 
 def describe_recommendation(
@@ -35,30 +34,26 @@ def describe_recommendation(
 ) -> dict[str, str]:
     """Return the statements of the recommendation by label."""
     table: RecommendationTable = tables["recommendation"]
-    errors = {name: get_error(row) for name, row in table["models"].items()}
-    plain = errors.pop(PRIMARY_SCHEME)
-    recommended = errors.pop("recommended")
-    verdict = table["verdict"]
-    is_sufficient = verdict["status"] != "not good enough"
-    statement = _describe_verdict(table, verdict, plain, recommended)
-    facts = {"recommendation": _add_scope(statement, tables, protocol)}
+    is_sufficient = table["verdict"]["status"] != "not good enough"
+    facts = {"recommendation": _add_scope(_describe_verdict(table), tables, protocol)}
     if table["keep"]:
         facts["layers in keep.json"] = format_name_list(table["keep"], 2)
-    best = min(errors, key=errors.__getitem__, default="") if table["compares_schemes"] else ""
-    if best and not is_sufficient and errors[best] < BETTER_SCHEME_RATIO * min(plain, recommended):
-        facts["better remedy"] = f"{best} has a lower error without keeping any layer"
-        if protocol["quantize_command"]:
-            facts["better remedy"] += (
-                f"; use `{_format_flags(best)}` instead of --keep, unless the model is for vLLM"
-            )
+    if table["best"] in REMEDY_SCHEMES and "compressed-tensors" in table["formats"]:
+        facts["for vLLM"] = (
+            f"use plain int8 or keep.json, because the {table['best']} model is in the mlscale "
+            "format"
+        )
     if not is_sufficient and tables["advice"]["target"] is None and has_predicted_ranking(protocol):
         facts |= _describe_dominant_layer(tables["layers"], {*table["keep"], *table["unsupported"]})
     return facts | _describe_omissions(tables, protocol)
 
 
-def _format_flags(scheme: str) -> str:
-    # The probe smooths every layer, whereas compressed-tensors can smooth only those after a norm.
-    return f"--scheme {scheme}" + (" --format mlscale" if SCHEMES[scheme].smooths else "")
+def describe_export_command(table: RecommendationTable) -> str:
+    """Return the caption of the command that writes the recommended model."""
+    if table["best"] == "recommended":
+        return "write the model with keep.json"
+    name = "plain int8" if table["best"] == PRIMARY_SCHEME else table["best"]
+    return f"write the model as {name}"
 
 
 def get_error(row: Mapping[str, Any]) -> float:
@@ -66,26 +61,32 @@ def get_error(row: Mapping[str, Any]) -> float:
     return math.inf if row["error"] is None else float(row["error"])
 
 
-def _describe_verdict(
-    table: RecommendationTable, verdict: VerdictRow, plain: float, recommended: float
-) -> str:
+def _describe_verdict(table: RecommendationTable) -> str:
+    verdict = table["verdict"]
+    best = table["best"]
+    plain, lowest = (get_error(table["models"][name]) for name in (PRIMARY_SCHEME, best))
     layers = f"{format_count(len(table['keep']), 'layer')} in 16 bits"
     if verdict["status"] == "withheld":
         return f"no verdict: the int8 error is small here, but {verdict['reason']}"
     if verdict["status"] == "undecided":
         return f"undecided: {verdict['reason']}"
     if verdict["status"] == "good enough":
-        optional = f"; keeping {layers} is optional" if table["keep"] else ""
+        remedy = f"keeping {layers}" if best == "recommended" else best
+        optional = f"; {remedy} is optional" if lowest < plain else ""
         return f"plain int8 is good enough (error below {table['acceptable_error']:.2g}){optional}"
     harm = (
         f"plain int8 is not good enough, because {verdict['reason']}" if verdict["reason"] else ""
     )
-    if not table["keep"]:
+    if lowest < plain:
+        action = f"keep {layers}" if best == "recommended" else f"use {best}"
+        gain = 1 - lowest / plain
+        amount = "more than 99%" if gain > MAX_STATED_GAIN else f"{gain:.0%}"
+        remedy = f"{action}, which removes {amount} of the error"
+    elif table["keep"]:
+        remedy = f"keeping {layers} does not lower the measured error"
+    else:
         finding = f"{harm};" if harm else "plain int8 has a noticeable error, but"
         return f"{finding} the budget or threshold selects no layer"
-    remedy = f"keeping {layers} does not lower the measured error"
-    if recommended < plain:
-        remedy = f"keep {layers}, which removes {1 - recommended / plain:.0%} of the error"
     return f"{harm}; {remedy}" if harm else remedy
 
 
@@ -176,9 +177,15 @@ def build_recommendation_table(
     if any(row["ci95"] for row in rows):
         fields.append(make_interval_field(column))
     role = "did not choose the layers"
+    if "row_commands" in protocol:  # stored results without it calibrated on all examples
+        role += " or calibrate a scheme"
     if not table["is_held_out"]:
         role = "also chose the layers, because no others are available"
-    caption = f"Measured on {format_count(table['examples'], 'example')} that {role}."
+    formats = table["formats"]
+    caption = (
+        f"Measured on {format_count(table['examples'], 'example')} that {role}. The figures "
+        f"describe the {' or '.join(formats)} format; ONNX and GGUF exports round differently."
+    )
     return build_table(caption, rows, fields)
 
 
@@ -195,7 +202,9 @@ def build_recommendation_section(
         build_recommendation_table(table, protocol),
     ]
     if command := protocol["quantize_command"]:
-        blocks.append(CodeSnippet(caption="Write the model with keep.json", text=command))
+        blocks.append(
+            CodeSnippet(caption=describe_export_command(table).capitalize(), text=command)
+        )
     for name, command in protocol.get("scheme_commands", {}).items():
         blocks.append(CodeSnippet(caption=f"Write the model as {name} instead", text=command))
     return [Section("Recommendation", blocks)]

@@ -157,7 +157,7 @@ def test_printed_command_writes_a_module_with_the_probed_size_and_error(name, bu
     original, batches = build(name)
     probe = run(f"mlscale quant probe --ckpt model.pt --model-factory nets.py:{name}", "probe")
     expected = probe["tables"]["recommendation"]["models"]["recommended"]
-    result = run(probe["protocol"]["quantize_command"])
+    result = run(probe["protocol"]["row_commands"]["recommended"])
     assert result["tables"]["verification"]["loaders"][0]["status"] == "passed"
     assert result["metrics"]["bytes"]["value"] == expected["bytes"]
     assert result["metrics"]["output_bytes"]["value"] < 0.36 * Path("model.pt").stat().st_size
@@ -211,7 +211,7 @@ def test_probe_says_what_is_weight_only_and_measures_other_schemes_as_exported(b
     assert "with floating-point activations for 31% of the weights" in output  # 8,192 of 26,304
     assert "only the measured layers quantized: 68.9% of the matmul weights" in output
     assert "not quantized" not in output
-    quantize("volumetric", "--scheme llm-int8")
+    run(probe["protocol"]["row_commands"]["llm-int8"])
     reloaded = load_quantized("out", build("volumetric", seed=2)[0])
     assert probe["tables"]["recommendation"]["models"]["llm-int8"]["error"] == pytest.approx(
         compute_error(original, reloaded, batches[2:], False), rel=1e-3
@@ -239,7 +239,7 @@ def test_evaluation_reads_enough_batches_of_the_factory_for_a_verdict(build):
     error = compute_error(
         original, load_quantized("printed", build("denoiser", seed=2)[0]), batches[2:13], False
     )
-    assert table["models"]["recommended"]["error"] == pytest.approx(error, rel=0.02)
+    assert table["models"][table["best"]]["error"] == pytest.approx(error, rel=0.02)
     for result in (printed, quantize("denoiser")):
         compared = result["protocol"]["compared_on"]
         assert (compared["examples"], compared["weak_evidence"] or "") == (33, "")

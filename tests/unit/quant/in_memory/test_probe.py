@@ -51,8 +51,13 @@ def test_probe_model_matches_command_and_leaves_model_unchanged(tmp_path):
     assert model.config._attn_implementation == "flash_attention_2"
     assert result.metrics == expected.metrics
     assert result.tables.keys() == expected.tables.keys()
-    for name in result.tables.keys() - {"weights", "gains"}:  # these follow the file's order
+    # The weight tables follow the file's order, and only the command runs the export's layers.
+    for name in result.tables.keys() - {"weights", "gains", "recommendation"}:
         assert result.tables[name] == expected.tables[name], name
+    simulated, exported = (item.tables["recommendation"] for item in (result, expected))
+    assert simulated["keep"] == exported["keep"]
+    for name, row in exported["models"].items():
+        assert simulated["models"][name]["error"] == pytest.approx(row["error"], rel=0.2)
 
 
 @pytest.mark.parametrize("kind", ["causal", "masked", "seq2seq"])

@@ -3,11 +3,13 @@
 import copy
 import itertools
 import json
+import math
 import shlex
 from pathlib import Path
 
 import numpy as np
 import pytest
+import tokenizers
 import torch
 import transformers
 from matrix import nightly
@@ -20,8 +22,10 @@ from mlscale.core.errors import UserError
 from mlscale.quant import probe_model
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.sequences import load_sequences
+from mlscale.quant.planning.placement import Placement
 from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.config import ProbeConfig
+from mlscale.quant.probe.recommendation import Export, choose_export
 from mlscale.quant.probe.report.recommendation import describe_recommendation
 from mlscale.quant.structure.fused import split_into_fused_units
 
@@ -31,6 +35,7 @@ MOE = {"num_key_value_heads": 2, "num_local_experts": 4, "num_experts_per_tok": 
 MODELS = {
     "LlamaForCausalLM": SIZES,
     "BertForSequenceClassification": SIZES,
+    "GPT2LMHeadModel": {"vocab_size": 64, "n_embd": 32, "n_layer": 1, "n_head": 2},
     "MixtralForCausalLM": SIZES | MOE,
     "GptOssForCausalLM": SIZES | MOE | {"head_dim": 16},
     "MambaForCausalLM": {"vocab_size": 64, "hidden_size": 32, "num_hidden_layers": 2},
@@ -42,7 +47,7 @@ MODELS = {
 def make_model(name):
     torch.manual_seed(0)
     cls = getattr(transformers, name)
-    return cls(cls.config_class(**MODELS[name])).bfloat16().eval()
+    return cls(cls.config_class(**MODELS[name])).eval()
 
 
 @pytest.fixture
@@ -75,37 +80,107 @@ def test_select_layers_matches_exhaustive_search_over_fused_groups():
         assert set(layout.select_layers(errors, budget)) == set(best)
 
 
+def save_model_and_table(name):
+    make_model(name).save_pretrained("my model")
+    if "input_ids" not in getattr(transformers, name).main_input_name:
+        Path("my model/preprocessor_config.json").write_text('{"size": 16, "do_resize": true}')
+        return
+    words = [f"w{index}" for index in range(64)]
+    core = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({word: index for index, word in enumerate(words)}, "w0")
+    )
+    core.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    transformers.PreTrainedTokenizerFast(tokenizer_object=core).save_pretrained("my model")
+    rng = np.random.default_rng(0)
+    rows = (" ".join(rng.choice(words, rng.integers(8, 12))) for _ in range(20))
+    Path("rows.csv").write_text("\n".join(["text", *rows]))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "flags", "offset"),
     [
         ("LlamaForCausalLM", "--text ids.npy", 4),
-        ("LlamaForCausalLM", "--seq-len 16 --num-sequences 3 --min-sqnr-db 38", 3),
-        ("BertForSequenceClassification", "--text ids.npy --batch-tokens 384", 4),
-        ("MambaForCausalLM", "--text ids.npy --seq-len 16", 8),
+        ("BertForSequenceClassification", "--text rows.csv", 8),
+        ("ResNetModel", "", 8),  # Its strided shortcut skips values that can set the input scale.
+        nightly("LlamaForCausalLM", "--text rows.csv --seq-len 32 --target-kl 0.00005", 3),
+        nightly("LlamaForCausalLM", "--text ids.npy --num-sequences 3 --min-sqnr-db 38", 3),
+        nightly("GPT2LMHeadModel", "--text ids.npy --full", 4),
+        nightly("BertForSequenceClassification", "--text ids.npy --batch-tokens 384", 4),
+        nightly("MambaForCausalLM", "--text ids.npy --seq-len 16", 8),
         nightly("MixtralForCausalLM", "--text ids.npy --keep-budget 50", 4),
         nightly("GptOssForCausalLM", "--text ids.npy", 4),
         nightly("ViTForImageClassification", "", 8),
-        ("ResNetModel", "", 8),  # Its strided shortcut skips values that can set the input scale.
     ],
 )
-def test_printed_command_reproduces_size_and_error(name, flags, offset, run):
-    make_model(name).save_pretrained("my model")
-    if not flags:
-        Path("my model/preprocessor_config.json").write_text('{"size": 16, "do_resize": true}')
+def test_command_of_each_row_reproduces_its_size_and_error(name, flags, offset, run):
+    save_model_and_table(name)
     probe, output = run(f"mlscale quant probe --ckpt 'my model' {flags}", "probe")
-    table, command = probe["tables"]["recommendation"], output.splitlines()[-1]
+    table = probe["tables"]["recommendation"]
+    rows = table["models"]
+    commands = probe["protocol"]["row_commands"]
     assert table["keep"] == json.loads(Path("probe/advice/keep.json").read_text())["keep"] != []
     assert table["is_held_out"]
-    assert command.endswith(f"--eval-offset {offset}")
-    tolerance = 0.2 if "Classification" in name else 0.03  # single roundings affect a few logits
-    plain = command.replace("--keep probe/advice/keep.json", "")
-    for key, line in (("recommended", command), ("w8a8", plain)):
-        result, expected = run(line, key)[0], table["models"][key]
-        assert result["metrics"]["bytes"]["value"] == expected["bytes"]
-        assert result["tables"]["model"]["quantization_error"] == pytest.approx(
-            expected["error"], rel=tolerance
-        )
+    assert "compressed-tensors or mlscale format" in " ".join(output.split())
+    best = min(("w8a8", "recommended", "smoothquant", "llm-int8"), key=lambda x: rows[x]["error"])
+    assert output.splitlines()[-1] == probe["protocol"]["quantize_command"] == commands[best]
+    for key, row in rows.items():
+        assert commands[key].endswith(f"--eval-offset {offset}")
+        result, _ = run(commands[key], key)
+        assert row["bytes"] in (None, result["metrics"]["bytes"]["value"])
+        error = result["tables"]["model"]["quantization_error"]
+        assert error == pytest.approx(row["error"], rel=1e-3), key
+
+
+@pytest.mark.nightly
+def test_streamed_probe_builds_layers_on_demand_with_the_same_errors(run, monkeypatch):
+    make_model("LlamaForCausalLM").save_pretrained("model")
+    options = {"ckpt": "model", "text": "ids.npy", "config": "c.json", "quiet": True}
+    expected = mlscale.run("quant.probe", **options).tables["recommendation"]["models"]
+    monkeypatch.setattr(Placement, "reserve_cache", lambda self, max_bytes: 0)
+    for streaming in ("never", "always"):
+        result = mlscale.run("quant.probe", streaming=streaming, **options)
+        for name, row in result.tables["recommendation"]["models"].items():
+            assert row["error"] == pytest.approx(expected[name]["error"], rel=0.02)
+
+
+def test_choose_export_ignores_nan_and_floating_point_schemes():
+    errors = {"w8a8": math.nan, "smoothquant": 2.0, "llm-int8": 2.0, "fp8": 1.0, "w4-group": 1.0}
+    assert choose_export({name: Export(name) for name in errors}, errors) == "smoothquant"
+
+
+@pytest.mark.parametrize(("keep_budget", "kept"), [(None, True), (10, False)])
+def test_only_the_default_budget_grows_for_a_layer_with_most_of_the_error(keep_budget, kept):
+    torch.manual_seed(0)
+    scales = torch.logspace(-1, 3, 30)
+    model = nn.Sequential(nn.Linear(30, 64), nn.Linear(64, 64), nn.Linear(64, 64))
+    model[0].weight.data /= scales
+    batches = list(torch.randn(4, 16, 30) * scales)
+    result = probe_model(model, batches, keep_budget=keep_budget, model_output="features")
+    table = result.tables["recommendation"]
+    assert ("0" in table["keep"]) == kept
+    assert ("not kept" in describe_recommendation(result.tables, result.protocol)) != kept
+    assert table["models"][table["best"]]["error"] < table["models"]["w8a8"]["error"] / 10
+
+
+@pytest.mark.parametrize("options", [{}, {"target_kl": 1e-6}])
+def test_no_row_is_fitted_on_the_examples_that_measure_it(options):
+    """Only the second batch has outliers, of which neither the scales nor the ranking may know."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32), nn.Linear(32, 32))
+    first, plain = torch.randn(2, 64, 32)
+    with_outliers = plain.index_fill(1, torch.tensor([0]), 300)
+    tables, unaffected = (
+        probe_model(model, [first, second], model_output="features", **options).tables
+        for second in (with_outliers, plain)
+    )
+    table = tables["recommendation"]
+    assert table["is_held_out"]
+    assert table["keep"] == unaffected["recommendation"]["keep"]
+    assert table["models"]["smoothquant"]["error"] > table["models"]["w8a8"]["error"] / 2
+    single = probe_model(model, [first], model_output="features").tables["recommendation"]
+    assert not single["is_held_out"]
+    assert "smoothquant" not in single["models"]
 
 
 @pytest.mark.slow
@@ -149,7 +224,6 @@ def test_bitsandbytes_settings_follow_its_own_ranking():
     assert tables["recommendation"]["models"]["w8a8"]["error"] == pytest.approx(
         held_out["model"][0]["quantization_error"]
     )
-    assert not held_out["recommendation"]["is_held_out"]
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Using padding='same'")
@@ -182,16 +256,17 @@ def test_recommendation_states_its_scope_and_its_verdict():
         errors = {"w8a8": plain, "recommended": recommended, "smoothquant": smoothquant}
         models = {name: {"error": error} for name, error in errors.items()}
         verdict = {"status": "good enough" if plain < 1 else "not good enough", "reason": None}
-        result.tables["recommendation"].update(models=models, keep=["0"], verdict=verdict)
+        result.tables["recommendation"].update(
+            models=models, best=min(errors, key=errors.get), keep=["0"], verdict=verdict
+        )
         return describe_recommendation(result.tables, result.protocol)
 
     facts = describe(0.5, 0.4, 0.1)
     assert "25.0% of the weights that were measured, plain int8 is good" in facts["recommendation"]
     assert facts["not measured"] == "grouped convolutions (192 weights: 1.weight)"
-    assert "better remedy" not in facts | describe(8, 2, 1.8)
-    assert "removes 75%" in describe(8, 2, 2)["recommendation"]
+    assert "keep 1 layer in 16 bits, which removes 75%" in describe(8, 2, 2)["recommendation"]
     assert "does not lower" in describe(8, 9, 9)["recommendation"]
-    assert "smoothquant" in describe(8, 2, 1)["better remedy"]
+    assert "use smoothquant, which removes 80%" in describe(8, 2, 1.6)["recommendation"]
 
 
 @pytest.mark.parametrize(

@@ -115,13 +115,14 @@ def test_batches_of_a_factory_come_from_all_over_its_data(seen, factory):
 def test_command_of_the_probe_evaluates_the_probes_examples(seen, monkeypatch):
     save_vit(["a", "b", "c"])
     write_images("val", ["a", "b"], 10)
-    format_command = probe_run.format_quantize_command
+    select = probe_run.select_evaluation_data
 
-    def record(config, data, *options):
+    def record(*args):
+        data = select(*args)
         seen["probe"] = [data.examples.inputs[index] for index in data.indices]
-        return format_command(config, data, *options)
+        return data
 
-    monkeypatch.setattr(probe_run, "format_quantize_command", record)
+    monkeypatch.setattr(probe_run, "select_evaluation_data", record)
     probe = mlscale.run("quant.probe", ckpt="model", images="val", out="probe", quiet=True)
     assert run_command([*shlex.split(probe.protocol["quantize_command"])[1:], "--out", "run"]) == 0
     kl = json.loads(Path("run/result.json").read_text())["metrics"]["kl"]

@@ -123,7 +123,7 @@ def test_probe_advice_lists_whole_fused_groups(
 
 
 def test_probe_names_a_dominant_layer_whose_group_exceeds_the_budget(capsys):
-    result = run_quant("probe --config quick.json --out probe", capsys)
+    result = run_quant("probe --config quick.json --out probe --keep-budget 10", capsys)
     facts = describe_recommendation(result["tables"], result["protocol"])
     assert facts["not kept"].startswith(QKV[2])
 
