@@ -38,7 +38,7 @@ MEMORY_SIZE_PATTERN = re.compile(r"(\d{1,15}(?:\.\d*)?|\.\d+) *([KMGT])(i?)B?", 
 trust_option = partial(
     opt,
     default=False,
-    help="Allow pickled checkpoints to execute arbitrary code. Use only with trusted files.",
+    help="Allow pickles and custom modules to execute arbitrary code. Use only with trusted files.",
 )
 num_sequences_option = partial(
     opt,

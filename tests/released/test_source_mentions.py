@@ -44,7 +44,6 @@ OTHER_PROJECTS = {
     "quant/loading/pickled.py": "PyTorch",
     "quant/loading/shards.py": "PyTorch",
     "quant/loading/unsupported_formats.py": "PyTorch and GGML",
-    "quant/quantize/tasks/pooling.py": "PyTorch",
     "quant/runtime/experts.py": "Transformers",
     "rl/atari/agents/cleanrl.py": "PyTorch",
     "rl/atari/agents/sb3.py": "PyTorch",

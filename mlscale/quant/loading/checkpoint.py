@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from mlscale.quant.loading.sentence_model import SentenceModel
 from mlscale.quant.loading.vision.libraries import VisionArchitecture
 
 VOCAB_SIZE_KEYS = ("vocab_size", "n_vocab", "vocabulary_size")
@@ -119,6 +120,7 @@ class Checkpoint:
         module: Where `model` came from, unless Transformers built it or a caller passed it.
         likely_architecture: The torchvision or timm model that fits tensors without a `model`.
         image_size: The value of `--image-size`.
+        sentence_model: What sentence-transformers has built around `model`, for an export.
     """
 
     path: Path
@@ -142,6 +144,7 @@ class Checkpoint:
     module: ModuleSource | None = None
     likely_architecture: str = ""
     image_size: int | None = None
+    sentence_model: SentenceModel | None = None
 
     @property
     def folder(self) -> Path:

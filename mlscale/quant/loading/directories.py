@@ -9,13 +9,19 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path, PureWindowsPath
 
-from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, WEIGHT_FILES, find_snapshot
+from mlscale.core.data.model_files import (
+    ADAPTER_WEIGHT_FILES,
+    MODULE_LIST_FILE,
+    WEIGHT_FILES,
+    find_snapshot,
+)
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.identification import TRAINING_STEP_PATTERN
 from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.file_formats import make_read_error
+from mlscale.quant.loading.sentence_modules import describe_unsupported_input, read_module_list
 from mlscale.quant.loading.unsupported_formats import UnsupportedFormat
 
 STANDARD_WEIGHT_FILES = (*WEIGHT_FILES, "consolidated.safetensors")
@@ -164,6 +170,16 @@ def _make_no_weights_error(directory: Path, entries: list[Path]) -> UserError:
         return unsupported_formats.EMPTY_CHECKPOINT.error(directory)
     subdirectories = [entry for entry in entries if entry.is_dir()]
     suggestions = [entry for entry in subdirectories if _has_standard_weights(entry)]
+    if (directory / MODULE_LIST_FILE).is_file():
+        first = read_module_list(directory / MODULE_LIST_FILE)[0]
+        name = first["type"].rpartition(".")[2]
+        if name != "Transformer" or first["path"]:
+            return UserError(
+                f"cannot read {directory}: {describe_unsupported_input(name)}",
+                f"for a backbone without its modules, pass {suggestions[0]}"
+                if suggestions
+                else None,
+            )
     if snapshots := [entry for entry in subdirectories if entry.name == "snapshots"]:
         suggestions = [
             entry for entry in sorted(snapshots[0].iterdir()) if _has_standard_weights(entry)

@@ -25,7 +25,6 @@ from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.system.files import translate_write_errors
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.quant.formatting import sanitize_for_display
-from mlscale.quant.loading.model_classes import build_meta_model
 
 SETTINGS_FILE = "config_sentence_transformers.json"
 MODEL_CLASSES = {
@@ -68,11 +67,15 @@ def build_sentence_modules(files: Mapping[str, Path], model: Any, *, trust: bool
                 shutil.copyfile(path, directory / file)
             model.config.to_json_file(directory / "config.json")
         class_name = _read_class_name(files)
+        # The model is in float32 anyway, and this option would replace some of its layers.
+        options: dict[str, Any] = (
+            {"keep_in_fp32_modules": []} if class_name == "CrossEncoder" else {}
+        )
 
         def build(count: int) -> Any:
             (directory / MODULE_LIST_FILE).write_text(json.dumps(entries[:count]), encoding="utf-8")
             with _provide_backbone(model):
-                return load_sentence_modules(class_name, directory, trust=trust)
+                return load_sentence_modules(class_name, directory, trust=trust, **options)
 
         try:
             return build(len(entries))
@@ -116,6 +119,14 @@ def read_module_list(file: Path) -> list[dict[str, Any]]:
     if not entries:
         raise UserError(f"{file} lists no modules")
     return entries
+
+
+def describe_unsupported_input(module: str) -> str:
+    """Return why a model that starts with this module is refused."""
+    return (
+        f"its first sentence-transformers module, {sanitize_for_display(module)}, is not a "
+        "Transformers model in the top directory"
+    )
 
 
 @disable_hub_kernels()
@@ -193,7 +204,8 @@ def _provide_backbone(model: Any) -> Iterator[None]:
         if part := next((part for part in model.modules() if type(part) is cls), None):
             return part
         # T5EncoderModel is no submodule of T5Model, but it consists of some.
-        part = build_meta_model(cls, copy.deepcopy(config or model.config))
+        with torch.device("meta"):
+            part = cls(copy.deepcopy(config or model.config))
         for name, _ in list(part.named_children()):
             if not isinstance(child := getattr(model, name, None), torch.nn.Module):
                 raise ValueError(f"it needs a {cls.__name__}, not a {type(model).__name__}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -10,6 +11,7 @@ from mlscale.core.data.model_files import (
     CHAT_TEMPLATE_PATTERNS,
     GENERATION_CONFIG_FILE,
     LICENSE_PATTERNS,
+    MODULE_LIST_FILE,
     PROCESSOR_FILES,
     SENTENCE_TRANSFORMERS_PATTERNS,
     TOKENIZER_FILES,
@@ -18,6 +20,7 @@ from mlscale.core.data.model_files import (
 )
 from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.loading.checkpoint import Checkpoint, takes_text
+from mlscale.quant.loading.sentence_modules import read_module_list
 
 
 def list_source_directories(checkpoint: Checkpoint) -> list[Path | None]:
@@ -61,8 +64,23 @@ def find_auxiliary_files(checkpoint: Checkpoint) -> dict[str, Path]:
             for name in list_module_directories(directory):
                 found = find_files(directory / name, ("**/*",))
                 modules |= {f"{name}/{file}": path for file, path in found.items()}
-            return files | modules
+            return files | modules | _find_module_code(directory)
     return files
+
+
+def _find_module_code(directory: Path) -> dict[str, Path]:
+    """Return the Python files that `modules.json` refers to, and those that they import."""
+    if not (directory / MODULE_LIST_FILE).is_file():
+        return {}
+    from transformers.dynamic_module_utils import get_relative_import_files
+
+    entries = read_module_list(directory / MODULE_LIST_FILE)
+    names = {f"{entry['type'].rpartition('.')[0]}.py" for entry in entries}
+    available = find_files(directory, ("*.py",))
+    for name in available.keys() & names:
+        with contextlib.suppress(OSError, ValueError):  # building the module reports it
+            names |= {Path(file).name for file in get_relative_import_files(available[name])}
+    return {name: path for name, path in available.items() if name in names}
 
 
 def _find_first(directories: list[Path], patterns: tuple[str, ...]) -> dict[str, Path]:

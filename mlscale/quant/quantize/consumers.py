@@ -209,7 +209,7 @@ def _stream_quantized(directory: Path) -> nn.Module:
 @disable_hub_kernels()
 def _load_remote_code(directory: Path) -> nn.Module:
     """Load an export with `trust_remote_code`; the code is the copy that mlscale just wrote."""
-    with _temporary_module_cache():
+    with temporary_module_cache():
         model: nn.Module = _get_loading_class(directory).from_pretrained(
             str(directory), local_files_only=True, trust_remote_code=True
         )
@@ -217,7 +217,7 @@ def _load_remote_code(directory: Path) -> nn.Module:
 
 
 @contextlib.contextmanager
-def _temporary_module_cache() -> Iterator[None]:
+def temporary_module_cache() -> Iterator[None]:
     """Keep transformers from copying remote code into the user's Hugging Face cache."""
     from transformers import dynamic_module_utils
 

@@ -50,6 +50,7 @@ from mlscale.quant.quantize.resources import (
     make_room,
 )
 from mlscale.quant.quantize.results import build_result, measure_input_size
+from mlscale.quant.quantize.sentence_export import attach_sentence_model
 from mlscale.quant.quantize.speed import SpeedComparison
 from mlscale.quant.quantize.task_run import TaskRun, limit_kernel_cache
 from mlscale.quant.quantize.tasks.load import load_task
@@ -182,6 +183,8 @@ def _load_model(
         max_eager_bytes=placement.max_eager_bytes,
         keep_copy=True,
     )
+    if not checkpoint.unknown_model_classes:
+        checkpoint = attach_sentence_model(checkpoint, run, trust=config.trust)
     if checkpoint.model is None:
         raise UserError(
             f"cannot quantize {config.ckpt} because its model could not be built: "

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+import torch
+
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
 from mlscale.core.data.transformers_models import quiet_transformers
@@ -15,6 +17,7 @@ from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.runs.results import Result
 from mlscale.core.system.environment import override_environment
 from mlscale.core.user_code.trust import format_resume_command
+from mlscale.quant.analysis.forward import run_on_device
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.planning.placement import move_model
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
@@ -22,6 +25,7 @@ from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.degradation import find_severe_degradation, find_task_degradation
 from mlscale.quant.quantize.formats.base import ExportFormat
 from mlscale.quant.quantize.results import add_task_result
+from mlscale.quant.quantize.sentence_export import make_sentence_forward
 from mlscale.quant.quantize.tasks.base import EvalTask, TaskModel
 from mlscale.quant.quantize.tasks.changed_examples import (
     CHANGED_EXAMPLES_FILE,
@@ -128,14 +132,21 @@ class TaskRun:
             count = f"{done:,} of {total:,}" if total else f"{done:,}"
             self._run.reporter.progress(done, total, f"task, {state} model: {count} {unit}")
 
-        if (exported := self._export_format.exported) is not None:
-            return TaskModel(
-                module=exported.module, forward=exported.task_forward, on_progress=report
-            )
-        return TaskModel(
+        model = TaskModel(
             module=self._prober.model,
             forward=self._prober.forward,
             device=str(self._prober.device),
             dtype=self._config.dtype,
             on_progress=report,
+        )
+        if (exported := self._export_format.exported) is not None:
+            model = TaskModel(module=exported.module, forward=exported.forward, on_progress=report)
+        library = self._checkpoint.sentence_model
+        if library is None or not library.is_reranker:
+            return model
+        if library.modules.num_labels > 1 and not library.list_later_modules():
+            return model  # its decisions follow from the logits
+        forward = make_sentence_forward(library, model.module)
+        return replace(
+            model, forward=run_on_device(forward, torch.device(model.device), model.dtype)
         )

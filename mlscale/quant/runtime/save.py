@@ -73,6 +73,8 @@ WEIGHT_FILE_STEMS = {"mlscale": "quantised", COMPRESSED_TENSORS: "model"}
 """Stem of the weight file names, by export format."""
 REMOTE_CODE_MODULE = "modeling_quantised"
 """Module name under which `standalone.py` is copied into a model directory."""
+SENTENCE_MODULES_ATTRIBUTE = "has_sentence_modules"
+"""Set on a model that is exported with the modules of sentence-transformers."""
 
 
 def save_quantized(
@@ -136,6 +138,9 @@ def save_quantized(
     else:
         loader = f"{REMOTE_CODE_MODULE}.{QuantisedModel.__name__}"
         model_config["auto_map"] = dict.fromkeys(find_auto_classes(type(model).__name__), loader)
+        if getattr(model, SENTENCE_MODULES_ATTRIBUTE, False):  # it may load only the backbone
+            loader = f"{REMOTE_CODE_MODULE}.{standalone.QuantizedBackbone.__name__}"
+            model_config["auto_map"].setdefault("AutoModel", loader)
     unchanged = {stored_names["renamed"].get(key, key) for key in list_kept_weights(kept_layouts)}
     stem = WEIGHT_FILE_STEMS[export_format]
     names = write_weights(directory, stem, tensors, shard_bytes, unchanged=unchanged)
@@ -252,7 +257,8 @@ def bypasses_forward_hooks(model: Any) -> bool:
 def is_sentence_model(model: Any) -> bool:
     """Return whether a model could be a sentence-transformers embedding model or reranker."""
     is_reranker = type(model).__name__.endswith("ForSequenceClassification")
-    return takes_text(model) and (model.base_model is model or is_reranker)
+    has_modules = getattr(model, SENTENCE_MODULES_ATTRIBUTE, False)
+    return takes_text(model) and (model.base_model is model or is_reranker or has_modules)
 
 
 def _list_float_moe_layers(

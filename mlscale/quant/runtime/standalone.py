@@ -280,3 +280,12 @@ class QuantisedModel:
             raise OSError(f"the quantized model in {folder} is incomplete: {absent[0]} is missing")
         load_generation_config(model, directory)
         return model.eval()
+
+
+class QuantizedBackbone(QuantisedModel):
+    """The entry point of `AutoModel` for a model with a head."""
+
+    @classmethod
+    def from_pretrained(cls, folder: str, *_: Any, config: Any = None, **options: Any) -> Any:
+        """Load the model, and return it without its head."""
+        return super().from_pretrained(folder, config=config, **options).base_model

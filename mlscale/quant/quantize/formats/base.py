@@ -151,13 +151,11 @@ class ExportedModel(NamedTuple):
     Attributes:
         module: Has the inputs and outputs of the original module.
         forward: Runs it on a batch.
-        task_forward: The same, but an embedding model returns its pooled output.
         load_float32: Returns `forward` for the unquantized model in that runtime.
     """
 
     module: Callable[..., Any]
     forward: Callable[[ModelInputs], ForwardOutput]
-    task_forward: Callable[[ModelInputs], ForwardOutput]
     load_float32: Callable[[], Callable[[ModelInputs], ForwardOutput]]
 
 

@@ -13,9 +13,13 @@ from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
 from mlscale.core.data.source import to_file_keys
 from mlscale.core.data.tokenizer_files import align_auto_tokenizer
 from mlscale.core.runs.reporter import InfoNote
+from mlscale.core.runs.run import Run
+from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.calibration.examples import ModelInputs
+from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.quantize.auxiliary_files import copy_files, find_auxiliary_files
+from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.consumers import ExportLoader, get_mlscale_loaders
 from mlscale.quant.quantize.formats.base import (
     ExportSize,
@@ -34,6 +38,7 @@ from mlscale.quant.quantize.results import (
     measure_output_bytes,
 )
 from mlscale.quant.quantize.rows import VerificationTable
+from mlscale.quant.quantize.sentence_export import check_remote_code, verify_sentence_export
 from mlscale.quant.quantize.verify import OUTPUT_TOLERANCE, verify_export
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights
@@ -121,15 +126,26 @@ class SafetensorsFormat(LayerwiseFormat):
                 self.model.generation_config.to_json_file(directory / GENERATION_CONFIG_FILE)
                 if checkpoint.tokenizer is not None:
                     checkpoint.tokenizer.save_pretrained(directory)
-        align_auto_tokenizer(directory)
+        if checkpoint.sentence_model is None:  # otherwise `AutoTokenizer` defines the tokens
+            align_auto_tokenizer(directory)
 
     def verify(
         self, directory: Path, inputs: ModelInputs, on_progress: Callable[[str], None]
     ) -> VerificationTable:
         """Compare the weights and outputs of each loader's model."""
-        rows = verify_export(
-            directory, self.model, self.get_loaders(), inputs, on_progress, self.bind_forward
-        )
+        loaders = self.get_loaders()
+        rows = verify_export(directory, self.model, loaders, inputs, on_progress, self.bind_forward)
+        if self.checkpoint.sentence_model is not None:
+            too_large = "it would load the whole model into memory"
+            rows += verify_sentence_export(
+                directory,
+                self.checkpoint.sentence_model,
+                inputs,
+                on_progress,
+                trust=self.config.trust,
+                has_remote_code=self.name != COMPRESSED_TENSORS,
+                unavailable=too_large if has_lazy_tensors(self.model) else loaders[0].unavailable,
+            )
         for row in rows:
             if row["reason"]:
                 self.run.note(
@@ -161,6 +177,11 @@ class MlscaleFormat(SafetensorsFormat):
     """mlscale's own format, which stores every scheme and layer, with the code that loads them."""
 
     name = "mlscale"
+
+    def __init__(self, config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
+        if checkpoint.sentence_model is not None:
+            check_remote_code(checkpoint.sentence_model)
+        super().__init__(config, checkpoint, run)
 
     def get_loaders(self) -> list[ExportLoader]:
         """Return Transformers with the export's remote code, and `load_quantized`."""

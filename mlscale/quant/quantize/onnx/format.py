@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -40,10 +41,12 @@ from mlscale.quant.quantize.formats.base import (
     QuantizationJob,
     QuantizationSummary,
 )
+from mlscale.quant.quantize.onnx.heads import MeanPooling, SentenceHead
 from mlscale.quant.quantize.onnx.support import ONNX_FILE, check_model, resolve_kept_names
 from mlscale.quant.quantize.resources import DiskSpace
 from mlscale.quant.quantize.rows import VerificationTable
-from mlscale.quant.quantize.tasks.pooling import find_embedding_pooling, is_backbone
+from mlscale.quant.quantize.sentence_export import make_sentence_forward, make_test_inputs
+from mlscale.quant.quantize.tasks.embeddings import MEAN_POOLING, is_embedding_model
 from mlscale.quant.quantize.unfuse import FusedExperts
 from mlscale.quant.runtime.module_files import STANDALONE_FILE
 from mlscale.quant.schemes.declarations import W8A8
@@ -75,11 +78,14 @@ class OnnxFormat(ExportFormat):
 
     def __init__(self, config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
         model: Any = checkpoint.model
-        self._pooling = find_embedding_pooling(checkpoint)
-        # The config of all-mpnet-base-v2 names a language modeling head, which it does not use.
-        has_head = self._pooling is not None and not is_backbone(model)
-        exported = model.base_model if has_head else model
-        checkpoint = replace(checkpoint, model=exported)
+        library = checkpoint.sentence_model
+        # The config of Qwen3-Embedding names a language modeling head, which it does not use.
+        exported = library.backbone if library else model
+        used = set(map(id, exported.parameters()))
+        omitted = [name for name, tensor in model.named_parameters() if id(tensor) not in used]
+        checkpoint = replace(
+            checkpoint, model=exported, unused_tensors=(*checkpoint.unused_tensors, *omitted)
+        )
         check_model(checkpoint)
         if config.images and config.sampling == "auto":
             # The first images of a sorted directory have one class, and static scales would clip
@@ -87,6 +93,15 @@ class OnnxFormat(ExportFormat):
             config = replace(config, sampling="spread")
         super().__init__(config, checkpoint, run)
         self._kept = resolve_kept_names(config.keep, model, exported)
+        self._head: MeanPooling | SentenceHead | None = None
+        if library is not None:
+            self._head = SentenceHead(library)
+            if not type(exported).__name__.endswith("Classification"):  # its logits are an output
+                self.bind_forward = functools.partial(make_sentence_forward, library)
+            run.note(f"the output {library.output_name} is that of the {library.description}")
+        elif is_embedding_model(checkpoint):
+            self._head = MeanPooling()
+            run.note(f"the output sentence_embedding has {MEAN_POOLING}")
 
     def estimate_disk_space(self) -> DiskSpace:
         """Return one byte for each weight of a matrix, and four for the others."""
@@ -96,7 +111,7 @@ class OnnxFormat(ExportFormat):
     def prepare(self, examples: CalibrationData) -> dict[str, FusedExperts]:
         """Export the float32 graph, and check it against PyTorch."""
         from mlscale.quant.quantize.onnx.interface import ModuleInterface
-        from mlscale.quant.quantize.onnx.trace import trace_model
+        from mlscale.quant.quantize.onnx.trace import check_sentence_outputs, trace_model
 
         if has_lazy_tensors(self.model):
             raise UserError(
@@ -119,16 +134,17 @@ class OnnxFormat(ExportFormat):
             )
             self.bind_forward = forward.bind
             self.has_comparable_outputs = forward.is_comparable
-        if self._pooling is not None:
-            self.run.note(f"the output sentence_embedding has {self._pooling.description}")
         batches = [first, *(batch.inputs for batch in examples.batches(config.batch_tokens))]
         calls = [self._to_call(examples, inputs) for inputs in batches]
         with self._use_eager_attention():
             self._interface = ModuleInterface(
-                self.model, calls[0], self._pooling, takes_text=INPUT_IDS_KEY in first
+                self.model, calls[0], self._head, takes_text=INPUT_IDS_KEY in first
             )
             feeds = [self._interface.to_feeds(call.args, call.kwargs) for call in calls]
             self._traced = trace_model(self._interface, feeds, self._describe_alternative())
+        if isinstance(self._head, SentenceHead):
+            texts = make_test_inputs(self._head.model, first)
+            self._traced = check_sentence_outputs(self._traced, self._interface, self._head, texts)
         self._batches = feeds[1:]
         return {}
 
@@ -155,7 +171,7 @@ class OnnxFormat(ExportFormat):
                 )
             )
         self._session = Session(quantized.content)
-        self._files = build_usage_files(self.checkpoint, examples.kind, self._pooling, self.run)
+        self._files = build_usage_files(self.checkpoint, examples.kind, self._head, self.run)
         self.exported = self._describe_exported(self._session)
         return QuantizationSummary(
             export_format=self,
@@ -182,7 +198,8 @@ class OnnxFormat(ExportFormat):
         if self.checkpoint.module is None:
             copy_files(find_auxiliary_files(self.checkpoint), directory)
             write_atomic(directory / "config.json", self.model.config.to_json_string())
-            align_auto_tokenizer(directory)
+            if self.checkpoint.sentence_model is None:
+                align_auto_tokenizer(directory)
         with translate_write_errors(directory):
             directory.mkdir(parents=True, exist_ok=True)
             (directory / ONNX_FILE).write_bytes(self._quantized.content)
@@ -246,6 +263,8 @@ class OnnxFormat(ExportFormat):
                 and getattr(self.model.config, "type_vocab_size", 0) > 1
             ):
                 kwargs["token_type_ids"] = inputs.get("token_type_ids", torch.zeros_like(ids_BN))
+        if isinstance(self._head, SentenceHead):
+            kwargs = self._head.adapt_arguments(kwargs)
         if "use_cache" in accepted:
             kwargs["use_cache"] = False
         return ForwardArguments((), kwargs)
@@ -277,14 +296,10 @@ class OnnxFormat(ExportFormat):
 
     def _describe_exported(self, session: Session) -> ExportedModel:
         from mlscale.quant.quantize.onnx.convert import prevent_layer_norm_fusion
-        from mlscale.quant.quantize.onnx.interface import EMBEDDING_OUTPUT, OnnxModule
+        from mlscale.quant.quantize.onnx.interface import OnnxModule
 
         def bind(module: OnnxModule) -> Callable[[ModelInputs], ForwardOutput]:
             return run_on_device(self.bind_forward(module), torch.device("cpu"))
-
-        def embed(inputs: ModelInputs) -> ForwardOutput:
-            embeddings_BD = module.compute_outputs(**inputs)[EMBEDDING_OUTPUT]
-            return ForwardOutput("hidden states", embeddings_BD)
 
         def load_float32() -> Callable[[ModelInputs], ForwardOutput]:
             model = self._traced.graph.model.clone()
@@ -292,5 +307,4 @@ class OnnxFormat(ExportFormat):
             return bind(OnnxModule(self._interface, session.from_graph(model)))
 
         module = OnnxModule(self._interface, session)
-        forward = bind(module)
-        return ExportedModel(module, forward, embed if self._pooling else forward, load_float32)
+        return ExportedModel(module, bind(module), load_float32)

@@ -22,10 +22,7 @@ from mlscale.quant.quantize.onnx.session import SessionError
 
 if TYPE_CHECKING:
     from mlscale.quant.quantize.onnx.session import Feeds, Session
-    from mlscale.quant.quantize.tasks.pooling import Pooling
 
-EMBEDDING_OUTPUT = "sentence_embedding"
-"""The pooled output of an embedding model, named as in sentence-transformers."""
 TEXT_INPUT_DEFAULTS = {"attention_mask": 1, "token_type_ids": 0}
 IGNORED_ARGUMENTS = ("use_cache", "return_dict")
 """Arguments of Transformers models that change no value."""
@@ -73,7 +70,7 @@ class ModuleInterface(nn.Module):
     Args:
         model: The module, on the CPU.
         example: One call of it. Its arguments other than tensors become constants.
-        pooling: Computes `EMBEDDING_OUTPUT` from the hidden states.
+        head: Computes further named outputs from the result and the inputs.
         takes_text: Whether it is a Transformers text model, whose masks are optional.
 
     Attributes:
@@ -85,13 +82,13 @@ class ModuleInterface(nn.Module):
         self,
         model: nn.Module,
         example: ForwardArguments,
-        pooling: Pooling | None = None,
+        head: nn.Module | None = None,
         *,
         takes_text: bool = False,
     ) -> None:
         super().__init__()
         self.model = model
-        self.pooling = pooling
+        self.head = head
         self.takes_text = takes_text
         self.training = False
         self._signature = read_signature(model.forward)
@@ -108,9 +105,12 @@ class ModuleInterface(nn.Module):
         }
         with torch.no_grad():
             self._result = self._call_model({name: x.clone() for name, x in self.example.items()})
+            added = head(self._result, self.example) if head else {}
         outputs = self._list_outputs(self._result)
         names = [name for name, value in outputs.items() if isinstance(value, Tensor)]
-        self.output_names = [EMBEDDING_OUTPUT, *names] if pooling else names
+        # A classifier has the same first output with and without a head.
+        is_classifier = type(model).__name__.endswith("Classification")
+        self.output_names = [*names, *added] if is_classifier else [*added, *names]
 
     def forward(self, *tensors: Tensor) -> tuple[Tensor, ...]:
         """Return the outputs for inputs in the order of `example`."""
@@ -118,9 +118,8 @@ class ModuleInterface(nn.Module):
         feeds = {name: x.clone() for name, x in zip(self.example, tensors, strict=True)}
         result = self._call_model(feeds)
         outputs = self._list_outputs(result)
-        if self.pooling is not None:
-            hidden_BND = result.last_hidden_state
-            outputs[EMBEDDING_OUTPUT] = self.pooling(hidden_BND, feeds.get("attention_mask"))
+        if self.head is not None:
+            outputs |= self.head(result, feeds)
         return tuple(outputs[name] for name in self.output_names)
 
     @torch.no_grad()
@@ -226,17 +225,13 @@ class OnnxModule(nn.Module):
         if hasattr(interface.model, "config"):
             self.config = interface.model.config
 
-    def compute_outputs(self, *args: Any, **kwargs: Any) -> dict[str, Tensor]:
-        """Return all outputs of the graph by name.
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the outputs in the structure of the original module.
 
         Raises:
             UserError: The graph does not take these arguments.
         """
         try:
-            return self.session.run(self._to_feeds(args, kwargs))
+            return self._to_result(self.session.run(self._to_feeds(args, kwargs)))
         except SessionError as error:
             raise UserError(f"ONNX Runtime cannot run a batch: {summarize_error(error)}") from None
-
-    def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the outputs in the structure of the original module."""
-        return self._to_result(self.compute_outputs(*args, **kwargs))

@@ -7,9 +7,12 @@ from typing import Any
 
 from torch import nn
 
+from mlscale.core.data.model_files import MODULE_LIST_FILE
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
-from mlscale.quant.loading.checkpoint import Checkpoint
+from mlscale.quant.loading.checkpoint import Checkpoint, takes_text
+from mlscale.quant.loading.sentence_modules import read_module_list
+from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.keep import resolve_kept_layers
 from mlscale.quant.structure.linears import find_linears
 
@@ -28,7 +31,8 @@ def _find_obstacle(checkpoint: Checkpoint) -> UserError | None:
     name = type(model).__name__
     if checkpoint.module is not None:
         return None
-    if model.can_generate() or is_encoder_decoder(model):
+    # A causal reranker scores a pair in one pass.
+    if (model.can_generate() and checkpoint.sentence_model is None) or is_encoder_decoder(model):
         kind = "generates text" if model.can_generate() else "has a decoder"
         return UserError(
             f"--format onnx does not support {name}, because it {kind}",
@@ -39,6 +43,13 @@ def _find_obstacle(checkpoint: Checkpoint) -> UserError | None:
         return UserError(
             f"--format onnx does not support {name}, because it takes neither text nor images",
             "omit --format onnx, or return the module and its batches from --model-factory",
+        )
+    modules = find_auxiliary_files(checkpoint).get(MODULE_LIST_FILE)
+    if modules and not takes_text(model):
+        names = (entry["type"].rpartition(".")[2] for entry in read_module_list(modules))
+        return UserError(
+            f"--format onnx exports the modules {', '.join(names)} only for a text model",
+            "omit --format onnx",
         )
     return None
 
@@ -60,7 +71,7 @@ def resolve_kept_names(keep: Sequence[str], model: nn.Module, exported: nn.Modul
     Raises:
         UserError: A file is invalid, or a name or pattern matches no layer.
     """
-    prefix = next(f"{name}." for name, module in model.named_modules() if module is exported)
+    prefix = next((f"{name}." for name, part in model.named_modules() if part is exported), "")
     own = [name for names in name_layers(exported).values() for name in names]
     # The probe names the layers within the whole model, and lists its head.
     known = dict.fromkeys(

@@ -25,7 +25,9 @@ from torch import Tensor
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.equivalence import relative_error
 from mlscale.quant.formatting import sanitize_for_display
+from mlscale.quant.loading.sentence_model import Text
 from mlscale.quant.quantize.onnx.graph import FloatGraph, simplify_graph
+from mlscale.quant.quantize.onnx.heads import SentenceHead
 from mlscale.quant.quantize.onnx.interface import ModuleInterface
 from mlscale.quant.quantize.onnx.session import Session, SessionError
 
@@ -89,7 +91,7 @@ def trace_model(
         name: varying[name] if tensor.dim() > 3 else set(range(tensor.dim()))
         for name, tensor in example.items()
     }
-    name = type(interface.model).__name__
+    name = _name_model(interface)
     problem = ""
     hint = f"change that part of forward(), or {alternative}"
     for axes in (candidates, varying) if candidates != varying else (varying,):
@@ -101,6 +103,35 @@ def trace_model(
         except _GraphMismatchError as error:
             problem = str(error)
     raise UserError(f"the float32 ONNX graph of {name} is incorrect: {problem}", hint)
+
+
+def check_sentence_outputs(
+    traced: TracedModel, interface: ModuleInterface, head: SentenceHead, texts: Sequence[Text]
+) -> TracedModel:
+    """Check the graph against `encode` or `predict` of sentence-transformers, in every mode.
+
+    Raises:
+        UserError: The graph differs from the library.
+    """
+    session = Session.from_graph(traced.graph.model)
+    errors = [traced.error]
+    name = head.model.output_name
+    for mode in head.model.modes:
+        features = head.model.preprocess(texts, mode)
+        feeds = {key: features.get(key, features["input_ids"] * 0) for key in interface.example}
+        expected = head.model.encode(texts, mode)
+        try:
+            actual = head.select_rows(session.run(feeds), mode)
+            joined = [{name: torch.cat([x.flatten() for x in rows])} for rows in (actual, expected)]
+            errors.append(_compare_outputs(*joined))
+        except (SessionError, _GraphMismatchError) as error:
+            reason = sanitize_for_display(summarize_error(error), MAX_CAUSE_LENGTH)
+            raise UserError(
+                f"the float32 ONNX graph does not reproduce the {head.model.description} in the "
+                f"mode {mode.name or 'default'!r}: {reason}",
+                "omit --format onnx",
+            ) from None
+    return traced._replace(error=max(errors))
 
 
 def _select_example(interface: ModuleInterface, batches: Sequence[Feeds]) -> Feeds:
@@ -118,6 +149,13 @@ def _select_example(interface: ModuleInterface, batches: Sequence[Feeds]) -> Fee
         if _try_module(interface, resized) is not None:
             example = resized
     return _add_padding(example) if interface.takes_text else example
+
+
+def _name_model(interface: ModuleInterface) -> str:
+    head = interface.head
+    return (
+        head.model.description if isinstance(head, SentenceHead) else type(interface.model).__name__
+    )
 
 
 def _resize(feeds: Feeds, axes: Axes, size: int) -> Feeds:
@@ -183,7 +221,7 @@ def _export(interface: ModuleInterface, example: Feeds, axes: Axes, hint: str) -
             cause = cause.__cause__
             location = _locate_in_model(cause) or location
         raise UserError(
-            f"torch.onnx.export cannot export {type(interface.model).__name__}: "
+            f"torch.onnx.export cannot export {_name_model(interface)}: "
             f"{sanitize_for_display(summarize_error(cause), MAX_CAUSE_LENGTH)}",
             f"it failed at {location}; {hint}" if location else hint,
         ) from None

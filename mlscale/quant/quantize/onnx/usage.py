@@ -10,12 +10,13 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from PIL import Image
 from tokenizers import Tokenizer
+from torch import nn
 
 from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.core.runs.run import Run
@@ -26,16 +27,15 @@ from mlscale.quant.equivalence import relative_error
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.quantize.onnx import examples
 from mlscale.quant.quantize.onnx.examples.image import preprocess
+from mlscale.quant.quantize.onnx.heads import SentenceHead
 from mlscale.quant.quantize.onnx.support import (
     LABELS_FILE,
     PREPROCESSING_FILE,
     TOKENIZER_FILE,
     USAGE_FILE,
 )
+from mlscale.quant.quantize.onnx.tokenization import describe_sentence_preprocessing
 from mlscale.quant.quantize.tasks.images import list_class_labels
-
-if TYPE_CHECKING:
-    from mlscale.quant.quantize.tasks.pooling import Pooling
 
 PREPROCESSING_TOLERANCE = 0.02
 """The libraries' resizing differs from Pillow's by rounding, which is 1% of a noise image."""
@@ -44,30 +44,39 @@ TEST_IMAGE_SHAPES = ((301, 403, 3), (411, 297, 3), (300, 407, 3))
 
 
 def build_usage_files(
-    checkpoint: Checkpoint, data_kind: str, pooling: Pooling | None, run: Run
+    checkpoint: Checkpoint, data_kind: str, head: nn.Module | None, run: Run
 ) -> dict[str, str]:
     """Return the contents of the files by name, given the kind of the calibration data."""
     files: dict[str, Any] = {}
     example = "arrays"
+    library = checkpoint.sentence_model
+    source = library.tokenizer if library else checkpoint.tokenizer
     if data_kind == "images":
         if settings := describe_image_preprocessing(checkpoint):
             files[PREPROCESSING_FILE] = to_json(settings)
             example = "image"
         else:
             run.note(f"{USAGE_FILE} takes arrays, because it cannot reproduce the preprocessing")
-    elif backend := getattr(checkpoint.tokenizer, "backend_tokenizer", None):
+    elif backend := getattr(source, "backend_tokenizer", None):
         tokenizer = Tokenizer.from_str(backend.to_str())
         tokenizer.no_padding()  # these are left from the last call
         tokenizer.no_truncation()
         files[TOKENIZER_FILE] = tokenizer.to_str()
-        files[PREPROCESSING_FILE] = to_json(_describe_tokenization(checkpoint, pooling))
-        example = "text"
+        settings = _describe_tokenization(checkpoint, is_embedding=head is not None)
+        if isinstance(head, SentenceHead):
+            pad_id = settings["padding"]["pad_id"]
+            settings = describe_sentence_preprocessing(head, tokenizer, pad_id)
+        if settings:
+            files[PREPROCESSING_FILE] = to_json(settings)
+            example = "sentences" if library else "text"
+        else:
+            run.note(f"{USAGE_FILE} takes token IDs, because it cannot reproduce the preprocessing")
     elif data_kind != "batches":
         run.note(f"{USAGE_FILE} takes token IDs, because the model has no {TOKENIZER_FILE}")
     if labels := _list_labels(checkpoint):
         files[LABELS_FILE] = to_json(labels)
-    source = Path(examples.__file__).with_name(f"{example}.py").read_text(encoding="utf-8")
-    return files | {USAGE_FILE: source.replace("  # noqa: T201", "")}
+    code = Path(examples.__file__).with_name(f"{example}.py").read_text(encoding="utf-8")
+    return files | {USAGE_FILE: code.replace("  # noqa: T201", "")}
 
 
 def _list_labels(checkpoint: Checkpoint) -> list[str]:
@@ -77,23 +86,21 @@ def _list_labels(checkpoint: Checkpoint) -> list[str]:
     return [label or str(index) for index, label in enumerate(list_class_labels(checkpoint))]
 
 
-def _describe_tokenization(checkpoint: Checkpoint, pooling: Pooling | None) -> dict[str, Any]:
+def _describe_tokenization(checkpoint: Checkpoint, *, is_embedding: bool) -> dict[str, Any]:
     model: Any = checkpoint.model
     tokenizer: Any = checkpoint.tokenizer
     # A decoder's classifier finds the last token by the ID in the model's config.
     ids = (getattr(model.config, "pad_token_id", None), tokenizer.pad_token_id, 0)
     pad_id = next(index for index in ids if index is not None)
     max_length = get_max_length(checkpoint)
-    if pooling is not None and pooling.max_length:
-        max_length = min(max_length, pooling.max_length)
     truncation = {"max_length": max_length, "direction": tokenizer.truncation_side}
     settings = {
         # Padding on the left would shift the positions of the tokens.
         "padding": {"pad_id": pad_id, "direction": "right"},
         "truncation": truncation if max_length < UNLIMITED_CONTEXT_LENGTH else None,
     }
-    if pooling is not None:
-        return settings | {"prompt": pooling.prompt, "lowercase": pooling.is_lowercase}
+    if is_embedding:
+        return settings | {"prompt": "", "lowercase": False}
     return settings
 
 

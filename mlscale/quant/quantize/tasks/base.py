@@ -24,8 +24,7 @@ class TaskModel:
     Args:
         module: Any callable with the module's inputs and outputs. The user's function receives it,
             and the speech and chat tasks call its `generate`.
-        forward: Runs the model on a batch from any device. For an embedding model, it may return
-            the pooled embeddings (B, D) instead of the hidden states.
+        forward: Runs the model on a batch from any device.
         device: The device of `module`.
         dtype: Autocast dtype for calls of `module`.
         on_progress: Receives the work done, the total if it is known, and their unit.

@@ -1,45 +1,78 @@
 """The similarity of an embedding model's outputs, and of the nearest neighbors that they give.
 
-Shape letters: N texts; D features; R rows of a block; K neighbors.
+Shape letters: N texts; D features; Q texts whose neighbors are searched; R rows of a block; K
+neighbors; T vectors of a text.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
+import numpy as np
 import torch
-from torch import Tensor, nn
+from numpy.typing import NDArray
+from torch import Tensor
 from torch.nn import functional as F
 
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
-from mlscale.quant.analysis.forward import make_forward, run_on_device
+from mlscale.core.training.precision import autocast
 from mlscale.quant.calibration.dataset_reader import DatasetReader
+from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
+from mlscale.quant.loading.checkpoint import Checkpoint, takes_text
+from mlscale.quant.loading.sentence_model import TextMode
 from mlscale.quant.quantize.rows import TaskKind, TaskTable
 from mlscale.quant.quantize.tasks.base import EvalTask, TaskModel
 from mlscale.quant.quantize.tasks.changes import compare_with_original
-from mlscale.quant.quantize.tasks.examples import TaskExample, TokenizedExamples, iter_batches
+from mlscale.quant.quantize.tasks.examples import (
+    CHUNK_EXAMPLES,
+    TaskExample,
+    TokenizedExamples,
+    iter_batches,
+)
+from mlscale.quant.quantize.tasks.spool import Spool, iter_chunks
 from mlscale.quant.quantize.tasks.texts import describe_texts, iter_texts
 
-if TYPE_CHECKING:
-    from mlscale.quant.quantize.tasks.pooling import Pooling
-
+MEAN_POOLING = "mean pooling, as the model has no modules.json"
 MAX_NEIGHBORS = 10
 MAX_SIMILARITIES = 2**18
 """The number of similarities that are computed at a time, unless a block has fewer than 64 rows."""
+MAX_MULTI_VECTOR_QUERIES = 256
+"""MaxSim compares every token of a query with every token of every text."""
 
 
-class EmbeddingTask(EvalTask[Tensor]):
+class Embeddings(NamedTuple):
+    """One model's results.
+
+    Attributes:
+        vectors: The embeddings of consecutive chunks of texts: (D,) or (T, D) for each text.
+        neighbors_QK: The indices of the nearest texts.
+    """
+
+    vectors: Spool[list[NDArray[np.float32]]]
+    neighbors_QK: Tensor
+
+
+def is_embedding_model(checkpoint: Checkpoint) -> bool:
+    """Return whether sentence-transformers embeds texts with a model, or it is a text backbone."""
+    model: Any = checkpoint.model
+    if checkpoint.sentence_model is not None:
+        return not checkpoint.sentence_model.is_reranker
+    if checkpoint.module is not None or not takes_text(model) or is_encoder_decoder(model):
+        return False
+    return model.base_model is model or type(model).__name__.endswith("EncoderModel")
+
+
+class EmbeddingTask(EvalTask[Embeddings]):
     """Embeds the distinct texts of a file. Both texts of a pair count.
 
     Args:
         path: A text file with one text per line, or a table.
-        tokenizer: The model's tokenizer.
-        pooling: The model's pooling.
+        checkpoint: Provides the tokenizer, and the modules of sentence-transformers if it has any.
         length: Maximum number of tokens per text.
         columns: Column names given by the user.
     """
@@ -47,11 +80,16 @@ class EmbeddingTask(EvalTask[Tensor]):
     kind: ClassVar[TaskKind] = "embeddings"
 
     def __init__(
-        self, path: Path, tokenizer: Any, pooling: Pooling, length: int, columns: ColumnSelection
+        self, path: Path, checkpoint: Checkpoint, length: int, columns: ColumnSelection
     ) -> None:
-        self._pooling = pooling
+        self._library = library = checkpoint.sentence_model
+        self._length = length
+        self._texts = Spool[str]()
         self._examples = TokenizedExamples()
-        length = min(length, pooling.max_length or length)
+        tokenizer = library.tokenizer if library else checkpoint.tokenizer
+        self._mode = library.modes[0] if library else TextMode("", None, "")
+        if library is not None:
+            length = min(length, library.get_max_length(self._mode))
         reader = DatasetReader(path, columns, held_out=True)
         seen: set[int] = set()
         num_repeated = 0
@@ -60,23 +98,22 @@ class EmbeddingTask(EvalTask[Tensor]):
             nonlocal num_repeated
             for text in (text for row in iter_texts(reader, tokenizer) for text in row):
                 yield text
-                full = pooling.prompt + text.strip()
-                (inputs,) = reader.encode(
-                    [(full.lower() if pooling.is_lowercase else full,)], tokenizer, length
-                )
+                (inputs,) = reader.encode([(self._mode.prompt + text.strip(),)], tokenizer, length)
                 # A repeated text would be its own nearest neighbor, whatever the error.
                 key = hash(tuple(inputs[INPUT_IDS_KEY].tolist()))
                 if key in seen:
                     num_repeated += 1
                     continue
                 seen.add(key)
+                self._texts.append(text)
                 self._examples.append(TaskExample(inputs, label=len(self._examples)))
 
         source = describe_texts(reader, store())
         if not len(self._examples):
             raise UserError(f"{path} has no text", "add one text per line or row")
         self._num_neighbors = min(MAX_NEIGHBORS, len(self._examples) // 4)
-        notes = [*reader.list_notes(), f"--task embeds the texts with {pooling.description}"]
+        method = library.description if library else MEAN_POOLING
+        notes = [*reader.list_notes(), f"--task embeds the texts with {method}"]
         if num_repeated:
             notes.append(f"{path}: skipped {format_count(num_repeated, 'repeated text')}")
         if not self._num_neighbors:
@@ -84,47 +121,100 @@ class EmbeddingTask(EvalTask[Tensor]):
         source["usage"]["neighbors"] = self._num_neighbors
         super().__init__(source, notes, self._examples.batch_tokens)
 
-    @torch.inference_mode()
-    def measure(self, original: TaskModel) -> Tensor:
-        """Return the normalized embeddings (N, D)."""
-        forward = original.forward
-        backbone = getattr(original.module, "base_model", original.module)
-        # The config of all-mpnet-base-v2 names a language modeling head, which it does not use.
-        if isinstance(backbone, nn.Module) and backbone is not original.module:
-            device = torch.device(original.device)
-            forward = run_on_device(make_forward(backbone), device, original.dtype)
-        count = len(self._examples)
-        embeddings_ND = torch.empty(count, 0)
+    def measure(self, original: TaskModel) -> Embeddings:
+        """Embed the texts, keeping the vectors on disk, and find their neighbors."""
+        vectors = Spool[list["NDArray[np.float32]"]]()
         done = 0
-        original.on_progress(0, count, "texts")
-        for batch, indices in iter_batches(self._examples):
-            values = forward(batch.inputs).values.cpu()
-            pooled = self._pooling(values) if values.dim() == 3 else values
-            if not done:
-                embeddings_ND = torch.empty(count, pooled.shape[1])
-            embeddings_ND[indices] = F.normalize(pooled)
-            done += len(indices)
-            original.on_progress(done, count, "texts")
-        return embeddings_ND
+        original.on_progress(0, len(self._texts), "texts")
+        for rows in self._iter_embeddings(original):
+            vectors.append([row.numpy() for row in rows])
+            done += len(rows)
+            original.on_progress(done, len(self._texts), "texts")
+        return Embeddings(vectors, self._find_neighbors(vectors, original))
 
-    def compare(self, before: Tensor, quantized: TaskModel) -> TaskTable:
+    def compare(self, before: Embeddings, quantized: TaskModel) -> TaskTable:
         """Compare each text's two embeddings, and its neighbors among the other texts."""
-        after_ND = self.measure(quantized)
-        cosines_N = 1 - (before - after_ND).square().sum(dim=1).double() / 2  # exact near 1
-        rows = [compare_with_original("cosine similarity", cosines_N.numpy())]
+        after = self.measure(quantized)
+        cosines = [
+            _compute_cosine(torch.tensor(old), torch.tensor(new))
+            for chunks in zip(before.vectors, after.vectors, strict=True)
+            for old, new in zip(*chunks, strict=True)
+        ]
+        rows = [compare_with_original("cosine similarity", np.array(cosines))]
         if self._num_neighbors:
-            old_NK, new_NK = (self._find_neighbors(x, quantized) for x in (before, after_ND))
-            overlaps_N = (old_NK[:, :, None] == new_NK[:, None]).any(dim=2).double().mean(dim=1)
-            rows.append(compare_with_original("neighbor overlap", overlaps_N.numpy()))
+            is_same_QKK = before.neighbors_QK[:, :, None] == after.neighbors_QK[:, None]
+            overlaps_Q = is_same_QKK.any(dim=2).double().mean(dim=1)
+            rows.append(compare_with_original("neighbor overlap", overlaps_Q.numpy()))
         return self.make_table(rows)
 
-    def _find_neighbors(self, embeddings_ND: Tensor, model: TaskModel) -> Tensor:
-        count = len(embeddings_ND)
+    def _iter_embeddings(self, model: TaskModel) -> Iterator[list[Tensor]]:
+        if self._library is not None:
+            for texts in iter_chunks(self._texts, CHUNK_EXAMPLES):
+                yield self._encode(texts, self._mode, model)
+            return
+        for examples in iter_chunks(self._examples, CHUNK_EXAMPLES):
+            means: dict[int, Tensor] = {}
+            for batch, indices in iter_batches(examples):
+                with torch.inference_mode():
+                    means_ND = model.forward(batch.inputs).values.mean(dim=1).cpu()
+                means |= dict(zip(indices, means_ND, strict=True))
+            yield [means[example.label] for example in examples]
+
+    def _encode(self, texts: Sequence[str], mode: TextMode, model: TaskModel) -> list[Tensor]:
+        library: Any = self._library
+        with library.use_backbone(model.module), autocast(model.dtype, torch.device(model.device)):
+            rows: list[Tensor] = library.encode(texts, mode, self._length)
+        return rows
+
+    def _find_neighbors(
+        self, vectors: Spool[list[NDArray[np.float32]]], model: TaskModel
+    ) -> Tensor:
+        """Search with the model's similarity function, or else with the cosine similarity."""
+        if not self._num_neighbors:
+            return torch.empty(0)
+        library = self._library
+        count = len(self._texts)
+        if library is not None and library.is_multi_vector:
+            positions = range(0, count, -(-count // MAX_MULTI_VECTOR_QUERIES))
+            texts = [text for index, text in enumerate(self._texts) if index in positions]
+            mode = next((mode for mode in library.modes if mode.task == "query"), self._mode)
+            queries = self._encode(texts, mode, model)
+            similarities = (
+                library.modules.similarity(queries, list(map(torch.tensor, chunk)))
+                for chunk in vectors
+            )
+            return self._select_neighbors(torch.cat(list(similarities), dim=1), positions)
+
+        # A sparse model has a feature for each token of the vocabulary.
+        is_sparse = library is not None and library.class_name == "SparseEncoder"
+        chunks = (torch.from_numpy(np.stack(chunk)) for chunk in vectors)
+        embeddings_ND = torch.cat([x.to_sparse() if is_sparse else x for x in chunks])
         size = max(64, MAX_SIMILARITIES // count)
-        neighbors_NK = torch.empty(count, self._num_neighbors, dtype=torch.long)
+        neighbors = []
         for start in range(0, count, size):
             model.on_progress(start, count, "texts searched")
-            similarities_RN = embeddings_ND[start : start + size] @ embeddings_ND.T
-            similarities_RN.diagonal(start).fill_(-torch.inf)
-            neighbors_NK[start : start + size] = similarities_RN.topk(self._num_neighbors).indices
-        return neighbors_NK
+            positions = range(count)[start : start + size]
+            queries_RD = embeddings_ND.index_select(0, torch.tensor(positions))
+            if library is None:
+                similarities_RN = queries_RD @ F.normalize(embeddings_ND).T
+            else:
+                similarities_RN = library.modules.similarity(queries_RD, embeddings_ND)
+            neighbors.append(self._select_neighbors(similarities_RN, positions))
+        return torch.cat(neighbors)
+
+    def _select_neighbors(self, similarities_RN: Tensor, positions: range) -> Tensor:
+        """Return the nearest other texts (R, K) of the texts at some positions."""
+        own_R1 = torch.tensor(positions)[:, None]
+        others_RN = similarities_RN.cpu().scatter(1, own_R1, -torch.inf)
+        return others_RN.topk(self._num_neighbors).indices
+
+
+def _compute_cosine(old: Tensor, new: Tensor) -> float:
+    """Return the cosine similarity of two embeddings, or its mean over the vectors of a text."""
+    old_TD, new_TD = (F.normalize(torch.atleast_2d(x).double()) for x in (old, new))
+    if not len(old_TD) or not len(new_TD):  # all tokens are skipped
+        return float(len(old_TD) == len(new_TD))
+    # Token pooling can change the number and the order of the vectors, so pair the nearest ones.
+    cosines_TT = old_TD @ new_TD.T
+    is_unchanged_TT = ~old_TD.any(dim=1)[:, None] & ~new_TD.any(dim=1)  # empty sparse embeddings
+    return float(cosines_TT.masked_fill(is_unchanged_TT, 1).amax(dim=1).mean())

@@ -14,11 +14,10 @@ from mlscale.quant.loading.checkpoint import Checkpoint, takes_text
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.tasks.base import EvalTask
 from mlscale.quant.quantize.tasks.chat import ChatTask, has_answers
-from mlscale.quant.quantize.tasks.embeddings import EmbeddingTask
+from mlscale.quant.quantize.tasks.embeddings import EmbeddingTask, is_embedding_model
 from mlscale.quant.quantize.tasks.function import FunctionTask
 from mlscale.quant.quantize.tasks.images import list_class_labels, read_image_task
 from mlscale.quant.quantize.tasks.metrics import is_function_task
-from mlscale.quant.quantize.tasks.pooling import find_embedding_pooling
 from mlscale.quant.quantize.tasks.speech import SpeechTask, is_speech_recognizer
 from mlscale.quant.quantize.tasks.tables import OWN_FUNCTION_HINT, read_text_task
 
@@ -75,8 +74,12 @@ def _load_text_task(path: Path, config: QuantizeConfig, checkpoint: Checkpoint) 
         )
     columns = select_columns(config)
     length = min(config.seq_len, get_max_length(checkpoint))
-    if (pooling := find_embedding_pooling(checkpoint)) is not None:
-        return EmbeddingTask(path, tokenizer, pooling, length, columns)
-    if is_causal_lm(model) and has_answers(path, tokenizer, columns):
+    if is_embedding_model(checkpoint):
+        return EmbeddingTask(path, checkpoint, length, columns)
+    if (
+        is_causal_lm(model)
+        and not checkpoint.sentence_model
+        and has_answers(path, tokenizer, columns)
+    ):
         return ChatTask(path, checkpoint, config.seq_len, columns)
     return read_text_task(path, checkpoint, length, columns)

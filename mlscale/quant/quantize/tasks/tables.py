@@ -31,6 +31,7 @@ from mlscale.quant.quantize.tasks.labels import (
     parse_score,
 )
 from mlscale.quant.quantize.tasks.predictions import Objective, PredictionTask
+from mlscale.quant.quantize.tasks.rerankers import get_label_config, tokenize_example
 from mlscale.quant.quantize.tasks.tagging import TaggedSentences
 from mlscale.quant.quantize.tasks.texts import (
     describe_texts,
@@ -66,11 +67,11 @@ def read_text_task(
     model: Any = checkpoint.model
     tokenizer: Any = checkpoint.tokenizer
     name = type(model).__name__
-    is_classifier = name.endswith("ForSequenceClassification")
+    is_classifier = name.endswith("ForSequenceClassification") or bool(checkpoint.sentence_model)
     reader = DatasetReader(path, columns, held_out=True, is_labeled=is_classifier)
     objective: Objective = "language modeling"
     if is_classifier:
-        objective = _get_classifier_objective(model.config)
+        objective = _get_classifier_objective(get_label_config(checkpoint))
         rows = _iter_classified(path, reader, checkpoint, length)
     elif name.endswith("ForTokenClassification"):
         sentences = TaggedSentences(reader, model.config)
@@ -156,8 +157,7 @@ def _iter_classified(
     path: Path, reader: DatasetReader, checkpoint: Checkpoint, length: int
 ) -> Rows:
     """Yield texts or sentence pairs, with their labels."""
-    model: Any = checkpoint.model
-    config = model.config
+    config = get_label_config(checkpoint)
     scores: set[float] = set()
     for texts, value, where, _ in iter_labeled_texts(reader, config, is_tagging=False):
         label: Any
@@ -169,7 +169,7 @@ def _iter_classified(
                 label = parse_score(text) if config.num_labels == 1 else parse_class(text, config)
         if isinstance(label, float) and len(scores) < 2:
             scores.add(label)
-        (inputs,) = reader.encode([texts], checkpoint.tokenizer, length)
+        inputs = tokenize_example(texts, reader, checkpoint, length)
         yield texts, TaskExample(inputs, label, texts=texts)
     if len(scores) == 1:
         raise UserError(f"{path}: all labels are equal, so their correlation is undefined")

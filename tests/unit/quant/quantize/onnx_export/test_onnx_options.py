@@ -4,12 +4,10 @@ import importlib.util
 from pathlib import Path
 
 import pytest
-import torch
 
 from mlscale.core.errors import UserError
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.onnx.format import OnnxFormat
-from mlscale.quant.quantize.tasks.pooling import POOLING_MODES, Pooling
 from mlscale.quant.quantize.terminal import summarize_export
 
 
@@ -43,13 +41,3 @@ def test_other_formats_mention_onnx_for_an_encoder(name, is_mentioned, run_quant
     result, _ = run_quantize(name, format="mlscale")
     lines = summarize_export(result.protocol, result.tables)
     assert any("--format onnx" in line for line in lines) == is_mentioned
-
-
-@pytest.mark.parametrize("mode", POOLING_MODES)
-@pytest.mark.parametrize("tokens", [slice(0, 3), slice(2, 5)], ids=["right", "left"])
-def test_pooling_ignores_padding(mode, tokens):
-    hidden_BND = torch.randn(2, 5, 4)
-    mask_BN = torch.zeros(2, 5, dtype=torch.long)
-    mask_BN[:, tokens] = 1
-    pooling = Pooling(modes=(mode,))
-    torch.testing.assert_close(pooling(hidden_BND, mask_BN), pooling(hidden_BND[:, tokens]))
