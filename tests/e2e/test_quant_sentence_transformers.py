@@ -28,7 +28,6 @@ REFUSED = {
     "inference_free": "Router",
     ("token_pooling", "onnx"): "HierarchicalTokenPooling",
     ("t5", "mlscale"): "Transformer.*T5EncoderModel",
-    ("decoder", "gguf"): "Dense",
     ("unused_head", "gguf"): "max",
     ("causal_reranker", "gguf"): "LogitScore",
 }
@@ -128,7 +127,8 @@ def check_export(export_format, model_class, ckpt, texts, tolerance, **options):
         actual, expected = exported(inputs, mode), run_library(original, inputs, mode)
         assert is_clustered or 0 < compute_error(actual, expected) < tolerance, mode
 
-    actual, expected = exported(inputs, None), run_library(original, inputs, None)
+    mode = "document" if model_class is MultiVectorEncoder else None
+    actual, expected = exported(inputs, mode), run_library(original, inputs, mode)
     table = result.tables["task"]
     if labels is None and not is_clustered:
         pairs = zip(map(torch.tensor, actual), map(torch.tensor, expected), strict=True)
@@ -140,7 +140,10 @@ def check_export(export_format, model_class, ckpt, texts, tolerance, **options):
         assert table["before"] == pytest.approx(np.corrcoef(join(expected), labels)[0, 1], abs=1e-4)
     elif labels:
         assert table["before"] == pytest.approx(np.mean(np.argmax(expected, axis=1) == labels))
-    if export_format != "onnx":
+    if export_format == "onnx" and labels is None:  # the held-out error is that of the embeddings
+        reported = 10 ** (-result.tables["model"]["hidden_sqnr_db"] / 20)
+        assert compute_error(actual, expected) < 3 * reported
+    elif export_format != "onnx":
         row = result.tables["verification"]["loaders"][-1]
         assert (row["loader"], row["status"]) == ("sentence-transformers", "passed")
     return result
@@ -150,8 +153,8 @@ def check_export(export_format, model_class, ckpt, texts, tolerance, **options):
 def test_export_matches_the_library_or_is_refused(case, export_format, tmp_path):
     model_class = save_case(case, tmp_path / "ckpt")
     reason = REFUSED.get(case) or REFUSED.get((case, export_format))
-    if reason or export_format == "gguf":  # GGUF has none of the remaining architectures
-        with pytest.raises(UserError, match=reason or "(?i)bert|t5"):
+    if reason or export_format == "gguf":  # GGUF holds none of these models
+        with pytest.raises(UserError, match=reason or "GGUF"):
             quantize(export_format)
         assert not Path("run/model").exists()
     else:

@@ -45,10 +45,15 @@ def save_bert(directory: Path, class_name: str, **settings: Any) -> Any:
 def add_pooling(directory: Path, mode: str) -> None:
     """Make a checkpoint a sentence-transformers model with normalized embeddings."""
     names = {"Transformer": "", "Pooling": "1_Pooling", "Normalize": "2_Normalize"}
-    modules = [{"type": f"models.{kind}", "path": path} for kind, path in names.items()]
+    modules = [
+        {"type": f"sentence_transformers.models.{kind}", "path": path}
+        for kind, path in names.items()
+    ]
     (directory / "modules.json").write_text(json.dumps(modules))
     (directory / "1_Pooling").mkdir()
-    (directory / "1_Pooling" / "config.json").write_text(json.dumps({"pooling_mode": mode}))
+    (directory / "1_Pooling" / "config.json").write_text(
+        json.dumps({"embedding_dimension": 32, "pooling_mode": mode})
+    )
 
 
 def save_image_model(directory: Path, architecture: str) -> Any:

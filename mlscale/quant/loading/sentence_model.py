@@ -53,6 +53,7 @@ class SentenceModel:
     Attributes:
         backbone: The Transformers model in the first module.
         output_name: The name of what `encode` returns.
+        float_layers: The layers that the library can only load unquantized.
         modes: The modes that the model supports. The first is the main one.
 
     Raises:
@@ -74,6 +75,10 @@ class SentenceModel:
         self.output_name = OUTPUT_NAMES.get(self.class_name, EMBEDDING_OUTPUT)
         self.is_reranker = self.class_name == "CrossEncoder"
         self.is_multi_vector = self.class_name == "MultiVectorEncoder"
+        kept = modules.keep_in_fp32_modules if self.is_reranker else []
+        self.float_layers = [modules.get_submodule(name) for name in kept]
+        if kept:  # this restores their class
+            modules.set_keep_in_fp32_modules([])
         self.modes = self._list_modes()
 
     @property
@@ -85,6 +90,10 @@ class SentenceModel:
     def description(self) -> str:
         """The class and its modules."""
         return f"{self.class_name} ({', '.join(self.module_names)})"
+
+    def find_mode(self, task: str) -> TextMode:
+        """Return the mode of one of `TASKS`, or the main mode if the model does not support it."""
+        return next((mode for mode in self.modes if mode.task == task), self.modes[0])
 
     def get_query_expansion(self, mode: TextMode) -> Mapping[str, Any] | None:
         """Return how ColBERT pads a query: its `length`, its `token`, and whether to `attend`.
@@ -178,13 +187,12 @@ class SentenceModel:
         """
         from transformers import PreTrainedModel
 
-        original = self.modules[0].model
         if not isinstance(backbone, PreTrainedModel):
             self.modules[0].model = backbone
         try:
             yield
         finally:
-            self.modules[0].model = original
+            self.modules[0].model = self.backbone
 
     def list_later_modules(self) -> list[nn.Module]:
         """Return the modules after the backbone's."""

@@ -67,15 +67,11 @@ def build_sentence_modules(files: Mapping[str, Path], model: Any, *, trust: bool
                 shutil.copyfile(path, directory / file)
             model.config.to_json_file(directory / "config.json")
         class_name = _read_class_name(files)
-        # The model is in float32 anyway, and this option would replace some of its layers.
-        options: dict[str, Any] = (
-            {"keep_in_fp32_modules": []} if class_name == "CrossEncoder" else {}
-        )
 
         def build(count: int) -> Any:
             (directory / MODULE_LIST_FILE).write_text(json.dumps(entries[:count]), encoding="utf-8")
             with _provide_backbone(model):
-                return load_sentence_modules(class_name, directory, trust=trust, **options)
+                return load_sentence_modules(class_name, directory, trust=trust)
 
         try:
             return build(len(entries))

@@ -138,8 +138,11 @@ def _select_supported_layers(
 ) -> tuple[list[LinearRef], list[str], list[SkippedLayer]]:
     """Return the layers to quantize, the names of all others, and those that failed a check."""
     run = requested.run
+    keep = list(requested.config.keep)
+    if (library := requested.checkpoint.sentence_model) is not None:
+        keep += [name for name, x in prober.linears.items() if x.module in library.float_layers]
     layers, kept, skipped = select_layers(
-        prober, requested.config.keep, find_irreplaceable_layers(prober, reference), run
+        prober, keep, find_irreplaceable_layers(prober, reference), run
     )
     report_skipped_layers(skipped, run)
     for reason, weights in prober.coverage.group_unsupported().items():

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.sentence_model import EMBEDDING_OUTPUT, SentenceModel, TextMode
@@ -57,6 +58,7 @@ class SentenceHead(nn.Module):
         layers = list(self.layers.modules())
         reads_prompt = any(not getattr(layer, "include_prompt", True) for layer in layers)
         reads_task = "task" in model.modules.get_model_kwargs()
+        self._splade = [layer for layer in layers if type(layer).__name__ == "SpladePooling"]
         first_modes: dict[Any, TextMode] = {}
         self.prefixes: dict[TextMode, str] = {}
         for mode in model.modes:
@@ -79,13 +81,12 @@ class SentenceHead(nn.Module):
         """Return the outputs of all modes by name."""
         outputs = {}
         finished = _FinishedBackbone(self.model.backbone.config, result)
-        with self.model.use_backbone(finished), _unroll_splade(self.layers):
+        with self.model.use_backbone(finished), _unroll_splade(self._splade), _ExportableIsin():
             for mode in self._traced_modes:
                 values, mask_BN = self.model.compute({**feeds, **self.constants[mode]}, mode)
-                # An output of a graph cannot be the same value as another one.
-                outputs[self.prefixes[mode] + self.model.output_name] = values.clone()
+                outputs[self.prefixes[mode] + self.model.output_name] = values
                 if self.model.is_multi_vector:
-                    outputs[self.prefixes[mode] + MASK_OUTPUT] = mask_BN.clone()
+                    outputs[self.prefixes[mode] + MASK_OUTPUT] = mask_BN
         return outputs
 
     def select_rows(self, outputs: Mapping[str, Tensor], mode: TextMode) -> list[Tensor]:
@@ -129,9 +130,8 @@ def _check_modules(layers: nn.Module) -> None:
 
 
 @contextlib.contextmanager
-def _unroll_splade(layers: nn.Module) -> Iterator[None]:
+def _unroll_splade(layers: Sequence[nn.Module]) -> Iterator[None]:
     """Give `SpladePooling` one token per example, as its loop would fix the sequence length."""
-    from sentence_transformers.sparse_encoder.modules import SpladePooling
 
     def pool(layer: Any, features: dict[str, Any]) -> dict[str, Any]:
         logits_BNV = features["token_embeddings"]
@@ -139,13 +139,23 @@ def _unroll_splade(layers: nn.Module) -> Iterator[None]:
             "token_embeddings": logits_BNV.flatten(0, 1)[:, None],
             "attention_mask": features["attention_mask"].flatten()[:, None],
         }
-        weights_BNV = SpladePooling.forward(layer, tokens)[EMBEDDING_OUTPUT].view_as(logits_BNV)
+        weights_BNV = type(layer).forward(layer, tokens)[EMBEDDING_OUTPUT].view_as(logits_BNV)
         is_max = layer.pooling_strategy == "max"
         return features | {EMBEDDING_OUTPUT: weights_BNV.amax(1) if is_max else weights_BNV.sum(1)}
 
     with contextlib.ExitStack() as stack:
-        for layer in layers.modules():
-            if type(layer) is SpladePooling:
-                vars(layer)["forward"] = functools.partial(pool, layer)
-                stack.callback(delattr, layer, "forward")
+        for layer in layers:
+            vars(layer)["forward"] = functools.partial(pool, layer)
+            stack.callback(delattr, layer, "forward")
         yield
+
+
+class _ExportableIsin(TorchFunctionMode):
+    """Replaces the `torch.isin` of `MultiVectorMask`, which sorts with an operator ONNX lacks."""
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        if func is torch.isin and not kwargs:
+            return (args[0][..., None] == args[1]).any(dim=-1)
+        return func(*args, **(kwargs or {}))

@@ -120,7 +120,11 @@ class ModuleInterface(nn.Module):
         outputs = self._list_outputs(result)
         if self.head is not None:
             outputs |= self.head(result, feeds)
-        return tuple(outputs[name] for name in self.output_names)
+        selected: list[Tensor] = []
+        for tensor in map(outputs.__getitem__, self.output_names):
+            # The exporter gives a tensor only one name, e.g. the last of `hidden_states`.
+            selected.append(tensor.clone() if any(tensor is x for x in selected) else tensor)
+        return tuple(selected)
 
     @torch.no_grad()
     def run(self, feeds: Feeds) -> dict[str, Tensor]:

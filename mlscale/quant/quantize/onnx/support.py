@@ -44,8 +44,9 @@ def _find_obstacle(checkpoint: Checkpoint) -> UserError | None:
             f"--format onnx does not support {name}, because it takes neither text nor images",
             "omit --format onnx, or return the module and its batches from --model-factory",
         )
-    modules = find_auxiliary_files(checkpoint).get(MODULE_LIST_FILE)
-    if modules and not takes_text(model):
+    if not takes_text(model) and (
+        modules := find_auxiliary_files(checkpoint).get(MODULE_LIST_FILE)
+    ):
         names = (entry["type"].rpartition(".")[2] for entry in read_module_list(modules))
         return UserError(
             f"--format onnx exports the modules {', '.join(names)} only for a text model",

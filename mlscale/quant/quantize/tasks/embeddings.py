@@ -12,7 +12,6 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional as F
 
@@ -53,7 +52,7 @@ class Embeddings(NamedTuple):
         neighbors_QK: The indices of the nearest texts.
     """
 
-    vectors: Spool[list[NDArray[np.float32]]]
+    vectors: Spool[list[Tensor]]
     neighbors_QK: Tensor
 
 
@@ -89,6 +88,8 @@ class EmbeddingTask(EvalTask[Embeddings]):
         tokenizer = library.tokenizer if library else checkpoint.tokenizer
         self._mode = library.modes[0] if library else TextMode("", None, "")
         if library is not None:
+            if library.is_multi_vector:
+                self._mode = library.find_mode("document")
             length = min(length, library.get_max_length(self._mode))
         reader = DatasetReader(path, columns, held_out=True)
         seen: set[int] = set()
@@ -123,11 +124,13 @@ class EmbeddingTask(EvalTask[Embeddings]):
 
     def measure(self, original: TaskModel) -> Embeddings:
         """Embed the texts, keeping the vectors on disk, and find their neighbors."""
-        vectors = Spool[list["NDArray[np.float32]"]]()
+        vectors = Spool[list[Tensor]]()
+        is_sparse = self._library is not None and self._library.class_name == "SparseEncoder"
         done = 0
         original.on_progress(0, len(self._texts), "texts")
         for rows in self._iter_embeddings(original):
-            vectors.append([row.numpy() for row in rows])
+            # A view would be stored with its whole batch.
+            vectors.append([row.to_sparse() if is_sparse else row.clone() for row in rows])
             done += len(rows)
             original.on_progress(done, len(self._texts), "texts")
         return Embeddings(vectors, self._find_neighbors(vectors, original))
@@ -136,7 +139,7 @@ class EmbeddingTask(EvalTask[Embeddings]):
         """Compare each text's two embeddings, and its neighbors among the other texts."""
         after = self.measure(quantized)
         cosines = [
-            _compute_cosine(torch.tensor(old), torch.tensor(new))
+            _compute_cosine(old.to_dense(), new.to_dense())
             for chunks in zip(before.vectors, after.vectors, strict=True)
             for old, new in zip(*chunks, strict=True)
         ]
@@ -166,9 +169,7 @@ class EmbeddingTask(EvalTask[Embeddings]):
             rows: list[Tensor] = library.encode(texts, mode, self._length)
         return rows
 
-    def _find_neighbors(
-        self, vectors: Spool[list[NDArray[np.float32]]], model: TaskModel
-    ) -> Tensor:
+    def _find_neighbors(self, vectors: Spool[list[Tensor]], model: TaskModel) -> Tensor:
         """Search with the model's similarity function, or else with the cosine similarity."""
         if not self._num_neighbors:
             return torch.empty(0)
@@ -177,18 +178,11 @@ class EmbeddingTask(EvalTask[Embeddings]):
         if library is not None and library.is_multi_vector:
             positions = range(0, count, -(-count // MAX_MULTI_VECTOR_QUERIES))
             texts = [text for index, text in enumerate(self._texts) if index in positions]
-            mode = next((mode for mode in library.modes if mode.task == "query"), self._mode)
-            queries = self._encode(texts, mode, model)
-            similarities = (
-                library.modules.similarity(queries, list(map(torch.tensor, chunk)))
-                for chunk in vectors
-            )
+            queries = self._encode(texts, library.find_mode("query"), model)
+            similarities = (library.modules.similarity(queries, chunk) for chunk in vectors)
             return self._select_neighbors(torch.cat(list(similarities), dim=1), positions)
 
-        # A sparse model has a feature for each token of the vocabulary.
-        is_sparse = library is not None and library.class_name == "SparseEncoder"
-        chunks = (torch.from_numpy(np.stack(chunk)) for chunk in vectors)
-        embeddings_ND = torch.cat([x.to_sparse() if is_sparse else x for x in chunks])
+        embeddings_ND = torch.cat([torch.stack(chunk) for chunk in vectors])
         size = max(64, MAX_SIMILARITIES // count)
         neighbors = []
         for start in range(0, count, size):

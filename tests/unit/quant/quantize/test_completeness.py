@@ -30,8 +30,6 @@ def test_export_keeps_files_and_dtype(make_model, run_quantize, tmp_path):
     files = {
         "chat_template.jinja": "default",
         "additional_chat_templates/tool_use.jinja": "tools",
-        "modules.json": json.dumps([{"path": ""}, {"path": "1_Pooling"}]),
-        "1_Pooling/config.json": "{}",
         "LICENSE": "terms",
     }
     write_files(tmp_path / "llama", files | {"optimizer.pt": ""})

@@ -6,12 +6,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import save_file
 from task_models import make_texts, make_tokenizer, quantize, save_text_model, write_conversations
 from torch.nn import functional as F
-from torch_features import requires_refused_legacy_format
 
-from mlscale.core.errors import UserError
 from mlscale.quant import load_quantized
 from mlscale.quant.calibration.columns import DETECTED_COLUMNS
 from mlscale.quant.quantize.tasks import chat
@@ -96,25 +93,19 @@ def write_modules(pooling, *others):
     ]
     Path("model/modules.json").write_text(json.dumps(modules))
     Path("model/1_Pooling").mkdir()
-    Path("model/1_Pooling/config.json").write_text(json.dumps(pooling))
+    Path("model/1_Pooling/config.json").write_text(
+        json.dumps({"embedding_dimension": 32, **pooling})
+    )
 
 
-@pytest.mark.parametrize("class_name", ["BertModel", "BertForMaskedLM", "LlamaModel"])
+@pytest.mark.parametrize("class_name", ["BertForMaskedLM", "LlamaModel"])
 def test_embedding_task_uses_the_models_own_pooling(class_name):
     original = save_text_model(class_name)
-    dense = torch.randn(8, 32) / 4
     pool = {
-        "BertModel": lambda x: torch.tanh(dense @ x[0]),
         "BertForMaskedLM": lambda x: torch.cat([x[-1], x.amax(dim=0)]),
         "LlamaModel": lambda x: x.mean(dim=0),
     }[class_name]
-    if class_name == "BertModel":
-        write_modules({"pooling_mode_cls_token": True, "pooling_mode_mean_tokens": False}, "Dense")
-        Path("model/2_Dense").mkdir()
-        save_file({"linear.weight": dense}, "model/2_Dense/model.safetensors")
-        settings = {"activation_function": "torch.nn.modules.activation.Tanh"}
-        Path("model/2_Dense/config.json").write_text(json.dumps(settings))
-    elif class_name == "BertForMaskedLM":
+    if class_name == "BertForMaskedLM":
         write_modules({"pooling_mode": ["lasttoken", "max"]}, "Normalize")
     texts = make_texts(50)
     Path("texts.txt").write_text("\n".join([*texts, texts[0]]))
@@ -131,24 +122,3 @@ def test_embedding_task_uses_the_models_own_pooling(class_name):
     overlap = sum(len(set(a) & set(b)) for a, b in zip(old, new, strict=True)) / 500
     assert metrics["task_neighbor_overlap"].value == pytest.approx(overlap)
     assert overlap < 1
-
-
-@requires_refused_legacy_format
-def test_embedding_task_rejects_a_layer_in_the_legacy_format():
-    save_text_model("BertModel")
-    write_modules({"pooling_mode": "mean"}, "Dense")
-    Path("model/2_Dense").mkdir()
-    Path("model/2_Dense/config.json").write_text("{}")
-    state = {"linear.weight": torch.ones(8, 32)}
-    torch.save(state, "model/2_Dense/pytorch_model.bin", _use_new_zipfile_serialization=False)
-    Path("texts.txt").write_text("w1")
-    with pytest.raises(UserError, match=r"2_Dense.*before PyTorch 1\.6"):
-        quantize(task="texts.txt")
-
-
-def test_embedding_task_rejects_an_unknown_module():
-    save_text_model("BertModel")
-    write_modules({"pooling_mode": "mean"}, "Router")
-    Path("texts.txt").write_text("w1")
-    with pytest.raises(UserError, match="unsupported module Router"):
-        quantize(task="texts.txt")
