@@ -6,6 +6,7 @@ Shape letters: B examples; N positions; D features.
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -54,6 +55,7 @@ class SentenceModel:
         backbone: The Transformers model in the first module.
         output_name: The name of what `encode` returns.
         float_layers: The layers that the library can only load unquantized.
+        word: A short text that has a token.
         modes: The modes that the model supports. The first is the main one.
 
     Raises:
@@ -75,6 +77,7 @@ class SentenceModel:
         self.output_name = OUTPUT_NAMES.get(self.class_name, EMBEDDING_OUTPUT)
         self.is_reranker = self.class_name == "CrossEncoder"
         self.is_multi_vector = self.class_name == "MultiVectorEncoder"
+        self.word = _find_word(self.tokenizer)
         kept = modules.keep_in_fp32_modules if self.is_reranker else []
         self.float_layers = [modules.get_submodule(name) for name in kept]
         if kept:  # this restores their class
@@ -144,7 +147,7 @@ class SentenceModel:
 
     def list_constants(self, mode: TextMode) -> dict[str, Any]:
         """Return the features that do not depend on the text, such as the prompt's length."""
-        features = self.preprocess(self.make_inputs(["a"]), mode)
+        features = self.preprocess(self.make_inputs([self.word]), mode)
         return {name: value for name, value in features.items() if not isinstance(value, Tensor)}
 
     def compute(self, features: Mapping[str, Any], mode: TextMode) -> tuple[Tensor, Tensor]:
@@ -221,7 +224,7 @@ class SentenceModel:
                 running.append(self.module_names[0])
                 try:
                     if not modes or "Router" in self.module_names:  # a pass may read from disk
-                        self.encode(self.make_inputs(["a"]), mode)
+                        self.encode(self.make_inputs([self.word]), mode)
                     modes.append(mode)
                 except Exception as error:  # noqa: BLE001 - a module can raise anything
                     cause = sanitize_for_display(summarize_error(error), MAX_CAUSE_LENGTH)
@@ -232,3 +235,10 @@ class SentenceModel:
                 "check that sentence-transformers runs the checkpoint",
             )
         return modes
+
+
+def _find_word(tokenizer: Any) -> str:
+    """Return "a", or an entry of the vocabulary if the tokenizer drops that."""
+    entries = (tokenizer.decode([i], skip_special_tokens=True) for i in range(len(tokenizer)))
+    words = itertools.chain(["a"], entries)
+    return next((word for word in words if tokenizer.tokenize(word)), "a")

@@ -200,7 +200,7 @@ def _provide_backbone(model: Any) -> Iterator[None]:
         if part := next((part for part in model.modules() if type(part) is cls), None):
             return part
         # T5EncoderModel is no submodule of T5Model, but it consists of some.
-        with torch.device("meta"):
+        with disable_hub_kernels(), torch.device("meta"):
             part = cls(copy.deepcopy(config or model.config))
         for name, _ in list(part.named_children()):
             if not isinstance(child := getattr(model, name, None), torch.nn.Module):

@@ -30,8 +30,6 @@ from mlscale.quant.quantize.verify import verify_export
 from mlscale.quant.runtime.save import SENTENCE_MODULES_ATTRIBUTE, find_auto_classes
 
 LOADER_NAME = "sentence-transformers"
-TEST_TEXTS = ("  The Café's PRICES (in 2020): $3.50, or more?\n", "a")
-"""They reveal lowercasing, stripping, skipped punctuation, padding and query expansion."""
 MAX_TEST_TOKENS = 24
 AUTO_CLASSES = frozenset(
     f"AutoModel{head}" for head in ("", "ForMaskedLM", "ForCausalLM", "ForSequenceClassification")
@@ -84,10 +82,17 @@ def make_sentence_forward(
     return forward
 
 
+def list_test_texts(model: SentenceModel) -> list[str]:
+    """Return texts that reveal lowercasing, stripping, skipped punctuation and query expansion."""
+    return [f"  The Café's PRICES (in 2020): $3.50, or more? {model.word}\n", model.word]
+
+
 def make_test_inputs(model: SentenceModel, inputs: ModelInputs) -> list[Text]:
-    """Return `TEST_TEXTS` and the start of a batch's first text, as the model's inputs."""
-    ids_N = inputs[INPUT_IDS_KEY][0, :MAX_TEST_TOKENS]
-    return model.make_inputs([model.tokenizer.decode(ids_N, skip_special_tokens=True), *TEST_TEXTS])
+    """Return the test texts and the start of a batch's first text, as the model's inputs."""
+    text = model.tokenizer.decode(
+        inputs[INPUT_IDS_KEY][0, :MAX_TEST_TOKENS], skip_special_tokens=True
+    )
+    return model.make_inputs([f"{text} {model.word}", *list_test_texts(model)])
 
 
 def check_remote_code(model: SentenceModel) -> None:

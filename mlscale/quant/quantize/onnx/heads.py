@@ -69,7 +69,9 @@ class SentenceHead(nn.Module):
 
     def adapt_arguments(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Make the arguments of the backbone's call those that the library passes."""
-        features = self.model.preprocess(self.model.make_inputs(["a"]), self.model.modes[0])
+        features = self.model.preprocess(
+            self.model.make_inputs([self.model.word]), self.model.modes[0]
+        )
         adapted = dict(arguments)
         if self.model.is_reranker and "token_type_ids" not in features:
             adapted.pop("token_type_ids", None)

@@ -11,7 +11,7 @@ from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.quant.loading.sentence_model import SentenceModel, TextMode
 from mlscale.quant.quantize.onnx.examples.sentences import tokenize
 from mlscale.quant.quantize.onnx.heads import MASK_OUTPUT, SentenceHead
-from mlscale.quant.quantize.sentence_export import TEST_TEXTS
+from mlscale.quant.quantize.sentence_export import list_test_texts
 
 PLACEHOLDER = "\ue000"
 """A character for private use, which marks the place of a text in a chat template."""
@@ -36,8 +36,8 @@ def describe_sentence_preprocessing(
             "padding": {"pad_id": pad_id, "direction": direction},
             "outputs": [head.prefixes[mode] + name for name in names],
         }
-        long_text = " ".join(map(str, range(_get_test_length(model, mode))))
-        for text in model.make_inputs([*TEST_TEXTS, long_text]):
+        long_text = " ".join(f"{model.word} {i}" for i in range(_get_test_length(model, mode)))
+        for text in model.make_inputs([*list_test_texts(model), long_text]):
             expected = model.preprocess([text], mode)
             actual = tokenize(tokenizer, [text], settings)
             if any(x.tolist() != expected[k].tolist() for k, x in actual.items() if k in expected):

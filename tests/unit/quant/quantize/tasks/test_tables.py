@@ -39,7 +39,11 @@ def make_checkpoint(model: Any, path: Path) -> Any:
     plain.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=plain, unk_token="w3")
     return SimpleNamespace(
-        model=model, tokenizer=tokenizer, path=path, config=model.config.to_dict()
+        model=model,
+        tokenizer=tokenizer,
+        path=path,
+        config=model.config.to_dict(),
+        sentence_model=None,
     )
 
 
