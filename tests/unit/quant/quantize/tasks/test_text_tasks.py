@@ -88,7 +88,11 @@ def test_chat_task_scores_answers_and_compares_greedy_ones(monkeypatch):
 def write_modules(pooling, *others):
     kinds = ["Transformer", "Pooling", *others]
     modules = [
-        {"path": f"{index}_{kind}" if index else "", "type": f"sentence_transformers.models.{kind}"}
+        {
+            "name": kind,
+            "path": f"{index}_{kind}" if index else "",
+            "type": f"sentence_transformers.models.{kind}",
+        }
         for index, kind in enumerate(kinds)
     ]
     Path("model/modules.json").write_text(json.dumps(modules))
