@@ -119,7 +119,9 @@ class SentenceModel:
 
     def make_inputs(self, texts: Sequence[str]) -> list[Text]:
         """Return some texts as the model's inputs, which are pairs for a reranker."""
-        return list(zip(texts[::-1], texts, strict=True) if self.is_reranker else texts)
+        if self.is_reranker:
+            return list(zip(texts[::-1], texts, strict=True))
+        return list(texts)
 
     def preprocess(
         self, texts: Sequence[Text], mode: TextMode, max_length: int | None = None
@@ -215,7 +217,7 @@ class SentenceModel:
         candidates += [TextMode(x, x if x in tasks else None, prompts[x]) for x in names]
         modes = []
         failures = []
-        running = []
+        running: list[str] = []
         with contextlib.ExitStack() as hooks:
             for module, name in zip(self.modules, self.module_names, strict=True):
                 hook = module.register_forward_pre_hook(lambda *_, name=name: running.append(name))
