@@ -29,7 +29,7 @@ TAGS = ["O", "B-PER", "I-PER", "B-LOC", "I-LOC"]
 def read_task(path, head, names, **settings):
     model = type(f"BertFor{head}Classification", (), {})()
     model.config = hf.BertConfig(id2label=dict(enumerate(names)), **settings)
-    checkpoint = SimpleNamespace(model=model, tokenizer=TOKENIZER)
+    checkpoint = SimpleNamespace(sentence_model=None, model=model, tokenizer=TOKENIZER)
     return read_text_task(Path(path), checkpoint, 64, DETECTED_COLUMNS)
 
 
