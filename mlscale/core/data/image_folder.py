@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from PIL import Image
 
 IMAGE_SUFFIXES = frozenset({".jpg", ".jpeg", ".png", ".bmp", ".webp", ".ppm"})
+TIFF_BITS_PER_SAMPLE = 258
+TIFF_SAMPLE_FORMAT = 339
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -129,6 +131,30 @@ def read_rgb_image(image: Path | IO[bytes] | Image.Image, name: str = "") -> Ima
     try:
         with nullcontext(image) if isinstance(image, Image.Image) else Image.open(image) as opened:
             opened.load()
-            return opened if opened.mode == "RGB" and opened is not image else opened.convert("RGB")
+            is_ready = opened.mode == "RGB" and opened is not image
+            return opened if is_ready else convert_to_rgb(opened)
     except (OSError, UnidentifiedImageError, SyntaxError, ValueError) as error:
         raise UserError(f"{name or image} cannot be read as an image: {error}") from error
+
+
+def convert_to_rgb(image: Image.Image) -> Image.Image:
+    """Convert an image to 8-bit RGB, scaling the full range of a 16-bit image to [0, 255].
+
+    Pillow scales 16-bit color images as it decodes them, but would clip grayscale images at 255.
+
+    Raises:
+        ValueError: The image has 32-bit integers or floats.
+    """
+    from PIL import Image
+
+    if image.mode not in ("I", "F") and not image.mode.startswith("I;16"):
+        return image.convert("RGB")
+    tags = getattr(image, "tag_v2", {})
+    (num_bits,) = tags.get(TIFF_BITS_PER_SAMPLE, (16,))
+    if image.mode == "F" or num_bits > 16:
+        raise ValueError("its 32-bit values have no defined range; save it with 8 or 16 bits")
+    values = np.asarray(image, np.float32)
+    if tags.get(TIFF_SAMPLE_FORMAT) == (2,):  # signed integers
+        values = values + 2 ** (num_bits - 1)
+    gray = np.rint(values * 255 / (2**num_bits - 1)).clip(0, 255).astype(np.uint8)
+    return Image.fromarray(gray).convert("RGB")

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from mlscale.core.data.image_folder import IMAGE_SUFFIXES
+from mlscale.core.data.image_folder import IMAGE_SUFFIXES, convert_to_rgb
 from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
@@ -213,7 +213,8 @@ def read_image(path: Path) -> ImageArray:
                     f"{MAX_IMAGE_PIXELS:,}",
                     "downscale the image; models use only a few hundred pixels per side",
                 )
-            return np.asarray(ImageOps.exif_transpose(opened).convert("RGB"))
+            ImageOps.exif_transpose(opened, in_place=True)  # a copy would lack the TIFF tags
+            return np.asarray(convert_to_rgb(opened))
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
         raise UserError(f"{path} cannot be read as an image: {summarize_error(error)}") from None
 

@@ -16,11 +16,29 @@ import onnxruntime
 from PIL import Image, ImageOps
 
 DIRECTORY = Path(__file__).parent
+TIFF_BITS_PER_SAMPLE = 258
+TIFF_SAMPLE_FORMAT = 339
+
+
+def convert_to_rgb(image: Image.Image) -> Image.Image:
+    """Convert an image to 8-bit RGB. Pillow alone would clip 16-bit grayscale values at 255."""
+    if image.mode not in ("I", "F") and not image.mode.startswith("I;16"):
+        return image.convert("RGB")
+    tags = getattr(image, "tag_v2", {})
+    (num_bits,) = tags.get(TIFF_BITS_PER_SAMPLE, (16,))
+    if image.mode == "F" or num_bits > 16:
+        raise ValueError("its 32-bit values have no defined range; save it with 8 or 16 bits")
+    values = np.asarray(image, np.float32)
+    if tags.get(TIFF_SAMPLE_FORMAT) == (2,):  # signed integers
+        values = values + 2 ** (num_bits - 1)
+    gray = np.rint(values * 255 / (2**num_bits - 1)).clip(0, 255).astype(np.uint8)
+    return Image.fromarray(gray).convert("RGB")
 
 
 def preprocess(image: Image.Image, settings: dict[str, Any]) -> Any:
     """Resize, crop and normalize an image to a float32 array (channels, height, width)."""
-    image = ImageOps.exif_transpose(image).convert("RGB").convert(settings["mode"])
+    ImageOps.exif_transpose(image, in_place=True)
+    image = convert_to_rgb(image).convert(settings["mode"])
     resample = Image.Resampling[settings["resample"]]
     width, height = settings["crop"]
     resize = settings["resize"]
