@@ -237,6 +237,9 @@ def _quantize_tokens(
 ) -> tuple[ir.Value, ir.Value]:
     """Return the tokens as whole numbers (..., I), and their scales (..., 1)."""
     op, constant = editor.op, editor.constant
+    # A vector has one scale of shape (1,), for which ONNX Runtime rejects a block size.
+    is_vector = x.shape is not None and len(x.shape) == 1
+    blocks = {} if is_vector else {"axis": -1, "block_size": num_features}
     if transform.shift_I is not None:
         x = op("Sub", x, constant(transform.shift_I, "shift"))
     if transform.divisor_I is not None:
@@ -250,5 +253,5 @@ def _quantize_tokens(
     scales = op("Max", above, below, constant(np.float32(MIN_SCALE)))
     zero_point = constant(np.uint8(zero))
     zero_points = op("Expand", zero_point, op("Shape", scales))
-    codes = op("QuantizeLinear", x, scales, zero_points, axis=-1, block_size=num_features)
+    codes = op("QuantizeLinear", x, scales, zero_points, **blocks)
     return op("DequantizeLinear", codes, constant(np.float32(1)), zero_point), scales

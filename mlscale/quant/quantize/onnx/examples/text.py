@@ -14,9 +14,25 @@ os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
 import numpy as np
 import onnxruntime
-from tokenizers import Encoding, Tokenizer
+import tokenizers
+from tokenizers import Encoding
 
 DIRECTORY = Path(__file__).parent
+
+
+def load_tokenizer(path: Path, settings: dict[str, Any]) -> Any:
+    """Load a tokenizer that pads and truncates, with tokenizers 1.x or an earlier version."""
+    library: Any = tokenizers
+    tokenizer = library.Tokenizer.from_file(str(path))
+    padding, truncation = settings["padding"], settings["truncation"]
+    if hasattr(tokenizer, "compile"):  # 1.x
+        tokenizer.padding = library.Padding(**padding)
+        tokenizer.truncation = library.Truncation(**truncation) if truncation else None
+        return tokenizer.compile()
+    tokenizer.enable_padding(**padding)
+    if truncation:
+        tokenizer.enable_truncation(**truncation)
+    return tokenizer
 
 
 class Model:
@@ -25,10 +41,7 @@ class Model:
     def __init__(self, directory: Path = DIRECTORY) -> None:
         self.settings = json.loads((directory / "preprocessing.json").read_text(encoding="utf-8"))
         self.session = onnxruntime.InferenceSession(str(directory / "model.onnx"))
-        self.tokenizer = Tokenizer.from_file(str(directory / "tokenizer.json"))
-        self.tokenizer.enable_padding(**self.settings["padding"])
-        if self.settings["truncation"]:
-            self.tokenizer.enable_truncation(**self.settings["truncation"])
+        self.tokenizer = load_tokenizer(directory / "tokenizer.json", self.settings)
 
     def encode(self, texts: list[Any]) -> list[Encoding]:
         """Tokenize texts or pairs of texts, and pad them to one length."""
@@ -62,10 +75,16 @@ def main() -> None:
     name, values = next(iter(model(encodings).items()))
     labels_file = DIRECTORY / "labels.json"
     labels = json.loads(labels_file.read_bytes()) if labels_file.exists() else None
+    # An empty text has only the special tokens that the tokenizer adds.
+    special_ids = model.tokenizer.encode(("", "") if args.pair else "").ids
     for encoding, row in zip(encodings, values, strict=True):
         if labels and row.ndim == 2:
-            tagged = zip(encoding.tokens, row.argmax(1), encoding.special_tokens_mask, strict=True)
-            result: Any = [[token, labels[index]] for token, index, skip in tagged if not skip]
+            tagged = zip(encoding.ids, encoding.attention_mask, row.argmax(1), strict=True)
+            result: Any = [
+                [model.tokenizer.id_to_token(token_id), labels[index]]
+                for token_id, is_token, index in tagged
+                if is_token and token_id not in special_ids
+            ]
         elif labels:
             result = dict(zip(labels, row.tolist(), strict=True))
         else:
