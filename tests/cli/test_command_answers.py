@@ -340,6 +340,7 @@ def test_quantize_states_size_and_task_metric(task, expected):
         task=row,
         model=None,
         severe_degradation=["KL"],
+        unused_tensors=None,
     )
     assert "200 bytes, 25% of the original 800 bytes, but it is severely degraded." in text
     assert expected in text

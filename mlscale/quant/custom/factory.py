@@ -91,7 +91,7 @@ def load_custom_model(
             copies.append(copy.deepcopy(model))
     prefix = load_weights(model, weights.state, source.file)
     notes = list(weights.notes)
-    unused = [name for name in weights.state if not name.startswith(prefix)]
+    unused = {name: x for name, x in weights.state.items() if not name.startswith(prefix)}
     if prefix:
         ignored = f"; ignored {format_name_list(unused, 3)}" if unused else ""
         notes.append(f"loaded the tensors under the prefix {format_name_list([prefix])}{ignored}")
@@ -116,8 +116,8 @@ def load_custom_model(
         weights_note="",
         notes=tuple(notes),
         identification=ModelIdentification(config_source=label),
-        unused_tensors=tuple(unused),
-        unused_matrices=count_unused_matrices(weights.state, unused),
+        unused_tensors=unused,
+        unused_matrices=count_unused_matrices(unused),
         module=ModuleSource(
             build=lambda: copies.pop() if copies else call_factory(1)[0],
             prefix=prefix,

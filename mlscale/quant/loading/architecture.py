@@ -60,6 +60,7 @@ class Architecture:
         is_inferred: Whether the config was inferred from names and shapes. If so, every tensor must
             match.
         unused_tensor_pattern: Pattern of tensor names that the model may leave unused.
+        unused_tensors: Names of the checkpoint's weights that are not among `tensors`.
         layout: The codebase whose tensor layout the file has, e.g. "nanoGPT"; "" for Transformers.
         constants: The integer tensors and other buffers, of which the model may need some.
         failure_reason: Why there is no config; "" if there is one.
@@ -72,6 +73,7 @@ class Architecture:
     source: str
     is_inferred: bool = False
     unused_tensor_pattern: str = ""
+    unused_tensors: tuple[str, ...] = ()
     layout: str = ""
     constants: Mapping[str, Tensor] = field(default_factory=dict)
     failure_reason: str = ""
@@ -180,6 +182,7 @@ def _infer_architecture(
         source=config_info.source if explicit else source,
         is_inferred=not explicit,
         unused_tensor_pattern=match.family.unused_tensor_pattern,
+        unused_tensors=match.unused,
         layout=inferred.layout,
         notes=tuple(notes),
     )

@@ -7,7 +7,7 @@ that needs a missing weight, and reports unused tensors.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,9 +16,10 @@ import torch
 from torch import Tensor
 
 from mlscale.core.data.transformers_models import quiet_transformers, select_eager_experts
+from mlscale.core.data.weight_conversions import WeightConversions
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.report.numbers import format_count
-from mlscale.core.runs.reporter import WarningNote
+from mlscale.core.runs.reporter import DetailNote, WarningNote
 from mlscale.core.streaming.tensor import LazyTensor, defer_operations, materialize
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
@@ -116,7 +117,7 @@ def _build_first_matching_class(architecture: Architecture) -> ModelBuildResult:
     classes = list_candidate_classes(config)
     for index, cls in enumerate(classes[:1] if architecture.is_inferred else classes):
         try:
-            model, unused = load_model_as_class(cls, config, architecture)
+            model, _ = load_model_as_class(cls, config, architecture)
         except ConfigMismatchError as error:
             first_error = first_error or error
             continue
@@ -127,17 +128,18 @@ def _build_first_matching_class(architecture: Architecture) -> ModelBuildResult:
         used, *others = find_model_prefixes(architecture.tensors, expected, cls.base_model_prefix)
         if others:
             notes.append(WarningNote(describe_copies([used], others)))
-        unused = sorted({*unused, *_find_ignored_tensors(model, architecture.tensors)})
+        unused = _find_unused_tensors(model, architecture.tensors, used, others)
         if unused:
             notes.append(
-                f"{format_count(len(unused), 'tensor')} in the checkpoint not used by "
-                f"{cls.__name__}: "
-                f"{format_name_list(unused)}"
+                DetailNote(
+                    f"{format_count(len(unused), 'tensor')} in the checkpoint not used by "
+                    f"{cls.__name__}: {format_name_list(unused)}"
+                )
             )
         return ModelBuildResult(
             model=model,
             notes=tuple(notes),
-            unused_tensors=tuple(unused),
+            unused_tensors=(*unused, *architecture.unused_tensors),
             buffers=tuple(_select_buffers(model, architecture.constants)),
         )
     raise first_error or NoModelClassError(
@@ -145,17 +147,23 @@ def _build_first_matching_class(architecture: Architecture) -> ModelBuildResult:
     )
 
 
-def _find_ignored_tensors(model: PreTrainedModel, tensors: Mapping[str, Tensor]) -> list[str]:
-    """Return the tensors that Transformers skips without reporting them, e.g. a draft head."""
-    patterns = model._keys_to_ignore_on_load_unexpected or ()
-    prefix = f"{model.base_model_prefix}."
-    loaded = {name.removeprefix(prefix) for name in model.state_dict()}
-    return [
-        name
-        for name in tensors
-        if any(re.search(pattern, name) for pattern in patterns)
-        and not any(f".{name}".endswith(f".{other}") for other in loaded)
-    ]
+def _find_unused_tensors(
+    model: PreTrainedModel, names: Collection[str], wrapper: str, others: Sequence[str]
+) -> list[str]:
+    """Return the stored names that a model does not load, given the prefixes of all models.
+
+    Transformers' own report has the names after its conversions, and omits the tensors that a class
+    ignores on purpose, e.g. a draft head.
+    """
+    rules = WeightConversions(model)
+
+    def is_loaded(name: str) -> bool:
+        owner = max(filter(name.startswith, (wrapper, *others)), key=len, default=None)
+        if owner in others or (owner is None and wrapper + name in names):
+            return False
+        return rules.find_loaded_name(name.removeprefix(wrapper)) is not None
+
+    return sorted(name for name in names if not is_loaded(name))
 
 
 def load_model_as_class(

@@ -76,6 +76,7 @@ class ModuleSource:
         make_transform: Returns the transform for another image size, and a description of it.
         records_image_size: Whether the checkpoint determines the image size of `transform`.
         label_names: The name of each class, if the checkpoint has them.
+        wordnet_ids: The WordNet ID of each class of an ImageNet model, e.g. "n01440764".
         num_stored_bytes: The size of the module's tensors in the checkpoint.
     """
 
@@ -86,6 +87,7 @@ class ModuleSource:
     make_transform: Callable[[int], tuple[Callable[[Any], Tensor], str]] | None = None
     records_image_size: bool = False
     label_names: tuple[str, ...] = ()
+    wordnet_ids: tuple[str, ...] = ()
     num_stored_bytes: int = 0
 
 
@@ -114,7 +116,7 @@ class Checkpoint:
         has_foreign_config: Whether the config file next to the weights belongs to another model.
         base_folder: Directory of the base model, if the checkpoint has no config of its own.
         dtype: The dtype in which Transformers would load the checkpoint, e.g. "bfloat16".
-        unused_tensors: Names of the stored tensors that are not part of `model`.
+        unused_tensors: The stored tensors that are not part of `model`, in their stored dtypes.
         unused_matrices: The number of weights in those that belong to a layer, such as a head.
         layout: The codebase whose tensor layout the file has, e.g. "nanoGPT"; "" for Transformers.
         module: Where `model` came from, unless Transformers built it or a caller passed it.
@@ -138,7 +140,7 @@ class Checkpoint:
     has_foreign_config: bool = False
     base_folder: Path | None = None
     dtype: str = "float32"
-    unused_tensors: tuple[str, ...] = ()
+    unused_tensors: Mapping[str, Tensor] = field(default_factory=dict)
     unused_matrices: Mapping[str, int] = field(default_factory=dict)
     layout: str = ""
     module: ModuleSource | None = None

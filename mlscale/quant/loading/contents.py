@@ -77,6 +77,7 @@ class CheckpointContents:
         path: The file or directory that the user named.
         kind: The container format, as in `Checkpoint`.
         tensors: Weights and buffers, without wrapper prefixes.
+        stored: The same tensors in the file's dtypes, even after `to_float32`.
         settings: Hyperparameters stored inside the file.
         weights_note: How the weights were dequantized; empty if they were not.
         notes: Notes on reading the file.
@@ -86,6 +87,7 @@ class CheckpointContents:
     path: Path
     kind: str
     tensors: PartitionedTensors
+    stored: Mapping[str, Tensor]
     settings: Mapping[str, Any]
     weights_note: str
     notes: tuple[str, ...]
@@ -177,6 +179,7 @@ def validate_weights(
         path=source.path,
         kind="huggingface folder" if is_hugging_face else weights.kind,
         tensors=tensors,
+        stored=state,
         settings=weights.settings,
         weights_note=weights_note,
         notes=(*weights.notes, *tensors.notes),
@@ -227,6 +230,7 @@ def build_checkpoint(
     if skipped := [name for name in contents.tensors.integers if name not in built.buffers]:
         model_notes.insert(0, f"skipped integer counters and indices: {format_name_list(skipped)}")
     state, tied_notes = drop_tied_weights(contents.tensors.weights)
+    unused = _select_unused_tensors(contents, built, architecture.tensors) if built.model else {}
     settings = built.model.config.to_dict() if built.model else architecture.config
     return Checkpoint(
         path=contents.path,
@@ -244,10 +248,30 @@ def build_checkpoint(
         ),
         has_foreign_config=built.has_foreign_config,
         dtype=contents.dtype,
-        unused_tensors=built.unused_tensors,
-        unused_matrices=count_unused_matrices(architecture.tensors, built.unused_tensors),
+        unused_tensors=unused,
+        unused_matrices=count_unused_matrices(unused),
         layout=architecture.layout,
     )
+
+
+def _select_unused_tensors(
+    contents: CheckpointContents, built: ModelBuildResult, converted: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
+    """Return the tensors that the model has not loaded, as they are stored."""
+    tensors = contents.tensors
+    # An adapter's tensors, and those of a converted layout, are not in the file under these names.
+    available = {**converted, **contents.stored}
+    modules = {name.rpartition(".")[0] for name in built.unused_tensors}
+    # Other buffers are constants that older versions stored, such as BERT's `position_ids`.
+    buffers = [name for name in tensors.buffers if name.rpartition(".")[0] in modules]
+    others = [name for name in (*buffers, *tensors.integers) if name not in built.buffers]
+    # Quantization changes the model's weights in place, and so any tensor that is tied to one.
+    _, tied = deduplicate_tied_weights(tensors.weights)
+    shared = {*tied, *tied.values()}
+    return {
+        name: available[name].clone() if name in shared else available[name]
+        for name in (*built.unused_tensors, *others)
+    }
 
 
 def drop_tied_weights(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:

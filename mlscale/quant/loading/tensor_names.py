@@ -111,13 +111,12 @@ def find_wrapper_prefix(names: Iterable[str], expected: Container[str]) -> str:
     return min(counts, key=lambda prefix: (-counts[prefix], len(prefix)), default="")
 
 
-def count_unused_matrices(tensors: Mapping[str, Tensor], unused: Iterable[str]) -> dict[str, int]:
+def count_unused_matrices(unused: Mapping[str, Tensor]) -> dict[str, int]:
     """Return the size of each unused weight matrix, other than those of BERT's pretraining."""
     return {
-        name: tensors[name].numel()
-        for name in unused
-        if name in tensors
-        and tensors[name].dim() > 1
+        name: tensor.numel()
+        for name, tensor in unused.items()
+        if tensor.dim() > 1
         and "weight" in name.rpartition(".")[2]
         and not PRETRAINING_HEAD_PATTERN.fullmatch(name)
     }

@@ -12,7 +12,8 @@ from mlscale.core.report.answers import (
 from mlscale.core.report.numbers import format_fixed, format_magnitude, format_percent
 from mlscale.core.report.summary import Document
 from mlscale.core.resources.allocations import format_bytes
-from mlscale.quant.quantize.rows import SpeedTable
+from mlscale.quant.formatting import format_name_list
+from mlscale.quant.quantize.rows import SpeedTable, UnusedTensorsTable
 from mlscale.quant.quantize.tasks.wording import describe_task
 from mlscale.quant.quantize.terminal import is_within_noise
 from mlscale.quant.terminal import MIN_PREDICTIONS, describe_compared_examples
@@ -34,7 +35,16 @@ def answer_quantize(document: Document) -> str:
     first, second = (describe_task(task), size) if task else (size, _describe_outputs(document))
     if document["protocol"]["ignores_custom_code"]:
         second += "; the checkpoint's custom code was not run"
-    return join_sentences(first, second)
+    return join_sentences(first, second + _describe_unused_tensors(tables["unused_tensors"]))
+
+
+def _describe_unused_tensors(table: UnusedTensorsTable | None) -> str:
+    if table is None or not table["names"]:
+        return ""
+    names = format_name_list(table["names"])
+    if table["kept_in"] is None:
+        return f"; the export omits these tensors of the checkpoint: {names}"
+    return f"; tensors that the model does not load are kept in {table['kept_in']}: {names}"
 
 
 def _describe_speed(table: SpeedTable | None) -> str:

@@ -13,7 +13,6 @@ from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.quant.calibration.examples import ModelInputs
-from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationSummary
 from mlscale.quant.quantize.publish import (
     EXPORT_STAGING_DIR,
@@ -65,13 +64,6 @@ def export_model(
                 f"{WARNING_PREFIX}the export omits the checkpoint's custom code (auto_map), and "
                 "computes what "
                 f"{type(checkpoint.model).__name__} from Transformers does"
-            )
-        )
-    if checkpoint.unused_tensors and not export_format.copies_unused_tensors:
-        run.note(
-            WarningNote(
-                f"the export lacks the tensors that {type(checkpoint.model).__name__} does "
-                f"not use: {format_name_list(checkpoint.unused_tensors)}"
             )
         )
     return verification

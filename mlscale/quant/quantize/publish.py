@@ -22,6 +22,8 @@ EXPORT_STAGING_DIR = ".unverified"
 """Holds an export until it has passed verification."""
 PREVIOUS_MODEL_DIR = ".previous"
 """Holds the earlier model between two renames, if the system cannot exchange two directories."""
+UNUSED_TENSORS_DIR = f"{MODEL_SUBDIR}/unused_tensors"
+"""Holds the tensors that the model does not load. vLLM reportedly rejects them among its own."""
 # Arguments of Linux's `renameat2`.
 AT_FDCWD = -100
 RENAME_EXCHANGE = 2

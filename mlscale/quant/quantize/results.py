@@ -20,6 +20,7 @@ from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.evaluation import Comparison
 from mlscale.quant.quantize.formats.base import QuantizationSummary
 from mlscale.quant.quantize.onnx.support import is_worth_suggesting
+from mlscale.quant.quantize.publish import UNUSED_TENSORS_DIR
 from mlscale.quant.quantize.rows import SpeedTable, TaskTable, VerificationTable
 from mlscale.quant.quantize.speed import build_speed_metrics
 from mlscale.quant.quantize.tasks.metrics import get_metric_name, list_styled_rows
@@ -168,6 +169,7 @@ def build_result(
             "skipped": [dataclasses.asdict(layer) for layer in summary.skipped],
             "severe_degradation": list(degradation),
             "verification": verification,
+            "unused_tensors": summary.export_format.describe_unused_tensors(),
             "gguf": summary.gguf,
             "float_compute": list(summary.float_compute),
             "speed": speed,
@@ -239,6 +241,8 @@ def measure_output_bytes(run: Run, suffix: str) -> int:
     if run.path is None:
         return 0
     names = {name for name in run.artifacts if name.endswith(suffix)}
+    # Like `original_bytes`, this excludes the tensors that the model does not use.
+    names = {name for name in names if not name.startswith(f"{UNUSED_TENSORS_DIR}/")}
     return sum((run.path / name).stat().st_size for name in names)
 
 

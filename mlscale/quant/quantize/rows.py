@@ -37,6 +37,16 @@ class TaskTable(TaskMetricRow):
     output_error: OutputMetrics | None
 
 
+class UnusedTensorsTable(TypedDict):
+    """The checkpoint's tensors that are not part of the exported model, such as a value head.
+
+    `kept_in` is the run's subdirectory that has them unchanged, or None if the format omits them.
+    """
+
+    names: list[str]
+    kept_in: str | None
+
+
 class LatencyRow(TypedDict):
     """The duration of a forward pass over `repeats` calls."""
 

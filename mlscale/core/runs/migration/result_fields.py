@@ -73,6 +73,7 @@ def add_best_export(document: Document) -> Document:
 def _fill_quantize(document: Document) -> None:
     document["protocol"].setdefault("format", "mlscale")
     document["tables"].setdefault("verification", None)
+    document["tables"].setdefault("unused_tensors", None)
     if task := document["tables"].get("task"):
         task.setdefault("kind", "texts")
         task.setdefault("others", [])

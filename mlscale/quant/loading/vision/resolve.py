@@ -24,6 +24,7 @@ from mlscale.quant.loading.checkpoint import (
 from mlscale.quant.loading.configs import read_adjacent_settings
 from mlscale.quant.loading.tensor_names import describe_shape_mismatch, find_wrapper_prefix
 from mlscale.quant.loading.vision.catalog import find_catalog_match
+from mlscale.quant.loading.vision.class_names import find_class_labels
 from mlscale.quant.loading.vision.libraries import (
     ARCHITECTURE_PATTERN,
     MissingLibraryError,
@@ -178,7 +179,7 @@ def _attach_model(
     has_fixed_size = hasattr(model, "image_size") or (
         getattr(model, "pretrained_cfg", {}).get("fixed_input_size")
     )
-    label_names = settings.get("label_names")
+    labels = find_class_labels(architecture, model, settings)
 
     notes = [*contents.notes, describe_preprocessing(name, preprocessing)]
     if architecture.head_layer:
@@ -197,7 +198,7 @@ def _attach_model(
         why_no_model="",
         notes=tuple(notes),
         identification=ModelIdentification(base_model=name, base_model_method=method),
-        unused_tensors=tuple(unused),
+        unused_tensors={key: contents.stored[key] for key in unused},
         module=ModuleSource(
             build=functools.partial(build_model, architecture),
             prefix=prefix,
@@ -205,7 +206,8 @@ def _attach_model(
             transform=transform,
             make_transform=make_transform,
             records_image_size=bool(has_fixed_size or training_args or "input_size" in data_config),
-            label_names=tuple(map(str, label_names)) if isinstance(label_names, list) else (),
+            label_names=labels.names,
+            wordnet_ids=labels.wordnet_ids,
             num_stored_bytes=count_tensor_bytes(state.values()),
         ),
     )

@@ -18,7 +18,7 @@ from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.quantize.blocks import BlockStore
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.layers import QuantizedLayers
-from mlscale.quant.quantize.rows import GgufTable, OnnxTable, VerificationTable
+from mlscale.quant.quantize.rows import GgufTable, OnnxTable, UnusedTensorsTable, VerificationTable
 from mlscale.quant.quantize.transforms import ReferenceOutput, SkippedLayer
 from mlscale.quant.quantize.unfuse import FusedExperts, unfuse_experts
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
@@ -170,7 +170,6 @@ class ExportFormat(ABC):
     Attributes:
         name: The format in the result.
         verification_hint: What to try if the written files fail verification.
-        copies_unused_tensors: Whether the export can have tensors that the model does not use.
         stores_blocks: Whether a resumed run reuses the layers that are already quantized.
         exported: Set by `quantize` if it leaves `model` unchanged, and all evaluations use this.
         bind_forward: Returns the function that runs the model, or a reloaded export.
@@ -182,7 +181,6 @@ class ExportFormat(ABC):
 
     name: ClassVar[FormatName]
     verification_hint: ClassVar[str] = "try another --format or --scheme"
-    copies_unused_tensors: ClassVar[bool] = False
     stores_blocks: ClassVar[bool] = True
 
     @classmethod  # noqa: B027 - optional
@@ -271,6 +269,10 @@ class ExportFormat(ABC):
 
     def finish(self, directory: Path) -> None:  # noqa: B027 - optional
         """Complete a verified export before it is moved into place."""
+
+    def describe_unused_tensors(self) -> UnusedTensorsTable:
+        """Return the checkpoint's tensors that are not part of the exported model."""
+        return {"names": list(self.checkpoint.unused_tensors), "kept_in": None}
 
     @abstractmethod
     def measure(self, summary: QuantizationSummary, num_weights: int) -> ExportSize:

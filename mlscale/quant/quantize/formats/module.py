@@ -135,6 +135,7 @@ class ModuleFormat(MlscaleFormat):
         }
         shard_bytes = int(1e9 * self.config.shard_gb)
         save_module(directory, self.model, self._stored, metadata, shard_bytes=shard_bytes)
+        self._write_unused_tensors(directory)
 
     def get_loaders(self) -> list[ExportLoader]:
         """Return `load_quantized`, with a new instance of the module."""

@@ -17,7 +17,7 @@ from mlscale.core.runs.run import Run
 from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.calibration.examples import ModelInputs
-from mlscale.quant.loading.checkpoint import Checkpoint
+from mlscale.quant.loading.checkpoint import Checkpoint, count_tensor_bytes
 from mlscale.quant.quantize.auxiliary_files import copy_files, find_auxiliary_files
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.consumers import ExportLoader, get_mlscale_loaders
@@ -31,18 +31,18 @@ from mlscale.quant.quantize.layers import QuantizedLayers, quantize_layers
 from mlscale.quant.quantize.mixed_precision import INT4_SCHEME, compute_layer_bytes
 from mlscale.quant.quantize.plan import LayerwiseFormat
 from mlscale.quant.quantize.provenance import read_provenance
+from mlscale.quant.quantize.publish import UNUSED_TENSORS_DIR
 from mlscale.quant.quantize.resources import DiskSpace, count_unquantized_bytes
 from mlscale.quant.quantize.results import (
     compute_stored_bytes,
     get_scheme_name,
     measure_output_bytes,
 )
-from mlscale.quant.quantize.rows import VerificationTable
-from mlscale.quant.quantize.sentence_export import check_remote_code, verify_sentence_export
+from mlscale.quant.loading.checkpoint import Checkpoint, count_tensor_bytes
 from mlscale.quant.quantize.verify import OUTPUT_TOLERANCE, verify_export
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights
-from mlscale.quant.runtime.save import save_quantized
+from mlscale.quant.runtime.save import save_quantized, write_weights
 from mlscale.quant.schemes.declarations import EXPORT_SCHEMES
 from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
 from mlscale.quant.structure.linears import find_linears
@@ -67,7 +67,9 @@ class SafetensorsFormat(LayerwiseFormat):
         layers = find_linears(self.model).linears
         scheme = INT4_SCHEME if self.config.has_target else self.config.scheme
         block_bytes = sum(compute_layer_bytes(layer, scheme) for layer in layers)
-        return DiskSpace(block_bytes, block_bytes + count_unquantized_bytes(self.model, layers))
+        other_bytes = count_unquantized_bytes(self.model, layers)
+        unused_bytes = count_tensor_bytes(self.checkpoint.unused_tensors.values())
+        return DiskSpace(block_bytes, block_bytes + other_bytes + unused_bytes)
 
     def quantize_layers(self, job: QuantizationJob, plan: QuantizationPlan) -> QuantizedLayers:
         """Replace the planned layers with quantized layers."""
@@ -120,6 +122,7 @@ class SafetensorsFormat(LayerwiseFormat):
             export_format=self.name,
             source=self._get_published_tensors(),
         )
+        self._write_unused_tensors(directory)
         copy_files(find_auxiliary_files(checkpoint), directory)
         if checkpoint.kind == "gguf":  # a GGUF input has no such files to copy
             with translate_write_errors(directory):
@@ -159,11 +162,24 @@ class SafetensorsFormat(LayerwiseFormat):
             "vllm": {"meets_requirements": not incompatibility, "reason": incompatibility or None},
         }
 
+    def describe_unused_tensors(self) -> UnusedTensorsTable:
+        """Return the tensors that the model does not load, and the directory that has them."""
+        names = list(self.checkpoint.unused_tensors)
+        return {"names": names, "kept_in": UNUSED_TENSORS_DIR if names else None}
+
     def measure(self, summary: QuantizationSummary, num_weights: int) -> ExportSize:
         """Return the sizes. Bits per weight refer to the tensors, without the files' headers."""
         num_bytes = compute_stored_bytes(self.model)
         num_output_bytes = measure_output_bytes(self.run, ".safetensors") or num_bytes
         return ExportSize(num_bytes, num_output_bytes, 8 * num_bytes / num_weights)
+
+    def _write_unused_tensors(self, directory: Path) -> None:
+        if tensors := self.checkpoint.unused_tensors:
+            subdirectory = directory / Path(UNUSED_TENSORS_DIR).name
+            with translate_write_errors(subdirectory):
+                subdirectory.mkdir()
+            shard_bytes = int(1e9 * self.config.shard_gb)
+            write_weights(subdirectory, "tensors", tensors, shard_bytes, unchanged=tensors)
 
     def _get_published_tensors(self) -> Mapping[str, Tensor]:
         """Return the checkpoint's tensors, unless they are a state dict with the model's names."""

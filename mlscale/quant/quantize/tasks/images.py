@@ -135,6 +135,8 @@ def read_image_task(path: Path, checkpoint: Checkpoint, classes_file: Path | Non
         labels = _read_class_names(classes_file, len(labels))
     used = sorted({name.partition("/")[0] for name in names})
     classes = match_by_name(used, labels)
+    if classes_file is None and checkpoint.module is not None:
+        classes |= match_by_name(used, checkpoint.module.wordnet_ids)
     is_ordered = len(classes) < len(used)
     if is_ordered and classes_file is not None:
         unknown = format_name_list(name for name in used if name not in classes)

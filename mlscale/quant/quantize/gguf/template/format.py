@@ -38,7 +38,6 @@ from mlscale.quant.structure.multimodal import is_vision_language_model
 class TemplateGgufFormat(TypedGgufFormat):
     """A GGUF file of any architecture, laid out like the user's unquantized file of the model."""
 
-    copies_unused_tensors = True
     _verifier: TemplateVerifier  # set by `_plan_file`
 
     def extend_fingerprint(self, fingerprint: str) -> str:
