@@ -66,7 +66,7 @@ trap finish EXIT
 # Install the programs that check GGUF exports. Only they are linked into bin/, so that the other
 # programs of the conda environment do not shadow the system's.
 install_llama_cpp() {
-    if command -v llama-tokenize >/dev/null && command -v llama-results >/dev/null; then
+    if type llama-{tokenize,results,embedding} >/dev/null 2>&1; then
         return
     elif ! command -v micromamba >/dev/null; then
         note "micromamba was not found, so the tests that run GGUF exports in llama.cpp are skipped"
@@ -76,7 +76,7 @@ install_llama_cpp() {
     micromamba create --quiet --yes --prefix "$LLAMA_CPP_DIR/env" \
         --override-channels --channel conda-forge "$LLAMA_CPP_PACKAGE"
     mkdir "$LLAMA_CPP_DIR/bin"
-    ln -s "$LLAMA_CPP_DIR"/env/bin/llama-{tokenize,results} "$LLAMA_CPP_DIR/bin"
+    ln -s "$LLAMA_CPP_DIR"/env/bin/llama-{tokenize,results,embedding} "$LLAMA_CPP_DIR/bin"
     "$LLAMA_CPP_DIR/bin/llama-tokenize" --help >/dev/null
 }
 

@@ -1,6 +1,7 @@
 """`quant quantize --format onnx` on small models, with PyTorch as the oracle."""
 
 import json
+import os
 import runpy
 import subprocess
 import sys
@@ -20,6 +21,8 @@ pytestmark = pytest.mark.slow
 pytest.importorskip("onnxscript")
 TEXTS = ["w1 w2 w3", "w9 w8 w7 w6 w5 w4 w3 w2 w1 w20 w21"]
 SERVING_PACKAGES = ("onnxruntime", "tokenizers", "pillow", "numpy")
+NEWEST_TOKENIZERS = Path(__file__).parents[2] / "build" / "tokenizers"
+"""`.ci/release nightly` installs version 1.x here, because Transformers does not support it."""
 FACTORY = """
 import torch
 from torch import nn
@@ -141,6 +144,11 @@ def test_image_model_is_served_with_its_preprocessing(architecture, tmp_path, ru
     rows = [dict(*row.values()) for row in run_usage(tmp_path, *paths[:3])]
     actual = [[row[label] for label in ("ant", "bee", "cat")] for row in rows]
     assert 1e-4 < relative_error(actual, expected) < 0.06
+    gray = np.asarray(Image.open(paths[0]).convert("L"))
+    Image.fromarray(gray).save(tmp_path / "8.png")
+    Image.fromarray(gray.astype(np.uint16) * 257).save(tmp_path / "16.png")
+    narrow, wide = run_usage(tmp_path, tmp_path / "8.png", tmp_path / "16.png")
+    assert [*narrow.values()] == [*wide.values()]
     assert result["tables"]["float_compute"] == []
     reasons = ["convolutions with little of the work"] if architecture == "vit" else []
     assert list(result["tables"]["onnx"]["float_layers"]) == reasons
@@ -173,6 +181,21 @@ def test_reranker_takes_pairs(tmp_path, run_usage):
         expected = model(**tokenizer(["w5 w6"] * 8, texts, padding=True, return_tensors="pt"))
     actual = [row["logits"]["LABEL_0"] for row in run_usage(tmp_path, "--pair", "w5 w6", *texts)]
     assert relative_error(actual, expected.logits[:, 0].numpy()) < 0.06
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(not NEWEST_TOKENIZERS.is_dir(), reason="needs tokenizers 1.x in build/")
+@pytest.mark.parametrize("pair", [[], ["--pair", "w5 w6"]])
+def test_example_prints_the_same_with_both_major_versions_of_tokenizers(pair, tmp_path, run_usage):
+    save_bert(tmp_path / "ckpt", "BertForTokenClassification")
+    quantize(tmp_path, *write_texts(tmp_path))
+    arguments = [*pair, *TEXTS, "w7 " * 200]
+    expected = run_usage(tmp_path, *arguments)
+    assert [token for token, _ in expected[0]["logits"]] == " ".join([*pair[1:], TEXTS[0]]).split()
+    command = [sys.executable, tmp_path / "run/model/usage.py", *arguments]
+    env = os.environ | {"PYTHONPATH": str(NEWEST_TOKENIZERS)}
+    lines = subprocess.check_output(command, env=env, text=True).splitlines()
+    assert list(map(json.loads, lines)) == expected
 
 
 @pytest.mark.nightly

@@ -13,9 +13,11 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+from export_outputs import FORMATS, assert_kept_or_named, assert_within_reported_error, run_onnx
 from PIL import Image
 from torch import nn
 
+import mlscale
 from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
@@ -24,6 +26,7 @@ from mlscale.quant.calibration.images import crop_sample_photographs
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.loading.vision.libraries import create_transform
 from mlscale.quant.probe.config import ProbeConfig
+from mlscale.quant.quantize.tasks.images import list_class_labels, read_image_task
 
 torchvision = pytest.importorskip("torchvision")
 timm = pytest.importorskip("timm")
@@ -251,3 +254,58 @@ def test_onnx_export_has_the_preprocessing_and_outputs_of_the_library(name):
     expected = expected[[int(label) for label, _ in rows]]
     assert (actual - expected).norm() < 0.1 * expected.norm()
     assert json.loads(Path("run/result.json").read_text())["tables"]["float_compute"] == []
+
+
+def save_timm_repository(num_classes, **settings):
+    torch.manual_seed(0)
+    model = timm.create_model("test_vit", num_classes=num_classes).eval()
+    timm.models.save_for_hf(model, "ckpt", model_config=settings, safe_serialization=True)
+    return model
+
+
+def read_repository():
+    config = ProbeConfig(ckpt=Path("ckpt"))
+    return read_checkpoint(config, Run("quant.probe", config))
+
+
+@pytest.mark.parametrize("export_format", FORMATS)
+def test_export_computes_what_timm_does_or_is_rejected(export_format):
+    model = save_timm_repository(1000)
+    options = {"ckpt": "ckpt", "format": export_format, "out": "run", "quiet": True}
+    if export_format in ("compressed-tensors", "gguf"):
+        with pytest.raises(UserError, match=r"(?i)gguf|compressed-tensors"):
+            mlscale.run("quant.quantize", **options)
+        return
+    result = mlscale.run("quant.quantize", **options)
+    assert_kept_or_named({}, result, Path("run"))
+    transform = timm.data.create_transform(**timm.data.resolve_data_config({}, model=model))
+    x = torch.stack([transform(Image.fromarray(image)) for image in crop_sample_photographs(4)])
+    with torch.no_grad():
+        if export_format == "onnx":
+            (actual,) = run_onnx(Path("run/model"), {"x": x}).values()
+            assert json.loads(Path("run/model/labels.json").read_bytes())[985] == "daisy"
+        else:
+            actual = load_quantized("run")(x)
+        assert_within_reported_error(actual, model(x), result)
+
+
+def test_imagenet_directories_are_matched_by_name_or_wordnet_id():
+    save_timm_repository(1000)
+    for name in ("bow_tie", "daisy", "n01440764"):
+        Path("val", name).mkdir(parents=True)
+        Image.new("RGB", (160, 160)).save(f"val/{name}/a.png")
+    task = read_image_task(Path("val"), read_repository(), None)
+    assert [example.label for example in task.examples] == [457, 985, 0]
+
+
+@pytest.mark.parametrize(
+    ("num_classes", "settings", "expected"),
+    [
+        (2, {}, ["", ""]),
+        (3, {"label_names": {0: "ant", 2: "cat"}}, ["ant", "", "cat"]),
+        (1000, {"label_names": [f"c{index}" for index in range(1000)]}, ["c0", "c1", "c2"]),
+    ],
+)
+def test_fine_tuned_model_does_not_get_imagenet_names(num_classes, settings, expected):
+    save_timm_repository(num_classes, **settings)
+    assert list_class_labels(read_repository())[:3] == expected

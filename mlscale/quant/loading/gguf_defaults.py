@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
-from mlscale.core.data.model_files import MODULE_LIST_FILE
-from mlscale.core.data.settings_files import parse_json
-from mlscale.core.errors import UserError, summarize_error
-from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.gguf_header import GgufHeader
 
 SAMPLING_KEYS = {
@@ -22,13 +16,11 @@ SAMPLING_KEYS = {
 """The GGUF key of each setting of a `GenerationConfig`."""
 POOLING_ATTRIBUTE = "gguf_pooling_type"
 """Set on an embedding model; holds a value of `gguf.PoolingType`."""
-POOLING_TYPES = {"mean": 1, "mean_tokens": 1, "cls": 2, "cls_token": 2, "lasttoken": 3}
-"""The values of `gguf.PoolingType` by sentence-transformers' name."""
 
 
 def write_inference_defaults(writer: Any, model: Any) -> None:
     """Add a model's sampling settings and pooling to a `gguf.GGUFWriter`."""
-    settings = model.generation_config.to_diff_dict()
+    settings = model.generation_config.to_diff_dict() if model.can_generate() else {}
     for name, key in SAMPLING_KEYS.items():
         if isinstance(value := settings.get(name), int | float):
             if name == "top_k":
@@ -51,43 +43,3 @@ def restore_inference_defaults(model: Any, header: GgufHeader) -> None:
     if len(stop_ids := [index for index in dict.fromkeys(ids) if isinstance(index, int)]) > 1:
         model.generation_config.eos_token_id = stop_ids
     setattr(model, POOLING_ATTRIBUTE, header.metadata.get(f"{header.architecture}.pooling_type"))
-
-
-def load_pooling(model: Any, files: Mapping[str, Path]) -> None:
-    """Give a model the pooling of its sentence-transformers files, if there are any.
-
-    Raises:
-        UserError: The files are invalid, or describe more than one pooling and a normalization.
-    """
-    if MODULE_LIST_FILE not in files:
-        return
-    stages = []
-    try:
-        for module in parse_json(files[MODULE_LIST_FILE].read_bytes()):
-            kind = module["type"].rpartition(".")[2]
-            if kind == "Pooling":
-                config = parse_json(files[f"{module['path']}/config.json"].read_bytes())
-                stages += _list_pooling_modes(config)
-            elif kind not in ("Transformer", "Normalize"):
-                stages.append(kind)
-    except (AttributeError, LookupError, OSError, TypeError, ValueError) as error:
-        raise UserError(
-            f"cannot read the modules in {files[MODULE_LIST_FILE]}: {summarize_error(error)}"
-        ) from None
-    if len(stages) > 1 or not set(stages) <= POOLING_TYPES.keys():
-        raise UserError(
-            f"GGUF export does not support these embedding stages: {format_name_list(stages)}",
-            "it supports mean, CLS or last-token pooling only; omit --format gguf",
-        )
-    setattr(model, POOLING_ATTRIBUTE, POOLING_TYPES[stages[0]] if stages else None)
-
-
-def _list_pooling_modes(config: Mapping[str, Any]) -> list[str]:
-    if named := config.get("pooling_mode"):
-        modes = [named] if isinstance(named, str) else list(map(str, named))
-    else:
-        prefix = "pooling_mode_"
-        flags = {"pooling_mode_mean_tokens": True, **config}
-        modes = [key.removeprefix(prefix) for key in flags if key.startswith(prefix) and flags[key]]
-    omits_prompt = config.get("include_prompt") is False and modes != ["lasttoken"]
-    return [*modes, "pooling without the prompt"] if omits_prompt else modes

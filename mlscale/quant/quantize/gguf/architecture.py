@@ -46,16 +46,29 @@ MIN_CONTEXT_LENGTH = 1024
 """The smallest sliding window that is exported by limiting the context length to the window."""
 
 
-def check_causal_lm(model: Any) -> None:
+def is_decoder_backbone(model: Any) -> bool:
+    """Return whether a model is a causal language model without its head, such as `Qwen3Model`."""
+    if getattr(model, "base_model", None) is not model or model.config.is_encoder_decoder:
+        return False
+    import transformers
+
+    # BERT and its relatives have classes for both kinds of language modeling.
+    is_encoder = type(model.config) in transformers.MODEL_FOR_MASKED_LM_MAPPING
+    return type(model.config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING and not is_encoder
+
+
+def check_decoder(model: Any) -> None:
     """Reject a model that not even a template allows to export.
 
     Raises:
-        UserError: The model is not a causal language model.
+        UserError: The model is neither a causal language model nor the backbone of one.
     """
-    if not is_causal_lm(model) or model.get_output_embeddings() is None:
+    is_language_model = is_causal_lm(model) and model.get_output_embeddings() is not None
+    if not is_language_model and not is_decoder_backbone(model):
         raise UserError(
             f"GGUF export does not support {type(model).__name__}",
-            "it supports causal language models; omit --format gguf for other models",
+            "it supports causal language models and their backbones; omit --format gguf for "
+            "other models",
         )
 
 
@@ -66,7 +79,7 @@ def check_architecture(model: Any) -> list[str]:
         UserError: The architecture or one of its settings is not supported.
     """
     config = model.config
-    check_causal_lm(model)
+    check_decoder(model)
     if config.model_type not in GGUF_ARCHITECTURES:
         raise UserError(
             f"GGUF export does not support {type(model).__name__} without --gguf-template",

@@ -18,7 +18,7 @@ from torch import Tensor
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import detect_cpu_features
 from mlscale.core.resources.float32_kernels import ONEDNN_KERNELS, get_float32_kernels
-from mlscale.quant.analysis.output_error import KLDivergenceAccumulator
+from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY, CalibrationBatch, to_truncated_batch
 from mlscale.quant.planning.workload import FLOAT32_BYTES
@@ -64,7 +64,7 @@ def _measure_bfloat16_kl(prober: Prober) -> float:
         return torch.inf
     if not bool(output.values.isfinite().all()):
         return torch.inf
-    kl = KLDivergenceAccumulator()
+    kl = make_error_accumulator(reference.kind)
     kl.add(CalibrationBatch((0,), inputs), reference, output)
     return kl.quantization_error
 

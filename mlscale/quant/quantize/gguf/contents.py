@@ -30,12 +30,14 @@ class GgufContents:
         tensors: The matrices and the tensors that are copied, in the order of the file.
         num_weights: Number of values to which bits per weight refer.
         copied: Why each tensor of a template is copied, by tensor name.
+        omitted: The checkpoint's tensors that a template lacks.
     """
 
     metadata: GgufMetadata
     tensors: Sequence[Matrix | GgufTensor]
     num_weights: int
     copied: Mapping[str, str] = field(default_factory=dict)
+    omitted: Sequence[str] = ()
 
     @property
     def matrices(self) -> list[Matrix]:

@@ -5,7 +5,7 @@ There are two, because their encoders write different bytes for the same type (s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from mlscale.core.runs.run import Run
 from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.quant.calibration.examples import ModelInputs
 from mlscale.quant.loading.checkpoint import Checkpoint
-from mlscale.quant.loading.gguf_defaults import load_pooling
+from mlscale.quant.loading.gguf_defaults import POOLING_ATTRIBUTE
 from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.options import TextCalibrationOptions
 from mlscale.quant.quantize.allocation import get_size_budget
@@ -36,6 +36,7 @@ from mlscale.quant.quantize.formats.base import (
 from mlscale.quant.quantize.gguf.activity import count_bytes_per_token, count_calibration_tokens
 from mlscale.quant.quantize.gguf.architecture import check_architecture
 from mlscale.quant.quantize.gguf.contents import EncodedFile, convert_model
+from mlscale.quant.quantize.gguf.embeddings import Embedder, load_embedder
 from mlscale.quant.quantize.gguf.encoder import GgufEncoder
 from mlscale.quant.quantize.gguf.layout import GgufLayout, plan_gguf_layout
 from mlscale.quant.quantize.gguf.naming import (
@@ -93,6 +94,7 @@ class GgufFormat(LayerwiseFormat):
     def __init__(self, config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
         super().__init__(config, checkpoint, run)
         self._matrices: Mapping[str, StoredMatrix] | None = None
+        self._embedder: Embedder | None = None
         # These settings are part of the header, whose size counts toward a target
         files = find_auxiliary_files(checkpoint)
         if generation_file := files.get(GENERATION_CONFIG_FILE):
@@ -150,16 +152,25 @@ class GgufFormat(LayerwiseFormat):
         num_bytes = compute_stored_bytes(self.model) - saved
         file_bytes = measure_output_bytes(self.run, f"/{GGUF_FILE_NAME}") or num_bytes
         bytes_per_token = None
-        if self.run.path is not None:
+        if self.run.path is not None and self._embedder is None:
             header = read_gguf_header(self.run.path / MODEL_SUBDIR / GGUF_FILE_NAME)
             bytes_per_token = count_bytes_per_token(header)
         return ExportSize(num_bytes, file_bytes, 8 * file_bytes / num_weights, bytes_per_token)
 
     def _prepare_converter(self, files: Mapping[str, Path]) -> None:
         check_architecture(self.model)  # an unsupported model makes its pooling irrelevant
-        load_pooling(self.model, files)  # the tokenizer's conversion depends on it
+        self._load_embedder(files)  # the tokenizer's conversion depends on it
         for note in check_gguf_support(self.model, self.config.scheme, self.checkpoint.tokenizer):
             self.run.note(note)
+
+    def _load_embedder(self, files: Mapping[str, Path], score_labels: Sequence[str] = ()) -> None:
+        self._embedder = load_embedder(
+            self.checkpoint, files, trust=self.config.trust, score_labels=score_labels
+        )
+        if self._embedder is not None:
+            setattr(self.model, POOLING_ATTRIBUTE, self._embedder.pooling_type)
+            for note in self._embedder.describe():
+                self.run.note(note)
 
     def _check_shard_size(self) -> None:
         """Reject a `--shard-gb` that the single file would exceed, or else report it as unused."""
@@ -191,7 +202,9 @@ class GgufFormat(LayerwiseFormat):
 
     def _verify_file(self, directory: Path) -> GgufVerification:
         tokenizer = self.checkpoint.tokenizer
-        return verify_gguf(directory, self.model, tokenizer, self.run.reporter.progress)
+        return verify_gguf(
+            directory, self.model, tokenizer, self.run.reporter.progress, self._embedder
+        )
 
 
 class TypedGgufFormat(GgufFormat):

@@ -22,7 +22,7 @@ from mlscale.quant.formatting import sanitize_for_display
 
 LLAMA_CPP_TIMEOUT_SECONDS = 900
 MAX_SHORTENED_PROMPTS = 8
-MAX_EMBEDDING_ATTEMPTS = 6
+MAX_EMBEDDING_ATTEMPTS = 12
 """On a busy machine, `llama-embedding` may exit before its logging thread has finished."""
 SCORES_PATTERN = re.compile(r"^((?:-?(?:\d+\.\d+|nan|inf) ?)+)\r?\n", re.MULTILINE)
 USAGE_ERROR_PATTERN = re.compile(r"invalid argument|unknown option|error while handling argument")
@@ -97,26 +97,28 @@ def compute_prompt_logits(
     return _run_results(path, text, on_note)
 
 
-def compute_rank_scores(
-    path: Path, prompts: Sequence[str], on_note: Callable[[str], None]
+def compute_embeddings(
+    path: Path, prompts: Sequence[str], pooling: str | None, on_note: Callable[[str], None]
 ) -> Tensor:
-    """Run one-line prompts through a reranker with `llama-embedding`.
+    """Run one-line prompts through `llama-embedding`, with a pooling or else that of the file.
 
     Returns:
-        The probabilities (prompts, labels).
+        The unnormalized embeddings (prompts, features), or with "rank" a reranker's probabilities.
 
     Raises:
         LlamaCppUnavailableError: The program is missing or does not work.
         LlamaCppLoadError: llama.cpp rejects the file.
     """
-    arguments = ["-p", "\n".join(prompts), "--pooling", "rank", "--embd-normalize", "-1"]
-    arguments += ["--embd-output-format", "raw", "--batch-size", "512"]
-    for _ in range(MAX_EMBEDDING_ATTEMPTS):
-        output = _run_model("llama-embedding", path, arguments, on_note)
-        rows = SCORES_PATTERN.findall(output)
+    options = ["--embd-normalize", "-1", "--embd-output-format", "raw", "--batch-size", "512"]
+    options += ["--pooling", pooling] if pooling else []
+    for attempt in range(MAX_EMBEDDING_ATTEMPTS):
+        # The end of the output may be lost, so repetitions follow the rows that are needed.
+        text = "\n".join([*prompts] * (attempt + 1))
+        output = _run_model("llama-embedding", path, ["-p", text, *options], on_note)
+        rows = SCORES_PATTERN.findall(output)[: len(prompts)]
         if len(rows) == len(prompts):
             return torch.tensor([[float(value) for value in row.split()] for row in rows])
-    raise LlamaCppUnavailableError("llama-embedding did not print all scores")
+    raise LlamaCppUnavailableError("llama-embedding did not print all values")
 
 
 def _run_results(path: Path, text: str, on_note: Callable[[str], None]) -> tuple[Tensor, Tensor]:

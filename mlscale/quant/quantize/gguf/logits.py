@@ -38,11 +38,13 @@ class LogitPair:
         expected_TV: The model's logits.
         actual_TV: llama.cpp's logits.
         run_model: Computes the model's logits again, including any padding of the vocabulary.
+        name: What the values are, in messages.
     """
 
     expected_TV: Tensor
     actual_TV: Tensor
     run_model: Callable[[], Tensor]
+    name: str = "logits"
 
     def remove_padding(self) -> LogitPair:
         """Return the logits of the vocabulary entries that both sides have."""
@@ -59,10 +61,9 @@ def make_verification_error(detail: str) -> WorkFailed:
 
 @torch.inference_mode()
 def compute_model_logits(model: Any, token_ids_T: Tensor) -> Tensor:
-    """Return the logits (T, V) of a model on the CPU."""
-    logits_TV: Tensor = model(
-        input_ids=token_ids_T[None].to(model.device), use_cache=False, return_dict=True
-    ).logits[0]
+    """Return the logits (T, V) of a model on the CPU, or the hidden states of a backbone."""
+    output = model(input_ids=token_ids_T[None].to(model.device), use_cache=False, return_dict=True)
+    logits_TV: Tensor = (output.logits if "logits" in output else output.last_hidden_state)[0]
     return logits_TV.cpu()
 
 
@@ -94,7 +95,13 @@ def compute_relative_error(
 
 
 def compare_logits(
-    loader: str, expected_TV: Tensor, actual_TV: Tensor, tolerance: float, *, median: bool = False
+    loader: str,
+    expected_TV: Tensor,
+    actual_TV: Tensor,
+    tolerance: float,
+    *,
+    median: bool = False,
+    name: str = "logits",
 ) -> float:
     """Return the relative error of a loader's logits.
 
@@ -102,11 +109,11 @@ def compare_logits(
         WorkFailed: It exceeds the tolerance.
     """
     if actual_TV.shape != expected_TV.shape:
-        raise make_verification_error(f"{loader} computes logits of shape {tuple(actual_TV.shape)}")
+        raise make_verification_error(f"{loader} computes {name} of shape {tuple(actual_TV.shape)}")
     error = compute_relative_error(expected_TV, actual_TV, median=median)
     if not error <= tolerance:  # also catches NaN
         raise make_verification_error(
-            f"the logits in {loader} have a relative error of {error:.2g} "
+            f"the {name} in {loader} have a relative error of {error:.2g} "
             f"(tolerance: {tolerance:.2g})"
         )
     return error
@@ -137,7 +144,9 @@ def compare_llama_cpp_logits(
         rounded_TV = logits.run_model()[:, : expected_TV.shape[1]]
     noise = compute_relative_error(expected_TV, rounded_TV, median=median)
     tolerance = max(ACTIVATION_NOISE_MARGIN * noise, min_tolerance)
-    return compare_logits("llama.cpp", expected_TV, logits.actual_TV, tolerance, median=median)
+    return compare_logits(
+        "llama.cpp", expected_TV, logits.actual_TV, tolerance, median=median, name=logits.name
+    )
 
 
 @contextlib.contextmanager

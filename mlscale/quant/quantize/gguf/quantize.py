@@ -10,7 +10,7 @@ from torch import Tensor
 
 from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.analysis.output_error import KLDivergenceAccumulator
+from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.quantize.allocation import SizeErrorFrontier
 from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationSummary
@@ -146,7 +146,7 @@ class GgufQuantizer:
             types = dict.fromkeys(self._layout.matrices, "F16") | get_types(index)
             self._progress.total += count_pieces(types)
             packed = self._encoder.encode(types)
-            kl = KLDivergenceAccumulator()
+            kl = make_error_accumulator(self._prober.kind)
             weights = {
                 weight: decode_weight(weight, pieces, packed)
                 for weight, pieces in group_by_weight(types).items()

@@ -105,10 +105,14 @@ def compute_gradient_statistics(
     embedding = next(item for item in weights if item.role in ("embedding", "tied embedding"))
     # The file of a reranker may lack the head, so `weights` need not have it
     candidates = (*weights, *list_weights(model).values())
-    head = next(item for item in candidates if item.role in ("head", "tied embedding"))
-    head_linear = LinearRef(head.name, "linear", head.name, model.get_output_embeddings(), "weight")
+    heads = [item for item in candidates if item.role in ("head", "tied embedding")][:1]
+    head_linears = [  # a backbone has none
+        LinearRef(head.name, "linear", head.name, model.get_output_embeddings(), "weight")
+        for head in heads
+    ]
     sums = {
-        item.name: torch.zeros(len(item.values), device=prober.device) for item in (*weights, head)
+        item.name: torch.zeros(len(item.values), device=prober.device)
+        for item in (*weights, *heads)
     }
     hidden_size = embedding.values.shape[1]
     hessian_II = torch.zeros(hidden_size, hidden_size, device=prober.device)
@@ -132,7 +136,7 @@ def compute_gradient_statistics(
 
         return watch_gradient(y, accumulate)
 
-    linears = [*(item for item in prober.coverage.linears if item.name in sums), head_linear]
+    linears = [*(item for item in prober.coverage.linears if item.name in sums), *head_linears]
     gradients = GradientPass(model, linears, prober.exact_forward, scratch_dir=scratch_dir)
     batches = select_gradient_batches(prober.examples)
     num_tokens = 0
@@ -143,14 +147,17 @@ def compute_gradient_statistics(
         for inputs in batches:
             gradients.backpropagate(inputs, watch_layer)
             ids_T = inputs[INPUT_IDS_KEY].flatten().to(prober.device)
-            if embedding is not head:
+            if embedding not in heads:
                 sums[embedding.name] += ids_T.bincount(minlength=len(embedding.values))
             num_tokens += len(ids_T)
             return_freed_memory()
             on_progress("gradients")
     _check_finite(sums)
-    row_weights = {name: values / num_tokens for name, values in sums.items()}
-    return GradientStatistics(row_weights, hessian_II / num_tokens)
+    # The error of a backbone's hidden states is relative to their power, and has no factor 1/2.
+    divisor = num_tokens if heads else gradients.scale / 2
+    row_weights = {name: values / divisor for name, values in sums.items()}
+    row_weights[embedding.name] = sums[embedding.name] / num_tokens
+    return GradientStatistics(row_weights, hessian_II / divisor)
 
 
 def _check_finite(sums: dict[str, Tensor]) -> None:

@@ -238,13 +238,15 @@ def map_tensor_names(model: Any) -> dict[str, str]:
         for name, param in model.named_parameters(remove_duplicate=False)
         if not (name.startswith("lm_head") and param is embedding)
     ]
-    gguf_names = get_gguf_names(GGUF_ARCHITECTURES[config.model_type], config, names)
+    prefix = f"{model.base_model_prefix}." if model.base_model is model else ""
+    architecture = GGUF_ARCHITECTURES[config.model_type]
+    gguf_names = get_gguf_names(architecture, config, [prefix + name for name in names])
     for name in names:
-        if name not in gguf_names:
+        if prefix + name not in gguf_names:
             raise UserError(
                 f"GGUF export does not support the parameter {name}", USE_OTHER_FORMAT_HINT
             )
-    return gguf_names
+    return {name: gguf_names[prefix + name] for name in names}
 
 
 def interleave_rotary_halves(tensor: Tensor, num_heads: int) -> Tensor:

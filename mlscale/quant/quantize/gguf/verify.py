@@ -25,8 +25,13 @@ from mlscale.quant.loading.gguf import GGUF_REQUIRED_PACKAGES, read_gguf
 from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.loading.gguf_vocabulary import read_vocabulary
 from mlscale.quant.quantize.gguf import llama_cpp
-from mlscale.quant.quantize.gguf.architecture import get_context_length, uses_exact_gelu
+from mlscale.quant.quantize.gguf.architecture import (
+    get_context_length,
+    is_decoder_backbone,
+    uses_exact_gelu,
+)
 from mlscale.quant.quantize.gguf.contents import convert_model
+from mlscale.quant.quantize.gguf.embeddings import EMBEDDINGS, Embedder
 from mlscale.quant.quantize.gguf.logits import (
     APPROXIMATE_LOGIT_TOLERANCE,
     compare_llama_cpp_logits,
@@ -95,6 +100,7 @@ def verify_gguf(
     model: Any,
     tokenizer: Any | None,
     on_progress: Callable[[int, int, str], None] = lambda done, total, label: None,
+    embedder: Embedder | None = None,
 ) -> GgufVerification:
     """Reload the file that `write_gguf` wrote through every installed loader and compare it.
 
@@ -103,13 +109,16 @@ def verify_gguf(
         model: The model with the rounded weights, in memory or streamed, on any device.
         tokenizer: Its tokenizer, or None.
         on_progress: Called with the number of compared tensors, their total and a label.
+        embedder: The model with its pooling, if it computes embeddings.
 
     Raises:
         WorkFailed: A loader rejects the file, or its token IDs or logits differ from the source's.
     """
     path = (directory / GGUF_FILE_NAME).absolute()
     is_streamed = has_lazy_tensors(model)
-    verification = _verify_tokenizer_and_llama_cpp(path, model, tokenizer, is_streamed=is_streamed)
+    verification = _verify_tokenizer_and_llama_cpp(
+        path, model, tokenizer, embedder, is_streamed=is_streamed
+    )
     loaders = list(verification.loaders)
     checks = list(verification.checks)
     notes = list(verification.notes)
@@ -130,12 +139,15 @@ def verify_gguf(
             reloaded = read_gguf(path, max_eager_bytes=0 if is_streamed else None)
         except UserError as error:
             raise make_verification_error(error.message) from None
+        is_backbone = is_decoder_backbone(model)
+        counterpart = reloaded.model.base_model if is_backbone else reloaded.model
+        output = "hidden states" if is_backbone else "logits"
         if is_streamed:
-            _compare_parameters(model, reloaded.model, on_progress)
+            _compare_parameters(model, counterpart, on_progress)
             checks.append("stored tensors")
-        relative_error = _compare_reloaded_logits(loader, model, reloaded.model)
+        relative_error = _compare_reloaded_logits(loader, model, counterpart, output)
         loaders.append(loader)
-        checks.append(f"logits in {loader}")
+        checks.append(f"{output} in {loader}")
         if reloaded.restored_settings:
             notes.append(
                 "to load the GGUF file in transformers, pass the original config: its loader "
@@ -154,7 +166,7 @@ def verify_gguf(
 
 
 def _verify_tokenizer_and_llama_cpp(
-    path: Path, model: Any, tokenizer: Any | None, *, is_streamed: bool
+    path: Path, model: Any, tokenizer: Any | None, embedder: Embedder | None, *, is_streamed: bool
 ) -> GgufVerification:
     """Run the checks that need a tokenizer; llama.cpp's programs only take text."""
     make_result = functools.partial(GgufVerification, loaders=(), relative_error=None, notes=())
@@ -172,20 +184,32 @@ def _verify_tokenizer_and_llama_cpp(
     checks += ("token IDs in llama.cpp",)
     if is_streamed:
         return make_result(checks=checks)
+    text = converted.limits.restrict(TOKENIZER_TEST_PROSE)
+    outputs = [] if is_decoder_backbone(model) else ["logits"]
+    outputs += [EMBEDDINGS] if embedder else []
+    matrices = convert_model(model, None).matrices
     notes: list[str] = []
-    try:
-        logit_error = _compare_llama_cpp_logits(path, model, converted, notes.append)
-    except llama_cpp.LlamaCppUnavailableError as error:
-        return make_result(
-            skipped_loaders=("llama.cpp",),
-            skip_reason=str(error),
-            checks=checks,
-            notes=(f"logits not verified in llama.cpp: {error}",),
-        )
+    errors = []
+    skip_reason = ""
+    for output in outputs:
+        try:
+            if embedder and output == EMBEDDINGS:
+                pair = embedder.compare(path, text, notes.append)
+            else:
+                prompt = _shorten(text, converted, get_context_length(model.config))
+                pair = compute_logit_pair(path, model, prompt, notes.append)
+        except llama_cpp.LlamaCppUnavailableError as error:
+            skip_reason = str(error)
+            notes.append(f"{output} not verified in llama.cpp: {error}")
+            continue
+        errors.append(compare_llama_cpp_logits(path, matrices, pair))
+        checks += (f"{output} in llama.cpp",)
     return make_result(
-        loaders=("llama.cpp",),
-        checks=(*checks, "logits in llama.cpp"),
-        llama_cpp_relative_error=logit_error,
+        loaders=("llama.cpp",) if errors else (),
+        skipped_loaders=() if errors else ("llama.cpp",),
+        skip_reason=skip_reason,
+        checks=checks,
+        llama_cpp_relative_error=max(errors, default=None),
         notes=tuple(notes),
     )
 
@@ -220,15 +244,11 @@ def compare_llama_cpp_tokens(path: Path, test: TokenizerTest) -> None:
         raise make_verification_error(f"token IDs differ in llama.cpp: {difference}")
 
 
-def _compare_llama_cpp_logits(
-    path: Path, model: Any, converted: ConvertedTokenizer, on_note: Callable[[str], None]
-) -> float:
-    text = converted.limits.restrict(TOKENIZER_TEST_PROSE)
-    max_tokens = min(NUM_VERIFICATION_TOKENS, get_context_length(model.config))
+def _shorten(text: str, converted: ConvertedTokenizer, context_length: int) -> str:
+    max_tokens = min(NUM_VERIFICATION_TOKENS, context_length)
     while len(text) > 1 and len(converted.source.encode(text).ids) > max_tokens:
         text = text[: len(text) * 3 // 4]
-    logits = compute_logit_pair(path, model, text, on_note)
-    return compare_llama_cpp_logits(path, convert_model(model, None).matrices, logits)
+    return text
 
 
 def _compare_parameters(
@@ -258,7 +278,7 @@ def compare_stored_values(name: str, stored: Tensor | None, expected: Tensor) ->
             raise make_verification_error(f"the stored values of {name} differ")
 
 
-def _compare_reloaded_logits(loader: str, model: Any, reloaded: Any) -> float:
+def _compare_reloaded_logits(loader: str, model: Any, reloaded: Any, output: str) -> float:
     config = model.config
     if config.model_type != "gpt2":
         # RoPE scaling mostly changes low frequencies, which barely affect a short sequence.
@@ -276,4 +296,4 @@ def _compare_reloaded_logits(loader: str, model: Any, reloaded: Any) -> float:
     tolerance = (
         APPROXIMATE_LOGIT_TOLERANCE if uses_exact_gelu(config) else TRANSFORMERS_LOGIT_TOLERANCE
     )
-    return compare_logits(loader, expected_TV, actual_TV, tolerance)
+    return compare_logits(loader, expected_TV, actual_TV, tolerance, name=output)

@@ -22,6 +22,7 @@ from mlscale.quant.loading.gguf_vocabulary import (
     Vocabulary,
     build_tokenizer_backend,
 )
+from mlscale.quant.quantize.gguf.architecture import is_decoder_backbone
 from mlscale.quant.quantize.gguf.source_tokenizer import (
     OMITTED_EOS_NOTE,
     TokenizerLimitations,
@@ -129,7 +130,8 @@ def convert_tokenizer(tokenizer: Any, model: Any) -> ConvertedTokenizer:
         )
     # Fine-tuning scripts save tokenizers that append EOS. Only an embedding model, such as
     # Qwen3-Embedding, needs it in llama.cpp; `llama-completion` aborts on it.
-    omits_eos = eos_id is not None and not getattr(model, POOLING_ATTRIBUTE, None)
+    is_embedding_model = getattr(model, POOLING_ATTRIBUTE, None) or is_decoder_backbone(model)
+    omits_eos = eos_id is not None and not is_embedding_model
     if omits_eos:
         notes.append(OMITTED_EOS_NOTE)
     excluded_tokens = tuple(added_ids if converted.limits.leading_space else omitted)

@@ -99,7 +99,7 @@ def list_weights(model: Any) -> dict[str, Weight]:
     for name, module in modules.items():
         owners[module.get_parameter("weight").data_ptr()][name] = module
     weights = {}
-    is_tied = head.weight is embedding.weight
+    is_tied = head is not None and head.weight is embedding.weight
     roles: dict[nn.Module, WeightRole] = {embedding: "embedding", head: "head"}
     for name, module in modules.items():
         sharing = owners[module.get_parameter("weight").data_ptr()]

@@ -47,6 +47,22 @@ def test_image_folder_loads_any_mode_and_format_named_jpeg(
     assert list_images(tmp_path).load_image(0).getpixel((2, 2)) == pytest.approx(color, abs=2)
 
 
+@pytest.mark.parametrize(
+    ("name", "dtype"), [("a.png", "<u2"), ("a.pgm", "<u2"), ("a.tif", "<u2"), ("a.tif", ">u2")]
+)
+def test_read_rgb_image_scales_16_bit_values(name: str, dtype: str, tmp_path: Path) -> None:
+    gray = np.arange(256).reshape(16, 16)
+    save_image(tmp_path / name, (257 * gray).astype(dtype))
+    assert np.array_equal(read_rgb_image(tmp_path / name), np.stack([gray] * 3, axis=2))
+
+
+@pytest.mark.parametrize("dtype", [np.int32, np.float32])
+def test_read_rgb_image_rejects_32_bit_values(dtype: type, tmp_path: Path) -> None:
+    save_image(tmp_path / "a.tif", np.ones((2, 2), dtype))
+    with pytest.raises(UserError, match="32-bit"):
+        read_rgb_image(tmp_path / "a.tif")
+
+
 def test_image_folder_errors_name_the_directory_or_file(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="nothing is not a directory"):
         list_images(tmp_path / "nothing")

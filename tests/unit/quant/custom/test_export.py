@@ -268,13 +268,14 @@ def test_load_quantized_rejects_a_missing_or_different_module(build):
         load_quantized("out", load_quantized("out", build("regressor", seed=2)[0]))
 
 
-def test_lightning_export_loads_into_the_wrapper_and_names_the_omitted_head(build):
+def test_lightning_export_loads_into_the_wrapper_and_keeps_the_other_head(build):
     model, batches = build("regressor")
     state = {f"model.{name}": tensor for name, tensor in model.state_dict().items()}
     torch.save({"state_dict": state | {"decoder.weight": torch.ones(65, 128)}}, "model.pt")
     probe = run("mlscale quant probe --ckpt model.pt --model-factory nets.py:regressor", "probe")
     assert probe["metrics"]["coverage"]["value"] == 0.5
-    assert any("the export lacks" in note for note in quantize("regressor")["notes"])
+    assert quantize("regressor")["tables"]["unused_tensors"]["names"] == ["decoder.weight"]
+    assert Path("out/model/unused_tensors/tensors.safetensors").is_file()
     wrapper = torch.nn.ModuleDict({"model": build("regressor", seed=2)[0]})
     assert compute_error(model, load_quantized("out", wrapper).model, batches, False) < 1e-3
 

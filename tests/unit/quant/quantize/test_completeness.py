@@ -1,13 +1,14 @@
 """Tests that an export keeps the files and the dtype of its input, and names what it lacks."""
 
 import json
-from pathlib import Path
 
 import pytest
 import torch
 import transformers
-from safetensors.torch import load_file, save_file
+from export_outputs import assert_kept_or_named
+from safetensors.torch import save_file
 
+import mlscale
 from mlscale.core.runs.run import Run
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
@@ -53,24 +54,32 @@ def test_generation_config_comes_from_the_base_model(make_model, tmp_path):
     assert files == {"generation_config.json": tmp_path / "base" / "generation_config.json"}
 
 
-@pytest.mark.parametrize("is_ignored", [False, True])
-def test_export_warns_about_the_tensors_that_it_lacks(
-    is_ignored, make_model, run_quantize, monkeypatch
-):
-    model = make_model("llama")
-    save_pretrained = model.save_pretrained
-
-    def save_with_head(directory):
-        save_pretrained(directory)
-        state = load_file(file := Path(directory, "model.safetensors"))
-        state = {name: tensor.clone() for name, tensor in state.items()}
-        save_file(state | {"value_head.weight": torch.ones(1, 32)}, file)
-
-    monkeypatch.setattr(model, "save_pretrained", save_with_head)
-    if is_ignored:
-        monkeypatch.setattr(type(model), "_keys_to_ignore_on_load_unexpected", ["value_head"])
-    _, run = run_quantize(model=model)
-    assert any("export lacks" in note and "value_head.weight" in note for note in run.notes)
+@pytest.mark.parametrize("source", ["directory", "ignored", "state dict", "base model"])
+def test_export_keeps_unused_tensors_unchanged(source, make_model, ids_file, tmp_path, monkeypatch):
+    model = make_model("llama").bfloat16()
+    # Transformers renames `LayerNorm.gamma`, and the first tensor would fit in 16 bits.
+    unused = {
+        "critic.LayerNorm.gamma": torch.ones(32),
+        "critic.LayerNorm.num_batches_tracked": torch.tensor(3),
+        "critic.weight": torch.randn(1, 32).bfloat16(),
+    }
+    state = model.state_dict() | unused
+    model.save_pretrained(tmp_path / "base")
+    save_file(state, tmp_path / "base" / "model.safetensors")
+    options = {"ckpt": tmp_path / "base"}
+    if source == "ignored":
+        monkeypatch.setattr(type(model), "_keys_to_ignore_on_load_unexpected", ["critic"])
+    elif source == "state dict":
+        torch.save(state, tmp_path / "model.pt")
+        options = {"ckpt": tmp_path / "model.pt", "num_heads": 4}
+    elif source == "base model":
+        torch.save(model.state_dict(prefix="policy.") | unused, tmp_path / "model.pt")
+        options = {"ckpt": tmp_path / "model.pt", "base_model": str(tmp_path / "base")}
+    options |= {"text": str(ids_file), "seq_len": 24, "format": "mlscale", "report": False}
+    result = mlscale.run("quant.quantize", out=tmp_path / "run", quiet=True, **options)
+    assert_kept_or_named(unused, result, tmp_path / "run")
+    weights = tmp_path / "run" / "model" / "quantised.safetensors"
+    assert result.metrics["output_bytes"].value == weights.stat().st_size
 
 
 @pytest.mark.parametrize(

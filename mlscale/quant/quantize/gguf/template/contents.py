@@ -134,7 +134,27 @@ def match_template(
         ],
         num_weights=sum(tensor.numel() for tensor in template.tensors.values()),
         copied=copied,
+        omitted=[name for name in model.state_dict() if name not in state],
     )
+
+
+def find_omitted_tensors(
+    template: Template, contents: GgufContents, unused: Mapping[str, Tensor]
+) -> list[str]:
+    """Return the names of the tensors that neither the model uses nor the template has."""
+    copied = [template.tensors[name] for name in contents.copied]
+    has_prediction = PREDICTION_REASON in contents.copied.values()
+    num_blocks = template.header.get_number("block_count")
+    first_prediction = num_blocks - template.header.get_number("nextn_predict_layers")
+
+    def is_copied(name: str) -> bool:
+        # The converter changes the values of some tensors for multi-token prediction.
+        block = LAYER_NAME_PATTERN.match(name)
+        if has_prediction and ("mtp" in name or (block and int(block[1]) >= first_prediction)):
+            return True
+        return any(_is_among(stored, [unused[name]]) for stored in copied)
+
+    return [name for name in unused if not is_copied(name)]
 
 
 def _unfuse_experts(model: Any) -> None:
@@ -151,6 +171,8 @@ def _unfuse_experts(model: Any) -> None:
 def _tie_like_template(model: Any, *, has_head: bool) -> None:
     embedding = model.get_input_embeddings()
     head = model.get_output_embeddings()
+    if head is None:  # a backbone
+        return
     if has_head and head.weight is embedding.weight:
         # Qwen3-0.6B saves its tied head too, so the template has two tensors to quantize.
         head.weight = copy.deepcopy(embedding.weight)

@@ -10,27 +10,29 @@ from typing import Any
 
 import xxhash
 
-from mlscale.core.data.model_files import MODULE_LIST_FILE
-from mlscale.quant.loading.checkpoint import Checkpoint
-from mlscale.quant.loading.gguf_header import GgufHeader
 from mlscale.quant.options import parse_memory_size
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.gguf.activity import (
     count_calibration_tokens,
     get_active_expert_fraction,
 )
-from mlscale.quant.quantize.gguf.architecture import check_causal_lm
+from mlscale.quant.quantize.gguf.architecture import check_decoder
 from mlscale.quant.quantize.gguf.format import TypedGgufFormat
 from mlscale.quant.quantize.gguf.layout import GgufLayout, plan_gguf_layout
-from mlscale.quant.quantize.gguf.template.contents import match_template
+from mlscale.quant.quantize.gguf.template.contents import find_omitted_tensors, match_template
 from mlscale.quant.quantize.gguf.template.files import open_template
 from mlscale.quant.quantize.gguf.template.metadata import check_metadata, copy_metadata
-from mlscale.quant.quantize.gguf.template.reranker import SCORE_HEAD, check_score_head
+from mlscale.quant.quantize.gguf.template.reranker import (
+    SCORE_HEAD,
+    check_score_head,
+    list_score_labels,
+)
 from mlscale.quant.quantize.gguf.template.tokenization import correct_tokenization
 from mlscale.quant.quantize.gguf.template.verify import TemplateVerifier
 from mlscale.quant.quantize.gguf.verify import GgufVerification
-from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
+from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME, make_writer, serialize_entries
 from mlscale.quant.quantize.provenance import add_provenance, note_dropped_keys
+from mlscale.quant.quantize.rows import UnusedTensorsTable
 from mlscale.quant.streaming.rows import to_index
 from mlscale.quant.structure.multimodal import is_vision_language_model
 
@@ -57,6 +59,10 @@ class TemplateGgufFormat(TypedGgufFormat):
         for note in self._verifier.check_template():
             self.run.note(note)
 
+    def describe_unused_tensors(self) -> UnusedTensorsTable:
+        """Return the checkpoint's tensors that the template lacks, such as a vision tower."""
+        return {"names": list(self.layout.contents.omitted), "kept_in": None}
+
     def _prepare_converter(self, files: Mapping[str, Path]) -> None:
         """Do nothing, because the template takes the place of the built-in converter."""
 
@@ -65,7 +71,7 @@ class TemplateGgufFormat(TypedGgufFormat):
         checkpoint = self.checkpoint
         model = self.model
         run = self.run
-        check_causal_lm(model)
+        check_decoder(model)
         template = open_template(config.gguf_template)
         notes = check_metadata(template.header, model, checkpoint.tokenizer)
         if SCORE_HEAD in template.tensors:
@@ -73,15 +79,23 @@ class TemplateGgufFormat(TypedGgufFormat):
             notes.append(
                 "the reported errors describe all tokens' logits, not only the reranker's scores"
             )
+        self._load_embedder(find_auxiliary_files(checkpoint), list_score_labels(template))
+        embedder = self._embedder
         contents = match_template(template, model, checkpoint.state, run.reporter.progress)
+        omitted = find_omitted_tensors(template, contents, checkpoint.unused_tensors)
+        contents = replace(contents, omitted=[*omitted, *contents.omitted])
         tokenization = correct_tokenization(
             template.header,
             model,
             checkpoint.tokenizer,
-            is_generative=_is_generative(template.header, checkpoint),
+            is_generative=embedder is None and template.header.get_number("pooling_type") <= 0,
         )
         notes += tokenization.notes
         metadata = add_provenance(copy_metadata(tokenization.header), checkpoint, run)
+        if embedder is not None and embedder.pooling_type is not None:
+            writer = make_writer()
+            writer.add_uint32(f"{template.header.architecture}.pooling_type", embedder.pooling_type)
+            metadata = {**metadata, **serialize_entries(writer)}
         note_dropped_keys("template", template.header.entries, metadata, run)
         contents = replace(contents, metadata=metadata)
         if is_vision_language_model(model):
@@ -93,7 +107,9 @@ class TemplateGgufFormat(TypedGgufFormat):
             run.note(note)
         hidden_size = model.get_input_embeddings().weight.shape[1]
         max_memory = parse_memory_size(config.max_memory) if config.max_memory else None
-        self._verifier = TemplateVerifier(template, contents, tokenization, model, max_memory)
+        self._verifier = TemplateVerifier(
+            template, contents, tokenization, model, max_memory, embedder
+        )
         return (
             plan_gguf_layout(config, contents, _list_matrix_owners(model)),
             count_calibration_tokens(hidden_size, get_active_expert_fraction(template.header)),
@@ -101,12 +117,6 @@ class TemplateGgufFormat(TypedGgufFormat):
 
     def _verify_file(self, directory: Path) -> GgufVerification:
         return self._verifier.verify(directory / GGUF_FILE_NAME, self.run.reporter.progress)
-
-
-def _is_generative(header: GgufHeader, checkpoint: Checkpoint) -> bool:
-    """Return whether neither the template nor the checkpoint is an embedding model or reranker."""
-    has_pooling = header.get_number("pooling_type") > 0
-    return not has_pooling and MODULE_LIST_FILE not in find_auxiliary_files(checkpoint)
 
 
 def _list_matrix_owners(model: Any) -> list[str]:

@@ -27,10 +27,15 @@ MIN_PROBABILITY = 1e-4
 
 def lacks_lm_head(template: Template, model: Any) -> bool:
     """Return whether a template is that of a reranker, and omits its untied LM head."""
-    is_tied = model.get_output_embeddings().weight is model.get_input_embeddings().weight
-    return (
-        SCORE_HEAD in template.tensors and "output.weight" not in template.tensors and not is_tied
-    )
+    if SCORE_HEAD not in template.tensors or "output.weight" in template.tensors:
+        return False
+    return model.get_output_embeddings().weight is not model.get_input_embeddings().weight
+
+
+def list_score_labels(template: Template) -> list[str]:
+    """Return the label of each row of a reranker's classification head."""
+    header = template.header
+    return list(map(str, header.arrays.get(f"{header.architecture}.classifier.output_labels", ())))
 
 
 def check_score_head(template: Template, model: Any, tokenizer: Any | None) -> None:
@@ -39,13 +44,12 @@ def check_score_head(template: Template, model: Any, tokenizer: Any | None) -> N
     Raises:
         UserError: A row is not, or is in no row at all if its label is not a token.
     """
+    if model.get_output_embeddings() is None:
+        raise make_mismatch_error(f"the checkpoint has no LM head for its {SCORE_HEAD}")
     stored_LI = materialize(template.tensors[SCORE_HEAD])
     head = model.get_output_embeddings().weight
-    header = template.header
     vocabulary = tokenizer.get_vocab() if tokenizer else {}
-    labels = dict(
-        enumerate(header.arrays.get(f"{header.architecture}.classifier.output_labels", ()))
-    )
+    labels = dict(enumerate(list_score_labels(template)))
     if stored_LI.shape[1:] != head.shape[1:]:
         raise make_mismatch_error(f"its reranker head {SCORE_HEAD} has another width")
     for index, row_I in enumerate(stored_LI):

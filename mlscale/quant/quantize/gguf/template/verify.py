@@ -24,7 +24,9 @@ from mlscale.core.streaming.files import WeightsReader
 from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.loading.gguf_tensors import open_gguf_tensor
 from mlscale.quant.quantize.gguf import llama_cpp
+from mlscale.quant.quantize.gguf.architecture import is_decoder_backbone
 from mlscale.quant.quantize.gguf.contents import GgufContents
+from mlscale.quant.quantize.gguf.embeddings import EMBEDDINGS, Embedder
 from mlscale.quant.quantize.gguf.logits import (
     ACTIVATION_NOISE_MARGIN,
     APPROXIMATE_LOGIT_TOLERANCE,
@@ -66,6 +68,7 @@ class TemplateVerifier:
         tokenization: The file's tokenizer.
         model: The model.
         max_memory: Budget in bytes for this process and llama.cpp together; None without one.
+        embedder: The model with its pooling, if it computes embeddings.
     """
 
     def __init__(
@@ -75,13 +78,18 @@ class TemplateVerifier:
         tokenization: Tokenization,
         model: Any,
         max_memory: int | None,
+        embedder: Embedder | None = None,
     ) -> None:
         self._template = template
         self._contents = contents
         self._model = model
         self._tokenization = tokenization
         self._max_memory = max_memory
-        self._outputs = [] if reranker.lacks_lm_head(template, model) else [LOGITS]
+        self._embedder = embedder
+        lacks_head = is_decoder_backbone(model) or reranker.lacks_lm_head(template, model)
+        self._outputs = [] if lacks_head else [LOGITS]
+        if embedder is not None and embedder.tokenizer is not None:
+            self._outputs.append(EMBEDDINGS)
         if reranker.SCORE_HEAD in template.tensors:
             self._outputs.append(SCORES)
         self._min_tolerances = dict.fromkeys(self._outputs, EXPECTED_TEMPLATE_ERROR)
@@ -204,6 +212,9 @@ class TemplateVerifier:
         path = paths[0].absolute()
         if output == SCORES:
             logits = self._run_scores(path, text, on_note)
+        elif output == EMBEDDINGS and self._embedder is not None:
+            is_template = paths == self._template.paths
+            logits = self._embedder.compare(path, text, on_note, is_template=is_template)
         else:
             logits = compute_logit_pair(path, self._model, text, on_note)
         return logits.remove_padding()
@@ -211,7 +222,7 @@ class TemplateVerifier:
     def _run_scores(self, path: Path, text: str, on_note: Callable[[str], None]) -> LogitPair:
         words = text.split()[:NUM_SCORED_PROMPTS]
         prompts = [" ".join(words[: count + 1]) for count in range(len(words))]
-        actual = reranker.to_logits(llama_cpp.compute_rank_scores(path, prompts, on_note))
+        actual = reranker.to_logits(llama_cpp.compute_embeddings(path, prompts, "rank", on_note))
         token_ids = [llama_cpp.tokenize(path, prompt) for prompt in prompts]
 
         def run_model() -> Tensor:

@@ -161,18 +161,9 @@ def test_generative_export_never_appends_eos(style, processor, template_values):
         subprocess.run([program, *arguments], stdin=subprocess.DEVNULL, check=True)
 
 
-@pytest.mark.parametrize(
-    ("has_modules", "template_values"),
-    [(True, None), (False, {"llama.pooling_type": 3}), nightly(True, {})],
-)
-def test_embedding_export_appends_eos(has_modules, template_values):
+def test_template_with_a_pooling_type_appends_eos():
     save_source_that_appends_eos()
-    if has_modules:
-        Path("base/pool").mkdir()
-        Path("base/pool/config.json").write_text('{"pooling_mode": "lasttoken"}', encoding="utf-8")
-        modules = '[{"type": "sentence_transformers.models.Pooling", "path": "pool"}]'
-        Path("base/modules.json").write_text(modules, encoding="utf-8")
-    result = export(**get_export_options(template_values))
+    result = export(**get_export_options({"llama.pooling_type": 3}))
     assert read_vocabulary(read_gguf_header(OUTPUT)).add_eos
     assert not any("cannot generate" in note for note in result.notes)
 
@@ -238,8 +229,6 @@ def test_reranker_template_is_checked_by_its_scores(is_tied, monkeypatch):
         head = model.lm_head.weight.detach()[rows].half().numpy()
         return edit_file(values, {"cls.output.weight": head, "output.weight": None})
 
-    # With so small a model, llama-embedding loses its output in most runs on a busy machine.
-    monkeypatch.setattr(llama_cpp, "MAX_EMBEDDING_ATTEMPTS", 100)
     source = make_backend("qwen2")
     model = save_source(source, "qwen3", tie_word_embeddings=is_tied, head_dim=16)
     rows = [source.token_to_id(token) for token in "yn"]
@@ -251,13 +240,13 @@ def test_reranker_template_is_checked_by_its_scores(is_tied, monkeypatch):
     assert list_warnings(result) == []
     with torch.no_grad():
         logits = model(torch.tensor([source.encode("the cat sat").ids])).logits[0, -1]
-    scores = llama_cpp.compute_rank_scores(OUTPUT, ["the cat sat"], print)
+    scores = llama_cpp.compute_embeddings(OUTPUT, ["the cat sat"], "rank", print)
     torch.testing.assert_close(scores[0], logits[rows].softmax(0), atol=0.03, rtol=0)
 
-    def swap_labels(path, *args, compute=llama_cpp.compute_rank_scores):
+    def swap_labels(path, *args, compute=llama_cpp.compute_embeddings):
         scores = compute(path, *args)
         return scores[:, [1, 0]] if path.name == OUTPUT.name else scores
 
-    monkeypatch.setattr(llama_cpp, "compute_rank_scores", swap_labels)
+    monkeypatch.setattr(llama_cpp, "compute_embeddings", swap_labels)
     with pytest.raises(mlscale.WorkFailed, match="relative error"):
         export(**options)

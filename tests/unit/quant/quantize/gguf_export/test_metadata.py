@@ -1,6 +1,5 @@
 """Settings of a GGUF input or export are kept, or the command is rejected."""
 
-import json
 import shutil
 
 import pytest
@@ -80,12 +79,10 @@ def test_each_part_of_a_split_file_is_rejected_as_split(tmp_path):
             read_gguf(tmp_path / f"a-0000{part}-of-00002.gguf")
 
 
-def test_export_keeps_sampling_and_pooling_or_is_rejected(tmp_path):
+def test_export_keeps_sampling_and_is_not_split(tmp_path):
     model, base = make_model("qwen3", num_hidden_layers=1), tmp_path / "base"
     model.generation_config = transformers.GenerationConfig(do_sample=True, top_k=7, top_p=0.5)
     model.save_pretrained(base)
-    (base / "pool").mkdir()
-    (base / "modules.json").write_text(json.dumps([{"path": "pool", "type": "models.Pooling"}]))
 
     def export(ckpt, name, **options):
         mlscale.run(
@@ -93,13 +90,8 @@ def test_export_keeps_sampling_and_pooling_or_is_rejected(tmp_path):
         )
         return tmp_path / name / "model" / "model.gguf"
 
-    (base / "pool" / "config.json").write_text('{"pooling_mode_max_tokens": true}')
-    with pytest.raises(mlscale.UserError, match="max_tokens"):
-        export(base, "max")
-    (base / "pool" / "config.json").write_text('{"pooling_mode": "lasttoken"}')
     with pytest.raises(mlscale.UserError, match="--shard-gb"):
         export(base, "shards", shard_gb=1e-5)
     fields = gguf.GGUFReader(export(export(base, "first"), "second")).fields
-    assert fields["qwen3.pooling_type"].contents() == gguf.PoolingType.LAST
     sampling = {key: field.contents() for key, field in fields.items() if ".sampling." in key}
     assert sampling == {"general.sampling.top_k": 7, "general.sampling.top_p": 0.5}

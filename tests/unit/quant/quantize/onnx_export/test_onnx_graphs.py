@@ -114,6 +114,18 @@ def test_linear_layers_use_integer_kernels(mlp, tmp_path):
     assert 1e-4 < measure_error(quantized.content, module, make_tokens(5, 1)) < 0.025
 
 
+def test_linear_layers_take_a_vector():
+    class Bag(Mlp):
+        def forward(self, x):
+            return self.head(self.shared(self.shared(self.first(x).mean(0))))
+
+    module = Bag()
+    graph, feeds = trace(module, [torch.randn(2 + index % 3, 32) for index in range(24)])
+    quantized = convert.quantize_graph(graph, feeds)
+    assert len(quantized.records) == 3
+    assert 1e-4 < measure_error(quantized.content, module, torch.randn(3, 32)) < 0.05
+
+
 def test_result_does_not_depend_on_the_batch(mlp):
     x = make_tokens(3, 7)
     x[1] *= 1000

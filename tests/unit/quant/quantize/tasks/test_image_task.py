@@ -3,14 +3,16 @@
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 import transformers as hf
+from PIL import ExifTags, Image
 from task_models import preprocess_images, quantize, save_vit, write_images
 
 from mlscale.core.errors import UserError
 from mlscale.quant import load_quantized
-from mlscale.quant.calibration.images import load_calibration_images
+from mlscale.quant.calibration.images import load_calibration_images, read_image
 from mlscale.quant.loading.image_size import set_image_size
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize.tasks.images import match_by_name, read_image_task
@@ -74,6 +76,14 @@ def test_read_image_task_names_the_files_that_it_skips():
     write_images("val", ["tench"], 1)
     Path("val/tench/clip.gif").touch()
     assert "tench/clip.gif" in read_labels(["goldfish"])[1]
+
+
+def test_read_image_scales_and_rotates_a_16_bit_image():
+    gray = np.arange(6, dtype=np.uint16).reshape(2, 3) * 40
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 3
+    Image.fromarray(257 * gray).save("a.png", exif=exif)
+    assert np.array_equal(read_image(Path("a.png"))[..., 0], gray[::-1, ::-1])
 
 
 def test_match_by_name_skips_ambiguous_names():
