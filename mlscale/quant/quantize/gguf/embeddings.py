@@ -8,6 +8,8 @@ Shape letters: P prompts; D features.
 from __future__ import annotations
 
 import functools
+import itertools
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +20,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.loading.sentence_modules import (
@@ -27,13 +30,13 @@ from mlscale.quant.loading.sentence_modules import (
 from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.architecture import is_decoder_backbone
 from mlscale.quant.quantize.gguf.logits import LogitPair, compute_model_logits
-from mlscale.quant.quantize.gguf.source_tokenizer import TOKENIZER_TEST_PROSE
 
 EMBEDDINGS = "embeddings"
 POOLING_NAMES = {"mean": "mean", "cls": "cls", "lasttoken": "last"}
 """llama.cpp's name for each pooling mode of sentence-transformers that it has."""
 PROMPT_FRACTIONS = (1.0, 0.6, 0.3)
-MAX_PROMPT_TOKENS = 48
+MAX_PROMPT_CHARS = 160
+SAMPLE_TEXT = "The River"
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,12 +48,14 @@ class Embedder:
         tokenizer: Its tokenizer, or None.
         modules: The sentence-transformers model that holds `model`; None for a bare backbone.
         pooling: llama.cpp's name for the pooling of `modules`.
+        affixes: What `modules` puts before and after a text, from its prompt or chat template.
     """
 
     model: Any
     tokenizer: Any
     modules: Any = None
     pooling: str | None = None
+    affixes: tuple[str, str] = ("", "")
 
     @property
     def pooling_type(self) -> int | None:
@@ -63,24 +68,14 @@ class Embedder:
         """Return notes on what the users of the file have to do themselves."""
         if self.modules is None:
             return ["the checkpoint defines no pooling, so pass --pooling to llama.cpp"]
-        if prompt := self.modules.prompts.get(self.modules.default_prompt_name):
+        if any(self.affixes):
             return [
-                f"llama.cpp does not add the default prompt {prompt!r}; prepend it to each text"
+                WarningNote(
+                    "llama.cpp applies no default prompt or chat template to an embedding model, "
+                    f"so pass each text as {'TEXT'.join(self.affixes)!r}"
+                )
             ]
         return []
-
-    def make_prompts(self, text: str) -> list[str]:
-        """Return one-line prefixes of a text that neither library truncates."""
-        limits = (
-            MAX_PROMPT_TOKENS,
-            getattr(self.model.config, "max_position_embeddings", None),
-            getattr(self.modules, "max_seq_length", None),
-        )
-        max_tokens = min(filter(None, limits))
-        text = " ".join(text.split())
-        while len(text) > 1 and len(self.tokenizer(text)["input_ids"]) > max_tokens:
-            text = text[: len(text) * 3 // 4]
-        return [text[: 1 + int(part * len(text))].strip() for part in PROMPT_FRACTIONS]
 
     def compare(
         self, path: Path, text: str, on_note: Callable[[str], None], *, is_template: bool = False
@@ -91,12 +86,25 @@ class Embedder:
             LlamaCppUnavailableError: The program is missing or does not work.
             WorkFailed: llama.cpp rejects the file.
         """
-        prompts = self.make_prompts(text)
+        prompts = self._make_prompts(text)
         # Any pooling checks a bare backbone. An export must select its own pooling.
         pooling = (self.pooling if is_template else None) if self.pooling else "mean"
-        actual_PD = llama_cpp.compute_embeddings(path, prompts, pooling, on_note)
+        formatted = [prompt.join(self.affixes) for prompt in prompts]
+        actual_PD = llama_cpp.compute_embeddings(path, formatted, pooling, on_note)
         run_model = functools.partial(self._embed, prompts)
         return LogitPair(run_model(), F.normalize(actual_PD), run_model, EMBEDDINGS)
+
+    def _make_prompts(self, text: str) -> list[str]:
+        """Return prefixes of a text that neither library truncates."""
+        limits = (
+            getattr(self.model.config, "max_position_embeddings", None),
+            getattr(self.modules, "max_seq_length", None),
+        )
+        max_tokens = min(filter(None, limits), default=math.inf)
+        text = text[:MAX_PROMPT_CHARS]
+        while len(text) > 1 and len(self.tokenizer.encode(text.join(self.affixes))) > max_tokens:
+            text = text[: len(text) * 3 // 4]
+        return [text[: 1 + int(part * len(text))].strip() for part in PROMPT_FRACTIONS]
 
     def _embed(self, prompts: Sequence[str]) -> Tensor:
         if self.modules is None:
@@ -105,7 +113,7 @@ class Embedder:
             return F.normalize(torch.stack(means))
         with quiet_sentence_transformers():
             embeddings_PD = self.modules.encode(
-                prompts, prompt="", batch_size=1, convert_to_tensor=True, show_progress_bar=False
+                prompts, batch_size=1, convert_to_tensor=True, show_progress_bar=False
             )
         return F.normalize(embeddings_PD.float().cpu())
 
@@ -144,9 +152,9 @@ def load_embedder(
         raise _make_error(f"the modules {format_name_list(dict.fromkeys(unsupported))}")
     if kinds == ["Transformer"]:
         raise _make_error("a sentence-transformers model without a Pooling module")
-    embedder = Embedder(model, tokenizer or modules.tokenizer, modules, _get_pooling(modules))
-    _check_token_ids(embedder)
-    return embedder
+    tokenizer = tokenizer or modules.tokenizer
+    pooling = _get_pooling(modules)
+    return Embedder(model, tokenizer, modules, pooling, _find_affixes(modules, tokenizer))
 
 
 def _get_kind(module: Any) -> str:
@@ -168,20 +176,29 @@ def _get_pooling(modules: Any) -> str:
     return POOLING_NAMES[mode]
 
 
-def _check_token_ids(embedder: Embedder) -> None:
-    """Reject a module that changes the text, because llama.cpp only applies the tokenizer."""
-    text = embedder.make_prompts(TOKENIZER_TEST_PROSE)[0]
+def _find_affixes(modules: Any, tokenizer: Any) -> tuple[str, str]:
+    """Return what must surround a text, so that the tokenizer alone gives the modules' tokens.
+
+    With the default prompt "query: ", that is ("query: ", ""). sentence-transformers also applies
+    the chat template of a tokenizer, such as SmolLM2's, if a model is built from its backbone.
+    """
+    prompt = modules.prompts.get(modules.default_prompt_name) or ""
     try:
         with quiet_sentence_transformers():
-            token_ids = embedder.modules.preprocess([text])["input_ids"][0].tolist()
+            ids = modules.preprocess([SAMPLE_TEXT], prompt=prompt)["input_ids"][0].tolist()
     except Exception as error:  # noqa: BLE001 - invalid settings can raise any exception
         raise UserError(
             f"sentence-transformers cannot tokenize for this model: {summarize_error(error)}"
         ) from None
-    if token_ids != embedder.tokenizer(text)["input_ids"]:
-        raise _make_error(
-            "a Transformer module that changes the tokens, e.g. with lowercasing or a chat template"
-        )
+    # The tokenizer itself may add the first and the last token.
+    parts = (ids[start:stop] for start, stop in itertools.product((0, 1), (None, -1)))
+    for text in (prompt + SAMPLE_TEXT, *map(tokenizer.decode, parts)):
+        if SAMPLE_TEXT in text and tokenizer.encode(text) == ids:
+            prefix, _, suffix = text.rpartition(SAMPLE_TEXT)
+            return prefix, suffix
+    raise _make_error(
+        "a Transformer module whose tokens differ from the tokenizer's, e.g. through lowercasing"
+    )
 
 
 def _make_error(feature: str) -> UserError:

@@ -24,6 +24,7 @@ LLAMA_CPP_TIMEOUT_SECONDS = 900
 MAX_SHORTENED_PROMPTS = 8
 MAX_EMBEDDING_ATTEMPTS = 12
 """On a busy machine, `llama-embedding` may exit before its logging thread has finished."""
+PROMPT_SEPARATOR = "<#prompt#>"
 SCORES_PATTERN = re.compile(r"^((?:-?(?:\d+\.\d+|nan|inf) ?)+)\r?\n", re.MULTILINE)
 USAGE_ERROR_PATTERN = re.compile(r"invalid argument|unknown option|error while handling argument")
 ENVIRONMENT_EXIT_CODES = {-item for item in signal.Signals if item.name in ("SIGILL", "SIGKILL")}
@@ -100,7 +101,7 @@ def compute_prompt_logits(
 def compute_embeddings(
     path: Path, prompts: Sequence[str], pooling: str | None, on_note: Callable[[str], None]
 ) -> Tensor:
-    """Run one-line prompts through `llama-embedding`, with a pooling or else that of the file.
+    """Run prompts through `llama-embedding`, with a pooling or else that of the file.
 
     Returns:
         The unnormalized embeddings (prompts, features), or with "rank" a reranker's probabilities.
@@ -110,10 +111,11 @@ def compute_embeddings(
         LlamaCppLoadError: llama.cpp rejects the file.
     """
     options = ["--embd-normalize", "-1", "--embd-output-format", "raw", "--batch-size", "512"]
+    options += ["--embd-separator", PROMPT_SEPARATOR, "--no-escape"]
     options += ["--pooling", pooling] if pooling else []
     for attempt in range(MAX_EMBEDDING_ATTEMPTS):
         # The end of the output may be lost, so repetitions follow the rows that are needed.
-        text = "\n".join([*prompts] * (attempt + 1))
+        text = PROMPT_SEPARATOR.join([*prompts] * (attempt + 1))
         output = _run_model("llama-embedding", path, ["-p", text, *options], on_note)
         rows = SCORES_PATTERN.findall(output)[: len(prompts)]
         if len(rows) == len(prompts):

@@ -30,21 +30,23 @@ def work_dir(tmp_path, monkeypatch):
     Path("text.txt").write_text("\n".join(CORPUS), encoding="utf-8")
 
 
-def save_backbone(family):
+def save_backbone(family, chat_template=None):
     backend = make_backend("qwen2")
     backend.post_processor = processors.TemplateProcessing(
         single="$A </s>", special_tokens=[("</s>", EOS)]
     )
     model = make_model(family, num_hidden_layers=1).base_model.half().float()
     model.save_pretrained("backbone")
-    return model, save_tokenizer(backend, Path("backbone"), pad_token="<unk>")
+    return model, save_tokenizer(
+        backend, Path("backbone"), pad_token="<unk>", chat_template=chat_template
+    )
 
 
-def save_embedder(family, mode, *names, include_prompt=True, **options):
+def save_embedder(family, mode, *names, include_prompt=True, chat_template=None, **options):
     from sentence_transformers import SentenceTransformer
     from sentence_transformers.sentence_transformer import modules
 
-    model, tokenizer = save_backbone(family)
+    model, tokenizer = save_backbone(family, chat_template)
     write_gguf(Path("f16"), model, tokenizer, "w8a8", ())
     arguments = {"Dense": (64, 8), "LayerNorm": (64,), "Normalize": ()}
     stages = [
@@ -107,7 +109,7 @@ def test_backbone_without_modules_gets_no_pooling():
 @pytest.mark.nightly
 def test_export_of_an_export_keeps_the_pooling():
     save_embedder("qwen3", "lasttoken", prompts={"query": "Find: "}, default_prompt_name="query")
-    assert any("'Find: '" in note for note in export(out="first").notes)
+    assert any("'Find: TEXT'" in note for note in export(out="first").notes)
     export(ckpt="first")
     assert read_gguf_header(OUTPUT).metadata["qwen3.pooling_type"] == 3
 
@@ -128,6 +130,15 @@ def test_module_that_gguf_cannot_hold_is_rejected(arguments, settings, expected)
     for options in ({}, {"gguf_template": "f16/model.gguf"}):
         with pytest.raises(mlscale.UserError, match=f"cannot hold .*{expected}"):
             export(**options)
+
+
+@pytest.mark.nightly
+@requires_llama_cpp
+def test_chat_template_of_the_modules_is_named_and_verified():
+    save_embedder("qwen3", "lasttoken", chat_template="<s>user\n{{ messages[0].content }}\n</s>")
+    result = export()
+    assert any(repr("<s>user\nTEXT\n") in note for note in result.notes)
+    assert "embeddings in llama.cpp" in result.tables["verification"]["gguf"]["checks"]
 
 
 @pytest.mark.nightly
