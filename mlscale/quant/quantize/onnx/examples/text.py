@@ -76,7 +76,7 @@ def main() -> None:
     labels_file = DIRECTORY / "labels.json"
     labels = json.loads(labels_file.read_bytes()) if labels_file.exists() else None
     # An empty text has only the special tokens that the tokenizer adds.
-    special_ids = model.tokenizer.encode(("", "") if args.pair else "").ids
+    special_ids = model.tokenizer.encode_batch([("", "") if args.pair else ""])[0].ids
     for encoding, row in zip(encodings, values, strict=True):
         if labels and row.ndim == 2:
             tagged = zip(encoding.ids, encoding.attention_mask, row.argmax(1), strict=True)

@@ -7,7 +7,7 @@ import pytest
 import torch
 from gguf_sources import CORPUS, EOS, make_backend, make_model, save_tokenizer
 from matrix import nightly
-from tokenizers import processors
+from tokenizers import decoders, processors
 
 import mlscale
 from mlscale.quant.loading.gguf_header import read_gguf_header
@@ -32,6 +32,7 @@ def work_dir(tmp_path, monkeypatch):
 
 def save_backbone(family, chat_template=None):
     backend = make_backend("qwen2")
+    backend.decoder = decoders.ByteLevel()
     backend.post_processor = processors.TemplateProcessing(
         single="$A </s>", special_tokens=[("</s>", EOS)]
     )
@@ -73,7 +74,7 @@ def export(**options):
         ("llama", "mean", {"gguf_template": "f16/model.gguf", "target_kl": 1e-3}),
         nightly("llama", "lasttoken", {"gguf_size": "Q8_0"}),
         nightly("qwen2", "cls", {"gguf_type": "Q8_0", "scheme": "gptq"}),
-        nightly("mistral", "mean", {"max_memory": "8GB"}),
+        nightly("mistral", "mean", {"scheme": "w4-group"}),
         nightly("gpt2", "mean", {}),
     ],
 )
