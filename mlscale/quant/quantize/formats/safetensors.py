@@ -38,7 +38,8 @@ from mlscale.quant.quantize.results import (
     get_scheme_name,
     measure_output_bytes,
 )
-from mlscale.quant.loading.checkpoint import Checkpoint, count_tensor_bytes
+from mlscale.quant.quantize.rows import UnusedTensorsTable, VerificationTable
+from mlscale.quant.quantize.sentence_export import check_remote_code, verify_sentence_export
 from mlscale.quant.quantize.verify import OUTPUT_TOLERANCE, verify_export
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -23,10 +23,7 @@ from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.checkpoint import Checkpoint
-from mlscale.quant.loading.sentence_modules import (
-    build_sentence_modules,
-    quiet_sentence_transformers,
-)
+from mlscale.quant.loading.sentence_modules import quiet_sentence_transformers
 from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.architecture import is_decoder_backbone
 from mlscale.quant.quantize.gguf.logits import LogitPair, compute_model_logits
@@ -118,28 +115,20 @@ class Embedder:
         return F.normalize(embeddings_PD.float().cpu())
 
 
-def load_embedder(
-    checkpoint: Checkpoint,
-    files: Mapping[str, Path],
-    *,
-    trust: bool,
-    score_labels: Sequence[str] = (),
-) -> Embedder | None:
+def load_embedder(checkpoint: Checkpoint, score_labels: Sequence[str] = ()) -> Embedder | None:
     """Return the embedding model of a checkpoint, or None for a language model or a reranker.
 
     Args:
         checkpoint: Holds the model.
-        files: Its tokenizer and module files, by their relative names.
-        trust: Whether the checkpoint's own code may run.
         score_labels: The tokens whose logits a template's reranker head compares.
 
     Raises:
-        UserError: A module cannot be built, or GGUF cannot hold it.
+        UserError: GGUF cannot hold a module.
     """
     model, tokenizer = checkpoint.model, checkpoint.tokenizer
-    modules = build_sentence_modules(files, model, trust=trust)
-    if modules is None:
+    if checkpoint.sentence_model is None:
         return Embedder(model, tokenizer) if is_decoder_backbone(model) else None
+    modules = checkpoint.sentence_model.modules
     kinds = [_get_kind(module) for module in modules]
     if kinds == ["Transformer", "LogitScore"] and score_labels:
         token_ids = [modules[1].true_token_id, modules[1].false_token_id]

@@ -99,7 +99,7 @@ class GgufFormat(LayerwiseFormat):
         files = find_auxiliary_files(checkpoint)
         if generation_file := files.get(GENERATION_CONFIG_FILE):
             load_generation_config(self.model, generation_file.parent)
-        self._prepare_converter(files)
+        self._prepare_converter()
         self._check_shard_size()
 
     def estimate_disk_space(self) -> DiskSpace:
@@ -157,16 +157,14 @@ class GgufFormat(LayerwiseFormat):
             bytes_per_token = count_bytes_per_token(header)
         return ExportSize(num_bytes, file_bytes, 8 * file_bytes / num_weights, bytes_per_token)
 
-    def _prepare_converter(self, files: Mapping[str, Path]) -> None:
+    def _prepare_converter(self) -> None:
         check_architecture(self.model)  # an unsupported model makes its pooling irrelevant
-        self._load_embedder(files)  # the tokenizer's conversion depends on it
+        self._load_embedder()  # the tokenizer's conversion depends on it
         for note in check_gguf_support(self.model, self.config.scheme, self.checkpoint.tokenizer):
             self.run.note(note)
 
-    def _load_embedder(self, files: Mapping[str, Path], score_labels: Sequence[str] = ()) -> None:
-        self._embedder = load_embedder(
-            self.checkpoint, files, trust=self.config.trust, score_labels=score_labels
-        )
+    def _load_embedder(self, score_labels: Sequence[str] = ()) -> None:
+        self._embedder = load_embedder(self.checkpoint, score_labels)
         if self._embedder is not None:
             setattr(self.model, POOLING_ATTRIBUTE, self._embedder.pooling_type)
             for note in self._embedder.describe():

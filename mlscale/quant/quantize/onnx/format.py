@@ -82,9 +82,9 @@ class OnnxFormat(ExportFormat):
         # The config of Qwen3-Embedding names a language modeling head, which it does not use.
         exported = library.backbone if library else model
         used = set(map(id, exported.parameters()))
-        omitted = [name for name, tensor in model.named_parameters() if id(tensor) not in used]
+        omitted = {name: x for name, x in model.named_parameters() if id(x) not in used}
         checkpoint = replace(
-            checkpoint, model=exported, unused_tensors=(*checkpoint.unused_tensors, *omitted)
+            checkpoint, model=exported, unused_tensors={**checkpoint.unused_tensors, **omitted}
         )
         check_model(checkpoint)
         if config.images and config.sampling == "auto":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,6 @@ from typing import Any
 import xxhash
 
 from mlscale.quant.options import parse_memory_size
-from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.gguf.activity import (
     count_calibration_tokens,
     get_active_expert_fraction,
@@ -63,7 +61,7 @@ class TemplateGgufFormat(TypedGgufFormat):
         """Return the checkpoint's tensors that the template lacks, such as a vision tower."""
         return {"names": list(self.layout.contents.omitted), "kept_in": None}
 
-    def _prepare_converter(self, files: Mapping[str, Path]) -> None:
+    def _prepare_converter(self) -> None:
         """Do nothing, because the template takes the place of the built-in converter."""
 
     def _plan_file(self) -> tuple[GgufLayout, int]:
@@ -79,7 +77,7 @@ class TemplateGgufFormat(TypedGgufFormat):
             notes.append(
                 "the reported errors describe all tokens' logits, not only the reranker's scores"
             )
-        self._load_embedder(find_auxiliary_files(checkpoint), list_score_labels(template))
+        self._load_embedder(list_score_labels(template))
         embedder = self._embedder
         contents = match_template(template, model, checkpoint.state, run.reporter.progress)
         omitted = find_omitted_tensors(template, contents, checkpoint.unused_tensors)
