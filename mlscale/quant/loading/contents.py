@@ -262,7 +262,7 @@ def _select_unused_tensors(
     # An adapter's tensors, and those of a converted layout, are not in the file under these names.
     available = {**converted, **contents.stored}
     modules = {name.rpartition(".")[0] for name in built.unused_tensors}
-    # Other buffers are constants that older versions stored, such as BERT's `position_ids`.
+    # Other buffers are constants that the model computes, such as BERT's `position_ids`.
     buffers = [name for name in tensors.buffers if name.rpartition(".")[0] in modules]
     others = [name for name in (*buffers, *tensors.integers) if name not in built.buffers]
     # Quantization changes the model's weights in place, and so any tensor that is tied to one.

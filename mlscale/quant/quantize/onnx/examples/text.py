@@ -21,7 +21,7 @@ DIRECTORY = Path(__file__).parent
 
 
 def load_tokenizer(path: Path, settings: dict[str, Any]) -> Any:
-    """Load a tokenizer that pads and truncates, with tokenizers 1.x or an earlier version."""
+    """Load a tokenizer that pads and truncates, with tokenizers 0.23 or 1.x."""
     library: Any = tokenizers
     tokenizer = library.Tokenizer.from_file(str(path))
     padding, truncation = settings["padding"], settings["truncation"]
