@@ -7,7 +7,7 @@ from pathlib import Path
 
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.errors import WorkFailed
-from mlscale.core.runs.reporter import WARNING_PREFIX, InfoNote, WarningNote
+from mlscale.core.runs.reporter import WARNING_PREFIX, InfoNote
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
