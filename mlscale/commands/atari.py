@@ -186,7 +186,7 @@ EVAL_METRICS = replace(
 )
 TRAIN_METRICS = MetricSet(
     higher=("mean_return", "final_return", "best_return"),
-    neither=("episodes",),
+    neither=("episodes", "final_episodes"),
     conditions={
         "game": lambda document: find_game(document["protocol"]["game"]).rom_id,
         "protocol": "config.protocol",

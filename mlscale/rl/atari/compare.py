@@ -183,6 +183,7 @@ def read_score_file_agents(
             training_seeds=training_seeds,
             games=[game.rom_id for game in games],
             normalized_by=reference,
+            is_raw=options.human_normalized is False,
         )
     for note in table.notes:
         run.note(replace_flags(note, hints) if note == MERGE_HINT else note)

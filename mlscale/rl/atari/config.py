@@ -131,8 +131,13 @@ class ScoreFileOptions(ScoringOptions):
     score_column: str = opt(
         "", help="Column or TensorBoard tag with the raw scores. Default: inferred.", metavar="NAME"
     )
-    human_normalized: bool = opt(
-        False, help="The scores in files are already human-normalized, with the human at 1."
+    human_normalized: bool | None = opt(
+        None,
+        help=(
+            "Whether the scores in files are already human-normalized, with the human at 1. "
+            "Default: they are raw, but the command asks if they look normalized."
+        ),
+        may_change=True,
     )
     ignore_columns: str = opt(
         "",
@@ -143,8 +148,8 @@ class ScoreFileOptions(ScoringOptions):
         None,
         help=(
             "Number of final episodes that are averaged into a run's score; 0 averages all. "
-            "Default: 100 for a training log, limited to the last 10% of the steps for CleanRL and "
-            "DreamerV3; otherwise all."
+            "Default: for training episodes, those in the last 10% of the steps, at least 5 and at "
+            "most 100; for an evaluation, all."
         ),
         ge=0,
         le=10**9,
@@ -180,7 +185,10 @@ class ScoreConfig(ScoreFileOptions):
     games: str = opt("", help=GAME_FILTER_HELP, metavar="GAMES")
     merge_as: str = opt(
         "",
-        help="Score all evaluations in the directory as training runs of one agent with this name.",
+        help=(
+            "Score all runs as the seeds of one agent with this name. In a directory with "
+            "evaluations, only those are merged."
+        ),
         metavar="NAME",
     )
     training_seeds: tuple[str, ...] = opt(

@@ -17,7 +17,7 @@ from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.improvement import MAX_AGENTS_FOR_ALL_PAIRS
 from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX, FIXED_WEIGHTS_ORIGIN_SUFFIX
 from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
-from mlscale.rl.atari.metrics.rows import AgentScoreRow, GameScoreRow
+from mlscale.rl.atari.metrics.rows import AgentScoreRow
 from mlscale.rl.atari.metrics.scoring import (
     collect_aggregate_metrics,
     describe_scoring_options,
@@ -103,7 +103,6 @@ def build_score_notes(
         *_note_missing_games(agents),
         *_note_episodes(agents),
         *_note_lower_bounds(agents),
-        *_note_normalized_input(agents),
         *_note_missing_records(agents, reference),
         *_note_confidence_intervals(agents, method),
         *_note_different_games(agents),
@@ -140,46 +139,6 @@ def _note_lower_bounds(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
                 f"the scores of {agent['agent']} on {format_label_list(games)} are lower bounds, "
                 "because --stop-at-record ended some episodes"
             )
-
-
-def _note_normalized_input(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
-    suspects = [
-        (agent["agent"], row)
-        for agent in agents
-        if not str(agent["origin"]).startswith(("evaluated with protocol", "published"))
-        and (row := detect_normalized_scores(agent["games"]))
-    ]
-    if suspects:
-        _, row = suspects[0]
-        yield (
-            f"scores of {format_label_list([name for name, _ in suspects])} are far below a random "
-            "policy's, "
-            f"e.g. {row['name']} ({row['score']:.4g} vs. {row['random']:,.0f}); if they are "
-            "already normalized, pass raw scores, or add --human-normalized; if they are another "
-            "quantity, such as clipped rewards, choose the scores with --score-column"
-        )
-
-
-def detect_normalized_scores(rows: Sequence[GameScoreRow]) -> GameScoreRow | None:
-    """Return an example game row if an agent's raw scores look already normalized, else None.
-
-    Only games whose random score is in the hundreds are informative. Among
-    the published agents, only one scores below half of the random score, in one such game.
-    Normalized ratios fall below 1/20 of the random score in most games, and percentages below half
-    of it in many. Zero scores are ignored because weak policies produce them.
-    """
-    informative = [
-        (row, abs(row["score"]), random)
-        for row in rows
-        if row["score"] and (random := row["random"]) and random >= 100
-    ]
-    ratios = [row for row, score, random in informative if score < random / 20]
-    percent = [(score / random, row) for row, score, random in informative if score < random / 2]
-    if len(ratios) > len(informative) / 4 or (
-        len(informative) >= 8 and len(percent) > len(informative) / 5
-    ):
-        return min(percent, key=lambda candidate: candidate[0])[1]
-    return None
 
 
 def _note_missing_records(

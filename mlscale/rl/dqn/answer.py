@@ -26,7 +26,7 @@ def describe_final_return(values: Mapping[str, Any], env: str) -> str:
     """Give the mean return of the last training episodes, from the values of a run's metrics."""
     if "final_return" not in values:
         return f"No episode of {env} ended during training, so there is no return"
-    num_episodes = min(values["episodes"], FINAL_RETURN_EPISODES)
+    num_episodes = values.get("final_episodes", min(values["episodes"], FINAL_RETURN_EPISODES))
     value = format_headline(values["final_return"])
     if num_episodes == 1:
         return f"The agent's return on {env} is {value} in its only complete training episode"

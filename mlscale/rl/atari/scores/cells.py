@@ -52,6 +52,7 @@ class CellParser:
         inferred_frame_skips: The frame skips that were used in its absence.
         has_agent_steps: Whether the table's steps are known to be agent steps.
         has_unconverted_steps: Set when a step of unknown length is parsed.
+        has_consecutive_steps: Set if the steps are 0, 1, 2, ... and their length is unknown.
         frames_per_iteration: Emulator frames per iteration, if the user gave them.
         last_episodes: Number of final episodes to score (0 for all), if the user gave it.
         tag: The TensorBoard tag in the name of an exported file, or "".
@@ -67,6 +68,7 @@ class CellParser:
     inferred_frame_skips: set[int] = field(default_factory=set)
     has_agent_steps: bool = False
     has_unconverted_steps: bool = False
+    has_consecutive_steps: bool = False
     frames_per_iteration: int | None = None
     last_episodes: int | None = None
     tag: str = ""

@@ -25,6 +25,7 @@ from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.scores.cells import STEP_UNITS, is_numeric_column
+from mlscale.rl.atari.scores.dreamer import DREAMER_CURVE_KEY, DREAMER_SCORE_TAG
 from mlscale.rl.atari.scores.iterations import is_dopamine_tag
 from mlscale.rl.atari.scores.rllib import RLLIB_SCORE_COLUMNS, RLLIB_STEP_COLUMNS
 from mlscale.rl.atari.scores.vocabulary import (
@@ -144,7 +145,8 @@ def get_score_kind(name: str) -> str | None:
     words = split_words(name)
     if words & EVALUATION_WORDS:
         return EVALUATION_KIND
-    is_training = words & {"train", "training", "rollout", "charts"} or name in RLLIB_SCORE_COLUMNS
+    is_listed = name in (*RLLIB_SCORE_COLUMNS, DREAMER_CURVE_KEY, DREAMER_SCORE_TAG)
+    is_training = is_listed or words & {"train", "training", "rollout", "charts"}
     return TRAINING_KIND if is_training else None
 
 

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from mlscale.core.data.columns import ROWS_PER_BLOCK, encode_cells
-from mlscale.rl.atari.scores.row_batches import ScoreRowBatch
+from mlscale.rl.atari.scores.row_batches import Int64Array, ScoreRowBatch
 
 BatchReader = Callable[[Callable[[str], int], Collection[int]], Iterator[ScoreRowBatch]]
 """Takes a function that encodes agent names, and the indices of other columns to include."""
@@ -51,8 +52,11 @@ class TableLayout:
         batches: Yields the same scores much faster, or raises `IrregularTableError`.
         unused: Indices of columns that are not used for scoring.
         has_seeds: Whether the file states the seeds.
+        has_run_names: Whether the agent names are those of single runs, which may be seeds.
         has_episodes: Whether entries have episode numbers.
-        is_averaged: Whether logged episode returns have been replaced with their running means.
+        logged_values: For a log of one run, whose entries are means by step: the (P,) number of
+            values up to and including each step, and all (E,) values.
+        is_scored: Whether the entries are the run's scores already, and not single episodes.
         score_name: Name of the score column or tag, if there is exactly one.
         notes: Assumptions to report to the user.
     """
@@ -61,8 +65,10 @@ class TableLayout:
     batches: BatchReader | None = None
     unused: tuple[int, ...] = ()
     has_seeds: bool = False
+    has_run_names: bool = False
     has_episodes: bool = False
-    is_averaged: bool = False
+    logged_values: tuple[Int64Array, NDArray[np.float64]] | None = None
+    is_scored: bool = False
     score_name: str = ""
     notes: tuple[str, ...] = ()
 

@@ -5,9 +5,9 @@
     ...                       ...
     599,20                    599,20,0.02
 
-Nothing shows where the first table comes from, so all of its episodes are averaged, and its upward
-trend gets a warning. The decaying epsilon makes the second a training log, which is scored by its
-last 100 episodes. So do a loss, a growing `global_step` and a score such as `train_reward`.
+The decaying epsilon makes the second a training log, which is scored by its last episodes. So do a
+loss, a growing `global_step` and a score such as `train_reward`. Without such a column, all
+episodes are averaged. The trend of the first table contradicts that, so the user is asked.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from mlscale.core.data.columns import CellColumn
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import parse_number
 from mlscale.core.data.tables import InputTable
-from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columns import (
     EVALUATION_KIND,
@@ -43,15 +42,21 @@ from mlscale.rl.atari.scores.row_batches import (
 from mlscale.rl.atari.scores.settings import ColumnValues, RunKey
 from mlscale.rl.atari.scores.step_means import StepMeans, find_group_starts
 from mlscale.rl.atari.scores.vocabulary import EVALUATION_WORDS, MEAN_WORDS, split_words
+from mlscale.rl.atari.training_window import (
+    MAX_WINDOW_EPISODES,
+    MIN_WINDOW_EPISODES,
+    count_final_episodes,
+    describe_window,
+)
 
-TRAINING_WINDOW_EPISODES = 100
-"""Training episodes that are averaged into one score."""
 MAX_INSPECTED_ROWS = 65_536
 """Leading rows that are searched for evidence of training, which bounds the time and memory."""
 MIN_SCHEDULE_VALUES = 8
 """A column that takes this many values within one run is not a sweep over a setting."""
 MIN_TREND_EPISODES = 20
 MIN_TREND_STANDARD_ERRORS = 5.0
+MAX_CHANCE_TREND_FRACTION = 0.05
+"""Among the many short runs of a large evaluation, a few have a trend by chance."""
 _LOSS_WORDS = frozenset({"loss", "losses"})
 _DECAYING_WORDS = frozenset({"eps", "epsilon", "exploration", "explore", "lr", "learning"})
 _TRAINING_COUNTERS = ("globalstep", "trainingframes", "trainframes", "trainingsteps", "trainsteps")
@@ -61,12 +66,12 @@ class EpisodeWindow(NamedTuple):
     """The episodes that a run is scored by.
 
     Attributes:
-        size: Number of final episodes, or 0 for all.
+        size: Number of final episodes, 0 for all, or None for the training window.
         note: The choice and its reason, for the user.
         is_training_log: Whether columns such as epsilon may change during a run.
     """
 
-    size: int
+    size: int | None
     note: str
     is_training_log: bool
 
@@ -91,20 +96,36 @@ def select_episodes(
 
     Returns:
         The new totals, and whether the table is a training log. A table with several episodes at
-        each of several training steps is a series of evaluations, and stays as it is.
+        each of several training steps is a series of evaluations, which is scored by the last.
+
+    Raises:
+        UserError: Only a trend in the scores suggests that the table is a training log.
     """
-    if _frames_are_episode_lengths(layout, agents, totals):
-        totals = replace(totals, frames=np.full_like(totals.frames, UNKNOWN_FRAMES))
-    runs = totals[totals.find_run_starts()]
-    if totals.compute_gaps().any() or totals.num_episodes.sum() == len(runs):
+    starts = totals.find_run_starts()
+    runs = totals[starts]
+    if totals.num_episodes.sum() == len(runs):
+        return totals, False
+    is_series = len(totals) > len(runs) and _is_evaluation_series(layout, agents, totals)
+    if is_series and cells.last_episodes is None:
         return totals, False
     window = _choose_window(layout, cells, agents)
     notes.append(window.note)
-    if not window.size:
-        return totals, window.is_training_log
-    by_run = _average_last_episodes(layout, agents, window.size)
-    means, counts = zip(*(by_run[run.agent, run.game, run.seed] for run in runs), strict=True)
-    return replace(runs, means=np.array(means), num_episodes=np.array(counts)), True
+    last_frames = np.maximum.reduceat(totals.frames, starts)
+    if len(totals) > len(runs) and not is_series:
+        last_frames[:] = UNKNOWN_FRAMES
+    if window.size == 0:
+        counts = np.add.reduceat(totals.num_episodes, starts)
+        means = np.add.reduceat(totals.means * totals.num_episodes, starts) / counts
+    else:
+        by_run = _read_last_rows(layout, agents, window.size or MAX_WINDOW_EPISODES, is_series)
+        scores = [
+            _select_scores(by_run[run[0][:3]], run, window.size, is_series)
+            for run in totals.iter_runs()
+        ]
+        means = np.array([fmean(run) for run in scores])
+        counts = np.array([len(run) for run in scores])
+    scored = replace(runs, frames=last_frames, means=means, num_episodes=counts)
+    return scored, window.is_training_log
 
 
 def drop_changing_columns(
@@ -144,78 +165,104 @@ def _read_leading_runs(
     ]
 
 
-def _frames_are_episode_lengths(
-    layout: TableLayout, agents: Sequence[str], totals: StepMeans
-) -> bool:
-    """Return whether the frames column holds episode lengths instead of training progress.
+def _is_evaluation_series(layout: TableLayout, agents: Sequence[str], totals: StepMeans) -> bool:
+    """Return whether the steps are those of checkpoints, and not each episode's length or end.
 
-    Lengths are nearly all distinct. In games with a clock, such as Freeway, they repeat, but unlike
-    the steps of checkpoints they are not round, and recur throughout a run.
+    Those are nearly all distinct, unless parallel episodes end together, in varying numbers. In
+    games with a clock, such as Freeway, lengths repeat, but unlike the steps of checkpoints they
+    are not round, and recur throughout a run.
     """
-    if len(totals) == len(totals.find_run_starts()):
-        return False
     if totals.num_episodes.sum() < 2 * len(totals):
-        return True
-    if (totals.frames % 100 == 0).all():
         return False
+    is_round = (totals.frames % 100 == 0).all()
     for run in _read_leading_runs(layout, agents):
-        blocks = [frames for frames, _ in itertools.groupby(run.frames)]
-        is_numbered_throughout = len(set(run.episodes)) == len(run.episodes)
-        if is_numbered_throughout and len(blocks) > len(set(blocks)):
-            return True
-    return False
+        if len(set(run.episodes)) < len(run.episodes):  # Each evaluation numbers its own episodes.
+            continue
+        blocks = [(frames, len(list(rows))) for frames, rows in itertools.groupby(run.frames)]
+        steps, sizes = zip(*blocks, strict=True)
+        if not is_round and len(steps) > len(set(steps)):
+            return False
+        if len(set(sizes[:-1])) > 1 and min(sizes[:-1]) < MIN_WINDOW_EPISODES:
+            return False
+    return True
 
 
 def _choose_window(layout: TableLayout, cells: CellParser, agents: Sequence[str]) -> EpisodeWindow:
     cells.applicable_flags.add("--last-episodes")
     if cells.last_episodes is not None:
-        which = f"its last {cells.last_episodes:,}" if cells.last_episodes else "all its"
-        note = f"a run's score is the mean of {which} episodes"
+        note = describe_window(cells.last_episodes)
         return EpisodeWindow(cells.last_episodes, note, is_training_log=True)
 
     columns = [index for index, name in enumerate(cells.table.names) if _may_show_training(name)]
     runs = _read_leading_runs(layout, agents, columns)
     if evidence := _find_training_evidence(cells.table, layout, runs):
-        size = TRAINING_WINDOW_EPISODES
-        score = f"the mean of its last {size} episodes"
+        reason = f"read as a training log, because {evidence}, so"
         if _is_summary_column(cells.table, layout, runs):
-            size = 1
-            score = f"its last {layout.score_name}"
-        return EpisodeWindow(
-            size,
-            f"read as a training log, because {evidence}, so a run's score is {score}; "
-            "--last-episodes 0 averages all episodes",
-            is_training_log=True,
-        )
+            note = f"{reason} a run's score is its last {layout.score_name}"
+            return EpisodeWindow(1, note, is_training_log=True)
+        return EpisodeWindow(None, f"{reason} {describe_window(None)}", is_training_log=True)
+    size = count_final_episodes(max((run.episodes for run in runs), key=len))
+    ask_about_trend(cells.table, [run.scores for run in runs], size)
     note = (
         "all episodes of a run are averaged, as in an evaluation; for a training log, pass "
-        f"--last-episodes {TRAINING_WINDOW_EPISODES}"
+        f"--last-episodes {size}"
     )
-    trends = (describe_trend(run.scores) for run in runs)
-    if trend := next(filter(None, trends), None):
-        note = WarningNote(f"{trend}, but {note}")
     return EpisodeWindow(0, note, is_training_log=False)
 
 
-def _average_last_episodes(
-    layout: TableLayout, agents: Sequence[str], size: int
-) -> dict[tuple[int, int, int], tuple[float, int]]:
-    """Return each run's mean score and number of rows over its last `size` episode numbers.
+def ask_about_trend(table: InputTable, runs: Sequence[Sequence[float]], window_size: int) -> None:
+    """Check the scores of runs that are about to be averaged as evaluations.
 
-    A log with a row for every tenth episode thus has ten rows in a window of 100.
+    Raises:
+        UserError: They have a trend. The hint suggests `window_size` for a training log.
     """
+    trends = [describe_trend(scores) for scores in runs if len(scores) >= MIN_TREND_EPISODES]
+    found = [trend for trend in trends if trend]
+    if len(found) > MAX_CHANCE_TREND_FRACTION * len(trends):
+        raise table.error(
+            f"{found[0]}, so they may be from training instead of an evaluation",
+            f"pass --last-episodes {window_size} to score the end of training, or "
+            "--last-episodes 0 to average all episodes",
+        )
+
+
+def _read_last_rows(
+    layout: TableLayout, agents: Sequence[str], size: int, is_series: bool
+) -> dict[tuple[int, ...], ScoreRowBatch]:
+    """Return the last `size` rows of each run, in order, without holding the whole table."""
     kept: list[ScoreRowBatch] = []
     for batch in reread_batches(layout, agents):
-        rows, starts = concatenate_batches([*kept, batch]).sort_by_run()
+        rows = concatenate_batches([*kept, batch])
         assert rows.episodes is not None  # noqa: S101 - the table has an episode column
-        sizes = np.diff(starts, append=len(rows))
-        last_episodes = np.repeat(np.maximum.reduceat(rows.episodes, starts), sizes)
-        kept = [rows.select(last_episodes - rows.episodes < size)]
+        order = np.lexsort((rows.episodes, rows.frames) if is_series else (rows.episodes,))
+        rows, starts = rows.select(order).sort_by_run()
+        ends = np.append(starts[1:], len(rows))
+        kept = [rows.select(np.repeat(ends, ends - starts) - np.arange(len(rows)) <= size)]
     rows, starts = kept[0].sort_by_run()
     return {
-        rows.get_run(start): (fmean(rows.scores[start:end].tolist()), end - start)
+        rows.get_run(start): rows.select(slice(start, end))
         for start, end in itertools.pairwise([*starts.tolist(), len(rows)])
     }
+
+
+def _select_scores(
+    rows: ScoreRowBatch, totals: StepMeans, size: int | None, is_series: bool
+) -> list[float]:
+    """Return the scores in a run's window, given its last rows and the totals of all its rows."""
+    assert rows.episodes is not None  # noqa: S101 - the table has an episode column
+    scores: list[float] = rows.scores.tolist()
+    if is_series:
+        return scores
+    if size is not None:  # A log with a row for every tenth episode has ten in a window of 100.
+        return scores[-int((rows.episodes[-1] - rows.episodes < size).sum()) :]
+    if len(totals) == 1 or totals.frames[0] == UNKNOWN_FRAMES:
+        steps = rows.episodes
+    elif (np.diff(rows.frames) >= 0).all() and rows.frames[0] < rows.frames[-1]:
+        steps = rows.frames
+    else:  # episode lengths
+        earlier_steps = (totals.frames * totals.num_episodes).sum() - rows.frames.sum()
+        steps = earlier_steps + np.cumsum(rows.frames)
+    return scores[-count_final_episodes(steps) :]
 
 
 def _may_show_training(name: str) -> bool:

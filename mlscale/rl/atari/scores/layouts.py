@@ -415,6 +415,7 @@ def _read_run_columns_layout(
         if runs and steps
         else None,
         has_seeds=all(map(match_cleanrl_name, names.values())),
+        has_run_names=True,
         score_name=metric,
         notes=(f"scores are from {metric}",),
     )

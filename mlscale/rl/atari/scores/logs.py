@@ -31,12 +31,6 @@ from mlscale.rl.atari.scores.columns import (
 )
 from mlscale.rl.atari.scores.dreamer import DREAMER_SCORE_TAG
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
-from mlscale.rl.atari.scores.episode_windows import (
-    average_logged_episodes,
-    compute_running_means,
-    describe_window,
-    is_episode_metric,
-)
 from mlscale.rl.atari.scores.events import read_tensorboard_events
 from mlscale.rl.atari.scores.iterations import get_consecutive_step_length, is_dopamine_tag
 from mlscale.rl.atari.scores.rllib import RLLIB_SCORE_COLUMNS
@@ -49,7 +43,6 @@ CLEANRL_EVALUATION_TAG = "eval/episodic_return"
 CLEANRL_EVALUATION_NOTE = (
     f"{CLEANRL_EVALUATION_TAG} has the episodes of one final evaluation, which are averaged"
 )
-SHARED_LAST_STEP_NOTE = "several values are logged at the last step, and the score is their mean"
 MONITOR_SCORE_NAME = "training episodes"
 GAME_IN_PATH_HINT = (
     "pass one game with --games, or put the game in the file or directory name, e.g. dqn_pong.csv "
@@ -139,25 +132,22 @@ def average_final_evaluation(
         return totals
     frames_per_step = cells.frame_skip or max(cells.inferred_frame_skips, default=0)
     gaps = totals.compute_gaps()
-    if not len(gaps) or gaps.max() > frames_per_step:
+    if not len(gaps) or gaps.max() > frames_per_step or cells.last_episodes is not None:
         return totals
     notes.append(CLEANRL_EVALUATION_NOTE)
     return replace(totals, frames=np.full_like(totals.frames, UNKNOWN_FRAMES))
 
 
-def renumber_consecutive_steps(
-    layout: TableLayout, cells: CellParser, totals: StepMeans, notes: list[str]
-) -> StepMeans:
+def renumber_consecutive_steps(cells: CellParser, totals: StepMeans) -> StepMeans:
     """Read steps such as 0, 1, 2 as iterations. They count episodes, since no game takes one step.
 
-    The frames are then unknown, unless `--frames-per-iteration` gives them. Without it, whole
-    numbers are the scores of single games, which are averaged. A running mean has fractions.
+    The frames are then unknown, unless `--frames-per-iteration` gives them.
     """
     frame_skips = {cells.frame_skip} if cells.frame_skip else set(cells.inferred_frame_skips)
     if cells.has_unconverted_steps:
         frame_skips = {1}
     is_converted = "--frame-skip" in cells.applicable_flags and len(frame_skips) == 1
-    if not is_converted or layout.score_name == MONITOR_SCORE_NAME:
+    if not is_converted:
         return totals
     (frame_skip,) = frame_skips
     gaps = totals.compute_gaps()
@@ -173,11 +163,8 @@ def renumber_consecutive_steps(
     iterations = totals.frames // frame_skip + length.offset
     if int(iterations.max()) * (length.frames or 1) >= 2**60:
         raise cells.table.error(f"--frames-per-iteration {length.frames} is implausibly large")
-    totals = replace(totals, frames=iterations * (length.frames or 1))
-    is_per_game = length.frames is None and (np.rint(totals.means) == totals.means).all()
-    if is_per_game and not layout.has_episodes and not is_episode_metric(layout.score_name):
-        return average_logged_episodes(layout.score_name, cells, totals, notes)
-    return totals
+    cells.has_consecutive_steps = length.frames is None
+    return replace(totals, frames=iterations * (length.frames or 1))
 
 
 def is_scalar_log(table: InputTable, roles: dict[str, int]) -> bool:
@@ -219,28 +206,23 @@ def read_scalar_log_layout(
             frames_E, score_E = _read_points(table, cells, score_index, steps, env_id)
         cells.rollovers.add(game, score_E)
     start_P = find_group_starts(frames_E)
-    frames_P = frames_E[start_P]
 
     metric = normalize_column_name(name)
     notes = [NOTES_BY_LOGGED_METRIC[metric]] if metric in NOTES_BY_LOGGED_METRIC else []
-    if is_episode_metric(name):
-        cells.applicable_flags.add("--last-episodes")
-        notes.append(describe_window(name, cells.last_episodes))
-        mean_P = compute_running_means(frames_P, start_P, score_E, cells.last_episodes)
-    else:
-        mean_P = _average_by_step(start_P, score_E)
-        is_evaluation = name == CLEANRL_EVALUATION_TAG or source.files[0].suffix == ".npz"
-        if len(start_P) and start_P[-1] < len(score_E) - 1 and not is_evaluation:
-            notes.append(SHARED_LAST_STEP_NOTE)
-
     notes += describe_score_choice(table, name)
-    layout = _make_curve_layout(env_id, game or 0, frames_P, mean_P)
-    return replace(layout, score_name=name, is_averaged=True, notes=tuple(notes))
+    return replace(
+        make_curve_layout(env_id, game or 0, frames_E[start_P], _average_by_step(start_P, score_E)),
+        logged_values=(np.append(start_P, len(score_E))[1:], score_E),
+        score_name=name,
+        notes=tuple(notes),
+    )
 
 
-def _make_curve_layout(
+def make_curve_layout(
     env_id: str, game: int, frames_P: Int64Array, mean_P: NDArray[np.float64]
 ) -> TableLayout:
+    """Return the layout of one run's (P,) scores at distinct, ascending training frames."""
+
     def entries() -> Iterator[ScoreEntry]:
         for frames, mean in zip(frames_P.tolist(), mean_P.tolist(), strict=True):
             yield ScoreEntry(0, "", game, 0, frames, 0, mean, env_id)

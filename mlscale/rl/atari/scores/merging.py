@@ -50,7 +50,7 @@ def merge_evaluations(
     evaluations = [run for run in runs if run.source.is_evaluation]
     if not evaluations:
         raise UserError(
-            "--merge-as applies to `atari eval` runs, but there are none",
+            "--training-seeds applies to `atari eval` runs, but there are none",
             "pass the directory that contains them",
         )
     check_same_conditions(agent, evaluations)

@@ -1,14 +1,15 @@
 """Read the monitor files of Stable-Baselines3, which have a row for each training episode.
 
-Shape suffixes: R rows of one file, E episodes of all files.
+Shape suffixes: R rows of one file, E episodes of all files, P points of the learning curve.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator, Sequence
-from statistics import fmean
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,12 +24,25 @@ from mlscale.rl.atari.scores.cells import (
     check_scores,
     convert_to_integers,
 )
-from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
-from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES
+from mlscale.rl.atari.scores.entries import TableLayout
+from mlscale.rl.atari.scores.episode_rows import ask_about_trend
 from mlscale.rl.atari.scores.frame_skip import infer_monitor_frame_skip
-from mlscale.rl.atari.scores.logs import GAME_IN_PATH_HINT, MONITOR_SCORE_NAME, SEPARATE_RUNS_HINT
+from mlscale.rl.atari.scores.logs import (
+    GAME_IN_PATH_HINT,
+    MONITOR_SCORE_NAME,
+    SEPARATE_RUNS_HINT,
+    make_curve_layout,
+)
 from mlscale.rl.atari.scores.sources import ScoreSource
+from mlscale.rl.atari.scores.step_means import find_group_starts
+from mlscale.rl.atari.scores.vocabulary import EVALUATION_WORDS, split_words
+from mlscale.rl.atari.training_window import (
+    compute_window_means,
+    count_final_episodes,
+    describe_window,
+)
 
+MONITOR_NAME = re.compile(r"(?:\d+\.|(?P<label>.*?)[._-]?)monitor\.csv")
 MAX_MONITOR_GAP_S = 600.0
 """A monitor that starts this long after another one has ended belongs to a different run."""
 UNKNOWN_FRAME_SKIP_NOTE = (
@@ -50,12 +64,12 @@ def read_monitor_layout(
 ) -> TableLayout:
     """Read a run's Stable-Baselines3 monitor files, one per parallel environment.
 
-    A row is a training episode: its return, length in steps, and end time. A score is the mean of
-    `TRAINING_WINDOW_EPISODES` consecutive episodes, aligned so that the last window ends with the
-    run. If the frame skip is unknown, only that window is read.
+    A row is an episode: its return, length in steps, and end time. If the frame skip is unknown,
+    the run has only its final score. So does the monitor of an evaluation environment.
 
     Raises:
-        UserError: The game is unknown, or the files are from different runs.
+        UserError: The game is unknown, the files are from different runs, or an evaluation's
+            scores have a trend.
     """
     first = tables[0]
     headers = [_read_monitor_header(table) for table in tables]
@@ -74,30 +88,45 @@ def read_monitor_layout(
     game = cells.parse_game(env_id, 1)
 
     episodes = read_monitor_episodes(tables, cells)
-    scores = episodes.scores.tolist()
+    if game is None or not len(episodes.scores):
+        return TableLayout(lambda: iter(()))
+    cells.rollovers.add(game, episodes.scores)
+    cells.applicable_flags.add("--last-episodes")
     step_E = np.cumsum(episodes.lengths)
-    cells.applicable_flags.update(["--frame-skip", "--last-episodes"])
-    window = TRAINING_WINDOW_EPISODES
-    if cells.last_episodes is not None:
-        window = cells.last_episodes or max(len(scores), 1)
-    frame_skip = cells.frame_skip
-    if frame_skip is None:
-        frame_skip = infer_monitor_frame_skip(str(headers[0].get("env_id")), source.settings)
-        cells.inferred_frame_skips.update(filter(None, [frame_skip]))
-    if game is not None:
-        cells.rollovers.add(game, episodes.scores)
+    last_episodes = cells.last_episodes
+    frame_skip = None
+    notes = []
+    if not is_evaluation_monitor(source.files[0]):
+        cells.applicable_flags.add("--frame-skip")
+        frame_skip = cells.frame_skip
+        if frame_skip is None:
+            frame_skip = infer_monitor_frame_skip(str(headers[0].get("env_id")), source.settings)
+            cells.inferred_frame_skips.update(filter(None, [frame_skip]))
+        if frame_skip is None:
+            notes.append(UNKNOWN_FRAME_SKIP_NOTE)
+    elif last_episodes is None:
+        ask_about_trend(first, [episodes.scores.tolist()], count_final_episodes(step_E))
+        last_episodes = 0
 
-    def entries() -> Iterator[ScoreEntry]:
-        first_end = len(scores) % window or window
-        ends = range(first_end, len(scores) + 1, window)
-        for end in ends if frame_skip else ends[-1:]:
-            if game is not None:
-                score = fmean(scores[max(0, end - window) : end])
-                frames = frame_skip * int(step_E[end - 1]) if frame_skip else UNKNOWN_FRAMES
-                yield ScoreEntry(end, "", game, 0, frames, 0, score, env_id)
+    end_P = np.array([len(step_E)])
+    frames_P = np.array([UNKNOWN_FRAMES])
+    if frame_skip:
+        end_P = np.append(find_group_starts(step_E)[1:], end_P)
+        frames_P = frame_skip * step_E[end_P - 1]
+    mean_P = compute_window_means(step_E, episodes.scores, end_P, last_episodes)
+    return replace(
+        make_curve_layout(env_id, game, frames_P, mean_P),
+        is_scored=True,
+        score_name=MONITOR_SCORE_NAME,
+        notes=(describe_window(last_episodes), *notes),
+    )
 
-    notes = () if frame_skip else (UNKNOWN_FRAME_SKIP_NOTE,)
-    return TableLayout(entries, score_name=MONITOR_SCORE_NAME, notes=notes)
+
+def is_evaluation_monitor(file: Path) -> bool:
+    """Return whether a monitor is an evaluation environment's, as `eval/monitor.csv` is."""
+    match = MONITOR_NAME.fullmatch(file.name)
+    label = match["label"] if match else None
+    return bool(split_words(label or file.parent.name) & EVALUATION_WORDS)
 
 
 def read_monitor_episodes(tables: Sequence[InputTable], cells: CellParser) -> MonitorEpisodes:

@@ -16,7 +16,6 @@ import json
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import NamedTuple
 
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
@@ -28,12 +27,17 @@ from mlscale.rl.atari.metrics.agent_runs import AgentRuns
 from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX
 from mlscale.rl.atari.scores.agent_runs import build_agent_runs
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
-from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES, describe_trend
+from mlscale.rl.atari.scores.episode_rows import describe_trend
 from mlscale.rl.atari.scores.names import parse_score_path
 from mlscale.rl.atari.scores.pooling import ScoredRun, assign_runs, group_runs
 from mlscale.rl.atari.scores.saved_settings import read_settings
 from mlscale.rl.atari.scores.sources import ScoreSource, is_score_file
-from mlscale.rl.atari.scores.step_means import MeanScoreAtStep
+from mlscale.rl.atari.scores.step_means import MeanScoreAtStep, StepMeans
+from mlscale.rl.atari.training_window import (
+    compute_window_means,
+    count_final_episodes,
+    describe_window,
+)
 from mlscale.rl.atari.user_env import games as played
 from mlscale.rl.atari.user_env.settings import EnvSettings, match_protocol
 
@@ -185,11 +189,9 @@ def _build_run(
         if game.end not in played.UNSCORED_ENDS
     ]
     scores = [game.score for game, _ in finished]
-    window = last_episodes
-    if window is None:
-        window = TRAINING_WINDOW_EPISODES if is_training else 0
-    which = f"its last {window:,}" if window else "all its"
-    notes.append(f"the score of each {first.purpose} run is the mean of {which} games")
+    step_E = [frames for _, frames in finished]
+    window = last_episodes if is_training else last_episodes or 0
+    notes.append(f"{first.purpose} games: {describe_window(window)}")
     if not is_training and not window and (trend := describe_trend(scores)):
         notes.append(WarningNote(f"{directory}: {trend}; an evaluation should have one policy"))
     if (num_sessions := _count_sessions(games)) > 1:
@@ -200,15 +202,14 @@ def _build_run(
             )
         )
 
-    window = min(window or len(scores), len(scores))
-    ends = range(len(scores), 0, -window)[::-1] if is_training else [len(scores)]
+    ends = range(1, len(scores) + 1) if is_training else [len(scores)]
     game_index = get_benchmark_games().index(find_game(first.game))
-    means = []
-    for end in ends:
-        frames = finished[end - 1][1] if is_training else UNKNOWN_FRAMES
-        mean = fmean(scores[max(0, end - window) : end])
-        means.append(MeanScoreAtStep(0, game_index, 0, frames, mean, 1))
-    scored = [game for game, _ in finished[-window:]]
+    mean_P = compute_window_means(step_E, scores, ends, window)
+    means = [
+        MeanScoreAtStep(0, game_index, 0, frames, mean, 1)
+        for frames, mean in zip(step_E if is_training else [UNKNOWN_FRAMES], mean_P, strict=True)
+    ]
+    scored = [game for game, _ in finished[-count_final_episodes(step_E, window) :]]
     source = ScoreSource(
         files=[first.file],
         name=parse_score_path(directory, root, is_log=True),
@@ -220,7 +221,7 @@ def _build_run(
         agent="",
         game=game_index,
         seed=None,
-        totals=means,
+        totals=StepMeans.from_rows(means),
         episodes=_make_records(scored),
     )
     return run, _RunFacts(first.purpose, first.settings)

@@ -19,12 +19,13 @@ from mlscale.core.errors import UserError
 from mlscale.core.statistics.bootstrap import FloatArray
 from mlscale.rl.atari.scores.cells import CellParser
 from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES
-from mlscale.rl.atari.scores.episode_rows import TRAINING_WINDOW_EPISODES
 from mlscale.rl.atari.scores.events import read_tensorboard_events
 from mlscale.rl.atari.scores.monitors import MonitorEpisodes, read_monitor_episodes
 from mlscale.rl.atari.scores.sources import is_event_file
 
 ROLLOUT_TAGS = ("rollout/ep_rew_mean", "rollout/ep_len_mean")
+LOGGER_WINDOW_EPISODES = 100
+"""The default `stats_window_size` of Stable-Baselines3."""
 MAX_COMPARED_POINTS = 20
 
 
@@ -44,7 +45,7 @@ def read_monitor_rollouts(files: Sequence[Path]) -> FloatArray:
     values_E2 = np.column_stack([episodes.scores, episodes.lengths])
     sums_E2 = np.cumsum(np.vstack([np.zeros(2), values_E2]), axis=0)
     end_E = np.arange(1, len(sums_E2))
-    start_E = np.maximum(end_E - TRAINING_WINDOW_EPISODES, 0)
+    start_E = np.maximum(end_E - LOGGER_WINDOW_EPISODES, 0)
     means_E2: FloatArray = (sums_E2[end_E] - sums_E2[start_E]) / (end_E - start_E)[:, None]
     return means_E2
 

@@ -26,6 +26,7 @@ from mlscale.rl.atari.games import canonicalize_name
 from mlscale.rl.atari.scores.artifacts import has_sb3_evaluations
 from mlscale.rl.atari.scores.events import read_tensorboard_events
 from mlscale.rl.atari.scores.logs import read_sb3_evaluations
+from mlscale.rl.atari.scores.monitors import MONITOR_NAME, is_evaluation_monitor
 from mlscale.rl.atari.scores.names import GENERIC_PATH_NAMES, is_rl_algorithm_name, parse_score_path
 from mlscale.rl.atari.scores.saved_settings import read_settings
 from mlscale.rl.atari.scores.sb3_rollouts import (
@@ -40,7 +41,7 @@ from mlscale.rl.atari.scores.sources import (
     is_event_file,
     read_monitor_env_id,
 )
-from mlscale.rl.atari.scores.vocabulary import EVALUATION_WORDS, make_word_set, split_words
+from mlscale.rl.atari.scores.vocabulary import make_word_set
 
 LogKind = Literal["evaluations", "monitor", "logger"]
 RunWords = tuple[str, ...]
@@ -49,7 +50,6 @@ RunWords = tuple[str, ...]
 _ROLE_WORDS = GENERIC_PATH_NAMES | make_word_set(
     "best env model models monitors summaries tb tblog tblogs tensorboard training"
 )
-_MONITOR_NAME = re.compile(r"(?:\d+\.|(?P<label>.*?)[._-]?)monitor\.csv")
 _RUN_COUNTER = re.compile(r"(?P<name>.+)_\d+")
 
 
@@ -64,7 +64,7 @@ def drop_repeated_logs(
         best = min(logs, key=lambda log: _rank_log(log, score_column))
         kept = [log for log in logs if _get_kind(log) == _get_kind(best)]
         if _get_kind(best) == "monitor":
-            kept = _select_monitors(kept, root)
+            kept = _select_monitors(kept)
         skipped += [log for log in logs if log not in kept]
         if len(kept) == 1:
             replacements[kept[0].files[0]] = _describe_run(kept[0], logs, root)
@@ -80,19 +80,17 @@ def _get_kind(source: ScoreSource) -> LogKind | None:
     file = source.files[0]
     if file.name == SB3_EVALUATIONS_FILE:
         return "evaluations"
-    if _MONITOR_NAME.fullmatch(file.name):
+    if MONITOR_NAME.fullmatch(file.name):
         return "monitor"
     return "logger" if is_event_file(file) or file.stem == "progress" else None
 
 
-def _select_monitors(monitors: list[ScoreSource], root: Path) -> list[ScoreSource]:
+def _select_monitors(monitors: list[ScoreSource]) -> list[ScoreSource]:
     """Choose between the monitors of a run's training and evaluation environments.
 
     An evaluation after training takes precedence. One during training mixes many checkpoints.
     """
-    evaluation = [
-        log for log in monitors if split_words(_get_run_path(log, root).name) & EVALUATION_WORDS
-    ]
+    evaluation = [log for log in monitors if is_evaluation_monitor(log.files[0])]
     training = [log for log in monitors if log not in evaluation]
     if not evaluation or not training:
         return monitors
@@ -122,7 +120,7 @@ def _get_run_words(path: Path) -> RunWords:
 def _get_run_path(source: ScoreSource, root: Path) -> Path:
     """Return a log's directory relative to `root`, with the label of e.g. `seed1.monitor.csv`."""
     file = source.files[0].relative_to(root)
-    match = _MONITOR_NAME.fullmatch(file.name)
+    match = MONITOR_NAME.fullmatch(file.name)
     return file.parent / match["label"] if match and match["label"] else file.parent
 
 

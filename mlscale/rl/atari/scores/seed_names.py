@@ -17,7 +17,7 @@ from pathlib import Path
 
 from mlscale.core.errors import format_truncated_list
 from mlscale.rl.atari.scores.agent_columns import find_statistic_names
-from mlscale.rl.atari.scores.names import GENERIC_PATH_NAMES, RUN_NUMBER_PATTERN
+from mlscale.rl.atari.scores.names import GENERIC_PATH_NAMES, RUN_NUMBER_PATTERN, ParsedRunPath
 from mlscale.rl.atari.scores.pooling import ScoredRun
 from mlscale.rl.atari.scores.sources import ScoreSource, is_event_file, is_markdown_file
 from mlscale.rl.atari.scores.vocabulary import MEAN_WORDS, SCORE_WORDS, split_words
@@ -62,6 +62,18 @@ def merge_seed_names(runs: list[ScoredRun], notes: list[str]) -> list[ScoredRun]
         else run
         for run in runs
         if run.agent not in summaries
+    ]
+
+
+def merge_as_seeds(runs: Sequence[ScoredRun], agent: str, notes: list[str]) -> list[ScoredRun]:
+    """Make all runs seeds of one agent, whatever their names. This implements `--merge-as`."""
+    names = dict.fromkeys(run.agent or run.file for run in runs)
+    notes.append(f"read as seeds of {agent}: {format_truncated_list([*names], 10)}")
+    # Without their paths, which would otherwise split the agent again.
+    sources = {id(run.source): replace(run.source, name=ParsedRunPath(agent=agent)) for run in runs}
+    return [
+        replace(run, agent=agent, seed=seed, source=sources[id(run.source)])
+        for seed, run in enumerate(runs)
     ]
 
 

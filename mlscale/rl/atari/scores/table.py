@@ -33,7 +33,6 @@ from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columns import NoScoresError
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout, iter_entry_batches
 from mlscale.rl.atari.scores.episode_rows import drop_changing_columns, select_episodes
-from mlscale.rl.atari.scores.episode_windows import average_logged_episodes, is_episode_metric
 from mlscale.rl.atari.scores.evaluations import read_evaluation_runs
 from mlscale.rl.atari.scores.frame_skip import (
     UNKNOWN_STEP_NOTE,
@@ -41,6 +40,7 @@ from mlscale.rl.atari.scores.frame_skip import (
     has_agent_steps,
 )
 from mlscale.rl.atari.scores.layouts import detect_table_layout
+from mlscale.rl.atari.scores.logged_values import average_logged_values
 from mlscale.rl.atari.scores.logs import (
     MONITOR_SCORE_NAME,
     average_final_evaluation,
@@ -48,13 +48,13 @@ from mlscale.rl.atari.scores.logs import (
 )
 from mlscale.rl.atari.scores.merging import merge_evaluations, suggest_merging
 from mlscale.rl.atari.scores.names import ParsedRunPath, get_env_variant
-from mlscale.rl.atari.scores.normalized_input import restore_raw_scores
+from mlscale.rl.atari.scores.normalized_input import ask_if_normalized, restore_raw_scores
 from mlscale.rl.atari.scores.opening import open_source
 from mlscale.rl.atari.scores.pooling import ScoredRun, group_runs
 from mlscale.rl.atari.scores.precedence import find_common_scores, prefer_evaluations
 from mlscale.rl.atari.scores.recorded_games import find_recorded_files, read_recorded_agents
 from mlscale.rl.atari.scores.sb3_runs import drop_repeated_logs
-from mlscale.rl.atari.scores.seed_names import merge_seed_names, restore_agent_names
+from mlscale.rl.atari.scores.seed_names import merge_as_seeds, merge_seed_names, restore_agent_names
 from mlscale.rl.atari.scores.settings import RunKey, classify_column, collect_setting_columns
 from mlscale.rl.atari.scores.sources import (
     ScoreSource,
@@ -64,11 +64,11 @@ from mlscale.rl.atari.scores.sources import (
     is_markdown_file,
 )
 from mlscale.rl.atari.scores.step_means import StepMeans
-from mlscale.rl.atari.scores.vocabulary import NORMALIZED_SCORE_PATTERN, clean_name
+from mlscale.rl.atari.scores.vocabulary import clean_name
 from mlscale.rl.atari.stored_agents import load_stored_agents
 
-LOOKS_NORMALIZED_NOTE = (
-    "looks already normalized, but is read as raw scores; see --human-normalized"
+SEPARATE_RUNS_NOTE = (
+    "each run is an agent; if they are seeds, pool them with `mlscale atari score --merge-as NAME`"
 )
 MAX_DUPLICATE_CANDIDATES = 100_000
 """Possibly duplicated rows that are checked per pass over the table, to bound memory."""
@@ -102,6 +102,7 @@ def read_scores(
     training_seeds: Mapping[str, int] | None = None,
     games: Sequence[str] = (),
     normalized_by: ReferenceScores | None = None,
+    is_raw: bool = False,
 ) -> ScoreTable:
     """Read a run of mlscale, a score table or a training log, or all of them in a directory tree.
 
@@ -114,14 +115,17 @@ def read_scores(
         frames_per_iteration: Emulator frames per iteration. Default: unknown, except for Dopamine.
         table_number: One-based position of the score table to read in a Markdown document.
         last_episodes: Number of final episodes that score a run, or 0 for all. Default: inferred.
-        merge_as: Name of the one agent that all `atari eval` runs belong to, if any.
+        merge_as: Name of the one agent that all `atari eval` runs belong to, or without those, all
+            runs.
         training_seeds: With `merge_as`, training seeds by the name or pattern of a run directory.
         games: ROM IDs of the columns of score arrays. A single one is the game of unnamed logs.
         normalized_by: The random and human scores, if the input is human-normalized.
+        is_raw: Whether the scores are known to be raw, even if they look normalized.
 
     Raises:
         UserError: A file cannot be read, a row is malformed or duplicated, or runs of one agent
-            and game differ in more than the seed.
+            and game differ in more than the seed. Also if the input is ambiguous, and needs
+            `last_episodes`, `normalized_by` or `is_raw`.
     """
     notes: list[str] = []
     stored = find_stored_run(path)
@@ -175,10 +179,14 @@ def read_scores(
         name, runs, reader_notes = read([replacements.get(s.files[0], s) for s in sources])
     notes += reader_notes
     if normalized_by is not None:
-        notes = [note for note in notes if not note.endswith(LOOKS_NORMALIZED_NOTE)]
         runs = restore_raw_scores(runs, normalized_by, notes)
-    if merge_as:
+    elif not is_raw:
+        ask_if_normalized(runs)
+    if merge_as and (training_seeds or any(run.source.is_evaluation for run in runs)):
         runs = merge_evaluations(runs, merge_as, training_seeds or {}, notes)
+    elif merge_as:
+        notes = [note for note in notes if not note.endswith(SEPARATE_RUNS_NOTE)]
+        runs = merge_as_seeds(runs, merge_as, notes)
     notes += suggest_merging(runs)
     groups = group_runs(runs, ignore_columns, notes)
     agents = tuple(
@@ -332,14 +340,11 @@ def _read_runs(
         ]
         notes.append(f"not used, because they are not agents: {', '.join(sorted(statistics))}")
     columns = collect_setting_columns(table, layout, agents, ignore_columns)
-    if layout.has_episodes and not cells.iteration_length:
-        all_totals, is_training_log = select_episodes(layout, cells, agents, all_totals, notes)
+    if not layout.is_scored:
+        all_totals, is_training_log = _score_values(
+            source, layout, cells, agents, all_totals, notes
+        )
         columns = drop_changing_columns(columns) if is_training_log else columns
-    elif is_episode_metric(layout.score_name) and not layout.is_averaged:
-        all_totals = average_logged_episodes(layout.score_name, cells, all_totals, notes)
-    elif not layout.has_episodes and not is_event_file(source.files[0]):
-        all_totals = average_final_evaluation(layout, cells, all_totals, notes)
-    all_totals = renumber_consecutive_steps(layout, cells, all_totals, notes)
     notes += _describe_step_lengths(cells, all_totals)
     env_ids = cells.get_env_ids()
     env_ids_by_run: dict[RunKey, set[str]] = {}
@@ -368,7 +373,29 @@ def _read_runs(
     if not layout.has_seeds:
         _check_implicit_seeds(table, runs)
         runs = merge_seed_names(runs, notes)
+        are_separate = len({run.game for run in runs}) < len(runs)
+        if layout.has_run_names and are_separate and all(run.seed is None for run in runs):
+            notes.append(SEPARATE_RUNS_NOTE)
     return runs, notes
+
+
+def _score_values(
+    source: ScoreSource,
+    layout: TableLayout,
+    cells: CellParser,
+    agents: Sequence[str],
+    totals: StepMeans,
+    notes: list[str],
+) -> tuple[StepMeans, bool]:
+    """Return each run's score by step, and whether the rows are numbered training episodes."""
+    is_by_iteration = cells.iteration_length and (totals.num_episodes == 1).all()
+    if layout.has_episodes and not is_by_iteration:
+        totals, is_training_log = select_episodes(layout, cells, agents, totals, notes)
+        return renumber_consecutive_steps(cells, totals), is_training_log
+    if not is_event_file(source.files[0]):
+        totals = average_final_evaluation(layout, cells, totals, notes)
+    totals = renumber_consecutive_steps(cells, totals)
+    return average_logged_values(layout, cells, agents, totals, notes), False
 
 
 def _describe_step_lengths(cells: CellParser, totals: StepMeans) -> Iterator[str]:
@@ -400,8 +427,6 @@ def _get_reader_notes(layout: TableLayout, cells: CellParser, agents: list[str])
     """Yield notes on skipped data and on agent names that differ only in case."""
     yield from cells.rollovers.get_notes()
     yield from layout.notes
-    if NORMALIZED_SCORE_PATTERN.fullmatch(layout.score_name):
-        yield f"{layout.score_name} {LOOKS_NORMALIZED_NOTE}"
     if unused := [name for index in layout.unused if (name := cells.table.names[index])]:
         yield f"columns not used: {', '.join(unused)}"
     if cells.num_missing:

@@ -18,7 +18,7 @@ from mlscale.core.resources.devices import (
 )
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.reporter import WarningNote
-from mlscale.core.runs.results import Result, RunStatus
+from mlscale.core.runs.results import Metric, Result, RunStatus
 from mlscale.core.runs.run import Run
 from mlscale.core.system.shell import format_shell_command
 from mlscale.rl.atari.emulator_build import record_build
@@ -27,7 +27,8 @@ from mlscale.rl.dqn.atari.components import make_pqn_components, make_replay_com
 from mlscale.rl.dqn.atari.config import FRAME_SKIP, AtariTrainConfig
 from mlscale.rl.dqn.atari.memory import estimate_training
 from mlscale.rl.dqn.atari.presets import note_atari100k_deviation
-from mlscale.rl.dqn.training.episodes import FINAL_RETURN_EPISODES, compute_episode_metrics
+from mlscale.rl.dqn.atari.returns import select_final_episodes
+from mlscale.rl.dqn.training.episodes import compute_episode_metrics
 from mlscale.rl.dqn.training.loop import EpisodeTrainer, TrainingBudget, train_agent
 from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
 from mlscale.rl.dqn.training.trainer import DqnTrainer
@@ -129,7 +130,8 @@ def note_unfinished_episodes(run: Run, num_steps: int, num_envs: int) -> None:
     lengths = [record["length"] for record in run.records]
     if not lengths:
         return
-    finished_frames = FRAME_SKIP * statistics.fmean(lengths[-FINAL_RETURN_EPISODES:])
+    final_lengths = [record["length"] for record in select_final_episodes(run.records)]
+    finished_frames = FRAME_SKIP * statistics.fmean(final_lengths)
     unfinished_frames = FRAME_SKIP * (num_steps - sum(lengths)) / num_envs
     if unfinished_frames > LONG_EPISODE_RATIO * finished_frames:
         run.note(
@@ -144,9 +146,13 @@ def build_result(
     config: AtariTrainConfig, run: Run, status: RunStatus, trained: Mapping[str, object]
 ) -> Result:
     """Build the result from the logged episodes; `trained` has further protocol entries."""
+    metrics = compute_episode_metrics(run.records, REPORTED_METRICS)
+    if returns := [record["return"] for record in select_final_episodes(run.records)]:
+        metrics["final_return"] = Metric(statistics.fmean(returns), metrics["final_return"].unit, 1)
+        metrics["final_episodes"] = Metric(len(returns), "episodes", 1)
     return Result(
         study=run.study,
-        metrics=compute_episode_metrics(run.records, REPORTED_METRICS),
+        metrics=metrics,
         protocol={
             "game": config.game,
             **trained,

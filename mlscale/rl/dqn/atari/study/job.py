@@ -24,8 +24,8 @@ from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.system.files import translate_write_errors
 from mlscale.rl.dqn.atari.config import FRAME_SKIP, AtariTrainConfig
+from mlscale.rl.dqn.atari.returns import make_return_records
 from mlscale.rl.dqn.atari.train import make_training_budget, run
-from mlscale.rl.dqn.training.episodes import compute_learning_curve, summarize_episodes
 
 PROGRESS_POLL_INTERVAL_S = 1.0
 """Interval between progress checks of the training thread."""
@@ -98,22 +98,10 @@ def train_job(
     divergence = training.result().protocol.get("divergence")
 
     # Yield the curve points that are not yet logged, then the summary.
-    recorded = {record.get("step") for record in finished}
-    steps_K = compute_curve_steps(config.steps)
-    if training_run.records:
-        returns_K = compute_learning_curve(training_run.records, steps_K.astype(np.float64))
-        for step, value in zip(steps_K.tolist(), returns_K.tolist(), strict=True):
-            if step not in recorded:
-                yield {**job_fields, "step": step, "return": value}
-    summary = summarize_episodes(training_run.records)
-    yield {
-        **job_fields,
-        "outcome": "trained",
-        "frames": config.frames,
-        "episodes": summary["episodes"],
-        "final_return": summary["final_return"],
-        **({"warning": divergence} if divergence else {}),
-    }
+    steps = compute_curve_steps(config.steps).tolist()
+    *points, summary = make_return_records(training_run.records, steps, config.frames)
+    yield from (job_fields | point for point in points if job_fields | point not in finished)
+    yield job_fields | summary | ({"warning": divergence} if divergence else {})
 
 
 def _train(config: AtariTrainConfig, training_run: Run) -> Result:

@@ -51,7 +51,7 @@ def build_record_curve_blocks(
     plot = functools.partial(plot_aggregate_curves, rows=curves, names=labels, scale=HWRNS_SCALE)
     caption = (
         "Interquartile mean (IQM) over games and seeds of the human world record normalized score "
-        "(HWRNS) of the last 20 training episodes, which include exploratory actions. 0% is random "
+        "(HWRNS) of the latest training episodes, which include exploratory actions. 0% is random "
         f"play, and 100% is the world record ({DEFAULT_RECORD_LIST})."
     )
     if any(curve["low"] for curve in curves):

@@ -20,6 +20,7 @@ from mlscale.rl.atari.metrics.curves import (
 from mlscale.rl.atari.metrics.scoring import build_agent_row
 from mlscale.rl.atari.records import load_builtin_reference
 from mlscale.rl.atari.report.labels import format_label_list
+from mlscale.rl.atari.scores.logged_values import AmbiguousLogError
 from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.dqn.atari.study.results import ReferenceCurveRow, summarize_curves
 
@@ -38,7 +39,10 @@ def read_reference_curves(
     Raises:
         UserError: A file cannot be read, or no curve has a point within the budget.
     """
-    table = read_scores(path)
+    try:
+        table = read_scores(path, is_raw=True)
+    except AmbiguousLogError:  # Nothing is scored, so the values can be plotted as they are.
+        table = read_scores(path, is_raw=True, last_episodes=1)
     curves = [curve for agent in table.agents for curve in agent.curves if curve.game in games]
     if not curves:
         raise UserError(

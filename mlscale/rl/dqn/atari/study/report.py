@@ -26,6 +26,7 @@ from mlscale.core.runs.run import Run
 from mlscale.core.sweeps.report import CI_BAND_CAPTION, plot_mean_curve, use_compact_ticks
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics.agent_runs import AgentRuns
+from mlscale.rl.atari.training_window import TRAINING_WINDOW
 from mlscale.rl.dqn.atari.study.record_curves import build_record_curve_blocks
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ def write_report(run: Run, result: Result, agents: Sequence[AgentRuns]) -> None:
         return
     references = tables["compare_with"]
     games = list(dict.fromkeys(row["game"] for row in rows))
-    caption = "Mean return of the last 20 training episodes, averaged over seeds."
+    caption = f"Mean training return of {TRAINING_WINDOW}, averaged over seeds."
     if any(row["curve"]["ci95"] for row in rows):
         caption += CI_BAND_CAPTION
     if references:
@@ -150,7 +151,7 @@ def build_games_table(rows: Sequence[GameReturnRow]) -> SortableTable:
         TERMINAL_SEEDS_FIELD,
         *make_estimate_fields("return", "final_return"),
     ]
-    caption = "Mean return of the last 100 training episodes, averaged over seeds."
+    caption = f"Mean training return of {TRAINING_WINDOW}, averaged over seeds."
     return build_table(caption, rows, fields)
 
 

@@ -26,7 +26,7 @@ from mlscale.core.system.files import rename_path, translate_write_errors
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.memory import estimate_training
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
-from mlscale.rl.dqn.atari.study.job import count_training_frames
+from mlscale.rl.dqn.atari.study.job import compute_curve_steps, count_training_frames
 from mlscale.rl.dqn.atari.study.reference_curves import read_reference_curves
 from mlscale.rl.dqn.atari.study.report import write_report
 from mlscale.rl.dqn.atari.study.results import (
@@ -35,6 +35,7 @@ from mlscale.rl.dqn.atari.study.results import (
     get_trained_frames,
     make_sweep,
 )
+from mlscale.rl.dqn.atari.study.stored import update_stored_returns
 from mlscale.rl.dqn.config import AgentName
 
 JOB_FUNCTION_PATH = "mlscale.rl.dqn.atari.study.job:train_job"
@@ -77,6 +78,7 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
     outcome = run_sweep(
         run, grid, engine, unit="frames", job_size=num_frames, progress_type=StudyProgress
     )
+    update_stored_returns(config, compute_curve_steps(config.steps).tolist(), run)
     agents = collect_agents(config, games, run)
     result = compare_agents(
         config, agents, games, run, status=outcome.status, references=references

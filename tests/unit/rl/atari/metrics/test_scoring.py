@@ -25,7 +25,8 @@ from mlscale.rl.atari.records import (
     load_builtin_reference,
     resolve_reference_scores,
 )
-from mlscale.rl.atari.results import build_score_notes, detect_normalized_scores
+from mlscale.rl.atari.results import build_score_notes
+from mlscale.rl.atari.scores.normalized_input import detect_normalized_scores
 
 CONFIG = ScoreConfig(file=Path("s.csv"), resamples=200)
 # Random scores are 0, human scores 10 and records 100. Pong has no record.
@@ -293,13 +294,7 @@ def test_detect_normalized_scores_distinguishes_ratios_from_raw_scores() -> None
     """Ratios are detected for every published table, and percentages for most."""
     reference = load_builtin_reference()
 
-    def example(scores: dict[str, float]) -> object:
-        rows = [
-            {"game": game, "score": score, "random": reference.random[game]}
-            for game, score in scores.items()
-        ]
-        return detect_normalized_scores(rows)
-
+    example = detect_normalized_scores
     num_percent = 0
     for agent in load_published_agents():
         points = get_published_scores(agent)
@@ -318,18 +313,6 @@ def test_detect_normalized_scores_distinguishes_ratios_from_raw_scores() -> None
     assert not example({"battle_zone": 0, "hero": 0, "asterix": 200, "time_pilot": 500})
     assert not example({"bank_heist": 0.5, "zaxxon": 1, "road_runner": 0.4})  # rarely any points
     assert not example({"skiing": -67})  # the reader warns of truncated episodes instead
-
-
-def test_normalized_input_note_applies_only_to_score_files() -> None:
-    reference = load_builtin_reference()
-    table = make_runs("bbf", alien=[0.1503], pong=[0.7841], breakout=[6.63], atlantis=[4.19])
-    for origin, has_note in (("s.csv", True), ("evaluated with protocol here", False)):
-        agent = dataclasses.replace(table, origin=origin)
-        first = build_score_notes(score_agents([agent], CONFIG, reference), reference)[0]
-        assert (
-            first.startswith("scores of bbf are far below a random policy's, e.g. Atlantis")
-            == has_note
-        )
 
 
 def test_score_notes_warn_about_different_game_sets() -> None:

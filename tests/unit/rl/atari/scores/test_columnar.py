@@ -13,6 +13,7 @@ from mlscale.core.data import columns
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.scores import settings
 from mlscale.rl.atari.scores.cells import CellParser
+from mlscale.rl.atari.scores.logged_values import AmbiguousLogError
 from mlscale.rl.atari.scores.table import read_scores
 
 Write = Callable[[Mapping[str, str]], Path]
@@ -62,7 +63,10 @@ def make_log(kind: str, odd_score: str | None = None) -> dict[str, str]:
 
 def describe_scores(path: Path) -> Any:
     try:
-        table = read_scores(path)
+        try:
+            table = read_scores(path)
+        except AmbiguousLogError:
+            table = read_scores(path, last_episodes=7)
     except UserError as error:
         return error.message
     return table.notes, [

@@ -4,10 +4,11 @@ from statistics import fmean
 
 import pytest
 
+from mlscale.core.errors import UserError
 from mlscale.rl.atari.scores.table import read_scores
 
 REWARDS = [min(20, episode // 10 - 21) for episode in range(450)]
-LAST = fmean(REWARDS[-100:])
+LAST = fmean(REWARDS[-45:])
 ALL = fmean(REWARDS)
 
 
@@ -48,17 +49,19 @@ def test_training_log_is_scored_by_its_last_episodes(tmp_path, columns):
         {"steps": lambda i: 2_043 + i % 3},
     ],
 )
-def test_trend_alone_only_warns(tmp_path, columns):
-    value, notes = score(tmp_path, columns)
-    assert value == ALL
-    assert "WARNING: " in notes
-    assert score(tmp_path, columns, last_episodes=100)[0] == LAST
+def test_trend_alone_asks_with_flags_for_both_answers(tmp_path, columns):
+    with pytest.raises(UserError, match="from training") as caught:
+        score(tmp_path, columns)
+    assert "--last-episodes 45 " in caught.value.hint
+    assert "--last-episodes 0 " in caught.value.hint
+    assert score(tmp_path, columns, last_episodes=45)[0] == LAST
+    assert score(tmp_path, columns, last_episodes=0)[0] == ALL
 
 
 def test_evaluation_without_trend_names_the_flag_without_a_warning(tmp_path):
     value, notes = score(tmp_path, {}, [1, 5, 3] * 50)
     assert value == 3
-    assert "--last-episodes 100" in notes
+    assert "--last-episodes 15" in notes
     assert "WARNING" not in notes
 
 

@@ -180,7 +180,7 @@ def test_read_scores_reads_seed_columns_of_one_game(write, text, expected):
     assert get_scores(write({"dqn_pong.csv": text})) == {"dqn": expected}
 
 
-@pytest.mark.parametrize(("last_episodes", "expected"), [(None, 9), (2, 7), (3, 6), (9, 5), (0, 5)])
+@pytest.mark.parametrize(("last_episodes", "expected"), [(None, 5), (2, 7), (3, 6), (9, 5), (0, 5)])
 def test_last_episodes_averages_the_training_returns_of_cleanrl(tmp_path, last_episodes, expected):
     file = tmp_path / "dqn_pong.csv"
     file.write_text("global_step,charts/episodic_return\n900,2\n1800,4\n1800,5\n2700,9\n")

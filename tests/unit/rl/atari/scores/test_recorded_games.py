@@ -48,7 +48,7 @@ def test_training_is_scored_by_its_last_games_with_measured_frames(write):
     logs = write({"a.atari.jsonl": format_games([-21] * 150 + [20] * 100, "training")})
     (agent,) = read_scores(logs).agents
     assert (agent.scores["pong"].tolist(), agent.frames) == ([20], 250_000)
-    assert agent.curves[0].seeds[0].frames.tolist() == [50_000, 150_000, 250_000]
+    assert agent.curves[0].seeds[0].frames.tolist() == [*range(1_000, 250_001, 1_000)]
     assert read_scores(logs, last_episodes=200).agents[0].scores["pong"].tolist() == [-0.5]
 
 

@@ -77,7 +77,7 @@ def test_logger_is_recognized_by_the_episodes_of_its_monitor(write, logger):
             )
             write({f"tb/{name}/progress.csv": f"time/total_timesteps,{','.join(means)}\n{rows}"})
     assert get_scores(root) == {
-        "ppo": pytest.approx(sorted(returns[:2, -100:].mean(axis=1))),
+        "ppo": pytest.approx(sorted(returns[:2, -15:].mean(axis=1))),
         "DQN": pytest.approx([returns[2, 49:149].mean()]),
     }
 

@@ -66,15 +66,15 @@ def test_human_normalized_scores_are_converted_to_raw_scores(write):
     assert not agent.truncated_games
 
 
-@pytest.mark.parametrize("header", ["timesteps,score", "timesteps,charts/score"])
+@pytest.mark.parametrize("header", ["timesteps,score", "timesteps,stats/score"])
 @pytest.mark.parametrize(
     ("gap", "per_iteration", "frames"), [(1, None, None), (1, 1_000, 5_000), (2, None, 32)]
 )
 def test_consecutive_steps_are_not_frames(write, header, gap, per_iteration, frames):
-    rows = "".join(f"{gap * index},{index}\n" for index in range(5))
+    rows = "".join(f"{gap * index},{index + 0.5}\n" for index in range(5))
     logs = write({"dqn_pong.csv": f"{header}\n{rows}"})
     (agent,) = read_scores(logs, frames_per_iteration=per_iteration).agents
-    assert (agent.frames, agent.scores["pong"].tolist()) == (frames, [4])
+    assert (agent.frames, agent.scores["pong"].tolist()) == (frames, [4.5])
 
 
 @pytest.mark.parametrize(("fraction", "expected"), [(0, 94.5), (0.5, 99.5)])

@@ -113,7 +113,7 @@ def test_read_scores_reads_wandb_chart_export(tmp_path: Path) -> None:
         tmp_path,
         f'"global_step","{run}","{run}__MIN","{run}__MAX"\n"10","20","1","30"\n"20","21",,',
     )
-    assert to_dict(table) == {"dqn_atari": ({"pong": [21.0]}, 80)}
+    assert to_dict(table) == {"dqn_atari": ({"pong": [20.5]}, 80)}
 
 
 def test_read_scores_converts_dopamine_iterations_to_frames(tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ def test_read_scores_converts_dopamine_iterations_to_frames(tmp_path: Path) -> N
     assert to_dict(table) == {"DQN": ({"pong": [-19.0, -18.0]}, 2_000_000)}
 
 
-def test_read_scores_averages_last_100_monitor_episodes(tmp_path: Path) -> None:
+def test_read_scores_averages_last_monitor_episodes(tmp_path: Path) -> None:
     """The agent name comes from the directory."""
     rows = "".join(f"{10 if k < 50 else 20}.0,100,{k}\n" for k in range(150))
     for seed in (1, 2):
@@ -131,7 +131,7 @@ def test_read_scores_averages_last_100_monitor_episodes(tmp_path: Path) -> None:
         write_and_read(tmp_path, content, f"dqn/BreakoutNoFrameskip-v4_{seed}/0.monitor.csv")
     table = read_scores(tmp_path / "dqn")
     assert to_dict(table) == {"dqn": ({"breakout": [20.0, 20.0]}, 15_000)}
-    assert table.notes[-1].startswith("files of one agent and game are pooled as seeds, e.g. ")
+    assert any(note.startswith("files of one agent and game are pooled") for note in table.notes)
 
 
 def test_read_scores_merges_monitors_of_parallel_envs(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_read_scores_merges_monitors_of_parallel_envs(tmp_path: Path) -> None:
         content = f'#{{"t_start": {start}, "env_id": "PongNoFrameskip-v4"}}\nr,l,t\n{rows}'
         write_and_read(tmp_path, content, f"logs/a2c-Pong_1/{env_index}.monitor.csv")
     ends = sorted([(5.0 + k, 10) for k in range(60)] + [(float(k), 20) for k in range(60)])
-    expected = np.mean([score for _, score in ends[20:]])
+    expected = np.mean([score for _, score in ends[-12:]])
     assert to_dict(read_scores(tmp_path / "logs")) == {"a2c": ({"pong": [expected]}, 12_000)}
     other = '#{"t_start": 1, "env_id": "BreakoutNoFrameskip-v4"}\nr,l,t\n1,1,1\n'
     write_and_read(tmp_path, other, "logs/a2c-Pong_1/2.monitor.csv")
@@ -247,6 +247,7 @@ def make_large_table() -> str:
 def test_columnar_reader_matches_row_reader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("mlscale.rl.atari.scores.table.ask_if_normalized", lambda _: None)
     by_rows = to_dict(write_and_read(tmp_path, make_large_table()))
     assert by_rows["a1"][0]["alien"] == [1.0, 2.0]
     assert by_rows["a1"][1] == 2_000_000

@@ -5,7 +5,7 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.report.labels import describe_scored_data
 from mlscale.rl.atari.scores.columns import choose_score_metric
-from mlscale.rl.atari.scores.logs import SHARED_LAST_STEP_NOTE
+from mlscale.rl.atari.scores.logged_values import SHARED_LAST_STEP_NOTE
 from mlscale.rl.atari.scores.table import read_scores
 
 

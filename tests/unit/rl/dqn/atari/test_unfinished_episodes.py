@@ -76,6 +76,6 @@ def test_no_note_if_episodes_keep_their_length_or_none_has_finished(lengths, mon
     assert run_training(lengths, monkeypatch).notes == []
 
 
-def test_note_uses_the_length_of_the_last_100_episodes(monkeypatch):
+def test_note_uses_the_length_of_the_final_episodes(monkeypatch):
     (note,) = run_training([[70] * 100, [250] * 100, [], []], monkeypatch).notes
     assert "about 28k frames, compared with 1k" in note
