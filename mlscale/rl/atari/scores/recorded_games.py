@@ -166,6 +166,13 @@ def _note_unscored_games(games: Sequence[RecordedGame], notes: list[str]) -> Non
     counts = Counter(game.end for game in games)
     if count := counts[played.ABANDONED]:
         notes.append(f"not scored: {format_count(count, 'game')} abandoned by a reset or close")
+    if count := counts[played.LIFE_LOST]:
+        notes.append(
+            WarningNote(
+                f"not scored: {format_count(count, 'game')} that a wrapper restarted after a lost "
+                "life; for whole games, pass terminal_on_life_loss=False"
+            )
+        )
     if count := counts[played.STATE_CHANGED]:
         notes.append(
             WarningNote(

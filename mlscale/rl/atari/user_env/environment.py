@@ -61,14 +61,17 @@ class UserEnv:
         self.env: Any = _build_env(make_env, arguments, call)
         self.vec_wrappers = _list_vec_wrappers(self.env)
         if self.vec_wrappers is None:
-            self.meter = GameMeter(self.env)
+            self.meter = GameMeter(self.env, plays_all_lives=True)
         else:
             envs = _get_only_env_list(self.env)
-            self.meter = envs[0] = GameMeter(envs[0])
+            self.meter = envs[0] = GameMeter(envs[0], plays_all_lives=True)
         self.base = stack.find_emulator(self.meter)
         for wrapper in stack.list_wrappers(self.meter):
             if isinstance(wrapper, RecordAtariScores):  # Keep these games out of a training log.
                 wrapper.is_enabled = False
+            # Resetting AtariPreprocessing after a lost life would add no-ops during the game.
+            if isinstance(wrapper, gym.wrappers.AtariPreprocessing):
+                wrapper.terminal_on_life_loss = False
         if game is not None and self.base._game != game:
             raise UserError(
                 f"--env: {call} builds {self.base._game}, not {game}",

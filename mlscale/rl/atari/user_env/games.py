@@ -11,12 +11,13 @@ RECORD_FORMAT_VERSION = 1
 PURPOSES = ("training", "evaluation")
 
 LIFE_LOST = "life lost"
+"""A wrapper restarted the game although lives were left, so the score is that of one life."""
 ENDED_BY_WRAPPER = "wrapper"
 ABANDONED = "abandoned"
 STATE_CHANGED = "state changed"
 """The emulator was stepped directly or restored from a snapshot, so rewards may be missing."""
-UNSCORED_ENDS = (ABANDONED, STATE_CHANGED)
-GAME_ENDS = ("game over", "frame cap", LIFE_LOST, ENDED_BY_WRAPPER, *UNSCORED_ENDS)
+UNSCORED_ENDS = (LIFE_LOST, ABANDONED, STATE_CHANGED)
+GAME_ENDS = ("game over", "frame cap", ENDED_BY_WRAPPER, *UNSCORED_ENDS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

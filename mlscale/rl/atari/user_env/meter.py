@@ -7,10 +7,14 @@ outermost ones show what the agent was told, which explains a reset in the middl
     nothing              is reset            is abandoned
     "terminated"         is stepped          continues, as under EpisodicLifeEnv
     "terminated"         is reset            was ended by a wrapper, possibly at a lost life
+
+A game does not always start at frame 0, because the emulator presses the console's switches to
+select a mode, and counts those frames.
 """
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from typing import Any, Literal, SupportsFloat
 
@@ -62,6 +66,8 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
 
     Args:
         env: An ALE environment with any wrappers.
+        plays_all_lives: Whether to skip a reset of the emulator that follows a lost life. The
+            wrappers are still reset, and the game continues, as it does under `EpisodicLifeEnv`.
 
     Attributes:
         running_game: The game in progress, if any.
@@ -71,9 +77,10 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         UserError: `env` has no ALE environment inside.
     """
 
-    def __init__(self, env: gym.Env[Any, Any]) -> None:
+    def __init__(self, env: gym.Env[Any, Any], *, plays_all_lives: bool = False) -> None:
         stack.find_emulator(env)
         super().__init__(env)
+        self._plays_all_lives = plays_all_lives
         self._attach()
 
     def _attach(self) -> None:
@@ -83,6 +90,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         self._step_lengths: dict[int, int] = {}  # A Counter's increment is slower.
         self._call: Literal["step", "reset"] | None = None
         self._has_continued = False
+        self._start_frame: int | None = None
         self._base = base = stack.find_emulator(self.env)
         self._loaded = stack.read_initial_settings(base)
         self._get_frame_number = base.ale.getEpisodeFrameNumber
@@ -120,7 +128,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         if game is not None and game is self.running_game:
             _, _, terminated, truncated, _ = result
             if terminated or truncated:  # by a wrapper, since the emulator's game is still running
-                self._prepare_early_end(game, is_terminated=bool(terminated))
+                self._prepare_early_end(game)
             else:
                 length = game.score.frames - frames_before
                 self._step_lengths[length] = self._step_lengths.get(length, 0) + 1
@@ -152,12 +160,12 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             if not (game.is_reported and end == game.early_end):
                 self.report(self.last_game)
 
-    def _prepare_early_end(self, game: RunningGame, *, is_terminated: bool) -> None:
+    def _prepare_early_end(self, game: RunningGame) -> None:
         """Record an end that a wrapper has signaled, and report it unless the game will continue.
 
         It continues if it did after an earlier lost life, or if `EpisodicLifeEnv` says so.
         """
-        is_life_lost = is_terminated and game.has_lost_life
+        is_life_lost = game.has_lost_life = self._has_only_lost_life(game)
         game.early_end = LIFE_LOST if is_life_lost else ENDED_BY_WRAPPER
         will_continue = (is_life_lost and self._has_continued) or any(
             not getattr(wrapper, "was_real_done", True)  # EpisodicLifeEnv
@@ -166,6 +174,10 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         if not will_continue:  # The process may end without another reset.
             game.is_reported = True
             self.report(self._describe(game, game.early_end))
+
+    def _has_only_lost_life(self, game: RunningGame) -> bool:
+        """Return whether a lost life, and not a time limit, explains the end of an episode."""
+        return game.has_lost_life and not stack.has_reached_time_limit(self.env)
 
     def _continue_game(self, game: RunningGame) -> None:
         """Withdraw an end that a wrapper has signaled, because the emulator was not reset."""
@@ -176,6 +188,8 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             self.report(self._describe(game, ABANDONED))
 
     def _describe(self, game: RunningGame, end: str) -> PlayedGame:
+        if end == LIFE_LOST and not game.lives:  # Some games end a few frames after the last life.
+            end = ENDED_BY_WRAPPER
         lengths = self._step_lengths
         min_count = MIN_USUAL_STEP_FRACTION * sum(lengths.values())
         usual = (length for length, count in lengths.items() if count >= min_count)
@@ -200,10 +214,14 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             settings=stack.read_settings(self.env, self._loaded),
             lives=self._base.ale.lives(),
         )
+        self._start_frame = self.running_game.score.frames = self._get_frame_number()
 
     def _reset_emulator(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[Any, dict[str, Any]]:
+        game = self.running_game
+        if self._plays_all_lives and self._call and game is not None and game.has_lost_life:
+            return self._base._get_obs(), self._base._get_info()
         result: tuple[Any, dict[str, Any]] = self._base_reset(seed=seed, options=options)
         if seed is not None:  # Seeding reloads the ROM.
             self._loaded = stack.read_requested_settings(self._base)
@@ -220,6 +238,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             return result
         if game.early_end:
             self._continue_game(game)
+            game.has_lost_life = False
             if self._call == "reset":  # A time limit may expire in the step of EpisodicLifeEnv.
                 game.early_end = ENDED_BY_WRAPPER
         _, reward, terminated, truncated, info = result
@@ -236,7 +255,11 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
 
     def _follow_jump(self, frame_number: int) -> RunningGame | None:
         """Return the game to continue with, if the emulator is not where the last step left it."""
-        if frame_number == 0:  # `ale.reset_game()`, or a reset before this wrapper was added
+        if self._start_frame is None and frame_number:
+            # The copy is a new emulator, so this one is unaffected.
+            self._start_frame = copy.copy(self._base).reset()[1]["episode_frame_number"]
+        if frame_number == (self._start_frame or 0):
+            # after `ale.reset_game()`, or a reset before this wrapper was added
             self._restart_game()
         elif self.running_game is not None:
             self.running_game.is_intact = False

@@ -113,10 +113,10 @@ class RecordAtariScores(GameMeter, gym.utils.RecordConstructorArgs):
     def end_game(self, end: str) -> None:
         """End the game in progress, and warn once if a lost life has ended it."""
         super().end_game(end)
-        if end == LIFE_LOST and not self._has_warned:
+        if self.last_game and self.last_game.end == LIFE_LOST and not self._has_warned:
             self._has_warned = True
             warnings.warn(
-                "a wrapper restarts the game after a lost life, so the recorded scores are those "
-                "of one life; for whole games, pass terminal_on_life_loss=False",
+                "a wrapper restarts the game after a lost life, so such games are not scored; "
+                "for whole games, pass terminal_on_life_loss=False",
                 stacklevel=1,
             )

@@ -36,8 +36,7 @@ KNOWN_WRAPPERS = {
             *("HumanRendering", "FrameStackObservation", "TimeAwareObservation", "NumpyToTorch"),
             *("DelayObservation", "NormalizeReward", "ArrayConversion", "AddRenderObservation"),
             *("AtariPreprocessing", "MaxAndSkipObservation", "StickyAction", "TimeLimit"),
-            "ActionWrapper",
-            "Env",
+            *("ActionWrapper", "RepeatAction", "Env"),
         }
     ),
     "stable_baselines3": _DEEPMIND_WRAPPERS | {"Monitor"},
@@ -54,6 +53,7 @@ _SKIP_ATTRIBUTES = {
     "MaxAndSkipEnv": "_skip",
     "MaxAndSkipObservation": "_skip",
     "AtariPreprocessing": "frame_skip",
+    "RepeatAction": "num_repeats",
 }
 _NOOP_ATTRIBUTES = {"NoopResetEnv": "noop_max", "AtariPreprocessing": "noop_max"}
 SINGLE_ENV_HINT = (
@@ -160,13 +160,15 @@ def read_settings(env: gym.Env[Any, Any], loaded: RomSettings) -> EnvSettings:
     unknown = list_unknown_wrappers(env)
     if loaded != read_requested_settings(base):
         unknown.append("a call of ale.setFloat or ale.setInt")
+    state = base.ale.cloneState()  # It also shows the effect of `ale.setMode`.
+    mode = int(state.getCurrentMode())
     settings = EnvSettings(
         sticky_prob=loaded.sticky_prob,
         action_set=_identify_action_set(base),
         frame_skip=None,
         max_frames=loaded.max_frames or None,
-        mode=None if base._game_mode in (None, _get_default_mode(base)) else int(base._game_mode),
-        difficulty=int(base._game_difficulty) if base._game_difficulty else None,
+        mode=None if mode == base.ale.getAvailableModes()[0] else mode,
+        difficulty=int(state.getDifficulty()) or None,
         unknown=tuple(dict.fromkeys(unknown)),
     )
     continues_games = False
@@ -176,8 +178,13 @@ def read_settings(env: gym.Env[Any, Any], loaded: RomSettings) -> EnvSettings:
     return settings
 
 
-def _get_default_mode(base: AtariEnv) -> int:
-    return int(base.ale.getAvailableModes()[0])
+def has_reached_time_limit(env: gym.Env[Any, Any]) -> bool:
+    """Return whether a `TimeLimit` has truncated the current episode."""
+    return any(
+        isinstance(wrapper, gym.wrappers.TimeLimit)
+        and (wrapper._elapsed_steps or 0) >= wrapper._max_episode_steps
+        for wrapper in list_wrappers(env)
+    )
 
 
 def _identify_action_set(base: AtariEnv) -> str:

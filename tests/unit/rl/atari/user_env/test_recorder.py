@@ -107,10 +107,9 @@ def test_recorder_marks_games_that_wrappers_end_and_those_that_are_abandoned(tmp
     env.step(0)
     env.close()
     assert [game["end"] for game in read_games(tmp_path)] == ["life lost", "abandoned", "abandoned"]
-    table = read_scores(tmp_path)
-    assert [episode.end for episode in table.agents[0].iter_episodes()] == ["life lost"]
-    assert table.agents[0].truncated_games == {"breakout"}
-    assert "not scored: 2 games abandoned by a reset or close" in table.notes
+    with pytest.raises(UserError, match="no finished game") as caught:
+        read_scores(tmp_path)
+    assert "1 game that a wrapper restarted after a lost life" in caught.value.hint
 
 
 @pytest.mark.parametrize("outer", [gym.Wrapper, gym.wrappers.Autoreset])
