@@ -56,7 +56,9 @@ def _expand_eval_checkpoints(invocation: Invocation[EvalConfig]) -> Invocation[E
 def _select_watch_checkpoint(invocation: Invocation[WatchConfig]) -> Invocation[WatchConfig]:
     """Replace an `atari study` directory in `--ckpt` with the first seed of the chosen game."""
     config = invocation.config
-    study = find_study_runs(config.ckpt, config.agent) if config.ckpt else None
+    study = (
+        find_study_runs(config.ckpt, config.agent) if config.ckpt and not config.episode else None
+    )
     if study is None:
         return invocation
     agents = list(dict.fromkeys(agent for agent, _ in study.paths))
@@ -315,6 +317,7 @@ ATARI_WATCH_COMMAND = Command(
     summarize="mlscale.rl.dqn.terminal:summarize_watch",
     answer="mlscale.rl.dqn.atari.answer:answer_watch",
     metrics=WATCH_METRICS,
+    defaults=_choose_eval_defaults,
     label=_get_watch_label,
     rewrite=_select_watch_checkpoint,
     policy=ALWAYS_RECOMPUTE,

@@ -39,6 +39,10 @@ AGENT_HELP = (
     "Agent to run: a registered name, FILE.py:factory or module:factory, a training run directory, "
     "or a .pt, .pth, .pt2, .zip or .cleanrl_model file."
 )
+ENV_HELP = (
+    'Your function from a game\'s name, such as "Pong", to the wrapped environment in which the '
+    "agent acts. Default: mlscale's own preprocessing."
+)
 PROTOCOL_HELP = "Evaluation protocol, which sets sticky actions, the action set and episode limits."
 FIRE_OPTION_HELP = (
     "Press FIRE for the agent after each reset and lost life. Default: match the agent's training."
@@ -267,10 +271,7 @@ class EvalConfig(ScoringOptions):
     )
     env: str = opt(
         "",
-        help=(
-            'Your function from a game\'s name, such as "Pong", to the wrapped environment in '
-            "which the agent acts. Default: mlscale's own preprocessing."
-        ),
+        help=ENV_HELP,
         metavar="FILE.py:FUNCTION",
         section="Agent",
     )
@@ -369,23 +370,24 @@ class EvalConfig(ScoringOptions):
         parse_observation(self.observation)
         if not self.agent and not self.ckpt:
             raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")
-        if self.protocol == "env" and not self.env:
-            raise UserError("--protocol env requires --env", "add --env FILE.py:make_env")
-        if self.env:
-            self._reject_preprocessing_options()
+        _check_env_options(self, has_ckpt=bool(self.ckpt), frame_skip=self.frame_skip)
 
-    def _reject_preprocessing_options(self) -> None:
-        is_given = {
-            "--ckpt": bool(self.ckpt),
-            "--observation": bool(self.observation),
-            "--frame-skip": self.frame_skip is not None,
-            "--fire" if self.fire else "--no-fire": self.fire is not None,
-        }
-        if flag := next((flag for flag in is_given if is_given[flag]), None):
-            raise UserError(
-                f"{flag} does not apply with --env, whose wrappers do the preprocessing",
-                f"omit {flag}",
-            )
+
+def _check_env_options(
+    config: EvalConfig | WatchConfig, *, has_ckpt: bool, frame_skip: int | None = None
+) -> None:
+    if config.protocol == "env" and not config.env:
+        raise UserError("--protocol env requires --env", "add --env FILE.py:make_env")
+    is_given = {
+        "--ckpt": has_ckpt,
+        "--observation": bool(config.observation),
+        "--frame-skip": frame_skip is not None,
+        "--fire" if config.fire else "--no-fire": config.fire is not None,
+    }
+    if config.env and (flag := next((flag for flag in is_given if is_given[flag]), None)):
+        raise UserError(
+            f"{flag} does not apply with --env, whose wrappers do the preprocessing", f"omit {flag}"
+        )
 
 
 def make_tiny_eval_config() -> EvalConfig:
@@ -401,12 +403,25 @@ class WatchConfig(SeededConfig):
     """Config of `mlscale atari watch`."""
 
     agent: str = opt("", help=AGENT_HELP, metavar="NAME|FILE|CODE")
+    env: str = opt("", help=ENV_HELP, metavar="FILE.py:FUNCTION")
     ckpt: Path | None = opt(
-        None, help="Training run directory whose latest checkpoint is used.", metavar="RUN"
+        None,
+        help="Training run whose latest checkpoint is used, or with --episode, an evaluation.",
+        metavar="RUN",
+    )
+    episode: str = opt(
+        "",
+        help=(
+            "Episode of the evaluation in --ckpt to play again, under its protocol and limits. N "
+            "counts a game's episodes from 0, seed by seed. It must get its stored score."
+        ),
+        metavar="best|worst|N",
     )
     observation: str = opt("", help=OBSERVATION_HELP, metavar="KIND[:SHAPE]")
     game: str = opt("", help="Game to play. Optional if the agent supports only one game.")
-    protocol: ProtocolName = opt("saber", help=PROTOCOL_HELP)
+    protocol: EvalProtocolName = opt(
+        "saber", help=f"{PROTOCOL_HELP} With --env, the default is env, which keeps its settings."
+    )
     fire: bool | None = opt(None, help=FIRE_OPTION_HELP)
     deterministic: bool = opt(False, help=DETERMINISTIC_HELP, flag=False)
     max_frames: int = opt(
@@ -421,3 +436,23 @@ class WatchConfig(SeededConfig):
         parse_observation(self.observation)
         if not self.agent and not self.ckpt:
             raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")
+        _check_env_options(self, has_ckpt=self.ckpt is not None and not self.episode)
+        if self.episode:
+            self._check_episode()
+
+    def _check_episode(self) -> None:
+        if self.episode not in ("best", "worst") and not self.episode.isdecimal():
+            raise UserError(f"invalid --episode {self.episode!r}", "pass best, worst or a number")
+        if self.ckpt is None:
+            raise UserError("--episode requires --ckpt", "pass the directory of an evaluation")
+        is_given = {
+            "--observation": bool(self.observation),
+            "--protocol": self.protocol not in ("saber", "env"),
+            "--fire" if self.fire else "--no-fire": self.fire is not None,
+            "--max-frames": self.max_frames != FIVE_MINUTES_FRAMES,
+        }
+        if flag := next((flag for flag in is_given if is_given[flag]), None):
+            raise UserError(
+                f"{flag} does not apply with --episode, which uses the evaluation's settings",
+                f"omit {flag}",
+            )

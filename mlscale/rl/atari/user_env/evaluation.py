@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.play.jobs import resolve_protocol
-from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 from mlscale.rl.atari.user_env.environment import UserEnv, takes_game
 from mlscale.rl.atari.user_env.policies import load_user_code
 from mlscale.rl.atari.user_env.settings import BOTH_ACTION_SETS, EnvSettings, match_protocol
@@ -29,11 +30,7 @@ def find_env_agent(config: EvalConfig, agent: str) -> AgentEntry:
         UserError: One of them cannot be loaded.
     """
     code = load_user_code(config.env, agent, trust=config.trust, deterministic=config.deterministic)
-    default_games = None
-    if not config.games and not takes_game(code.make_env):
-        env = UserEnv(code.make_env, None)
-        env.close()
-        default_games = [find_game(env.base._game).rom_id]
+    only_game = None if config.games else find_only_game(code.make_env)
     is_zip = Path(agent).suffix == SB3_SUFFIX
     return AgentEntry(
         name=Path(agent).stem if is_zip else agent,
@@ -41,8 +38,17 @@ def find_env_agent(config: EvalConfig, agent: str) -> AgentEntry:
         train_frames=0 if agent in BUILTIN_AGENTS else None,
         uses_torch="torch" in sys.modules,
         choice=f"predict(deterministic={config.deterministic})" if is_zip else "",
-        default_games=default_games,
+        default_games=[only_game] if only_game else None,
     )
+
+
+def find_only_game(make_env: Callable[..., Any]) -> str | None:
+    """Return the game (ROM ID) that a function without a parameter builds, or else None."""
+    if takes_game(make_env):
+        return None
+    env = UserEnv(make_env, None)
+    env.close()
+    return find_game(env.base._game).rom_id
 
 
 def _reject_builtin_preprocessing(task: Task) -> Agent:
@@ -50,32 +56,36 @@ def _reject_builtin_preprocessing(task: Task) -> Agent:
 
 
 def describe_env_protocol(config: EvalConfig, run: Run) -> dict[str, Any]:
-    """Return the conditions that the recorded episodes had, and note what differs from a protocol.
-
-    A setting that differs between games, or is unknown, is omitted.
+    """Return the conditions that the recorded episodes had. See `describe_env_settings`.
 
     Raises:
         UserError: The episodes of one game had different settings, or a record is corrupt.
     """
-    by_game = _read_settings(run)
-    settings = list(by_game.values())
-    requested = None if config.protocol == "env" else resolve_protocol(config)
-    match = match_protocol(settings, requested)
+    settings = list(_read_settings(run).values())
     if not settings:
         return {"name": config.protocol, "env": config.env}
+    requested = None if config.protocol == "env" else resolve_protocol(config)
+    return describe_env_settings(config.env, settings, requested, run)
+
+
+def describe_env_settings(
+    env: str, settings: Sequence[EnvSettings], requested: EvalProtocol | None, run: Run
+) -> dict[str, Any]:
+    """Return a result's `protocol` for some games, and note what differs from the requested one.
+
+    A setting that differs between games, or is unknown, is omitted.
+    """
+    match = match_protocol(settings, requested)
     if requested and match.differences:
+        name = requested.name.partition(",")[0]  # without its overrides
         differences = ", ".join(match.differences)
-        run.note(
-            WarningNote(
-                f"--protocol {config.protocol} was not fully enforced; --env has {differences}"
-            )
-        )
+        run.note(WarningNote(f"--protocol {name} was not fully enforced; --env has {differences}"))
     if match.unknown:
         run.note(f"the effect of {', '.join(match.unknown)} is unknown, so no protocol is claimed")
     if not all(item.is_equivalent(settings[0]) for item in settings):
         run.note(WarningNote("the settings of --env differ between games"))
     action_sets = {item.action_set for item in settings} - {BOTH_ACTION_SETS}
-    protocol: dict[str, Any] = {"name": match.name, "env": config.env}
+    protocol: dict[str, Any] = {"name": match.name, "env": env}
     nearest = requested or EVAL_PROTOCOLS[match.nearest]
     protocol["full_actions"] = action_sets == {"full"} if action_sets else nearest.full_actions
     for name in ("sticky_prob", "max_frames", "stuck_frames", "noop_max", "frame_skip"):
