@@ -185,6 +185,13 @@ def read_score_file_agents(
             normalized_by=reference,
             is_raw=options.human_normalized is False,
         )
+    # `atari compare` may need the flag for another input.
+    if isinstance(options, ScoreConfig) and table.ignores("--last-episodes"):
+        raise UserError(
+            f"--last-episodes does not apply to {table.source}, which has only final scores",
+            "omit it, since an evaluation averages all its episodes; if the rows of a table are "
+            "episodes, number them in an episode column",
+        )
     for note in table.notes:
         run.note(replace_flags(note, hints) if note == MERGE_HINT else note)
     return list(table.agents)

@@ -146,7 +146,7 @@ def summarize_checkpoints(document: Document) -> Iterator[SummaryBlock]:
     rows = [
         (find_game(curve["game"]).display_name, f"{step:,}", f"{score:,.1f}")
         for curve in curves
-        for step, score in zip(curve["frames"], curve["score"], strict=True)
+        for step, score in zip(curve["steps"], curve["score"], strict=True)
     ]
     if len(rows) > MAX_CHECKPOINT_ROWS:
         yield from ("see the report or --json for the learning curves", "")

@@ -65,7 +65,7 @@ def migrate_result(stored: Mapping[str, Any], file: Path) -> dict[str, Any]:
         document = correct_result(study, document)
         document |= {"schema": RESULT_SCHEMA_ID}
     if study in ("atari.score", "atari.compare", "atari.eval"):
-        document = _add_interval_method(document)
+        document = _rename_checkpoint_steps(_add_interval_method(document))
     if study == "quant.probe":
         document = add_best_export(document)
     if isinstance(document.get("config"), dict):
@@ -86,6 +86,20 @@ def _add_interval_method(document: dict[str, Any]) -> dict[str, Any]:
         if isinstance(document.get(key), dict) and "interval_method" not in document[key]:
             document = document | {key: document[key] | {"interval_method": "percentile"}}
     return document
+
+
+def _rename_checkpoint_steps(document: dict[str, Any]) -> dict[str, Any]:
+    """Give the steps of a curve over checkpoints their name. Up to 0.6.0, they were `frames`."""
+    tables = document.get("tables")
+    curves = tables.get("learning_curves") if isinstance(tables, dict) else None
+    if not isinstance(curves, dict) or curves.get("unit") != "steps":
+        return document
+    renamed = {
+        name: [{"steps" if key == "frames" else key: row[key] for key in row} for row in rows]
+        for name, rows in curves.items()
+        if isinstance(rows, list)
+    }
+    return document | {"tables": document["tables"] | {"learning_curves": curves | renamed}}
 
 
 def fill_selection_losses(records: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:

@@ -83,10 +83,10 @@ class ConfidenceBand:
     low: FloatArray | None
     high: FloatArray | None
 
-    def to_dict(self, name: str) -> dict[str, Any]:
-        """Convert the band to JSON-serializable lists, storing the statistic under `name`."""
+    def to_dict(self, name: str, unit: str = "frames") -> dict[str, Any]:
+        """Convert the band to JSON-serializable lists, with the keys `name` and `unit`."""
         return {
-            "frames": self.frames.tolist(),
+            unit: self.frames.tolist(),
             name: self.value.tolist(),
             "low": None if self.low is None else self.low.tolist(),
             "high": None if self.high is None else self.high.tolist(),
@@ -99,6 +99,7 @@ def compute_learning_curves(
     reference: ReferenceScores,
     clip: SaberClipMode,
     *,
+    unit: str = "frames",
     raw_only: Collection[tuple[str, str]] = (),
     method: stats.IntervalMethod = "t",
     num_resamples: int,
@@ -110,8 +111,9 @@ def compute_learning_curves(
 
     Returns:
         `aggregates` holds the normalized `iqm` over games for each scale and agent. `games` holds
-        the mean raw `score` over seeds for each agent and game. All rows have `frames`, `low` and
-        `high`. Curves whose runs share fewer than two points are omitted.
+        the mean raw `score` over seeds for each agent and game. All rows have `low`, `high`
+        and the `unit`: `frames`, or the `steps` of checkpoints.
+        Curves whose runs share fewer than two points are omitted.
     """
     bootstrap_kwargs: dict[str, Any] = {
         "method": method,
@@ -123,13 +125,13 @@ def compute_learning_curves(
         if (curve.agent, curve.game) not in raw_only:
             by_agent.setdefault(curve.agent, []).append(curve)
     aggregates = [
-        {"metric": scale.name, "agent": agent, **band.to_dict("iqm")}
+        {"metric": scale.name, "agent": agent, **band.to_dict("iqm", unit)}
         for scale in scales
         for agent, agent_curves in by_agent.items()
         if (band := compute_iqm_band(agent_curves, scale, reference, clip, **bootstrap_kwargs))
     ]
     games = [
-        {"agent": curve.agent, "game": curve.game, **band.to_dict("score")}
+        {"agent": curve.agent, "game": curve.game, **band.to_dict("score", unit)}
         for curve in curves
         if (band := compute_game_band(curve, **bootstrap_kwargs))
     ]

@@ -112,6 +112,7 @@ def score_agents(
             scales,
             reference,
             config.saber_clip,
+            unit=agents[0].curve_unit,
             raw_only={(runs.agent, game) for runs in agents for game in runs.variants},
             method=config.interval_method,
             num_resamples=config.resamples,

@@ -86,7 +86,7 @@ def plot_aggregate_curves(
 ) -> None:
     """Plot each agent's IQM over games against training frames."""
     axes = figure.add_subplot()
-    handles = [_plot_curve(axes, row, row["iqm"], names, 1.8) for row in rows]
+    handles = [_plot_curve(axes, row, row["iqm"], names, 1.8, unit) for row in rows]
     axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 12)))
     axes.xaxis.set_major_formatter(lambda value, _: format_compact(value))
     axes.set_xlabel(f"Training {unit} per game")
@@ -105,7 +105,7 @@ def plot_game_curves(
     for axes, (game, name) in zip(panels.flat, sorted(games.items()), strict=False):
         for row in rows:
             if row["game"] == game:
-                handles[row["agent"]] = _plot_curve(axes, row, row["score"], names, 1.2)
+                handles[row["agent"]] = _plot_curve(axes, row, row["score"], names, 1.2, unit)
         axes.set_title(name, fontsize=8.5)
         axes.locator_params(nbins=3)
         axes.tick_params(labelsize=7.5)
@@ -123,15 +123,16 @@ def _plot_curve(
     values: Sequence[float],
     names: Sequence[str],
     width: float,
+    unit: str,
 ) -> Any:
     """Plot a learning curve with its confidence band, and return the line for the legend."""
     style = get_series_style(names.index(row["agent"]))
     if row["low"] is not None:
         axes.fill_between(
-            row["frames"], row["low"], row["high"], color=style.color, alpha=0.2, linewidth=0
+            row[unit], row["low"], row["high"], color=style.color, alpha=0.2, linewidth=0
         )
     (line,) = axes.plot(
-        row["frames"],
+        row[unit],
         values,
         color=style.color,
         linestyle=style.dashes,

@@ -70,6 +70,7 @@ from mlscale.rl.atari.stored_agents import load_stored_agents
 SEPARATE_RUNS_NOTE = (
     "each run is an agent; if they are seeds, pool them with `mlscale atari score --merge-as NAME`"
 )
+_IGNORED_FLAG = "is ignored, because it applies to none of the input"
 MAX_DUPLICATE_CANDIDATES = 100_000
 """Possibly duplicated rows that are checked per pass over the table, to bound memory."""
 
@@ -87,6 +88,10 @@ class ScoreTable:
     source: str
     agents: tuple[AgentRuns, ...]
     notes: tuple[str, ...]
+
+    def ignores(self, flag: str) -> bool:
+        """Return whether a flag was given, but applies to none of the input."""
+        return any(note.endswith(f": {flag} {_IGNORED_FLAG}") for note in self.notes)
 
 
 def read_scores(
@@ -182,11 +187,8 @@ def read_scores(
         runs = restore_raw_scores(runs, normalized_by, notes)
     elif not is_raw:
         ask_if_normalized(runs)
-    if merge_as and (training_seeds or any(run.source.is_evaluation for run in runs)):
-        runs = merge_evaluations(runs, merge_as, training_seeds or {}, notes)
-    elif merge_as:
-        notes = [note for note in notes if not note.endswith(SEPARATE_RUNS_NOTE)]
-        runs = merge_as_seeds(runs, merge_as, notes)
+    if merge_as:
+        runs = _merge_runs(runs, merge_as, training_seeds or {}, notes)
     notes += suggest_merging(runs)
     groups = group_runs(runs, ignore_columns, notes)
     agents = tuple(
@@ -194,6 +196,15 @@ def read_scores(
         for agent, games in groups.items()
     )
     return ScoreTable(name, agents, tuple(dict.fromkeys(notes)))
+
+
+def _merge_runs(
+    runs: Sequence[ScoredRun], agent: str, training_seeds: Mapping[str, int], notes: list[str]
+) -> list[ScoredRun]:
+    if training_seeds or any(run.source.is_evaluation for run in runs):
+        return merge_evaluations(runs, agent, training_seeds, notes)
+    notes[:] = [note for note in notes if not note.endswith(SEPARATE_RUNS_NOTE)]
+    return merge_as_seeds(runs, agent, notes)
 
 
 def _list_columns(games: Mapping[int, Sequence[ScoredRun]]) -> tuple[str, ...]:
@@ -282,7 +293,7 @@ def _describe_ignored_flags(
     name: str, options: Mapping[str, object], used: Collection[str]
 ) -> list[str]:
     return [
-        f"{name}: {flag} is ignored, because it applies to none of the input"
+        f"{name}: {flag} {_IGNORED_FLAG}"
         for flag, value in options.items()
         if value is not None and flag not in used
     ]

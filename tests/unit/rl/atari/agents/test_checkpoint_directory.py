@@ -11,6 +11,7 @@ from torch import nn
 from torch_features import requires_refused_legacy_format, requires_safe_legacy_format
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.migration.documents import migrate_result
 from mlscale.core.runs.opening import open_run
 from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents import checkpoint_paths
@@ -191,7 +192,10 @@ def test_select_checkpoint_all_gives_each_checkpoints_own_score():
     )
     result = evaluate.run(config, open_run("atari.eval", config, out=Path("all")))
     (curve,) = result.tables["learning_curves"]["games"]
-    assert (curve["frames"], curve["score"]) == ([100, 200, 300], scores)
+    assert (curve["steps"], curve["score"]) == ([100, 200, 300], scores)
+    earlier = {"learning_curves": {"unit": "steps", "games": [{"frames": [100, 200]}]}}
+    migrated = migrate_result({"study": "atari.eval", "tables": earlier}, Path("result.json"))
+    assert migrated["tables"]["learning_curves"]["games"] == [{"steps": [100, 200]}]
     assert scores[1] > scores[2] == result.metrics["score_freeway"].value
 
 

@@ -174,3 +174,8 @@ def test_merge_as_pools_the_runs_of_one_file(write):
     assert any("--merge-as" in note for note in table.notes)
     (agent,) = read_scores(logs, merge_as="ppo").agents
     assert (agent.agent, agent.scores["pong"].tolist()) == ("ppo", [3, 4])
+
+
+def test_score_rejects_last_episodes_for_final_scores(write):
+    with pytest.raises(UserError, match="--last-episodes does not apply"):
+        mlscale.run("atari.score", file=write({"a.csv": "game,score\npong,3\n"}), last_episodes=5)
