@@ -23,6 +23,7 @@ LOADERS = {
     "decentral/training/initial_weights.py": "checkpoints",
     "interlock/training/learner.py": "checkpoints",
     "rl/atari/stored_agents.py": "Atari results",
+    "rl/dqn/atari/study/stored_returns.py": "the returns of a study",
     "rl/qd/search_state.py": "checkpoints",
 }
 """The loaders that read an earlier form of what mlscale stores, with what they read."""

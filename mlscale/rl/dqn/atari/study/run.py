@@ -35,7 +35,7 @@ from mlscale.rl.dqn.atari.study.results import (
     get_trained_frames,
     make_sweep,
 )
-from mlscale.rl.dqn.atari.study.stored import update_stored_returns
+from mlscale.rl.dqn.atari.study.stored_returns import update_stored_returns
 from mlscale.rl.dqn.config import AgentName
 
 JOB_FUNCTION_PATH = "mlscale.rl.dqn.atari.study.job:train_job"

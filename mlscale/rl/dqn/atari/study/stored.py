@@ -1,23 +1,18 @@
-"""Locates and reads the training runs in the directory of an `atari study` run."""
+"""Locates the training runs in the directory of an `atari study` run."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from mlscale.core.config.serialization import from_dict
 from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.runs.checkpoints import list_checkpoint_steps
-from mlscale.core.runs.metrics_log import read_records
 from mlscale.core.runs.reporter import WarningNote
-from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import read_run
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.rl.atari.games import parse_games
-from mlscale.rl.atari.training_window import MIN_WINDOW_EPISODES
-from mlscale.rl.dqn.atari.returns import make_return_records
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 
 STUDY_NAME = "atari.study"
@@ -76,26 +71,6 @@ def find_study_runs(path: Path, agent: str = "") -> StudyRuns | None:
     listed = format_truncated_list(omitted, MAX_LISTED_RUNS)
     warning = WarningNote(f"{path}: skipped the unfinished training runs of {listed}")
     return StudyRuns(paths, [warning] if omitted else [])
-
-
-def update_stored_returns(config: AtariStudyConfig, steps: Sequence[int], run: Run) -> None:
-    """Average the episodes of training runs again if 0.6.0 or earlier summarized them.
-
-    Their summaries lack `final_episodes`, and have another window than those of added seeds.
-    """
-    summaries = {
-        (record["agent"], record["game"], record["seed"]): record
-        for record in run.records
-        if "outcome" in record and record["frames"] == config.frames
-    }
-    for (agent, game, seed), summary in summaries.items():
-        if "final_episodes" in summary or run.path is None:
-            continue
-        log = run.path / config.get_run_name(agent, game, seed) / "metrics.jsonl"
-        episodes = read_records(log) if log.is_file() else []
-        if len(episodes) > MIN_WINDOW_EPISODES:  # With fewer, every window has all of them.
-            for record in make_return_records(episodes, steps, config.frames):
-                run.log({"agent": agent, "game": game, "seed": seed} | record)
 
 
 def _find_last_checkpoints(path: Path) -> dict[tuple[str, str, int], tuple[Path, int]]:
