@@ -49,10 +49,10 @@ def write_csv(path: Path | str, columns: dict[str, Any], preamble: str = "") -> 
 
 
 def write_csv_logs(size: int) -> None:
-    """Write ten logs with a return and a loss at each step."""
+    """Write ten logs with a return and a loss at the end of each episode."""
     import numpy as np
 
-    steps = 1_000 * np.arange(1, size // 10 + 1)
+    steps = np.cumsum(sample_scores(size // 10))
     for directory, _ in iter_run_directories():
         columns = {"step": steps, "episode_return": sample_scores(len(steps))}
         write_csv(directory / "progress.csv", columns | {"loss": sample_scores(len(steps)) / 1e3})
