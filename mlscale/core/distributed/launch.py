@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+import torch
 import torch.distributed as dist
 
 from mlscale.core.distributed.agreement import check_launch_configs_match, describe_launch
@@ -105,6 +106,17 @@ def get_backend(device: str) -> str:
     return "cpu:gloo,cuda:nccl"
 
 
+def get_device_id(device: str) -> torch.device | None:
+    """Return the GPU to which a rank's NCCL groups are bound, or None for any other device.
+
+    Without it, torch derives the GPU from the rank, which need not be the replica's.
+    """
+    parsed = torch.device(device)
+    if parsed.type != "cuda":
+        return None
+    return torch.device("cuda", torch.cuda.current_device()) if parsed.index is None else parsed
+
+
 def report_startup_failure(world: TorchrunWorld, error: MlscaleError) -> None:
     """Publish a startup error, so that the other ranks do not wait for the rendezvous timeout."""
     if _join_started.is_set():  # `join_world` has published the failure
@@ -181,6 +193,7 @@ def _init_process_group(session: RankSession) -> None:
         rank=world.rank,
         world_size=world.size,
         timeout=timedelta(seconds=session.timeout_s),
+        device_id=get_device_id(session.device),
     )
     try:
         with discard_native_stdout():
@@ -188,6 +201,11 @@ def _init_process_group(session: RankSession) -> None:
     except StoreUnreachableError:
         raise
     except (RuntimeError, TimeoutError) as error:
+        if "nccl" in str(error).lower():
+            raise WorkFailed(
+                f"cannot connect to the other ranks over NCCL: {summarize_error(error)}",
+                "set NCCL_DEBUG=INFO to see the cause",
+            ) from error
         interface = os.environ.get(GLOO_INTERFACE_ENV_VAR)
         via = f"interface {interface}" if interface else "the address of its host name"
         raise WorkFailed(

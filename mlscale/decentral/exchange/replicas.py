@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch.distributed as dist
 from torch import nn
 
+from mlscale.core.distributed.launch import get_device_id
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training.sharding import Sharding
@@ -99,7 +100,8 @@ def _infer_group(sharding: Sharding) -> dist.ProcessGroup:
     groups = _INFERRED_GROUPS.setdefault(dist.group.WORLD, {})
     if indices not in groups:
         for shard in range(sharding.num_shards):  # all ranks must create all groups
-            group = dist.new_group([rank for rank, index in enumerate(indices) if index == shard])
+            ranks = [rank for rank, index in enumerate(indices) if index == shard]
+            group = dist.new_group(ranks, device_id=get_device_id(str(sharding.device)))
             if shard == sharding.shard_index:
                 groups[indices] = cast("dist.ProcessGroup", group)  # this rank is a member
     return groups[indices]

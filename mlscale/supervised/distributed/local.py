@@ -22,7 +22,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from mlscale.core.distributed.launch import get_backend
+from mlscale.core.distributed.launch import get_backend, get_device_id
 from mlscale.core.distributed.monitor import MissingRankError
 from mlscale.core.distributed.network import use_loopback_interface
 from mlscale.core.distributed.store import POLL_INTERVAL_S, TimeoutStore
@@ -197,6 +197,7 @@ def init_local_process_group(
             rank=payload["rank"],
             world_size=payload["world_size"],
             timeout=timedelta(seconds=timeout_s - margin_s),
+            device_id=get_device_id(device),
         )
 
 

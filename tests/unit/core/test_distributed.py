@@ -182,9 +182,11 @@ def test_collector_does_not_blame_a_rank_that_may_wait_in_nccl(
 ) -> None:
     monkeypatch.setattr("mlscale.supervised.distributed.local.get_backend", lambda device: backend)
     monkeypatch.setattr("mlscale.supervised.distributed.local.use_loopback_interface", lambda: None)
-    monkeypatch.setattr(dist, "init_process_group", lambda *args, **kwargs: None)
+    monkeypatch.setattr(dist, "init_process_group", lambda *args, **kwargs: options.update(kwargs))
     payload = {"rank": 1, "world_size": 3, "rendezvous": str(tmp_path / "rendezvous")}
-    init_local_process_group(payload, "cuda", 60)
+    options = {}
+    init_local_process_group(payload, "cuda:3", 60)
+    assert options["device_id"] == torch.device("cuda:3")
     (attempts,) = create_job_attempts([Job("rank 1", payload)], {}, 1)
     attempts.start_attempt(())
     if symptom == "silence":

@@ -8,6 +8,7 @@ import pytest
 import torch.distributed as dist
 
 from mlscale.core.distributed import launch, network
+from mlscale.core.errors import WorkFailed
 from mlscale.core.system.torchrun import TorchrunWorld
 from mlscale.supervised.distributed.local import init_local_process_group
 
@@ -64,6 +65,19 @@ def environments(monkeypatch):
 def init_torchrun_group(local_size):
     session = mock.Mock(world=TorchrunWorld(0, 2, 0, local_size), device="cuda:0", timeout_s=60)
     launch._init_process_group(session)
+
+
+@pytest.mark.usefixtures("environments")
+@pytest.mark.parametrize(
+    ("message", "variable"), [("NCCL error: unhandled system error", "NCCL_DEBUG"), ("", VARIABLE)]
+)
+def test_failed_connection_has_hint_of_its_backend(monkeypatch, message, variable):
+    initialize = mock.Mock(side_effect=RuntimeError(message))
+    monkeypatch.setattr(dist, "init_process_group", initialize)
+    with pytest.raises(WorkFailed) as caught:
+        init_torchrun_group(2)
+    assert [name for name in ("NCCL_DEBUG", VARIABLE) if name in caught.value.hint] == [variable]
+    assert str(initialize.call_args.kwargs["device_id"]) == "cuda:0"
 
 
 @pytest.mark.parametrize("launcher", ["mlscale", "torchrun"])

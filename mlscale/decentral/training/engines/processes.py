@@ -280,7 +280,7 @@ def _start_replica(setup: TrainingSetup, payload: Mapping[str, Any]) -> EpochLoo
     if device.type == "cuda":
         torch.cuda.set_device(device)
     should_stop = config.on_failure == "stop"
-    init_local_process_group(payload, device.type, config.timeout, time_out_early=should_stop)
+    init_local_process_group(payload, str(device), config.timeout, time_out_early=should_stop)
     mixer: ProcessMixer
     if should_stop:
         mixer = make_mixer(device, rank, config.gpus, setup.get_mixing, seed=config.seed)
