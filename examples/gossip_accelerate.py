@@ -39,7 +39,7 @@ for epoch in range(2):
             optimizer.zero_grad()
 
     model.eval()
-    with torch.no_grad():  # a prepared loader in evaluation mode selects the mean model
+    with torch.no_grad():  # the epoch has ended with the mean model
         is_correct = torch.cat([model(x).argmax(dim=1) == y for x, y in validation_loader])
     accelerator.print(f"accuracy {accelerator.gather(is_correct.float()).mean():.2f}")
     accelerator.save_state(f"runs/gossip_accelerate/epoch_{epoch}")

@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from mlscale.core.errors import UserError
@@ -31,36 +31,39 @@ from mlscale.decentral.algorithms.registry import (
     find_algorithm,
     get_algorithm_name,
     get_mixing_transform,
+    is_custom_algorithm,
     may_combine_elements,
 )
 from mlscale.decentral.algorithms.shard_guard import DECLARATION_HINT, describe_sharding
 from mlscale.decentral.algorithms.sync_options import SyncDtype, SyncOptions
-from mlscale.decentral.exchange.consensus import compute_consensus_distance
-from mlscale.decentral.exchange.flat import FlatModel, get_trainable_parameters
-from mlscale.decentral.exchange.group import (
-    all_reduce_mean,
-    broadcast_from_source_rank,
-    broadcast_model,
-    make_mixer,
-)
+from mlscale.decentral.exchange.flat import FlatModel, get_trainable_parameters, upcast_half
+from mlscale.decentral.exchange.group import all_reduce_mean, broadcast_from_source_rank, make_mixer
 from mlscale.decentral.exchange.mixer import TrafficStats
 from mlscale.decentral.exchange.replicas import resolve_gossip_group
 from mlscale.decentral.exchange.sharded import ShardedFlatModel, check_sharding_supported
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.user_loop.attached_step import replace_step
+from mlscale.decentral.user_loop.calls import RankCalls
 from mlscale.decentral.user_loop.checks import (
     check_model_supported,
     check_optimizer_covered,
     check_optimizer_supported,
     check_process_group,
+    check_samples,
     check_sync_options,
     unwrap_optimizer,
 )
 from mlscale.decentral.user_loop.ddp_guard import DdpGuard
 from mlscale.decentral.user_loop.gradient_trackers import GradientModificationTracker
 from mlscale.decentral.user_loop.join import UnevenInputsJoinable
-from mlscale.decentral.user_loop.mean_model import LoopMeanModel
-from mlscale.decentral.user_loop.state import build_state_dict, restore_state_dict
+from mlscale.decentral.user_loop.mean_model import MeanModel
+from mlscale.decentral.user_loop.model_tensors import broadcast_model, compute_digests
+from mlscale.decentral.user_loop.state import (
+    build_state_dict,
+    check_can_load,
+    check_one_checkpoint,
+    restore_state_dict,
+)
 from mlscale.decentral.user_loop.step_guard import StepGuard
 from mlscale.decentral.user_loop.stepper import AlgorithmStepper
 from mlscale.decentral.user_loop.topology import LoopTopology
@@ -68,6 +71,7 @@ from mlscale.supervised.distributed.tensor_specs import (
     check_ranks_have_same_tensors,
     describe_tensors,
 )
+from mlscale.supervised.training.overrides import override_attribute
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -75,10 +79,6 @@ if TYPE_CHECKING:
     from mlscale.decentral.user_loop.topology import GraphChoice
 
 _WRAPPED_MODULES: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-RANK_TIMEOUT_HINT = (
-    "if ranks have uneven inputs, train inside `with gossip.join():`; for slow ranks, increase "
-    "the timeout in init_process_group"
-)
 
 
 class Gossip(UnevenInputsJoinable):
@@ -86,7 +86,8 @@ class Gossip(UnevenInputsJoinable):
 
     All ranks must construct it with the same arguments and call `step` together. Rank 0's
     parameters and buffers are broadcast first. The parameters become views of one flat tensor, and
-    the set of trainable parameters is fixed from then on.
+    the set of trainable parameters is fixed from then on. Ranks that make different calls get a
+    `UserError`.
 
     If FSDP2 (`fully_shard`) has sharded the model over a 1-D mesh, the ranks of that mesh form one
     replica, and each rank exchanges only its shards.
@@ -119,7 +120,7 @@ class Gossip(UnevenInputsJoinable):
         sync_dtype: The dtype in which local and diloco send their updates, with error feedback.
         overlap_sync: Whether they synchronize fragments of the model while training continues.
         round_seconds: Ends their rounds after this time instead of after `inner_steps`. Ranks then
-            take any number of steps, and are weighted by the `samples` that they pass to `step`.
+            take any number of steps.
         seed: The seed of random topologies and stochastic rounding. It must be equal on all ranks.
         broadcast: Whether to initialize all ranks with rank 0's model.
         group: The process group or 1-D device mesh to gossip in, with one rank per replica.
@@ -171,17 +172,8 @@ class Gossip(UnevenInputsJoinable):
         self._name = get_algorithm_name(self._algorithm_class)
         self._sync = SyncOptions(sync_dtype, overlap_sync, round_seconds)
         self._sharding = sharding = find_sharding(model)
-        if sharding is not None:
-            check_sharding_supported(model, sharding)
-            _warn_unless_elementwise(self._algorithm_class)
         check_sync_options(self._sync, self._name, inner_steps, is_sharded=sharding is not None)
-        check_model_supported(model)
-        if any(module in _WRAPPED_MODULES for module in model.modules()):
-            raise UserError(
-                "the model is already wrapped by a Gossip instance",
-                "reuse that instance, or call its release() first",
-            )
-        check_optimizer_supported(optimizer, model, self._name, self._algorithm_class)
+        self._check_supported(model, optimizer)
         gossip_group = resolve_gossip_group(group, model, sharding)
         num_ranks = dist.get_world_size(gossip_group)
         topology = LoopTopology(
@@ -202,28 +194,29 @@ class Gossip(UnevenInputsJoinable):
         if sharding is not None:  # stochastic rounding must be independent between shards
             seed = derive_seed(seed, "shard", sharding.shard_index)
         get_mixing = topology.schedule.prepare_mixing(get_mixing_transform(self._algorithm_class))
+        self._gossip_group = gossip_group
+        self._calls = RankCalls(gossip_group, self._flat.x.device)
         self._mixer = make_mixer(
             self._flat.x.device,
             dist.get_rank(gossip_group),
             num_ranks,
             get_mixing,
             seed=seed,
-            group=gossip_group,
+            group=self._calls.group,
         )
         self.monitor = self._mixer.monitor
-        self.monitor.timeout_hint = RANK_TIMEOUT_HINT
+        self._calls.connect(self.monitor)
         specs = describe_tensors(get_trainable_parameters(model))
         check_ranks_have_same_tensors(specs, self._flat.x.device, gossip_group)
         topology.connect(self._mixer, self._flat, sharding)
-        if broadcast:
-            broadcast_model(model, self._flat.x, gossip_group, sharding)
-            self._flat.write_parameters()
+        self._overwritten = self._broadcast_model() if broadcast else {}
 
         self._stepper = AlgorithmStepper(
             self._algorithm_class,
             model,
             self._flat,
             self._mixer,
+            calls=self._calls,
             topology=topology,
             sharding=sharding,
             sync=self._sync,
@@ -238,12 +231,36 @@ class Gossip(UnevenInputsJoinable):
         self._is_released = self._is_shadow = self._is_attached = False
         self._attachment = ExitStack()
         self._step_guard = StepGuard(optimizer)
-        self._mean_model = LoopMeanModel(
-            model, self._flat, self._mixer, sharding, self._algorithm_class
+        # Replicas that average in every step stay close, so their mean statistics fit the mean.
+        has_local_rounds = self._algorithm_class.period_steps != 1
+        self._mean = MeanModel(
+            model, self._flat, self._mixer, sharding, has_local_rounds=has_local_rounds
+        )
+        self._sends_early = is_custom_algorithm(self._algorithm_class) or overrides_hook(
+            self._algorithm_class, "before_forward"
         )
         self._ddp_guard = DdpGuard(model, self._flat.parameters, gossip_group)
         self._register_hooks(num_ranks)
         _WRAPPED_MODULES.update(model.modules())
+
+    def _check_supported(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        if self._sharding is not None:
+            check_sharding_supported(model, self._sharding)
+            _warn_unless_elementwise(self._algorithm_class)
+        check_model_supported(model)
+        if any(module in _WRAPPED_MODULES for module in model.modules()):
+            raise UserError(
+                "the model is already wrapped by a Gossip instance",
+                "reuse that instance, or call its release() first",
+            )
+        check_optimizer_supported(optimizer, model, self._name, self._algorithm_class)
+
+    def _broadcast_model(self) -> dict[Tensor, int]:
+        """Copy rank 0's model. Return the digests of the state dict's tensors that this changes."""
+        changed = broadcast_model(self.model, self.join_device, self._gossip_group, self._sharding)
+        saved_ids = set(map(id, self.model.state_dict(keep_vars=True).values()))
+        changed = [tensor for tensor in changed if id(tensor) in saved_ids]
+        return dict(zip(changed, compute_digests(changed), strict=True))
 
     def _register_hooks(self, num_ranks: int) -> None:
         """Guard the optimizer, and register the forward and backward hooks of the algorithm."""
@@ -267,7 +284,7 @@ class Gossip(UnevenInputsJoinable):
         *,
         scaler: torch.amp.GradScaler | None = None,
         max_grad_norm: float | None = None,
-        samples: float = 1,
+        samples: float | None = None,
     ) -> None:
         """Step the optimizer with the current gradients, and average with the neighbors.
 
@@ -277,11 +294,13 @@ class Gossip(UnevenInputsJoinable):
                 infinite gradients, the model is still averaged.
             max_grad_norm: Clipping threshold for this replica's gradient. With allreduce it applies
                 to the averaged gradient, as with DistributedDataParallel.
-            samples: The number of examples in this step, which weights the ranks in timed rounds.
+            samples: The number of examples in this step. With local and diloco, each replica is
+                weighted by its examples in the round. Default: by its steps.
 
         Raises:
             UserError: A closure was passed, the model was moved, `attach` was called, or the
-                algorithm does not support scaled or sparse gradients.
+                algorithm does not support scaled or sparse gradients or `samples`, or another rank
+                has made a different call.
             MissingRankError: A rank exited or timed out.
         """
         if self._is_attached:
@@ -290,8 +309,9 @@ class Gossip(UnevenInputsJoinable):
                 "remove gossip.step(), because optimizer.step() now averages the replicas",
             )
         self._prepare_step(closure, is_scaled=scaler is not None)
-        if not samples >= 0:
-            raise UserError(f"samples must not be negative, got {samples}")
+        if samples is not None:
+            samples = check_samples(samples, self._name)
+            self._has_samples = True
         if scaler is not None and max_grad_norm is not None:
             scaler.unscale_(self.optimizer)
         self._step_and_mix(
@@ -331,6 +351,7 @@ class Gossip(UnevenInputsJoinable):
         # A framework's wrapper may skip the step, e.g. to accumulate gradients.
         self._attachment.enter_context(replace_step(unwrap_optimizer(self.optimizer), step))
         self._is_attached = True
+        self._calls.step_name = "optimizer.step()"
         self._step_guard.hint = "pass Gossip the optimizer whose step() the trainer calls"
         return self
 
@@ -343,7 +364,7 @@ class Gossip(UnevenInputsJoinable):
     def _prepare_step(self, closure: Any, *, is_scaled: bool) -> None:
         """Check that the algorithm can step on the current gradients."""
         self._check_can_step(closure)
-        self._mean_model.record_modes()
+        self._mean.statistics.record_step()
         if is_scaled and overrides_hook(self._algorithm_class, "transform_gradient"):
             raise UserError(
                 f"{self._name} modifies gradients and does not support GradScaler",
@@ -357,19 +378,26 @@ class Gossip(UnevenInputsJoinable):
                 stacklevel=3,
             )
 
+    @torch.no_grad()
     def finish(self) -> None:
-        """End training with `overlap_sync` or `round_seconds`. All ranks must call this.
+        """End training, and leave the mean of the replicas in the model. All ranks must call this.
 
-        With timed rounds, this rank takes part in the others' rounds until all have called it.
-        Otherwise, it only completes the exchanges that a custom algorithm has started.
+        It first completes the exchanges of `overlap_sync` or a custom algorithm. With timed rounds,
+        this rank takes part in the others' rounds until all have called it.
+
+        Raises:
+            UserError: This is called inside `use_mean`, or another rank has made a different call.
         """
-        if not self._sync.overlap and self._sync.round_seconds is None:
-            if self._stepper.algorithm is not None:
-                self._stepper.algorithm.wait()
-            return
-        with torch.no_grad():
-            self._begin_step()
+        if self._mean.is_swapped_in:
+            raise UserError("cannot finish inside use_mean()", "leave the block first")
+        if self._sync.round_seconds is None:
+            self._calls.meet("gossip.finish()")
             self._stepper.flush()
+        else:
+            self._stepper.flush()
+            self._calls.meet("gossip.finish()")
+        self._mean.swap_in()
+        self._mean.keep()
 
     def check_accumulation(self) -> None:
         """Check that `Batching` can accumulate gradients for `step_accumulated`.
@@ -396,15 +424,19 @@ class Gossip(UnevenInputsJoinable):
 
     def mean_scalars(self, values: Sequence[float]) -> list[float]:
         """Return the mean of each value across replicas. All ranks must call this together."""
+        self._calls.meet("gossip.mean_scalars()")
         local = torch.tensor(values, dtype=torch.float64, device=self._flat.x.device)
         means: list[float] = all_reduce_mean(local, self.monitor, self._mixer.group).tolist()
         return means
 
     def _step_and_mix(
-        self, step: Callable[[], object], max_grad_norm: float | None = None, samples: float = 1
+        self,
+        step: Callable[[], object],
+        max_grad_norm: float | None = None,
+        samples: float | None = None,
     ) -> None:
         with torch.no_grad(), self._step_guard.allow_step():
-            self._begin_step()
+            self._enter_step()
             self._stepper.complete_step(self.optimizer, step, max_grad_norm, samples)
 
     @property
@@ -415,7 +447,7 @@ class Gossip(UnevenInputsJoinable):
     @property
     def join_process_group(self) -> Any:
         """The process group that PyTorch's `Join` uses."""
-        return self._mixer.group or dist.group.WORLD
+        return self._gossip_group or dist.group.WORLD
 
     def shadow(self) -> None:
         """Take part in a step after running out of data: the model is averaged but not trained.
@@ -427,7 +459,7 @@ class Gossip(UnevenInputsJoinable):
             for parameter in self._flat.parameters:
                 parameter.grad = None
             if not self._algorithm_class.averages_gradients:
-                self._step_and_mix(lambda: None)
+                self._step_and_mix(lambda: None, samples=0 if self._has_samples else None)
             elif self._is_attached:
                 unwrap_optimizer(self.optimizer).step()
             else:
@@ -445,45 +477,109 @@ class Gossip(UnevenInputsJoinable):
     def mean_state(self, batches: Iterable[Any] | None = None) -> dict[str, Any]:
         """Return the state dict of the model averaged over all replicas. All ranks must call this.
 
-        Parameters and floating-point buffers, such as batch norm statistics, are averaged. The
-        model itself is not modified. With FSDP, the parameters are sharded like the model's.
+        It averages the parameters and floating-point buffers that differ between the ranks. With
+        local and diloco, the batch norm statistics are recomputed from the latest training inputs.
+        The model itself is not modified, and only frozen parameters that have never changed share
+        its memory. With FSDP, the parameters are sharded like the model's.
 
         Args:
-            batches: Training batches of this rank, e.g. its data loader, on which the batch norm
-                statistics are recomputed for the averaged parameters. Each is a tensor,
-                `(*inputs, targets)` or a dict. Layers that train in eval mode are skipped.
+            batches: Training batches of this rank, e.g. its data loader, on which to recompute the
+                batch norm statistics instead. Each is a tensor, `(*inputs, targets)` or a dict.
+                Layers that train in eval mode are skipped.
 
         Raises:
-            UserError: `batches` is empty on all ranks, or the model is sharded with FSDP.
+            UserError: There are no batches for the statistics, `batches` is given with FSDP, or
+                another rank has made a different call.
         """
-        return self._mean_model.compute_state(batches)
+        if batches is not None:
+            self._check_not_sharded("mean_state(batches)")
+        with self._meet_for_mean("mean_state", batches):
+            return self._mean.compute_state(batches)
 
-    def use_mean(self, batches: Iterable[Any] | None = None) -> AbstractContextManager[None]:
+    @contextmanager
+    def use_mean(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
         """Make the model compute with `mean_state(batches)` in a block, to evaluate or save it.
 
-        All ranks must enter the block. Each rank's replica is unchanged afterward.
+        All ranks must enter the block. Afterward, each has its replica again, except in the tensors
+        that it has changed in the block and not restored.
 
         Raises:
-            UserError: The model is sharded with FSDP.
+            UserError: The model is sharded with FSDP, or `mean_state` would raise.
         """
-        return self._mean_model.use(batches)
+        self._check_not_sharded("use_mean()")
+        with self._meet_for_mean("use_mean", batches), self._mean.use(batches):
+            yield
+
+    @contextmanager
+    def _meet_for_mean(self, method: str, batches: Iterable[Any] | None) -> Iterator[None]:
+        self._flat.check_complete()
+        self._calls.meet(f"gossip.{method}({'' if batches is None else 'batches'})")
+        statistics = self._mean.statistics
+        with (
+            override_attribute(statistics, "requires_inputs", True),
+            nullcontext() if statistics.inputs is None else statistics.inputs.pause(),
+        ):
+            yield
+
+    def _check_not_sharded(self, call: str) -> None:
+        if self._sharding is not None:
+            raise UserError(
+                f"{call} does not support FSDP", "load mean_state() into a sharded model instead"
+            )
 
     def disagreement(self) -> float:
         """Return the consensus distance, (1/n) sum_i ||x_i - mean||^2. All ranks must call this."""
-        return compute_consensus_distance(self._flat, self._mixer)
+        self._flat.check_complete()
+        self._calls.meet("gossip.disagreement()")
+        compute_mean = partial(all_reduce_mean, monitor=self.monitor, group=self._mixer.group)
+        x_P = self._flat.get_current_parameters()
+        deviation_P = upcast_half(x_P) - compute_mean(x_P)
+        squared = torch.linalg.vector_norm(deviation_P, dtype=torch.float64).square().reshape(1)
+        mean = compute_mean(squared)
+        with self.monitor.watch():
+            return float(self._flat.sum_over_shards(mean))
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's gossip state, to be saved with the model and optimizer states."""
-        return build_state_dict(self._stepper)
+        x_P = self._flat.get_current_parameters()
+        return self._build_state(x_P, self._calls.run_id) | {"digest": compute_digests([x_P])[0]}
+
+    def _build_state(self, x_P: Tensor, save_id: int) -> dict[str, Any]:
+        statistics = self._mean.statistics
+        # A run that resumes from here lacks the earlier inputs. Lightning saves again within the
+        # first step after resuming, which the uninterrupted run does not.
+        if statistics.inputs is not None and not self._stepper.is_in_step:
+            statistics.inputs.expire()
+        state = build_state_dict(self._stepper, x_P)
+        state |= {"save_id": save_id, "mean_statistics": statistics.latest}
+        if not self._algorithm_class.averages_gradients:  # whose ranks can share a checkpoint
+            state["rank"] = dist.get_rank(self._mixer.group)
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`. Load the model's state first.
+        """Restore the result of `state_dict`, after the model's state. All ranks must call this.
 
         Raises:
-            UserError: The state belongs to another algorithm or shard, its graph file or function
-                has changed, or a step is in progress.
+            UserError: The state belongs to another algorithm, rank or model, the ranks' states are
+                from different steps or runs, the graph file or function has changed, or a step is
+                in progress.
         """
-        restore_state_dict(self._stepper, state)
+        check_can_load(self._stepper, state)
+        (digest,) = compute_digests([self._flat.get_current_parameters()])
+        # The broadcast has replaced a model that was loaded too early, if none was loaded since.
+        overwritten = self._overwritten if state["step"] and not self._stepper.algorithm else {}
+        is_lost = bool(overwritten) and compute_digests(overwritten) == list(overwritten.values())
+        has_weights = digest == state.get("digest", digest) and not is_lost
+        check_one_checkpoint(self._stepper, self._calls, state, has_weights=has_weights)
+        self._restore_state(state)
+
+    def _restore_state(self, state: dict[str, Any]) -> None:
+        with torch.no_grad():
+            restore_state_dict(self._stepper, state)
+        statistics = self._mean.statistics
+        statistics.latest = dict(state.get("mean_statistics", {}))
+        if statistics.inputs is not None:
+            statistics.inputs.clear()
 
     def release(self) -> None:
         """Detach the model, to train it locally or wrap it in a new `Gossip`.
@@ -498,6 +594,9 @@ class Gossip(UnevenInputsJoinable):
             )
         for hook in self._hooks:
             hook.remove()
+        if self._mean.statistics.inputs is not None:
+            self._mean.statistics.inputs.release()
+        self._calls.release()
         self._ddp_guard.release()
         self._step_guard.release()
         self._attachment.close()
@@ -514,7 +613,7 @@ class Gossip(UnevenInputsJoinable):
                 "call step() on the Gossip that now wraps the model",
             )
         self._step_guard.check_not_stepping()
-        if self._mean_model.is_in_use:
+        if self._mean.is_swapped_in:
             raise UserError("cannot step inside use_mean()", "leave the block before training")
         if closure is not None:
             raise UserError(
@@ -531,8 +630,18 @@ class Gossip(UnevenInputsJoinable):
         self._flat.check_unchanged()
         check_optimizer_covered(self.optimizer, self._flat.parameters)
 
+    def _enter_step(self) -> None:
+        """Count the step before its first exchange, and announce it to ranks without data."""
+        if self._sync.round_seconds is not None:  # Only the ends of rounds are counted.
+            return
+        if self._calls.enter_step() and not self._is_shadow:
+            self.announce()
+
     def _begin_step(self) -> Algorithm:
-        return self._stepper.begin_step(None if self._is_shadow else self.announce)
+        """Begin a step before its forward pass. One that sends nothing yet need not be taken."""
+        if self._sends_early:
+            self._enter_step()
+        return self._stepper.begin_step()
 
 
 def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
@@ -546,7 +655,8 @@ def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
 
     def begin(module: nn.Module, inputs: Any) -> None:
         instance = gossip_ref()
-        if instance and module is model() and module.training and torch.is_grad_enabled():
+        is_training = module is model() and module.training and torch.is_grad_enabled()
+        if instance and is_training and not instance._mean.is_swapped_in:
             with torch.no_grad():
                 instance._begin_step()
 
@@ -558,4 +668,4 @@ def _warn_unless_elementwise(algorithm_class: type[Algorithm]) -> None:
     """Warn about what `ShardGuard` cannot detect, such as a result that depends on `len(x)`."""
     if may_combine_elements(algorithm_class):
         message = f"{describe_sharding(algorithm_class.__name__)}; {DECLARATION_HINT}"
-        warnings.warn(message, stacklevel=3)
+        warnings.warn(message, stacklevel=4)

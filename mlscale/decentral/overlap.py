@@ -28,7 +28,7 @@ from mlscale.decentral.exchange.buckets import assign_buckets
 from mlscale.decentral.exchange.mixer import ExchangeHandle
 from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
-from mlscale.decentral.user_loop.checks import unwrap_optimizer
+from mlscale.decentral.user_loop.checks import check_samples, unwrap_optimizer
 from mlscale.decentral.user_loop.gradient_trackers import StaleGradientTracker
 from mlscale.supervised.training.tensor_ops import get_version
 
@@ -166,7 +166,7 @@ class OverlappedGossip(Gossip):
         *,
         scaler: torch.amp.GradScaler | None = None,
         max_grad_norm: float | None = None,
-        samples: float = 1,
+        samples: float | None = None,
     ) -> None:
         """Step and send the remaining buckets, and wait for all exchanges.
 
@@ -174,7 +174,7 @@ class OverlappedGossip(Gossip):
             closure: Not supported.
             scaler: Not supported, because parameters are updated before gradients can be unscaled.
             max_grad_norm: Not supported, because parameters are updated before the norm is known.
-            samples: Has no effect, as in a `Gossip` without timed rounds.
+            samples: Not supported, because atc does not weight the replicas.
 
         Raises:
             UserError: Gradients are stale or were modified after the backward pass, or an
@@ -193,8 +193,10 @@ class OverlappedGossip(Gossip):
                 "gradient norm is known",
                 "use Gossip, or disable gradient clipping",
             )
+        if samples is not None:
+            check_samples(samples, OVERLAPPED_ALGORITHM)
         self._check_can_step(closure)
-        self._mean_model.record_modes()
+        self._mean.statistics.record_step()
         self._check_gradients()
         with torch.no_grad():
             for index in range(len(self._buckets)):
@@ -234,7 +236,8 @@ class OverlappedGossip(Gossip):
             for part, wait in zip(self._parts, self._waits, strict=True):
                 wait(into=part)
             self._begin_step().step += 1
-        self._stepper.is_in_step = self._defers = False
+            self._stepper.end_step()
+        self._defers = False
         self._stale_tracker.mark_used()
         self._reset()
 
@@ -267,6 +270,7 @@ class OverlappedGossip(Gossip):
 
     def _step_bucket(self, index: int) -> None:
         """Run the optimizer step on the parameters of one bucket only."""
+        self._flat.restore_views()
         params = [
             self._flat.parameters[tensor_index] for tensor_index in self._buckets[index].tensors
         ]
@@ -289,6 +293,7 @@ class OverlappedGossip(Gossip):
 
     def _send_ready(self) -> None:
         """Start the exchanges of stepped buckets, in the same order on all ranks."""
+        self._enter_step()
         step = self._begin_step().step
         while len(self._waits) < len(self._buckets) and self._stepped[len(self._waits)]:
             self._waits.append(self._mixer.start(self._parts[len(self._waits)], step))

@@ -17,6 +17,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 import framework_features
+import framework_interruptions
 from forked_ranks import run_on_ranks
 from framework_runs import RUNNERS, STEPS_PER_EPOCH, Case, run_plain
 
@@ -108,6 +109,9 @@ def compare_with_resumed(framework: str, num_ranks: int, case: Case) -> list[dic
 def run_check(framework: str, num_ranks: int, check: str) -> Any:
     """Run KIND-ALGORITHM-SETTING..., or a function of framework_features.py."""
     kind, *words = check.split("-")
+    if check == "interruptions":
+        scenario = getattr(framework_interruptions, f"{framework}_interruptions")
+        return run_on_ranks(num_ranks, partial(scenario, Path(check).absolute()))
     if not words:
         return run_on_ranks(num_ranks, partial(getattr(framework_features, kind), Path(check)))
     options = OPTIONS.get(words[0], {"algorithm": words[0]})

@@ -100,6 +100,7 @@ def check_adaptive():
         resumed.load_state_dict(state)
         result["resumed"].append(flatten(train(resumed, range(step, NUM_STEPS))))
     changed = build(make_graph_function([None]), **options)
+    changed.model.load_state_dict(stopped.model.state_dict())
     result["changed"] = catch_error(lambda: changed.load_state_dict(state))
     return result
 
@@ -132,9 +133,9 @@ def check_files():
     gossip = train(build(f"file:{path}"), range(3))
     result = {"file": [flatten(gossip), flatten(train(build("base-2"), range(3)))]}
     path.write_text("0 1\n1 2\n2 3\n")
-    result["changed_file"] = catch_error(
-        lambda: build(f"file:{path}").load_state_dict(gossip.state_dict())
-    )
+    changed = build(f"file:{path}")
+    changed.model.load_state_dict(gossip.model.state_dict())
+    result["changed_file"] = catch_error(lambda: changed.load_state_dict(gossip.state_dict()))
     path.write_text(f"0 1\n1 2\n{dist.get_rank() % 3} 3\n")
     result["other_files"] = catch_error(lambda: build(f"file:{path}"))
     return result

@@ -50,9 +50,8 @@ def test_attach_with_ddp_wrapper_matches_gossip(ranks: list[dict[str, Any]], opt
     assert get_max_error(ranks, f"attached{option}") == 0
 
 
-def test_mean_state_recomputes_statistics_or_warns(ranks: list[dict[str, Any]]) -> None:
+def test_mean_state_recomputes_statistics_from_batches(ranks: list[dict[str, Any]]) -> None:
     assert get_max_error(ranks, "recomputed") < 1e-6
-    assert [result["stale_warnings"] for result in ranks] == [1, 0, 0, 0]
 
 
 def test_gossip_sends_model_once_per_neighbor_and_step(ranks: list[dict[str, Any]]) -> None:

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, needs_posix("fork")]
 
 SCRIPT = Path(__file__).with_name("framework_ranks.py")
 FRAMEWORKS = ("transformers", "lightning", "accelerate")
-CI_CHECKS = ("plain-diloco", "ddp-allreduce", "resume-diloco", "count-diloco")
+CI_CHECKS = ("plain-diloco", "ddp-allreduce", "resume-diloco", "count-diloco", "interruptions")
 """These share one interpreter per framework, because importing it takes most of their time."""
 ROUNDING = 1e-6
 
@@ -108,8 +108,41 @@ def test_killed_and_resumed_run_equals_uninterrupted_run(run_check, framework, n
 def test_steps_within_round_have_no_collective(run_check, framework):
     for counts in run_check(framework, 2, "count-diloco"):
         passes = [index for index, (old, new) in enumerate(pairwise(counts), 1) if new > old]
-        # A step has two passes. Rounds end after steps 3 and 6, and step 4 is logged.
+        # A step has two passes. Rounds end after steps 3 and 6, and step 4 ends an epoch.
         assert set(passes) - {8} == {6, 12}
+
+
+def test_trainer_saves_at_common_step_and_survives_full_disk(run_check):
+    first, second = run_check("transformers", 2, "interruptions")
+    assert "No space left" in second["full_disk"]
+    for result in (first, second):
+        assert result["saved"] == ["checkpoint-8"]  # Rank 0 was at step 8, and rank 1 at step 3.
+        assert result["stopped"] == 1.5 * 8
+        assert result["resumed"] == [4, 1.5 * 12]
+
+
+def test_lightning_saves_at_common_step_after_sigterm_or_requeue_signal(run_check):
+    results = run_check("lightning", 2, "interruptions")
+    assert [result["commands"] for result in results] == [[["scontrol", "requeue", "7"]], []]
+    for result in results:
+        assert result["stopped"] == 1.5 * 8
+        assert result["after_sigterm"] == result["after_requeue"] == [4, 1.5 * 12]
+
+
+def test_accelerate_joins_uneven_inputs(run_check):
+    for result in run_check("accelerate", 2, "interruptions"):
+        for algorithm in ("local", "allreduce", "awc"):
+            assert result[algorithm] == (3 * 1 + 10 * 2) / 2
+
+
+def test_accelerate_refuses_mixed_checkpoint_and_keeps_last_complete_one(run_check):
+    first, second = run_check("accelerate", 2, "interruptions")
+    assert "No space left" in second["full_disk"]
+    for result in (first, second):
+        assert "different steps" in result["steps"]
+        assert "different saves" in result["model"]
+        assert result["checkpoints"] == ["checkpoint_1"]
+        assert result["loaded"] == 1.5 * 2
 
 
 def test_gossip_rejects_ddp_over_its_own_ranks(run_check):
@@ -178,7 +211,6 @@ def test_trainer_subclass_evaluates_mean_and_steps_without_collectives(run_check
 @pytest.mark.nightly
 def test_accelerate_saves_whole_mean_model_on_main_process(run_check):
     for result in run_check("accelerate", 2, "accelerate_saving"):
-        assert "this rank's replica" in result["warnings"][0]
         assert [len(names) for names in result["missing"]] == [1, 1]  # the tied weight
         assert max(result["differences"]) < ROUNDING
         assert result["keeps_loaded_weights"]

@@ -37,6 +37,12 @@ def run_on_ranks(num_ranks: int, function: Callable[[], Any], *, is_killed: bool
         return [pickle.loads(path.read_bytes()) for path in paths]
 
 
+def count_collectives() -> int:
+    """Return the number of collectives that this rank has started in all process groups."""
+    groups = dist.distributed_c10d._world.pg_map
+    return sum(group._get_sequence_number_for_group() for group in groups)
+
+
 def _run_rank(rank: int, num_ranks: int, function: Callable[[], Any], directory: Path) -> None:
     try:
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+from forked_ranks import count_collectives
 from framework_runs import (
     BATCH_SIZE,
     RUNNERS,
@@ -50,10 +51,6 @@ def measure_spread(model: nn.Module) -> float:
     rows = [torch.empty_like(local) for _ in range(dist.get_world_size())]
     dist.all_gather(rows, local)
     return float((torch.stack(rows) - rows[0]).abs().max())
-
-
-def count_collectives() -> int:
-    return dist.group.WORLD._get_sequence_number_for_group()
 
 
 def make_sgd(model: nn.Module) -> torch.optim.SGD:
@@ -282,16 +279,13 @@ def accelerate_saving(directory: Path) -> dict[str, Any]:
     )
 
     def train() -> None:
-        for batch in loader:
+        for batch in list(loader):  # The end of a prepared loader would swap in the mean.
             accelerator.backward(model(**batch).loss)
             optimizer.step()
             optimizer.zero_grad()
 
     train()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        replica = copy.deepcopy(model.state_dict())
-    mean = replica["lm_head.weight"].clone()
+    mean = model.lm_head.weight.detach().clone()
     dist.all_reduce(mean)
     mean /= dist.get_world_size()
     accelerator.wait_for_everyone()
@@ -302,8 +296,7 @@ def accelerate_saving(directory: Path) -> dict[str, Any]:
     files = [load_file(directory / name / "model.safetensors") for name in "ab"]
     name = "transformer.wte.weight"
     results = {
-        "warnings": [str(warning.message) for warning in caught],
-        "missing": [sorted(replica.keys() - file.keys()) for file in files],
+        "missing": [sorted(model.state_dict().keys() - file.keys()) for file in files],
         "differences": [float((file[name] - mean).abs().max()) for file in files],
     }
     model.load_state_dict(teacher.state_dict())  # while the mean is swapped in

@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from forked_ranks import count_collectives
 from torch import nn
 from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
@@ -106,7 +107,7 @@ def make_model(case: Case, outcome: Outcome) -> Any:
                 dist.barrier()
                 os.kill(os.getpid(), signal.SIGKILL)
             outcome.batches.append({name: kwargs[name] for name in ("input_ids", "labels")})
-            outcome.collectives.append(dist.group.WORLD._get_sequence_number_for_group())
+            outcome.collectives.append(count_collectives())
 
     def overflow(gradient: torch.Tensor) -> torch.Tensor:
         is_due = len(outcome.batches) == OVERFLOW_PASS and not case.resumes
@@ -183,7 +184,8 @@ def run_plain(case: Case, framework: str, batches: list[dict[str, torch.Tensor]]
             outcome.means.append(compute_mean(step + 1))
             outcome.distances.append(gossip.disagreement())
             outcome.eval_losses.append(_evaluate(model, outcome.means[-1]))
-    gossip.finish()
+    with torch.no_grad():  # `finish` would use the statistics of other batches
+        gossip._stepper.flush()
     outcome.final = compute_mean(STEPS)
     return outcome
 

@@ -15,7 +15,7 @@ import json
 import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -117,8 +117,10 @@ class RankMonitor:
     """Identifies the rank that caused a failed collective or point-to-point operation.
 
     Attributes:
-        begun: The number of exchanges that this rank has started.
+        num_exchanges: The number of exchanges that this rank has started.
         timeout_hint: The hint to attach to a `LateRankError`.
+        check_cause: Called first after a failure. It raises if it knows another cause.
+        add_context: Called with the error, to which it may add what this rank was doing.
     """
 
     def __init__(self, rank: int, num_ranks: int) -> None:
@@ -126,6 +128,8 @@ class RankMonitor:
         self._ranks = range(num_ranks)
         self.num_exchanges = 0
         self.timeout_hint: str | None = None
+        self.check_cause: Callable[[], None] = lambda: None
+        self.add_context: Callable[[MissingRankError], None] = lambda _error: None
 
     def renew_report_keys(self, device: torch.device) -> None:
         """Agree on new store keys for the reports of all monitors. All ranks must call this.
@@ -165,6 +169,7 @@ class RankMonitor:
             error: The error that torch.distributed raised.
             peer: The other rank of a point-to-point operation, or None for a collective.
         """
+        self.check_cause()
         is_nccl_error = "NCCL" in str(error)
         # Any rank of an NCCL communicator can make it fail, including this one.
         missing = self._diagnose(error, None if is_nccl_error else peer)
@@ -172,6 +177,7 @@ class RankMonitor:
             missing.hint = self.timeout_hint
         elif is_nccl_error:
             missing.hint = f"torch reported: {summarize_error(error)}"
+        self.add_context(missing)
         return missing
 
     def _diagnose(self, error: RuntimeError, peer: int | None) -> MissingRankError:

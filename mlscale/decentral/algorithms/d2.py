@@ -31,6 +31,10 @@ class D2(Algorithm):
         self._x_before = x.clone()
         self._stepped = x.clone()  # so that the first step is adapt-then-combine
 
+    def shift(self, change: Tensor) -> None:
+        """Follow a change (..., P) that was made to the parameters between two steps."""
+        self._stepped.add_(change)
+
     def before_forward(self) -> None:
         """Save the parameters at the start of the step."""
         self._x_before.copy_(self.x)

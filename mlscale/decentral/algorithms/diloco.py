@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from torch import Tensor
 
 from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.algorithms.names import OPTION_DEFAULTS
 from mlscale.decentral.exchange.mixer import GossipMixer
+
+if TYPE_CHECKING:
+    from mlscale.decentral.exchange.round_tally import RoundTally
 
 DEFAULT_INNER_STEPS = 32
 DEFAULT_OUTER_LR = OPTION_DEFAULTS["outer_lr"]
@@ -33,6 +36,8 @@ class DiLoCo(Algorithm):
     requires_all_replicas: ClassVar[bool] = True
     needs_master_weights: ClassVar[bool] = True
     uses_graph: ClassVar[bool] = False
+    round_tally: RoundTally | None = None
+    """Weights the replicas in a custom training loop, and knows what its script has written."""
 
     def __init__(
         self,
@@ -52,11 +57,27 @@ class DiLoCo(Algorithm):
     def after_step(self, lr: float) -> None:
         """Take the outer optimizer step every `inner_steps` steps."""
         if (self.step + 1) % self._inner_steps == 0:
-            delta = self.mixer.mean(self._old - self.x, in_place=True)
+            delta = self._average_updates()
             self._momentum.mul_(self._beta).add_(delta)
             nesterov_direction = delta.add_(self._momentum, alpha=self._beta)
             self._old.sub_(nesterov_direction, alpha=self._lr)
             self.x.copy_(self._old)
+
+    def _average_updates(self) -> Tensor:
+        """Return the mean update. That of a written tensor is applied here, with no outer step."""
+        delta = self._old - self.x
+        if self.round_tally is None:
+            mean_delta: Tensor = self.mixer.mean(delta, in_place=True)
+            return mean_delta
+        own, mean = self.round_tally.take_samples()
+        if own != mean:
+            delta.mul_(own / mean)
+        wait_for_written = self.round_tally.share_writes()
+        self.mixer.mean(delta, in_place=True)
+        for start, stop in wait_for_written():
+            self._old[start:stop] -= delta[start:stop]
+            delta[start:stop] = self._momentum[start:stop] = 0
+        return delta
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the outer parameters and momentum."""

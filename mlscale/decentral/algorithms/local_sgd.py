@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from torch import Tensor
 
 from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.exchange.mixer import GossipMixer
+
+if TYPE_CHECKING:
+    from mlscale.decentral.exchange.round_tally import RoundTally
 
 DEFAULT_INNER_STEPS = 16
 
@@ -26,6 +29,8 @@ class LocalSGD(Algorithm):
     period_steps: ClassVar[int] = DEFAULT_INNER_STEPS
     requires_all_replicas: ClassVar[bool] = True
     uses_graph: ClassVar[bool] = False
+    round_tally: RoundTally | None = None
+    """Weights the replicas in a custom training loop."""
 
     def __init__(
         self, x: Tensor, mixer: GossipMixer, inner_steps: int = DEFAULT_INNER_STEPS
@@ -35,8 +40,14 @@ class LocalSGD(Algorithm):
 
     def after_step(self, lr: float) -> None:
         """Average the parameters of all replicas every `inner_steps` steps."""
-        if (self.step + 1) % self._inner_steps == 0:
+        if (self.step + 1) % self._inner_steps != 0:
+            return
+        own, mean = (1, 1) if self.round_tally is None else self.round_tally.take_samples()
+        if own == mean:
             self.x.copy_(self.mixer.mean(self.x))
+        else:
+            weighted = (self.x if self.x.element_size() >= 4 else self.x.float()) * (own / mean)
+            self.x.copy_(self.mixer.mean(weighted, in_place=True))
 
 
 class GossipPGA(LocalSGD):

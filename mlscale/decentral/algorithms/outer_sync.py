@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from enum import IntEnum
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -26,6 +27,9 @@ from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.algorithms.sync_options import SyncOptions
 from mlscale.decentral.compression.transfer_dtypes import ShardFormat
 from mlscale.decentral.exchange.mixer import AllToAll, GossipMixer
+
+if TYPE_CHECKING:
+    from mlscale.decentral.exchange.round_tally import RoundTally
 
 
 class _Phase(IntEnum):
@@ -63,11 +67,14 @@ class OuterSync(Algorithm):
 
     Attributes:
         peers: Performs the exchanges. It may be replaced between rounds if there is no overlap.
+        num_fragments: The number of parts of the model that are synchronized separately.
         intervals_per_round: The number of intervals in a round.
         is_automatic: Whether intervals end after fixed numbers of steps. Otherwise the caller ends
             them.
         outer: (..., P) outer parameters.
         momentum: (..., P) outer momentum.
+        round_tally: Weights the replicas in a custom training loop, and knows what its script has
+            written.
     """
 
     def __init__(
@@ -86,9 +93,9 @@ class OuterSync(Algorithm):
         self._inner_steps = inner_steps
         self._lr = outer_lr
         self._beta = outer_momentum
-        self._num_fragments = options.count_fragments(inner_steps)
-        self._fragment_size = math.ceil(x.shape[-1] / self._num_fragments)
-        self.intervals_per_round = 2 * self._num_fragments if options.overlap else 1
+        self.num_fragments = options.count_fragments(inner_steps)
+        self._fragment_size = math.ceil(x.shape[-1] / self.num_fragments)
+        self.intervals_per_round = 2 * self.num_fragments if options.overlap else 1
         self.is_automatic = options.round_seconds is None
         self.outer = x.clone()
         self.momentum = torch.zeros_like(x)
@@ -96,17 +103,21 @@ class OuterSync(Algorithm):
         self._num_intervals = 0
         self._phase = _Phase.IDLE
         self._fragment = 0
-        self._own_examples_F = [0.0] * self._num_fragments
-        self._all_examples_F = [0.0] * self._num_fragments
+        self._own_examples_F = [0.0] * self.num_fragments
+        self._all_examples_F = [0.0] * self.num_fragments
         self._receive: Callable[[], Tensor] | None = None
         self._received_RNS = torch.empty(0, dtype=torch.uint8)
         self._sent_RL = self._get_rows(x)[:, :0].clone()
+        self.round_tally: RoundTally | None = None
+        self._receive_written: Callable[[], list[tuple[int, int]]] | None = None
+        self._written: list[tuple[int, int]] = []
 
     def after_step(self, lr: float) -> None:
         """End the intervals that are due."""
         num_due = (self.step + 1) * self.intervals_per_round // self._inner_steps
         while self.is_automatic and self._num_intervals < num_due:
-            self.end_interval(1, self._num_ranks)  # equal weights
+            own, mean = (1, 1) if self.round_tally is None else self.round_tally.take_samples()
+            self.end_interval(own, mean * self._num_ranks)
 
     def end_interval(self, own_examples: float, all_examples: float) -> None:
         """Advance the synchronization. All replicas must call this equally often.
@@ -121,7 +132,7 @@ class OuterSync(Algorithm):
             self._synchronize()
         elif self._num_intervals % 2 == 0:  # finish the previous fragment, and start the next
             self.flush()
-            self._scatter(self._num_intervals // 2 % self._num_fragments)
+            self._scatter(self._num_intervals // 2 % self.num_fragments)
         elif self._phase is _Phase.SCATTER:
             self._gather()
         self._num_intervals += 1
@@ -138,6 +149,9 @@ class OuterSync(Algorithm):
         receive, self._receive = self._receive, None
         if receive is not None:
             self._received_RNS = receive()
+        receive_written, self._receive_written = self._receive_written, None
+        if receive_written is not None:
+            self._written = receive_written()
 
     def reset(self) -> None:
         """Discard this replica's unsynchronized progress."""
@@ -156,6 +170,8 @@ class OuterSync(Algorithm):
         tensors["examples"] = torch.tensor(examples_2F, dtype=torch.float64)
         if self._phase is not _Phase.IDLE:
             tensors |= {"received": self._received_RNS, "sent": self._sent_RL}
+            if self._written:
+                tensors["written"] = torch.tensor(self._written)
         return tensors
 
     def load_state_dict(self, tensors: dict[str, Tensor], step: int) -> None:
@@ -172,6 +188,7 @@ class OuterSync(Algorithm):
         if self._phase is not _Phase.IDLE:
             self._received_RNS = tensors["received"].to(self.x.device)
             self._sent_RL = tensors["sent"].to(self.x.device)
+            self._written = tensors["written"].tolist() if "written" in tensors else []
 
     def _synchronize(self) -> None:
         """Synchronize the whole model. If replaceable peers fail, the interval can end again."""
@@ -208,6 +225,8 @@ class OuterSync(Algorithm):
                 self._select(self._error)[:, columns] = update_RT
         if self._options.overlap:
             self._sent_RL = x_RL.clone()
+        if self.round_tally is not None:
+            self._receive_written = self.round_tally.share_writes(fragment)
         self._receive = self.peers.start_all_to_all(sent_RNS)
         self._phase = _Phase.SCATTER
 
@@ -237,6 +256,11 @@ class OuterSync(Algorithm):
         for rank, tile, columns in self._iterate_tiles(shard):
             x_RT, outer_RT, momentum_RT = (values_RL[:, columns] for values_RL in fragments)
             delta_RT = shard.decode(self._received_RNS[:, rank], tile)[:, : x_RT.shape[1]]
+            offset = self._fragment * self._fragment_size + columns.start
+            for start, stop in self._written:  # These are averaged without the outer step.
+                part = slice(max(0, start - offset), max(0, stop - offset))
+                outer_RT[:, part] -= delta_RT[:, part]
+                delta_RT[:, part] = momentum_RT[:, part] = 0
             # Without fused multiply-adds, the outer parameters are identical on any hardware.
             momentum_RT.mul_(self._beta).add_(delta_RT)
             outer_RT.sub_((momentum_RT * self._beta).add_(delta_RT).mul_(self._lr))

@@ -42,6 +42,10 @@ class PushSum(Algorithm):
         counts = _count_column_entries(mixing)
         return MixingMatrix(mixing.starts, mixing.sources_E, 1.0 / counts[mixing.sources_E])
 
+    def shift(self, change: Tensor) -> None:
+        """Follow a change (..., P) that was made to the parameters between two steps."""
+        self._pushed.addcmul_(change, self._weight)
+
     def before_forward(self) -> None:
         """Save the parameters, to compute the optimizer's update later."""
         self._x_before.copy_(self.x)

@@ -132,14 +132,35 @@ class FlatModel:
         self._gradients: list[Tensor] = []
 
     def read_parameters(self) -> None:
-        """Update `x` from the model. Views need no copy."""
+        """Update `x` from the model."""
+        self.restore_views()
+
+    def restore_views(self) -> None:
+        """Copy the parameters that are no longer views of `x` into it, and make them views again.
+
+        cuDNN's `flatten_parameters` moves parameters, and so does an assignment to `param.data`.
+
+        Raises:
+            UserError: The model was moved or cast.
+        """
+        moved = self._find_moved()
+        if not moved:
+            return
+        self._check_placement()
+        views = self.layout.views(self.x)
+        # Two parameters may have exchanged their memory.
+        values = [self.parameters[index].data.clone() for index in moved]
+        for index, value in zip(moved, values, strict=True):
+            self.parameters[index].data = views[index].copy_(value)
 
     def write_parameters(self) -> None:
         """Update the model from `x`. Views need no copy."""
 
     def get_current_parameters(self) -> Tensor:
         """Return the model's flat parameters (P,), for reading only."""
-        return self.x
+        if not self._find_moved():
+            return self.x
+        return torch.cat([param.detach().flatten() for param in self.parameters]).to(self.x)
 
     def sum_over_shards(self, values: Tensor) -> Tensor:
         """Sum a tensor in place over the ranks of this replica, which has only this rank."""
@@ -150,17 +171,20 @@ class FlatModel:
         torch.nn.utils.clip_grad_norm_(self.parameters, max_norm)
 
     def check_unchanged(self) -> None:
-        """Check that the parameters are still views of the flat tensor.
+        """Check that the flat tensor still fits the model's parameters.
 
         Raises:
             UserError: The model was moved or cast, or has new trainable parameters.
         """
+        self._check_placement()
+        self.check_complete()
+
+    def _check_placement(self) -> None:
         if self._is_moved():
             raise UserError(
                 "the model's parameters were moved or cast after Gossip(...)",
                 "call model.to(...) first, then create the optimizer and Gossip(...)",
             )
-        self.check_complete()
 
     def check_complete(self) -> None:
         """Raise `UserError` if the model has a trainable parameter outside the flat tensor."""
@@ -229,9 +253,21 @@ class FlatModel:
             parameter.data = view
         self._data_ptrs = [param.data_ptr() for param in self.parameters]
 
+    def _find_moved(self) -> list[int]:
+        """Return the indices of the parameters that are no longer views of `x`."""
+        pointers = [param.data_ptr() for param in self.parameters]
+        if pointers == self._data_ptrs:
+            return []
+        return [index for index, item in enumerate(pointers) if item != self._data_ptrs[index]]
+
     def _is_moved(self) -> bool:
-        pointers = zip(self.parameters, self._data_ptrs, strict=True)
-        return any(param.data_ptr() != pointer for param, pointer in pointers)
+        """Return whether a parameter has another dtype, device or shape."""
+        return any(
+            (param.dtype, param.device, param.shape)
+            != (self.x.dtype, self.x.device, self.layout.shapes[index])
+            for index in self._find_moved()
+            for param in [self.parameters[index]]
+        )
 
     def _set_gradient(self, parameter: Tensor, view: Tensor) -> None:
         parameter.grad = view

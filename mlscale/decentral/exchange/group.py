@@ -10,20 +10,14 @@ from typing import ClassVar
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
 from mlscale.core.distributed.monitor import RankMonitor
 from mlscale.core.errors import UserError
-from mlscale.core.training.sharding import Sharding, get_local, is_dtensor
 from mlscale.decentral.exchange.flat import upcast_half
 from mlscale.decentral.exchange.processes import DoublingMixer, _Bucket, _Message
 from mlscale.decentral.graphs.mixing import MixingMatrix
-from mlscale.supervised.distributed.tensor_specs import (
-    check_ranks_have_same_tensors,
-    describe_tensors,
-    gather_integers,
-    sort_by_name,
-)
+from mlscale.supervised.distributed.tensor_specs import gather_integers
 
 
 def make_mixer(
@@ -48,22 +42,26 @@ def make_mixer(
     Raises:
         UserError: The parameters are not on the CPU, and the backend is not NCCL.
     """
-    if device.type != "cpu" and (device.type != "cuda" or not _has_nccl(group)):
-        raise UserError(
-            f"the process group's backend does not support parameters on {device}",
-            "call init_process_group with nccl for CUDA devices, or train on the CPU over gloo",
-        )
+    check_backend(device, group)
     if device.type == "cpu":
         mixer = DoublingMixer(rank, num_ranks, get_mixing, seed, group=group)
     else:
         mixer = NcclMixer(rank, num_ranks, get_mixing, seed, device=device, group=group)
-    if num_ranks > 1 and group is None:
+    if num_ranks > 1 and mixer.has_all_ranks:
         mixer.monitor.renew_report_keys(device)
     return mixer
 
 
-def _has_nccl(group: dist.ProcessGroup | None) -> bool:
-    return dist.is_nccl_available() and "nccl" in str(dist.get_backend_config(group))
+def check_backend(device: torch.device, group: dist.ProcessGroup | None) -> None:
+    """Raise `UserError` unless a group can exchange the tensors of a device."""
+    if device.type == "cpu":
+        return
+    has_nccl = dist.is_nccl_available() and "nccl" in str(dist.get_backend_config(group))
+    if device.type != "cuda" or not has_nccl:
+        raise UserError(
+            f"the process group's backend does not support parameters on {device}",
+            "call init_process_group with nccl for CUDA devices, or train on the CPU over gloo",
+        )
 
 
 class NcclMixer(DoublingMixer):
@@ -153,26 +151,6 @@ def broadcast_from_source_rank(
     source = torch.tensor([rank], device=x_P.device)
     dist.all_reduce(source, op=dist.ReduceOp.MAX, group=group)
     dist.broadcast(x_P, int(source), group=group)
-
-
-def broadcast_model(
-    model: nn.Module, x_P: Tensor, group: dist.ProcessGroup | None, sharding: Sharding | None
-) -> None:
-    """Broadcast the first replica's flat parameters, frozen parameters and buffers in place.
-
-    Raises:
-        UserError: The ranks' frozen parameters or buffers differ in name, shape or dtype.
-    """
-    frozen = [
-        (name, item.detach()) for name, item in model.named_parameters() if not item.requires_grad
-    ]
-    others = sort_by_name([*frozen, *model.named_buffers()])
-    if sharding is not None:
-        unsharded = [(name, tensor) for name, tensor in others if not is_dtensor(tensor)]
-        check_ranks_have_same_tensors(describe_tensors(unsharded), x_P.device, sharding.shard_group)
-        broadcast_tensors((tensor for _, tensor in unsharded), sharding.shard_group)
-    check_ranks_have_same_tensors(describe_tensors(others), x_P.device, group)
-    broadcast_tensors((x_P, *(get_local(tensor) for _, tensor in others)), group)
 
 
 def broadcast_tensors(tensors: Iterable[Tensor], group: dist.ProcessGroup | None) -> None:

@@ -78,6 +78,7 @@ class ProcessMixer:
 
     Attributes:
         traffic: Cumulative bytes sent and wait time.
+        has_all_ranks: Whether the group has the ranks of the default group.
         monitor: Identifies the missing rank when an exchange fails.
         lost: The ranks that have been lost.
     """
@@ -107,7 +108,8 @@ class ProcessMixer:
         self._global_ranks = (
             range(num_ranks) if group is None else dist.get_process_group_ranks(group)
         )
-        self.monitor = (RankMonitor if group is None else SubgroupMonitor)(rank, num_ranks)
+        self.has_all_ranks = group is None or self._global_ranks == [*range(dist.get_world_size())]
+        self.monitor = (RankMonitor if self.has_all_ranks else SubgroupMonitor)(rank, num_ranks)
         self.lost: set[int] = set()
         self._get_neighbors = functools.lru_cache(maxsize=64)(
             lambda mixing: (

@@ -59,6 +59,9 @@ class ShardedFlatModel(FlatModel):
         """Copy the shards to `x`."""
         torch._foreach_copy_(self._views, [get_local(param) for param in self.parameters])
 
+    def restore_views(self) -> None:
+        """Do nothing, since the shards are not views."""
+
     def write_parameters(self) -> None:
         """Copy `x` to the shards."""
         self._sharding.reshard()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 
 import torch
 
@@ -22,12 +23,23 @@ def gather_values(sync: OuterSync, values: Sequence[float]) -> list[list[float]]
 class TimedRounds:
     """Ends each interval of an `OuterSync` by this rank's clock.
 
+    Args:
+        sync: The algorithm.
+        round_seconds: The duration of a round.
+        enter_exchange: Returns the context in which an interval ends.
+
     Attributes:
         num_examples: The examples that this rank has processed in the current interval.
     """
 
-    def __init__(self, sync: OuterSync, round_seconds: float) -> None:
+    def __init__(
+        self,
+        sync: OuterSync,
+        round_seconds: float,
+        enter_exchange: Callable[[], AbstractContextManager[None]],
+    ) -> None:
         self._sync = sync
+        self._enter_exchange = enter_exchange
         self._interval_s = round_seconds / sync.intervals_per_round
         self._start_s = time.monotonic()
         self.num_examples = 0.0
@@ -45,9 +57,10 @@ class TimedRounds:
 
     def _end_interval(self, *, is_finished: bool) -> bool:
         """End an interval, and return whether all ranks are finished."""
-        rows = gather_values(self._sync, (self.num_examples, is_finished))
-        if total := sum(count for count, _ in rows):
-            self._sync.end_interval(self.num_examples, total)
+        with self._enter_exchange():
+            rows = gather_values(self._sync, (self.num_examples, is_finished))
+            if total := sum(count for count, _ in rows):
+                self._sync.end_interval(self.num_examples, total)
         self.num_examples = 0.0
         self._start_s = time.monotonic()
         return all(finished for _, finished in rows)

@@ -4,18 +4,18 @@
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 
 Such a loop does not announce that it evaluates or saves, and computing the mean model is a
-collective. The mean is therefore swapped in at the calls that precede both and that all ranks make:
-`wait_for_everyone`, and the start of a prepared data loader while the model is in evaluation mode.
-The next training forward pass returns to the replica.
+collective. The mean is therefore swapped in where all ranks meet: in `wait_for_everyone`, and at
+the end of a training epoch. The next training forward pass returns to the replica.
 """
 
 from __future__ import annotations
 
-import warnings
-import weakref
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+import re
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
 import torch
@@ -31,6 +31,7 @@ from mlscale.decentral.integrations.prepared import (
     save_replica,
 )
 from mlscale.decentral.integrations.replica import Replica
+from mlscale.decentral.integrations.staging import complete_save, stage_directory
 from mlscale.decentral.user_loop.hints import show_hints
 from mlscale.supervised.training.overrides import override_attribute
 
@@ -40,15 +41,11 @@ UNSUPPORTED_PLUGINS = {
     "fsdp_plugin": "FSDP",
     "megatron_lm_plugin": "Megatron-LM",
 }
-REPLICA_WARNING = (
-    "{action} this rank's replica, which may differ from the mean model; call "
-    "accelerator.wait_for_everyone() on all ranks first to use the mean"
+MISMATCH_HINT = (
+    "all ranks must call save_state and load_state, and accelerator.wait_for_everyone() before the "
+    "main process alone evaluates or saves the model; if ranks have unequal numbers of batches, "
+    "train inside `with accelerator.join_uneven_inputs([model]):`"
 )
-
-_OWNERS: weakref.WeakKeyDictionary[nn.Module, weakref.ref[GossipAccelerator]] = (
-    weakref.WeakKeyDictionary()
-)
-"""The model's hooks find their accelerator here, so the model can be copied and pickled."""
 
 
 class GossipAccelerator(Accelerator):  # type: ignore[misc]
@@ -56,10 +53,10 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
 
     Prepare one trainable model and one optimizer. `optimizer.step()` then also communicates.
 
-    The model is the mean of the replicas from `wait_for_everyone`, or from the start of a prepared
-    data loader in evaluation mode, until the next training forward pass. `save_state`,
-    `save_model`, `get_state_dict` and `end_training` also use the mean, so all ranks must call
-    them. `log` adds `sent_bytes`, and `consensus_distance` after an evaluation.
+    The model is the mean of the replicas from `wait_for_everyone`, `save_state`, the end of a
+    training epoch or `end_training`, until the next training forward pass. Evaluating it or taking
+    its state dict at any other time computes the mean, so all ranks must do that together. `log`
+    adds `sent_bytes`, and `consensus_distance` after an evaluation.
 
     Args:
         *args: Positional arguments of `Accelerator`.
@@ -90,8 +87,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         self._trained_model: nn.Module | None = None
         self._trained_optimizer: Any = None
         self._trains_in_eval_mode = True  # until a backward pass shows otherwise
-        self._did_forward_use_mean = False
-        self._is_in_no_sync = False
+        self._is_backward_due = self._is_in_no_sync = False
+        self._is_in_accumulate = self._trains_in_accumulate = False
         self._scope = ExitStack()  # hooks and overrides that last as long as the replica
         _check_no_plugins(kwargs)  # before Accelerate asks to install their packages
         super().__init__(*args, **kwargs)
@@ -151,52 +148,71 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         optimizer = self._trained_optimizer
         if model is None or optimizer is None:
             return
-        self._replica = make_replica(self, model, optimizer, self._gossip_options)
-        _OWNERS[model] = weakref.ref(self)
+        self._replica = make_replica(self, model, optimizer, self._gossip_options, MISMATCH_HINT)
+        self._replica.hooks.watch_all_passes(self._before_forward)
         self._scope.enter_context(
             override_attribute(optimizer, "step", make_gossip_step(optimizer, self._replica))
         )
-        self._scope.enter_context(model.register_forward_pre_hook(_before_forward))
-        self._scope.enter_context(model.register_state_dict_pre_hook(_before_state_dict))
-        self._scope.enter_context(model.register_load_state_dict_post_hook(_after_load_state_dict))
 
     def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
-        """Prepare a data loader. In evaluation mode, iterating over it selects the mean model."""
-        loader = super().prepare_data_loader(*args, **kwargs)
-        if "begin" not in vars(loader):
-            loader.begin = partial(self._begin_loader, loader.begin)
+        """Prepare a data loader. An evaluation over it uses the mean, and an epoch ends with it."""
+        return self._watch_loader(super().prepare_data_loader(*args, **kwargs))
+
+    def skip_first_batches(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a prepared data loader for the rest of an epoch."""
+        return self._watch_loader(super().skip_first_batches(*args, **kwargs))
+
+    def _watch_loader(self, loader: Any) -> Any:
+        if hasattr(type(loader), "begin") and "begin" not in vars(loader):
+            first_step = [0]
+            loader.begin = partial(self._begin_loader, loader.begin, first_step)
+            loader.end = partial(self._end_loader, loader.end, first_step)
         return loader
 
-    def _begin_loader(self, begin: Callable[[], None]) -> None:
-        if self._replica is not None and not self._replica.model.training:
-            self._swap_in_mean()
+    def _begin_loader(self, begin: Callable[[], None], first_step: list[int]) -> None:
+        if (replica := self._replica) is not None:
+            first_step[0] = replica.calls.num_steps
+            if not replica.model.training and not self._trains_in_eval_mode:
+                replica.request_mean("an evaluation of the model")
         begin()
 
-    def _swap_in_mean(self) -> None:
-        if self._replica is not None and self._replica.has_diverged:
-            self._replica.swap_in_mean()
-
-    def _use_mean(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._replica is None else self._replica.use_cached_mean()
+    def _end_loader(self, end: Callable[[], None], first_step: list[int]) -> None:
+        end()
+        replica = self._replica
+        if replica and replica.calls.num_steps != first_step[0] and not replica.is_joining:
+            replica.offer_mean("the end of an epoch", is_needed=not replica.averages_gradients)
 
     def wait_for_everyone(self) -> None:
         """Wait for all ranks, and use the mean model until the next training forward pass."""
+        if self._replica is not None:
+            self._replica.offer_mean("accelerator.wait_for_everyone()")
         super().wait_for_everyone()
-        self._swap_in_mean()
 
-    def _select_model(self, replica: Replica) -> None:
-        """Choose between the replica and the mean before a forward pass."""
-        has_gradients = torch.is_grad_enabled()
+    @contextmanager
+    def accumulate(self, *models: nn.Module) -> Iterator[None]:
+        """Accumulate gradients as `Accelerator` does. Forward passes in the block train."""
+        with override_attribute(self, "_is_in_accumulate", True), super().accumulate(*models):
+            yield
+
+    def _before_forward(self, _module: nn.Module) -> None:
+        """Choose between the replica and the mean."""
+        replica = self._replica
+        if replica is None:
+            return
+        is_in_training_mode = replica.model.training
         # Some loops train in evaluation mode, e.g. without dropout, and others evaluate without
-        # `no_grad`. The mode of the last backward pass distinguishes them.
-        if has_gradients and (replica.model.training or self._trains_in_eval_mode):
+        # `no_grad`. The last backward pass shows how this one trains.
+        if torch.is_grad_enabled() and (is_in_training_mode or self._trains_in_eval_mode):
             replica.begin_step()
-        elif replica.model.training:  # e.g. computing targets, which can update buffers
-            replica.swap_out_mean()
-        elif replica.differs_from_mean and not has_gradients:
-            warnings.warn(REPLICA_WARNING.format(action="evaluating"), stacklevel=1)
-        if has_gradients:
-            self._did_forward_use_mean = replica.is_mean_swapped_in
+            self._is_backward_due = True
+            return
+        # A pass in the mode of training may be part of a step, e.g. to compute its targets.
+        if is_in_training_mode:
+            is_evaluation = self._trains_in_accumulate and not self._is_in_accumulate
+        else:
+            is_evaluation = not (self._trains_in_eval_mode and self._is_backward_due)
+        if is_evaluation:
+            replica.request_mean("an evaluation of the model")
 
     @show_hints()
     def backward(self, loss: Tensor, **kwargs: Any) -> None:
@@ -208,10 +224,13 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
                 "pass both to accelerator.prepare(...)",
             )
         self._trains_in_eval_mode = not replica.model.training
-        if not self._did_forward_use_mean:  # both passes must see the same weights
-            replica.discard_mean()
-        super().backward(loss, **kwargs)
-        replica.discard_mean()
+        self._trains_in_accumulate = self._is_in_accumulate
+        if self._is_backward_due:  # Both passes must see the same weights.
+            replica.swap_out_mean()
+        # Activation checkpointing repeats forward passes, which must not select a model.
+        with override_attribute(replica.hooks, "on_forward", lambda _module: None):
+            super().backward(loss, **kwargs)
+        self._is_backward_due = False
         replica.begin_step()
         if self.sync_gradients and not self._is_in_no_sync:
             replica.reduce_gradients()
@@ -222,73 +241,108 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         with override_attribute(self, "_is_in_no_sync", True), super().no_sync(model):
             yield
 
-    @show_hints()
-    def join_uneven_inputs(self, *_args: Any, **_kwargs: Any) -> NoReturn:
-        """Raise `UserError`: the model has no DDP wrapper that could be joined."""
-        raise UserError(
-            "GossipAccelerator does not support join_uneven_inputs, which needs DDP",
-            "keep even_batches=True, or use Gossip and its join() in a plain loop",
-        )
+    @contextmanager
+    def join_uneven_inputs(
+        self, joinables: Sequence[nn.Module], even_batches: bool | None = None
+    ) -> Iterator[None]:
+        """Allow the ranks to take different numbers of steps in the block, as `Gossip.join` does.
+
+        Args:
+            joinables: The trained model.
+            even_batches: Replaces that setting of the prepared data loaders in the block.
+
+        Raises:
+            UserError: `joinables` has anything else, or the model and optimizer are not prepared.
+        """
+        replica = self._replica
+        is_model = (isinstance(item, nn.Module) and self._is_trained(item) for item in joinables)
+        if replica is None or not all(is_model):
+            with show_hints():
+                raise UserError(
+                    "join_uneven_inputs needs a prepared model and optimizer, and joins only those",
+                    "pass both to accelerator.prepare(...), and call join_uneven_inputs([model])",
+                )
+        with ExitStack() as stack:
+            for loader in self._dataloaders if even_batches is not None else ():
+                sampler = getattr(loader, "batch_sampler", None)
+                if hasattr(sampler, "even_batches"):
+                    stack.enter_context(override_attribute(sampler, "even_batches", even_batches))
+            with replica.join():
+                yield
+        replica.offer_mean("the end of join_uneven_inputs()")
 
     def log(self, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Log to the trackers, with `sent_bytes` and, if it is known, `consensus_distance`."""
         metrics = {} if self._replica is None else self._replica.get_metrics()
         super().log({**values, **metrics}, *args, **kwargs)
 
-    def get_state_dict(self, model: nn.Module, unwrap: bool = True) -> Any:
-        """Return a model's state dict. For the trained model, it is that of the mean."""
-        with self._use_mean() if self._is_trained(model) else nullcontext():
-            return super().get_state_dict(model, unwrap)
-
     def _get_replica_objects(self) -> dict[str, Any]:
         """Return the objects that differ between ranks. A scaler can delay one rank's schedule."""
         schedulers = {f"scheduler_{index}": item for index, item in enumerate(self._schedulers)}
         return {"optimizer": self._trained_optimizer, "scaler": self.scaler, **schedulers}
 
-    def save_state(self, *args: Any, **kwargs: Any) -> Any:
+    def save_state(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
         """Save a checkpoint with the mean model and every replica. All ranks must call this."""
         replica = self._replica
         if replica is None:
-            return super().save_state(*args, **kwargs)
-
-        def save(_models: Any, _weights: Any, directory: str) -> None:
-            save_replica(directory, replica, self._get_replica_objects())
-
-        with replica.use_cached_mean(), self.register_save_state_pre_hook(save):
-            location = super().save_state(*args, **kwargs)
-        super().wait_for_everyone()  # no rank may load an incomplete checkpoint
-        return location
-
-    def load_state(self, *args: Any, **kwargs: Any) -> None:
-        """Load a checkpoint of `save_state`. All ranks must call this."""
-        replica = self._replica
-        if replica is None:
-            super().load_state(*args, **kwargs)
-            return
-        directories: list[str] = []  # Accelerate may choose the directory, and tells only a hook.
-        replica.restart()
+            return super().save_state(output_dir, *args, **kwargs)
+        name = "accelerator.save_state()"
+        replica.offer_mean(name)
+        project = self.project_configuration
+        is_automatic = project.automatic_checkpoint_naming
+        if is_automatic:
+            target = Path(self.project_dir, "checkpoints", f"checkpoint_{self.save_iteration}")
+            if target.exists():
+                raise ValueError(f"{target} already exists; set project_configuration.iteration")
+        else:
+            target = Path(output_dir)  # type: ignore[arg-type]
+        # Accelerate would delete old checkpoints before it has written the new one.
         with (
-            # safetensors cannot load tied weights into views of one tensor.
-            replica.use_cached_mean(),
-            self.register_load_state_pre_hook(lambda _, directory: directories.append(directory)),
+            stage_directory(target, partial(replica.calls.meet, name)) as staged,
+            override_attribute(project, "automatic_checkpoint_naming", False),
         ):
-            super().load_state(*args, **kwargs)
-            replica.keep_loaded_weights()
-        load_replica(directories[0], replica, self._get_replica_objects())
+            save_replica(staged, replica, self._get_replica_objects())
+            super().save_state(str(staged), *args, **kwargs)
+        if is_automatic and project.total_limit is not None and self.is_local_main_process:
+            for old in self._list_checkpoints()[: -max(1, project.total_limit)]:
+                shutil.rmtree(old, ignore_errors=True)
+        return target
+
+    def _list_checkpoints(self) -> list[Path]:
+        """Return the complete checkpoints with automatic names, from the oldest to the newest."""
+        paths = Path(self.project_dir, "checkpoints").glob("checkpoint_*")
+        numbered = [path for path in paths if re.fullmatch(r"checkpoint_\d+", path.name)]
+        return sorted(numbered, key=lambda path: int(path.name.rpartition("_")[2]))
+
+    def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
+        """Load a checkpoint of `save_state`. All ranks must call this."""
+        if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
+            input_dir = next(map(str, reversed(self._list_checkpoints())), None)
+        if input_dir is not None:
+            input_dir = str(Path(input_dir).expanduser())
+            complete_save(Path(input_dir))
+        replica = self._replica
+        if replica is None or input_dir is None or not Path(input_dir).is_dir():
+            super().load_state(input_dir, *args, **kwargs)
+            return
+        replica.calls.meet("accelerator.load_state()")
+        replica.prepare_for_loading()
+        super().load_state(input_dir, *args, **kwargs)
+        load_replica(input_dir, replica, self._get_replica_objects())
 
     def end_training(self) -> None:
         """Leave the mean in the model, and end the trackers and the process group."""
-        self._end_gossip()
+        self._end_gossip("accelerator.end_training()")
         super().end_training()
 
     def free_memory(self, *objects: Any) -> Any:
         """Leave the mean in the model, and forget it, so that another model can be prepared."""
-        self._end_gossip()
+        self._end_gossip("accelerator.free_memory()")
         return super().free_memory(*objects)
 
-    def _end_gossip(self) -> None:
+    def _end_gossip(self, name: str) -> None:
         if self._replica is not None:
-            self._replica.end_training()
+            self._replica.end_training(name)
         self._scope.close()
         self._replica = self._trained_model = self._trained_optimizer = None
 
@@ -305,24 +359,3 @@ def _reject_parallelism(name: str) -> NoReturn:
         "each process",
         "configure Accelerate for DDP; for FSDP, use Gossip with fully_shard in a plain loop",
     )
-
-
-def _find_owner(model: nn.Module) -> GossipAccelerator | None:
-    return _OWNERS[model]() if model in _OWNERS else None
-
-
-@torch.compiler.disable  # type: ignore[untyped-decorator]
-def _before_forward(model: nn.Module, _inputs: object) -> None:
-    if (owner := _find_owner(model)) and owner._replica:
-        owner._select_model(owner._replica)
-
-
-def _before_state_dict(model: nn.Module, _prefix: str, keep_vars: bool) -> None:
-    owner = _find_owner(model)
-    if owner and owner._replica and owner._replica.differs_from_mean and not keep_vars:
-        warnings.warn(REPLICA_WARNING.format(action="state_dict() returns"), stacklevel=3)
-
-
-def _after_load_state_dict(model: nn.Module, _keys: object) -> None:
-    if (owner := _find_owner(model)) and owner._replica:
-        owner._replica.keep_loaded_weights()

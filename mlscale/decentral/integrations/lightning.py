@@ -14,6 +14,7 @@ import sys
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -27,6 +28,7 @@ from mlscale.decentral.integrations.lightning_checkpoints import (
     capture_rank_state,
     restore_rng,
 )
+from mlscale.decentral.integrations.lightning_signals import DeferredSignals
 from mlscale.decentral.integrations.options import (
     add_epoch_length,
     needs_epoch_length,
@@ -52,15 +54,21 @@ UNSUPPORTED_CALLBACKS = {
     "WeightAveraging": "checkpoints would keep the weight average of only one replica",
 }
 """The reason for each base class."""
+EPOCH_HOOKS = ("on_train_epoch_end", "on_train_epoch_start")
 DDP_ARGUMENTS = ("ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper", "model_averaging_period")
+MISMATCH_HINT = (
+    "all ranks must take the same number of steps, and evaluate and save together; a hook can use "
+    "the model on one rank alone during validation, in on_train_epoch_end and in on_train_end"
+)
 
 
 class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defined]
     """A Lightning strategy that trains one replica per process with `Gossip`, instead of with DDP.
 
-    It needs automatic optimization. Validation and a checkpoint's `state_dict` use the mean of the
-    replicas, which is also the module's state after `fit`. Checkpoints include every replica. The
-    loggers receive `sent_bytes`, and `consensus_distance` at each validation.
+    It needs automatic optimization. Validation, a checkpoint's `state_dict` and the hooks at the
+    end of an epoch use the mean of the replicas, which is also the module's state from
+    `on_train_end` on. Checkpoints include every replica. The loggers receive `sent_bytes`, and
+    `consensus_distance` at each validation.
 
     It is a strategy of the `Trainer`. With Fabric, use `Gossip.attach` after `fabric.setup`.
 
@@ -111,8 +119,9 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         self._replica: Replica | None = None
         self._loaded_state: dict[str, Any] | None = None  # until training resumes from it
         self._final_state: dict[str, Any] | None = None  # for checkpoints after fit()
-        self._is_broadcast_due = False
-        self._fit_scope = ExitStack()
+        self._signals: DeferredSignals | None = None
+        self._setup_scope = ExitStack()  # overrides that last until `teardown`
+        self._fit_scope = ExitStack()  # those that last as long as the replica
 
     @property
     def _trainer(self) -> Any:
@@ -126,6 +135,8 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
             return
         _check_supported(trainer)
         super().setup(trainer)
+        signals = DeferredSignals(trainer, self._setup_scope, self._end_training)
+        self._setup_scope.enter_context(override_attribute(self, "_signals", signals))
         if not needs_epoch_length(self._gossip_options):  # it is known in `on_train_start`
             self._build_replica()
 
@@ -139,27 +150,48 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         options = add_epoch_length(
             self._gossip_options, trainer.num_training_batches, trainer.accumulate_grad_batches
         )
-        replica = Replica(self.model, optimizer, options, has_scaler=has_scaler)
+        replica = Replica(self.model, optimizer, options, has_scaler=has_scaler, hint=MISMATCH_HINT)
+        # After an exception, the other ranks may never take part in a mean.
+        replica.is_interrupted = lambda: bool(trainer.interrupted)
         self._fit_scope.callback(replica.release)
         self._fit_scope.enter_context(override_attribute(self, "_replica", replica))
-        self._limit_signal_broadcasts(trainer.fit_loop.epoch_loop)
+        self._extend_loops(replica)
+        if self._signals is not None:
+            self._signals.connect(replica, self._fit_scope)
         if self._loaded_state is not None:
-            replica.load_state_dict(self._loaded_state.pop("replica"))
+            replica.load_replica(self._loaded_state.pop("replica"), may_be_edited=True)
 
     def configure_ddp(self) -> None:
         """Leave the model unwrapped."""
 
-    def _limit_signal_broadcasts(self, loop: Any) -> None:
-        """Lightning broadcasts a SIGTERM flag before every batch, which makes the ranks wait."""
-        broadcast = getattr(loop, "_broadcast_sigterm_tensor", None)
+    def _extend_loops(self, replica: Replica) -> None:
+        """Swap in the mean before the script's hooks, which Lightning calls before a strategy's."""
+        fit_loop = self._trainer.fit_loop
+        epoch_loop = fit_loop.epoch_loop
 
-        def broadcast_if_due() -> None:
-            if broadcast is not None and self._is_broadcast_due:
-                broadcast()
-            self._is_broadcast_due = False
+        def precede(loop: Any, name: str, action: Callable[[], None]) -> None:
+            method = getattr(loop, name)
 
-        override = override_attribute(loop, "_broadcast_sigterm_tensor", broadcast_if_due)
-        self._fit_scope.enter_context(override)
+            def act_and_call(*args: Any, **kwargs: Any) -> Any:
+                action()
+                return method(*args, **kwargs)
+
+            self._fit_scope.enter_context(override_attribute(loop, name, act_and_call))
+
+        precede(epoch_loop.val_loop, "run", partial(replica.offer_mean, "validation"))
+        precede(fit_loop, "on_advance_end", partial(self._end_epoch, replica))
+        precede(fit_loop, "on_run_end", self._end_training)
+        optimization = epoch_loop.automatic_optimization
+        train = replica.train()(optimization.run)
+        self._fit_scope.enter_context(override_attribute(optimization, "run", train))
+
+    def _end_epoch(self, replica: Replica) -> None:
+        """Swap in the mean if the script has a hook between two epochs."""
+        owners = [self.lightning_module, *self._trainer.callbacks]
+        hooks = [getattr(owner, name) for owner in owners for name in EPOCH_HOOKS]
+        packages = {getattr(hook, "__module__", "").partition(".")[0] for hook in hooks}
+        is_needed = bool(packages - {pl.__name__.partition(".")[0]})
+        replica.offer_mean("the end of an epoch", is_needed=is_needed)
 
     def on_train_start(self) -> None:
         """Restore the random state, which Lightning's checkpoints lack."""
@@ -194,7 +226,6 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Begin a step of the algorithm, and run the module's `training_step`."""
         if self._replica is not None:
-            self._replica.discard_mean()
             self._replica.begin_step()
         return super().training_step(*args, **kwargs)
 
@@ -228,9 +259,7 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         replica.after_optimizer_step()
         interval = self._trainer.log_every_n_steps
         num_steps = self._trainer.global_step + 1
-        is_logged = bool(interval) and num_steps % interval == 0
-        self._is_broadcast_due = is_logged or replica.averages_gradients
-        if is_logged:
+        if interval and num_steps % interval == 0:
             self._log_metrics(replica, num_steps - 1)
         return output
 
@@ -239,45 +268,39 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
             logger.log_metrics(replica.get_metrics(), step=step)
 
     def on_validation_start(self) -> None:
-        """Validate the mean model."""
+        """Validate the mean model, also of what the script's hooks have just written."""
         if self._replica is not None:
-            self._replica.swap_in_mean()
+            self._replica.offer_mean("validation")
             if not self._trainer.sanity_checking:
                 self._log_metrics(self._replica, max(0, self._trainer.global_step - 1))
 
-    def on_validation_end(self) -> None:
-        """Return to this rank's replica."""
-        if self._replica is not None:
-            self._replica.swap_out_mean()
-
-    def on_train_end(self) -> None:
+    def _end_training(self) -> None:
         """Leave the mean in the module."""
-        if self._replica is not None:
-            self._final_state = capture_rank_state(self._replica)
-            self._replica.end_training()
-            self._final_state["replica"]["mean_statistics"] = self._replica.get_mean_statistics()
-            self._log_metrics(self._replica, max(0, self._trainer.global_step - 1))
+        if (replica := self._replica) is not None:
+            replica.offer_mean("the end of training")
+            state = self._final_state = capture_rank_state(replica)
+            replica.end_training("the end of training")
+            state["replica"]["mean_digests"] = replica.describe_model()
+            self._log_metrics(replica, max(0, self._trainer.global_step - 1))
         self._fit_scope.close()
 
     def teardown(self) -> None:
         """Release the module, also after an error."""
         self._fit_scope.close()
+        self._setup_scope.close()
         self._loaded_state = None
         super().teardown()
 
     def lightning_module_state_dict(self) -> Any:
         """Return the state dict of the mean model. During `fit`, all ranks must call this."""
-        replica = self._replica
-        # After an exception, the other ranks may never take part.
-        if replica is None or self._trainer.interrupted:
-            return super().lightning_module_state_dict()
-        with replica.use_cached_mean():
-            return super().lightning_module_state_dict()
+        if self._replica is not None and not self._trainer.interrupted:
+            self._replica.offer_mean("trainer.save_checkpoint()")
+        return super().lightning_module_state_dict()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Save a checkpoint, with all replicas unless it has only weights."""
-        if "optimizer_states" in checkpoint and not self._trainer.interrupted:
-            replica = self._replica
+        replica = self._replica
+        if "optimizer_states" in checkpoint and not (replica and self._trainer.interrupted):
             state = self._final_state if replica is None else capture_rank_state(replica)
             if state is not None:
                 add_replicas(checkpoint, state, self._trainer)

@@ -22,14 +22,13 @@ from mlscale.core.errors import UserError
 from mlscale.core.system.files import replace_atomically
 from mlscale.decentral.integrations.replica import NO_REPLICAS_WARNING, Replica, check_num_replicas
 from mlscale.decentral.user_loop.hints import show_hints
-from mlscale.supervised.distributed.tensor_specs import gather_integers
 
 REPLICA_FILE = "gossip_replica_{rank}.pt"
 
 
 @show_hints()
 def make_replica(
-    accelerator: Any, model: nn.Module, optimizer: Any, options: Mapping[str, Any]
+    accelerator: Any, model: nn.Module, optimizer: Any, options: Mapping[str, Any], hint: str
 ) -> Replica:
     """Build the replica of a model and its prepared optimizer.
 
@@ -44,7 +43,7 @@ def make_replica(
         )
     while hasattr(optimizer, "accelerator_state"):  # Accelerate's wrapper
         optimizer = optimizer.optimizer
-    return Replica(model, optimizer, options, has_scaler=accelerator.scaler is not None)
+    return Replica(model, optimizer, options, has_scaler=accelerator.scaler is not None, hint=hint)
 
 
 def make_gossip_step(optimizer: Any, replica: Replica) -> MethodType:
@@ -67,7 +66,7 @@ def make_gossip_step(optimizer: Any, replica: Replica) -> MethodType:
 def save_replica(
     directory: str | os.PathLike[str], replica: Replica, objects: Mapping[str, Any]
 ) -> None:
-    """Save this rank's file, and wait for the others, so that a finished checkpoint has them all.
+    """Save this rank's file. All ranks must call this.
 
     Args:
         directory: The framework's checkpoint directory.
@@ -75,11 +74,9 @@ def save_replica(
         objects: The optimizer, schedulers and scaler by name. Values of None are skipped.
     """
     states = {name: obj.state_dict() for name, obj in objects.items() if obj is not None}
-    Path(directory).mkdir(parents=True, exist_ok=True)
+    state = {"replica": replica.state_dict(), "objects": states}
     with replace_atomically(_get_path(directory)) as path:
-        torch.save({"replica": replica.state_dict(), "objects": states}, path)
-    with replica.monitor.watch():
-        dist.barrier()
+        torch.save(state, path)
 
 
 @show_hints()
@@ -94,7 +91,7 @@ def load_replica(
     path = _get_path(directory)
     state = torch.load(path, map_location="cpu", weights_only=True) if path.is_file() else None
     num_saved = 0 if state is None else state["replica"]["num_replicas"]
-    counts = [row[0] for row in gather_integers([num_saved], None, replica.join_device)]
+    counts = replica.calls.meet("the loading of a checkpoint", num_saved)
     if not any(counts):
         if dist.get_rank() == 0:
             warnings.warn(NO_REPLICAS_WARNING, stacklevel=2)
@@ -106,7 +103,7 @@ def load_replica(
             f"{REPLICA_FILE.format(rank=counts.index(0))} not found in {directory}",
             "give each rank the file that it saved, or resume from an earlier checkpoint",
         )
-    replica.load_state_dict(state["replica"])
+    replica.load_replica(state["replica"], may_be_edited=False)
     for name, obj in objects.items():
         if obj is not None and name in state["objects"]:
             obj.load_state_dict(state["objects"][name])

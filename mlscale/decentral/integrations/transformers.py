@@ -11,8 +11,10 @@ The `Trainer` is extended by subclassing, and callbacks run only after it has cl
 from __future__ import annotations
 
 import math
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,22 +24,15 @@ from transformers.trainer_utils import has_length
 from mlscale.core.errors import UserError
 from mlscale.core.trees import map_tensors
 from mlscale.decentral.integrations.options import add_epoch_length, check_options
-from mlscale.decentral.integrations.prepared import (
-    load_replica,
-    make_gossip_step,
-    make_replica,
-    save_replica,
-)
+from mlscale.decentral.integrations.prepared import load_replica, make_gossip_step, make_replica
+from mlscale.decentral.integrations.replica import Replica
+from mlscale.decentral.integrations.staging import complete_save
+from mlscale.decentral.integrations.trainer_checkpoints import JitCheckpoint, StagingTrainer
 from mlscale.decentral.user_loop.hints import show_hints
 from mlscale.supervised.training.hf_trainer import check_plain_data_parallel, check_private_methods
 from mlscale.supervised.training.overrides import override_attribute
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from contextlib import AbstractContextManager
-
-    from mlscale.decentral.integrations.replica import Replica
-
     _TrainerBase = Any
 else:
     _TrainerBase = object
@@ -48,11 +43,16 @@ OVERRIDDEN_PRIVATE_METHODS = (
     "_track_num_input_tokens",
     "_maybe_log_save_evaluate",
     "_save_checkpoint",
-    "_save_optimizer_and_scheduler",
+    "_get_output_dir",
+    "_load_from_checkpoint",
     "_finalize_training",
 )
 PREPARED_FLAG = "_is_accelerate_prepared"
 """Accelerate does not wrap a model with this attribute in DDP."""
+MISMATCH_HINT = (
+    "all ranks must take the same number of steps, and evaluate and save together; a callback can "
+    "use the model on one rank alone in on_log, on_evaluate, on_save, on_epoch_end and on_train_end"
+)
 
 
 @show_hints()
@@ -74,7 +74,7 @@ def add_gossip[TrainerT: Trainer](trainer: TrainerT, **options: Any) -> TrainerT
         UserError: An option is invalid, or the trainer uses DeepSpeed, FSDP or model parallelism.
 
     Example:
-        With `torchrun --nproc-per-node 2`, 4 steps are 2 rounds, and the final mean is a third:
+        With `torchrun --nproc-per-node 2`, 4 steps are 2 rounds, each of which sends the model:
 
         >>> from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
         >>> from mlscale.decentral.integrations.transformers import add_gossip
@@ -86,7 +86,7 @@ def add_gossip[TrainerT: Trainer](trainer: TrainerT, **options: Any) -> TrainerT
         >>> print("training"); output = trainer.train()
         training...
         >>> round(output.metrics["sent_bytes"] / (4 * model.num_parameters()))
-        3
+        2
     """
     if not isinstance(trainer, Trainer):
         raise UserError(f"expected an instance of transformers.Trainer, got {trainer!r}")
@@ -95,7 +95,9 @@ def add_gossip[TrainerT: Trainer](trainer: TrainerT, **options: Any) -> TrainerT
     check_plain_data_parallel(trainer, "add_gossip")
     if not isinstance(trainer, _GossipTrainer):
         cls = type(trainer)  # the name is kept, because model cards show it
-        trainer.__class__ = type(cls.__name__, (_GossipTrainer, cls), {})
+        # A subclass's own `_save_checkpoint` finds the finished checkpoint after calling `super`.
+        bases = (StagingTrainer,) if cls is Trainer else (cls, StagingTrainer)
+        trainer.__class__ = type(cls.__name__, (_GossipTrainer, *bases), {})
     vars(trainer)["_gossip_options"] = options
     return trainer
 
@@ -105,6 +107,7 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
 
     _gossip_options: dict[str, Any]
     _replica: Replica | None = None
+    _jit_checkpoint: JitCheckpoint | None = None
     _num_unsummed_tokens = 0
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
@@ -135,15 +138,32 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
             len(train_dataloader) if has_length(train_dataloader) else math.inf,
             self.args.gradient_accumulation_steps,
         )
-        replica = make_replica(self.accelerator, self.model, self.optimizer, options)
+        replica = make_replica(self.accelerator, self.model, self.optimizer, options, MISMATCH_HINT)
         scope.callback(replica.release)
         scope.enter_context(override_attribute(self, "_replica", replica))
         step = make_gossip_step(self.optimizer, replica)
         scope.enter_context(override_attribute(self.optimizer, "step", step))
+        handler = self.callback_handler
+        end_epoch = partial(self._end_epoch, replica, handler.on_epoch_end)
+        scope.enter_context(override_attribute(handler, "on_epoch_end", end_epoch))
+        if self.args.enable_jit_checkpoint:
+            jit_checkpoint = JitCheckpoint(self, replica, scope)
+            scope.enter_context(override_attribute(self, "_jit_checkpoint", jit_checkpoint))
         self._num_unsummed_tokens = 0
         if resume_from_checkpoint is not None:
             load_replica(resume_from_checkpoint, replica, self._get_replica_objects())
         return prepared
+
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, *args: Any, **kwargs: Any) -> None:
+        complete_save(Path(resume_from_checkpoint))
+        super()._load_from_checkpoint(resume_from_checkpoint, *args, **kwargs)
+
+    def _end_epoch(self, replica: Replica, call_hooks: Any, *args: Any, **kwargs: Any) -> Any:
+        """Run `on_epoch_end`, with the mean if one of the script's callbacks has that hook."""
+        hooks = [callback.on_epoch_end for callback in self.callback_handler.callbacks]
+        packages = {getattr(hook, "__module__", "").partition(".")[0] for hook in hooks}
+        replica.offer_mean("the end of an epoch", is_needed=bool(packages - {"transformers"}))
+        return call_hooks(*args, **kwargs)
 
     def _get_replica_objects(self) -> dict[str, Any]:
         """Return the objects that differ between ranks. A scaler can delay one rank's schedule."""
@@ -165,8 +185,9 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
         ):
             yield
 
-    def _use_mean(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._replica is None else self._replica.use_cached_mean()
+    def _offer_mean(self, name: str, *, is_needed: bool = True) -> None:
+        if self._replica is not None and not self._replica.is_released:
+            self._replica.offer_mean(name, is_needed=is_needed)
 
     def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
         with self._use_local_counts():
@@ -175,9 +196,8 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         if self._replica is None:
             return super().training_step(*args, **kwargs)
-        self._replica.discard_mean()
         self._replica.begin_step()
-        with self._use_local_counts():
+        with self._replica.train(), self._use_local_counts():
             loss = super().training_step(*args, **kwargs)
         if self.accelerator.sync_gradients:  # the Trainer clips next
             self._replica.reduce_gradients()
@@ -201,9 +221,17 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         control = self.control
-        if control.should_log or control.should_evaluate or control.should_save:
+        is_due = control.should_log or control.should_evaluate or control.should_save
+        if is_due:  # A rank may wait for the mean in `on_step_end`, or request it in `on_log`.
+            self._offer_mean("the Trainer's logging, evaluation or saving", is_needed=False)
             self._sum_input_tokens()
+        if self._jit_checkpoint is not None and self._jit_checkpoint.has_saved:
+            return  # The job is about to be killed.
         super()._maybe_log_save_evaluate(*args, **kwargs)
+        if is_due:
+            self._offer_mean("the Trainer's logging, evaluation or saving", is_needed=False)
+        if self._jit_checkpoint is not None:
+            self._jit_checkpoint.save_if_due()
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         if self._replica is not None:
@@ -211,30 +239,26 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
         super().log(logs, *args, **kwargs)
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        with self._use_mean():
-            return super().evaluate(*args, **kwargs)
+        self._offer_mean("trainer.evaluate()")
+        return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        with self._use_mean():
-            return super().predict(*args, **kwargs)
+        self._offer_mean("trainer.predict()")
+        return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        with self._use_mean():
-            super().save_model(*args, **kwargs)
+        if self._replica is not None:  # Only the main process would take the state dict.
+            self._replica.request_mean("trainer.save_model()")
+        super().save_model(*args, **kwargs)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        with self._use_mean():
-            super()._save_checkpoint(*args, **kwargs)
-
-    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        if self._replica is not None:
-            save_replica(output_dir, self._replica, self._get_replica_objects())
-        super()._save_optimizer_and_scheduler(output_dir)
+        self._offer_mean("the saving of a checkpoint")
+        super()._save_checkpoint(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        self._sum_input_tokens()
         if self._replica is not None:  # before the Trainer loads the best model
-            self._replica.end_training()
+            self._replica.end_training("the end of training")
+        self._sum_input_tokens()
         return super()._finalize_training(*args, **kwargs)
 
 

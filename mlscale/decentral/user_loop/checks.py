@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import torch
@@ -110,6 +111,18 @@ def check_sync_options(
             "round_seconds does not support FSDP, whose ranks must end a round at the same step",
             "use inner_steps",
         )
+
+
+def check_samples(samples: float, algorithm: str) -> float:
+    """Return the `samples` of a step as a float, or raise `UserError` if they cannot be used."""
+    if algorithm not in OUTER_SYNC_ALGORITHMS:
+        raise UserError(
+            f"samples would be ignored, because {algorithm} does not weight the replicas",
+            "remove the argument, or use the algorithm 'local' or 'diloco'",
+        )
+    if not 0 <= samples < math.inf:
+        raise UserError(f"samples must be finite and not negative, got {samples}")
+    return float(samples)
 
 
 def unwrap_optimizer(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

@@ -7,9 +7,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 
 from mlscale.core.distributed.monitor import RankMonitor
+from mlscale.decentral.user_loop.calls import RankCalls
 
 
 class UnevenInputsJoinable(Joinable):
@@ -20,7 +22,10 @@ class UnevenInputsJoinable(Joinable):
     """
 
     monitor: RankMonitor
+    _calls: RankCalls
     _is_in_join_block = False
+    _has_samples = False
+    """Whether the script passes `samples`, so that a rank without data has none."""
 
     @property
     def is_joining(self) -> bool:
@@ -51,19 +56,40 @@ class UnevenInputsJoinable(Joinable):
         Raises:
             MissingRankError: A rank exited or timed out.
         """
-        joined = Join([self])
         self._is_in_join_block = True
         try:
             yield
+            if self._calls.is_in_step:  # A forward pass has announced a step, but none followed.
+                self.shadow()
+            is_last = True
+            while self._is_any_rank_active():
+                self.shadow()
+                is_last = False
             with self.monitor.watch():
-                joined.__exit__(None, None, None)
+                self.settle(is_last=is_last)
         finally:
             self._is_in_join_block = False
-            Joinable.__init__(self)  # disable join notifications after the block
+
+    def _is_any_rank_active(self) -> bool:
+        self._calls.enter_step("the end of join()")
+        counts = torch.zeros(2, device=self.join_device)
+        with self.monitor.watch():
+            dist.all_reduce(counts, group=self._calls.group)
+        num_active, num_with_samples = counts.tolist()
+        self._has_samples |= bool(num_with_samples)
+        if not num_active:
+            self._calls.leave_step()
+        return bool(num_active)
 
     def announce(self) -> None:
-        """Notify ranks without data that a step starts. This does nothing outside `join`."""
-        Join.notify_join_context(self)
+        """Notify ranks without data that a step starts. This does nothing outside a join."""
+        if not self._is_in_join_block:
+            Join.notify_join_context(self)
+            return
+        counts = torch.ones(2, device=self.join_device)
+        counts[1:].fill_(self._has_samples)
+        with self.monitor.watch():
+            dist.all_reduce(counts, group=self._calls.group, async_op=True)
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
         """Return the hook that PyTorch's `Join` runs on a rank that is out of data."""

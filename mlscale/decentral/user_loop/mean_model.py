@@ -1,41 +1,67 @@
-"""Computing with the mean model in a custom training loop, and its batch norm statistics.
+"""The mean of the replicas, which takes the place of this rank's replica in the user's model.
 
-A replica's running statistics describe its recent weights. With local SGD and DiLoCo, those can be
-far from the mean model, so the mean of the statistics does not fit it.
+The model's tensors are redirected instead of overwritten, so an exchange in flight is untouched.
+Each mean has its own storage, because safetensors saves only one of several tensors that share one.
+
+The script may write to the model meanwhile, even through `.data`, which no hook reports. So a
+tensor returns to the replica only if it still has, or again has, the values of the mean. With a
+replica of 1 and a mean of 2:
+
+    the script...                          the tensor after `swap_out`
+    only reads it                          1
+    stores 2, writes 5, and restores 2     1
+    writes 5                               5
 """
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from functools import partial
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
-from mlscale.core.errors import UserError
-from mlscale.core.training.modes import BATCH_NORM_TYPES
-from mlscale.core.training.sharding import Sharding
-from mlscale.decentral.algorithms.base import Algorithm
-from mlscale.decentral.algorithms.registry import get_algorithm_name
-from mlscale.decentral.exchange.consensus import compute_mean_state
-from mlscale.decentral.exchange.flat import FlatModel
+from mlscale.core.training.sharding import Sharding, get_local, is_dtensor
+from mlscale.decentral.exchange.buckets import assign_buckets
+from mlscale.decentral.exchange.flat import FlatModel, upcast_half
 from mlscale.decentral.exchange.group import all_reduce_mean
 from mlscale.decentral.exchange.processes import ProcessMixer
-from mlscale.supervised.tasks.batch import call_model, move_to_device
-from mlscale.supervised.tasks.datasets import split_targets
-from mlscale.supervised.training.overrides import override_attribute
+from mlscale.decentral.user_loop.batch_norm import MeanStatistics
+from mlscale.decentral.user_loop.model_tensors import compute_digests, get_persistent_buffers
+from mlscale.supervised.distributed.tensor_specs import (
+    check_ranks_have_same_tensors,
+    describe_tensors,
+    gather_integers,
+    sort_by_name,
+)
+
+BUCKET_ELEMENTS = 1 << 23
 
 
-class LoopMeanModel:
-    """The mean of the replicas of a `Gossip`. All ranks must call `compute_state` and `use`.
+class _Swap(NamedTuple):
+    """The data that a mean has replaced, with the digests of both."""
+
+    mean_digest: int
+    hidden: Tensor
+    hidden_digest: int | None
+
+
+class MeanModel:
+    """Swaps the mean in and out. `swap_in` and `compute_state` are collectives.
+
+    Args:
+        model: The model of this replica.
+        flat: Its trainable parameters.
+        mixer: Averages the tensors.
+        sharding: How FSDP has sharded the model, if it has.
+        has_local_rounds: Whether the replicas are averaged only every several steps.
 
     Attributes:
-        norms: The batch norm layers that keep running statistics.
-        is_in_use: Whether the model currently computes with the mean.
+        statistics: Recomputes the batch norm statistics.
+        counts_traffic: Whether the mixer counts the bytes of a mean.
+        is_swapped_in: Whether the model currently computes with the mean.
+        consensus_distance: (1/n) sum_i ||x_i - mean||^2 over the n replicas, at the last swap.
     """
 
     def __init__(
@@ -44,142 +70,181 @@ class LoopMeanModel:
         flat: FlatModel,
         mixer: ProcessMixer,
         sharding: Sharding | None,
-        algorithm_class: type[Algorithm],
+        *,
+        has_local_rounds: bool,
     ) -> None:
         self._model = model
         self._flat = flat
         self._mixer = mixer
         self._sharding = sharding
-        self._algorithm_class = algorithm_class
-        self.norms: list[Any] = [
-            module
-            for _, module in sorted(model.named_modules(), key=lambda item: item[0])
-            if isinstance(module, BATCH_NORM_TYPES)
-            and module.track_running_stats
-            and module.momentum != 0
+        self.statistics = MeanStatistics(
+            model, flat, mixer, sharding, records_inputs=has_local_rounds
+        )
+        self.counts_traffic = self.is_swapped_in = False
+        self.consensus_distance: float | None = None
+        # A tensor has several swaps if the script wrote different values on each rank in between.
+        self._swaps: dict[Tensor, list[_Swap]] = {}
+        self._digests: dict[Tensor, int] = {}
+        frozen = [param for param in model.parameters() if not param.requires_grad]
+        self._initial_digests: dict[Tensor, int] = dict(
+            zip(frozen, compute_digests(frozen), strict=True)
+        )
+
+    def list_tensors(self) -> dict[str, Tensor]:
+        """Return the floating-point parameters and persistent buffers, sorted by name."""
+        if self._sharding is not None:
+            self._sharding.reshard()
+        tensors = [*self._model.named_parameters(), *get_persistent_buffers(self._model).items()]
+        return dict(sort_by_name(item for item in tensors if item[1].is_floating_point()))
+
+    @torch.no_grad()
+    def swap_in(self, batches: Iterable[Any] | None = None) -> None:
+        """Make the model compute with the mean of the tensors that differ between the ranks.
+
+        If it already does, this averages the tensors that all ranks have written since. What only
+        some ranks have written stays theirs, as under DDP.
+
+        Args:
+            batches: Batches on which to recompute the batch norm statistics. Default: the latest
+                training inputs, if the replicas' statistics may not fit the mean.
+        """
+        named_tensors = self.list_tensors()
+        tensors = list(named_tensors.values())
+        digests = dict(zip(tensors, compute_digests(tensors), strict=True))
+        is_written = [digest != self._digests.get(tensor) for tensor, digest in digests.items()]
+        group, device = self._mixer.group, self._flat.x.device
+        with self._mixer.monitor.watch():
+            check_ranks_have_same_tensors(describe_tensors(named_tensors.items()), device, group)
+            own = [self.is_swapped_in, *digests.values(), *is_written]
+            were_swapped_in, *columns = zip(*gather_integers(own, group, device), strict=True)
+        if len(set(were_swapped_in)) > 1:  # Some ranks have run a training forward pass since.
+            self.swap_out()
+            self.swap_in(batches)
+            return
+
+        differing = [
+            tensor
+            for index, tensor in enumerate(tensors)
+            if all(columns[len(tensors) + index])
+            and (len(set(columns[index])) > 1 or self._may_differ_between_shards(tensor))
         ]
-        self._trained_norms: list[Any] | None = None
-        self.is_in_use = self._has_warned = False
+        is_first = not self.is_swapped_in
+        recomputes = batches is not None or self.statistics.is_due(bool(differing), is_first)
+        replaced = set(differing)
+        if is_first and self._sharding is None:
+            replaced.update(param for param in self._flat.parameters if param in digests)
+        if recomputes:
+            replaced.update(self.statistics.list_buffers())
+        hidden = {tensor: _move_to_new_storage(tensor) for tensor in replaced}
+        self.is_swapped_in = True
+        try:
+            self._average(differing)
+            if is_first:
+                self.consensus_distance = self._measure_distance(hidden)
+            if recomputes:
+                self.statistics.recompute(batches)
+        finally:  # After an error, `swap_out` still finds the replica.
+            self._digests = digests | dict(zip(hidden, compute_digests(hidden), strict=True))
+            for tensor, data in hidden.items():
+                swap = _Swap(self._digests[tensor], data, digests.get(tensor))
+                self._swaps.setdefault(tensor, []).append(swap)
 
-    def record_modes(self) -> None:
-        """Note the batch norm layers that train in this step. The others keep their statistics."""
-        self._trained_norms = [norm for norm in self.norms if norm.training]
+    def _may_differ_between_shards(self, tensor: Tensor) -> bool:
+        """FSDP leaves each rank its own buffers."""
+        return self._sharding is not None and not isinstance(tensor, nn.Parameter)
 
-    def compute_state(self, batches: Iterable[Any] | None) -> dict[str, Any]:
-        """Return the result of `Gossip.mean_state`."""
-        if batches is not None:
-            self._check_not_sharded("mean_state(batches)")
-        num_shards = 1 if self._sharding is None else self._sharding.num_shards
-        state = compute_mean_state(self._model, self._flat, self._mixer, num_shards)
-        if batches is not None:
-            with substitute_state(self._model, state):
-                is_updated = self.recompute_statistics(partial(self._run_batches, batches))
-            if is_updated and not any(is_updated):
-                raise UserError(
-                    "cannot recompute the batch norm statistics: no batch has reached such a layer",
-                    "pass a data loader or a list of training batches",
-                )
-        elif self._sharding is None:
-            self.warn_of_stale_statistics("pass training batches to mean_state() or use_mean()")
-        return state
+    def _average(self, tensors: Sequence[Tensor]) -> None:
+        """Average tensors in place. They are sent in buckets, since each message has a latency."""
+        for bucket in assign_buckets(
+            [get_local(item).numel() for item in tensors], BUCKET_ELEMENTS
+        ):
+            parts = [get_local(tensors[index]).data for index in bucket.tensors]
+            values = [upcast_half(part).flatten().to(self._flat.x.device) for part in parts]
+            if self.counts_traffic:
+                mean = self._mixer.mean(torch.cat(values), in_place=True)
+            else:
+                mean = all_reduce_mean(torch.cat(values), self._mixer.monitor, self._mixer.group)
+            means = mean.split([part.numel() for part in parts])  # type: ignore[no-untyped-call]
+            for part, part_mean in zip(parts, means, strict=True):
+                part.copy_(part_mean.view(part.shape))
+        for tensor in filter(self._may_differ_between_shards, tensors):
+            tensor.copy_(self.statistics.average_shards(upcast_half(tensor.clone())))
+
+    def _measure_distance(self, hidden: Mapping[Tensor, Tensor]) -> float:
+        squared = self._flat.x.new_zeros(1, dtype=torch.float64)
+        for param in self._flat.parameters:
+            if param in hidden:
+                squared += (upcast_half(hidden[param]) - get_local(param)).square_().sum()
+        return float(all_reduce_mean(squared, self._mixer.monitor, self._mixer.group))
+
+    def get_replica(self) -> dict[Tensor, Tensor]:
+        """Return the data that `swap_out` would give each redirected tensor."""
+        replica = {}
+        for tensor, current in zip(self._swaps, compute_digests(self._swaps), strict=True):
+            data = get_local(tensor).data
+            digest: int | None = current
+            for swap in reversed(self._swaps[tensor]):
+                if digest == swap.mean_digest:
+                    data, digest = swap.hidden, swap.hidden_digest
+            replica[tensor] = data
+        return replica
+
+    @torch.no_grad()
+    def swap_out(self) -> None:
+        """Return to this rank's replica, except in the tensors that the script has written."""
+        for tensor, data in self.get_replica().items():
+            if is_dtensor(tensor):
+                get_local(tensor).copy_(data)
+            else:
+                tensor.data = data
+        self.keep()
+
+    def keep(self) -> None:
+        """Make the model's current values this rank's replica."""
+        self._swaps, self._digests = {}, {}
+        self.is_swapped_in = False
+
+    def swap_in_saved(self, means: Mapping[Tensor, Tensor]) -> None:
+        """Swap in the mean of a checkpoint, after its replica was loaded into the same tensors."""
+        for (tensor, mean), digest in zip(
+            means.items(), compute_digests(means.values()), strict=True
+        ):
+            self._swaps[tensor] = [_Swap(digest, tensor.data, None)]
+            tensor.data = mean
+        tensors = self.list_tensors().values()
+        self._digests = dict(zip(tensors, compute_digests(tensors), strict=True))
+        self.is_swapped_in = True
 
     @contextmanager
     def use(self, batches: Iterable[Any] | None) -> Iterator[None]:
-        """Make the model compute with the mean inside the block."""
-        self._check_not_sharded("use_mean()")
-        with (
-            substitute_state(self._model, self.compute_state(batches)),
-            override_attribute(self, "is_in_use", True),
-        ):
+        """Make the model compute with the mean inside the block. Blocks can be nested."""
+        was_swapped_in = self.is_swapped_in
+        try:
+            self.swap_in(batches)
             yield
+        finally:
+            if not was_swapped_in:
+                self.swap_out()
 
-    def warn_of_stale_statistics(self, advice: str) -> None:
-        """Warn once, on the first rank, if the algorithm averages only every several steps."""
-        group = self._mixer.group
-        if self._has_warned or not self._trained_norms or self._algorithm_class.period_steps == 1:
-            return
-        self._has_warned = True
-        if dist.get_rank(group) == 0 and dist.get_world_size(group) > 1:
-            warnings.warn(
-                "the mean model has the mean of the replicas' batch norm statistics, which with "
-                f"{get_algorithm_name(self._algorithm_class)} may not fit its weights; to "
-                f"recompute them, {advice}",
-                stacklevel=4,
-            )
-
-    def _check_not_sharded(self, call: str) -> None:
-        if self._sharding is not None:
-            raise UserError(
-                f"{call} does not support FSDP", "load mean_state() into a sharded model instead"
-            )
-
-    def _run_batches(self, batches: Iterable[Any]) -> None:
-        for batch in batches:
-            inputs, _ = split_targets(batch)
-            call_model(self._model, move_to_device(inputs, self.norms[0].running_mean.device))
-
-    @torch.no_grad()
-    def recompute_statistics(self, run_model: Callable[[], None]) -> list[bool]:
-        """Replace the batch norm statistics with their mean over the forward passes of all ranks.
-
-        Args:
-            run_model: Runs this rank's forward passes.
-
-        Returns:
-            For each layer that trains, whether a forward pass has reached it.
-        """
-        compute_mean = partial(
-            all_reduce_mean, monitor=self._mixer.monitor, group=self._mixer.group
-        )
-        norms = self._trained_norms
-        if norms is None:
-            norms = [norm for norm in self.norms if norm.training]
-        if not norms:
-            return []
-        counts_before = [norm.num_batches_tracked.clone() for norm in norms]
-        self._forward(norms, run_model)
-        is_updated = []
-        for norm, count_before in zip(norms, counts_before, strict=True):
-            count = norm.num_batches_tracked.float()
-            mean_count = compute_mean(count)
-            norm.num_batches_tracked.copy_(count_before)
-            is_updated.append(bool(mean_count))
-            if mean_count:  # a layer can be unused outside training
-                for statistic in (norm.running_mean, norm.running_var):
-                    statistic.copy_(compute_mean(statistic.float() * count) / mean_count)
-        return is_updated
-
-    def _forward(self, norms: list[Any], run_model: Callable[[], None]) -> None:
-        """Run the model as in evaluation, except that `norms` average their batch statistics."""
-        # A loader that shuffles must not change the random numbers of the remaining training.
-        with ExitStack() as stack, torch.random.fork_rng(devices=[]):
-            for module in self._model.modules():
-                stack.enter_context(override_attribute(module, "training", module in norms))
-            for norm in norms:  # a cumulative average, whose first batch replaces the statistics
-                stack.enter_context(override_attribute(norm, "momentum", None))
-                norm.num_batches_tracked.zero_()
-            run_model()
+    def compute_state(self, batches: Iterable[Any] | None) -> dict[str, Any]:
+        """Return the result of `Gossip.mean_state`."""
+        is_nested = self.is_swapped_in
+        with self.use(batches):
+            state = self._model.state_dict(keep_vars=True)
+            values = {}
+            for tensor in filter(torch.is_tensor, state.values()):
+                is_temporary = tensor in self._swaps and not (is_nested or is_dtensor(tensor))
+                is_constant = self._initial_digests.get(tensor) == self._digests.get(tensor, 0)
+                is_constant |= isinstance(tensor, nn.Parameter) and not tensor.is_floating_point()
+                data = tensor.data
+                values[id(tensor)] = data if is_temporary or is_constant else data.clone()
+        return {name: values.get(id(value), value) for name, value in state.items()}
 
 
-@contextmanager
-def substitute_state(model: nn.Module, state: Mapping[str, Any]) -> Iterator[None]:
-    """Make a model compute with the trainable parameters and buffers of a state dict.
-
-    The model's tensors are redirected instead of overwritten, so an exchange in flight is
-    untouched, and changes inside the block go to `state`.
-    """
-    replaced = {
-        tensor: state[name]
-        for name, tensor in model.state_dict(keep_vars=True).items()
-        if name in state
-        and torch.is_tensor(tensor)
-        and (tensor.requires_grad or not isinstance(tensor, nn.Parameter))
-    }
-    originals = {tensor: tensor.data for tensor in replaced}
-    try:
-        for tensor, value in replaced.items():
-            tensor.data = value
-        yield
-    finally:
-        for tensor, original in originals.items():
-            tensor.data = original
+def _move_to_new_storage(tensor: Tensor) -> Tensor:
+    """Let a tensor be overwritten, and return data that keeps its present values."""
+    if is_dtensor(tensor):  # FSDP owns the memory of a shard.
+        return get_local(tensor).detach().clone()
+    data = tensor.data
+    tensor.data = data.clone()
+    return data

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,16 +15,21 @@ from mlscale.core.training.sharding import Sharding, find_fsdp_modules
 from mlscale.decentral.algorithms.base import Algorithm, finish_step, overrides_hook
 from mlscale.decentral.algorithms.choco import ChocoSGD
 from mlscale.decentral.algorithms.custom import CustomAlgorithm
+from mlscale.decentral.algorithms.diloco import DiLoCo
+from mlscale.decentral.algorithms.local_sgd import LocalSGD
 from mlscale.decentral.algorithms.names import OPTION_DEFAULTS
 from mlscale.decentral.algorithms.outer_sync import OuterSync
 from mlscale.decentral.algorithms.registry import find_codec, get_algorithm_name, make_algorithm
-from mlscale.decentral.algorithms.sync_options import SyncOptions
+from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS, SyncOptions
 from mlscale.decentral.compression.sharded import shard_codec
 from mlscale.decentral.exchange.flat import FlatModel, MasterWeights
 from mlscale.decentral.exchange.processes import ProcessMixer
+from mlscale.decentral.exchange.round_tally import RoundTally
 from mlscale.decentral.exchange.timed_rounds import TimedRounds
+from mlscale.decentral.user_loop.calls import RankCalls
 from mlscale.decentral.user_loop.checks import is_plain_sgd
 from mlscale.decentral.user_loop.topology import LoopTopology
+from mlscale.decentral.user_loop.writes import WriteTracker
 from mlscale.supervised.training.tensor_ops import get_version
 
 
@@ -36,6 +43,7 @@ class AlgorithmStepper:
         model: The model of this replica.
         flat: The flattened parameters of the model.
         mixer: Exchanges tensors with the other replicas.
+        calls: Learns when a step or a timed round ends.
         topology: The communication graphs.
         sharding: How FSDP has sharded the model, if it has.
         sync: The options of local and diloco for slow links.
@@ -44,6 +52,8 @@ class AlgorithmStepper:
     Attributes:
         algorithm: None until it is first needed, so that weights can be loaded first.
         rounds: The clock of timed rounds, once the algorithm is built.
+        tally: The samples and writes in a round of local or diloco, once it is built.
+        writes: Finds what the script has written since the last step, once it is built.
         is_in_step: Whether a step has begun and has not ended.
     """
 
@@ -54,6 +64,7 @@ class AlgorithmStepper:
         flat: FlatModel,
         mixer: ProcessMixer,
         *,
+        calls: RankCalls,
         topology: LoopTopology,
         sharding: Sharding | None,
         sync: SyncOptions,
@@ -64,12 +75,15 @@ class AlgorithmStepper:
         self._model = model
         self.flat = flat
         self._mixer = mixer
+        self._calls = calls
         self.topology = topology
         self.sharding = sharding
         self.sync = sync
         self._settings = settings
         self.algorithm: Algorithm | None = None
         self.rounds: TimedRounds | None = None
+        self.tally: RoundTally | None = None
+        self.writes: WriteTracker | None = None
         self.is_in_step = False
 
     def build_algorithm(self) -> Algorithm:
@@ -94,7 +108,15 @@ class AlgorithmStepper:
         if isinstance(algorithm, CustomAlgorithm):
             self._run_early_hook(algorithm, lambda: algorithm.start(seed=None))
         if isinstance(algorithm, OuterSync) and self.sync.round_seconds is not None:
-            self.rounds = TimedRounds(algorithm, self.sync.round_seconds)
+            enter_exchange = partial(self._calls.count_as_step, "the end of a timed round")
+            self.rounds = TimedRounds(algorithm, self.sync.round_seconds, enter_exchange)
+        has_rounds = self.name in OUTER_SYNC_ALGORITHMS
+        if has_rounds and isinstance(algorithm, LocalSGD | DiLoCo | OuterSync):
+            num_fragments = algorithm.num_fragments if isinstance(algorithm, OuterSync) else 1
+            self.tally = algorithm.round_tally = RoundTally(
+                self.flat, self._mixer, num_fragments if self._algorithm_class is DiLoCo else 0
+            )
+        self.writes = WriteTracker(self.flat, algorithm)
         self.algorithm = algorithm
         return algorithm
 
@@ -106,18 +128,13 @@ class AlgorithmStepper:
                 "call fully_shard first, then create the optimizer and Gossip(...)",
             )
 
-    def begin_step(self, announce: Callable[[], None] | None = None) -> Algorithm:
-        """Begin a step unless one is in progress, and return the algorithm.
-
-        Args:
-            announce: Called before the first exchange of a new step.
-        """
-        if announce is not None and not self.is_in_step:
-            announce()
+    def begin_step(self) -> Algorithm:
+        """Begin a step unless one is in progress, and return the algorithm."""
         algorithm = self.algorithm or self.build_algorithm()
         if not self.is_in_step:
             self.topology.advance(algorithm.step)
             self._read_model()
+            self._follow_writes()
             self._run_early_hook(algorithm, algorithm.before_forward)
             self.is_in_step = True
         return algorithm
@@ -127,7 +144,7 @@ class AlgorithmStepper:
         optimizer: torch.optim.Optimizer,
         step: Callable[[], object],
         max_grad_norm: float | None,
-        samples: float,
+        samples: float | None,
     ) -> None:
         """Run the algorithm's hooks around an optimizer step, and mix the parameters.
 
@@ -135,7 +152,7 @@ class AlgorithmStepper:
             optimizer: Supplies the learning rate.
             step: Steps the optimizer.
             max_grad_norm: Clipping threshold of the gradient.
-            samples: The number of examples in the step.
+            samples: The number of examples in the step, if the script has given it.
         """
         self.begin_step()
         averages_gradients = self._algorithm_class.averages_gradients
@@ -163,29 +180,43 @@ class AlgorithmStepper:
     def before_optimizer_step(self) -> None:
         """Let the algorithm change the parameters that the optimizer is about to update."""
         algorithm = self.begin_step()
+        self.flat.restore_views()  # The forward pass may have moved them.
         if overrides_hook(type(algorithm), "before_step"):
             algorithm.before_step()
             self._master.sync_to_model()
             self.flat.write_parameters()
 
-    def after_optimizer_step(self, optimizer: torch.optim.Optimizer, samples: float = 1) -> None:
+    def after_optimizer_step(
+        self, optimizer: torch.optim.Optimizer, samples: float | None = None
+    ) -> None:
         """Mix the updated parameters, and end the step."""
         algorithm = self.begin_step()
         self._read_model()
         self.topology.measure_dispersion(algorithm.step)
+        if self.tally is not None and self.rounds is None:
+            self.tally.add_step(samples)
         finish_step(algorithm, self._get_lr(optimizer))
         if self.rounds is not None:
-            self.rounds.after_step(samples)
-        self._end_step()
+            self.rounds.after_step(1 if samples is None else samples)
+        self.end_step()
 
     def flush(self) -> None:
-        """Take part in the remaining timed rounds, and apply the updates that are in flight."""
+        """Complete the remaining timed rounds and exchanges. A written tensor keeps its values."""
+        if not self.sync.overlap and self.sync.round_seconds is None:
+            if self.algorithm is not None:
+                self.algorithm.wait()
+            return
         algorithm = self.begin_step()
+        is_written_K = [] if self.writes is None else self.writes.find_written(self.flat.x).tolist()
+        views = itertools.compress(self.flat.layout.views(algorithm.x), is_written_K)
+        written = [(view, view.clone()) for view in views]
         if self.rounds is not None:
             self.rounds.finish()
         if isinstance(algorithm, OuterSync):
             algorithm.flush()
-        self._end_step()
+        for view, values in written:
+            view.copy_(values)
+        self.end_step()
 
     def _run_early_hook(self, algorithm: Algorithm, hook: Callable[[], None]) -> None:
         """Call code before the forward pass, where a custom algorithm may change parameters."""
@@ -203,9 +234,22 @@ class AlgorithmStepper:
         self.flat.read_parameters()
         self._master.sync_from_model()
 
-    def _end_step(self) -> None:
+    def _follow_writes(self) -> None:
+        """Keep the algorithm from undoing what the script has written since the last step."""
+        if self.writes is None:
+            return
+        self.writes.shift_state()
+        if self.tally is not None and self.tally.tracks_writes:
+            self.tally.add_writes(self.writes.find_written(self.flat.x))
+
+    def end_step(self) -> None:
+        """Give the model the algorithm's parameters."""
         self._master.sync_to_model()
         self.flat.write_parameters()
+        if self.algorithm is not None and self.writes is not None:
+            self.writes.end_step()
+            self._calls.num_steps = self.algorithm.step
+        self._calls.leave_step()
         self.is_in_step = False
 
     def _get_lr(self, optimizer: torch.optim.Optimizer) -> float:

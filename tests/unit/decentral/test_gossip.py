@@ -312,6 +312,37 @@ def test_gossip_supports_sparse_gradients_only_if_algorithm_leaves_them_unchange
             assert catch_user_error(gossip.step)[0].startswith("the gradient of weight is sparse")
 
 
+@pytest.mark.parametrize("kind", [Gossip, OverlappedGossip])
+def test_step_rejects_samples_that_would_be_ignored(kind) -> None:
+    model = make_model()
+    with pytest.raises(UserError, match="samples would be ignored, because atc"):
+        kind(model, make_sgd(model)).step(samples=8)
+
+
+def test_step_rejects_samples_after_first_round_without_them() -> None:
+    model = make_model()
+    gossip = Gossip(model, make_sgd(model), algorithm="local", inner_steps=1)
+    gossip.step()
+    with pytest.raises(UserError, match="first round"):
+        gossip.step(samples=8)
+
+
+@pytest.mark.parametrize(
+    "wrap", [Gossip, partial(Gossip, algorithm="awc"), partial(OverlappedGossip, bucket_bytes=1)]
+)
+def test_gossip_trains_parameters_that_forward_pass_moves(wrap) -> None:
+    def repack(module, _inputs):  # as cuDNN's flatten_parameters does
+        with torch.no_grad():
+            module.weight.set_(module.weight.clone())
+
+    plain, model = make_model(), make_model()
+    model.a.register_forward_pre_hook(repack)
+    optimizer, gossip = make_sgd(plain), wrap(model, make_sgd(model))
+    expected = train(plain, optimizer, optimizer.step)
+    assert states_equal(train(model, gossip.optimizer, gossip.step), expected)
+    assert states_equal(gossip.mean_state(), expected)
+
+
 def test_gossip_rejects_unknown_graph_and_algorithm() -> None:
     model = make_model()
     assert catch_user_error(lambda: Gossip(model, make_sgd(model), graph="rng"))[1].startswith(

@@ -6,8 +6,8 @@ import pickle
 import torch
 from torch import nn
 
-from mlscale.decentral.integrations import recent_inputs
-from mlscale.decentral.integrations.recent_inputs import MAX_CALLS, RecentInputs
+from mlscale.decentral.user_loop import recent_inputs
+from mlscale.decentral.user_loop.recent_inputs import MAX_CALLS, RecentInputs
 
 
 class Model(nn.Module):

@@ -1,6 +1,6 @@
 """A model's latest training inputs, from which the mean model gets its batch norm statistics.
 
-A framework owns the data loader, and iterating over it again would disturb its order and workers.
+The script owns the data loader, and iterating over it again would disturb its order and workers.
 """
 
 from __future__ import annotations
@@ -8,10 +8,12 @@ from __future__ import annotations
 import weakref
 from collections import deque
 from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from mlscale.core.trees import list_tensors, map_tensors
 
@@ -52,10 +54,7 @@ class RecentInputs:
         self._calls: deque[_Call] = deque(maxlen=MAX_CALLS)
         self._is_expired = False
         parts = [part for part in _list_parts(model) if set(norms) & set(part.modules())]
-        self._hooks = {
-            module: module.register_forward_pre_hook(_record, with_kwargs=True, prepend=True)
-            for module in (model, *parts)
-        }
+        self._hooks = {module: _register_hook(module) for module in (model, *parts)}
         for module in self._hooks:
             _RECORDERS[module] = weakref.ref(self)
 
@@ -89,6 +88,17 @@ class RecentInputs:
             with torch.autocast(self._device_type, dtype, enabled=dtype is not None):
                 call.module(*args, **kwargs)
 
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """Remove the hooks inside the block, where the model may be scripted or pickled."""
+        for hook in self._hooks.values():
+            hook.remove()
+        modules, self._hooks = list(self._hooks), {}
+        try:
+            yield
+        finally:
+            self._hooks = {module: _register_hook(module) for module in modules}
+
     def expire(self) -> None:
         """Drop the recorded inputs when the next ones arrive."""
         self._is_expired = True
@@ -99,10 +109,14 @@ class RecentInputs:
         self._is_expired = False
 
     def release(self) -> None:
-        """Remove the hooks, and drop the recorded inputs."""
+        """Remove the hooks."""
         for hook in self._hooks.values():
             hook.remove()
-        self.clear()
+        self._hooks = {}
+
+
+def _register_hook(module: nn.Module) -> RemovableHandle:
+    return module.register_forward_pre_hook(_record, with_kwargs=True, prepend=True)
 
 
 def _list_parts(module: nn.Module) -> Iterator[nn.Module]:
