@@ -14,6 +14,7 @@ from export_outputs import FORMATS, assert_kept_or_named, assert_within_reported
 from gguf_sources import CORPUS, make_backend, make_model, save_tokenizer
 from matrix import nightly, pairwise
 from onnx_cases import save_bert
+from safetensors.torch import load_file
 
 import mlscale
 from mlscale.quant import load_quantized
@@ -114,6 +115,15 @@ def test_value_head(export_format):
     # This is how TRL's AutoModelForCausalLMWithValueHead saves. TRL 1.21 no longer has the class.
     head = torch.nn.Linear(64, 1).state_dict(prefix="v_head.summary.")
     check_export(save_language_model("ckpt", head), export_format, dict(head))
+
+
+def test_value_head_survives_quantizing_export_again():
+    head = torch.nn.Linear(64, 1).state_dict(prefix="v_head.summary.")
+    save_language_model("ckpt", head)
+    for source, out in (("ckpt", "first"), ("first", "second")):
+        mlscale.run("quant.quantize", ckpt=source, out=out, num_eval_sequences=0, quiet=True)
+    (file,) = Path("second/model/unused_tensors").glob("*.safetensors")
+    torch.testing.assert_close(load_file(file), dict(head), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(

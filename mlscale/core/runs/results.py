@@ -142,7 +142,12 @@ def metrics_to_json(metrics: Mapping[str, Metric]) -> dict[str, Any]:
 
 def _metric_to_json(metric: Metric) -> dict[str, Any]:
     interval = list(metric.ci95) if metric.ci95 else None
-    document = {"value": metric.value, "ci95": interval, "n": metric.n, "unit": metric.unit}
+    document: dict[str, Any] = {
+        "value": metric.value,
+        "ci95": interval,
+        "n": metric.n,
+        "unit": metric.unit,
+    }
     if metric.failed_seeds:
         document["failed_seeds"] = metric.failed_seeds
     if metric.missing:

@@ -12,6 +12,8 @@ from torch import Tensor, nn
 from mlscale.quant.loading.sentence_model import SentenceModel
 from mlscale.quant.loading.vision.libraries import VisionArchitecture
 
+UNUSED_TENSORS_SUBDIR = "unused_tensors"
+"""In an export, holds the tensors that the model does not load."""
 VOCAB_SIZE_KEYS = ("vocab_size", "n_vocab", "vocabulary_size")
 EMBEDDING_WEIGHT_SUFFIXES = (
     "embed_tokens.weight",

@@ -19,7 +19,12 @@ from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.block_scaled import dequantize_block_scaled
 from mlscale.quant.loading.build import ModelBuildResult, build_model
-from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, RawWeights
+from mlscale.quant.loading.checkpoint import (
+    UNUSED_TENSORS_SUBDIR,
+    Checkpoint,
+    ModelIdentification,
+    RawWeights,
+)
 from mlscale.quant.loading.checks import (
     PartitionedTensors,
     check_finite,
@@ -268,10 +273,15 @@ def _select_unused_tensors(
     # Quantization changes the model's weights in place, and so any tensor that is tied to one.
     _, tied = deduplicate_tied_weights(tensors.weights)
     shared = {*tied, *tied.values()}
-    return {
+    unused = {
         name: available[name].clone() if name in shared else available[name]
         for name in (*built.unused_tensors, *others)
     }
+    # The checkpoint may itself be an export.
+    folder = contents.path if contents.path.is_dir() else contents.path.parent
+    for file in sorted((folder / UNUSED_TENSORS_SUBDIR).glob("*.safetensors")):
+        unused |= read_safetensors(file)
+    return unused
 
 
 def drop_tied_weights(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:

@@ -16,13 +16,14 @@ from mlscale.core.runs.files import find_listed_files, list_outputs
 from mlscale.core.runs.overwriting import back_up_kept_files
 from mlscale.core.runs.run import Run
 from mlscale.core.system.files import link_or_copy, rename_path, translate_write_errors
+from mlscale.quant.loading.checkpoint import UNUSED_TENSORS_SUBDIR
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
 
 EXPORT_STAGING_DIR = ".unverified"
 """Holds an export until it has passed verification."""
 PREVIOUS_MODEL_DIR = ".previous"
 """Holds the earlier model between two renames, if the system cannot exchange two directories."""
-UNUSED_TENSORS_DIR = f"{MODEL_SUBDIR}/unused_tensors"
+UNUSED_TENSORS_DIR = f"{MODEL_SUBDIR}/{UNUSED_TENSORS_SUBDIR}"
 """Holds the tensors that the model does not load. vLLM reportedly rejects them among its own."""
 # Arguments of Linux's `renameat2`.
 AT_FDCWD = -100
