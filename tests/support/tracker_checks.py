@@ -62,6 +62,7 @@ def check_wandb(curve: list[tuple[int, float]], result: dict[str, Any], run_id: 
     assert {record.run.run_id for record in records if record.HasField("run")} == {run_id}
     rows = [to_values(record.history.item) for record in records if record.HasField("history")]
     assert [(row["step"], row["coverage"]) for row in rows] == curve
+    assert not any(record.HasField("stats") for record in records)
     summary = to_values(item for record in records for item in record.summary.update)
     assert summary["final/coverage"] == result["metrics"]["coverage"]["value"]
     config = to_values(item for record in records for item in record.config.update)
@@ -96,6 +97,34 @@ def check_preset_mlflow_run() -> None:
     assert (len(runs), losses) == (2, {None: 0.0, parent: 1.0})
 
 
+def check_restart() -> None:
+    """The steps after a restart go to a second run."""
+    from mlscale.core.config.base import SeededConfig
+    from mlscale.core.runs.opening import open_run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.trackers.tracking import TrackerListener
+
+    os.environ |= {"MLFLOW_EXPERIMENT_NAME": "restart", "WANDB_RUN_ID": "chosen"}
+    run = open_run("test", SeededConfig(), out=Path("restarted"))
+    run.listeners += (listeners := [TrackerListener(name, run) for name in ("wandb", "mlflow")])
+    for step in (1, 2):
+        run.log({"step": step, "loss": 9.0})
+    run.has_restarted = True
+    run.rewind(0)
+    run.log({"step": 1, "loss": 1.0})
+    run.finish(Result(study="test"))
+    for listener in listeners:
+        listener.finish()
+    client = importlib.import_module("mlflow").MlflowClient()
+    newest, _ = client.search_runs([client.get_experiment_by_name("restart").experiment_id])
+    history = client.get_metric_history(newest.info.run_id, "loss")
+    assert [(metric.step, metric.value) for metric in history] == [(1, 1.0)]
+    (file,) = Path("restarted/wandb").glob("offline-run-*-chosen-restart/*.wandb")
+    records = read_wandb_records(file)
+    rows = [to_values(record.history.item) for record in records if record.HasField("history")]
+    assert [row["loss"] for row in rows] == [1.0]
+
+
 def check_tensorboard(curve: list[tuple[int, float]]) -> None:
     module = importlib.import_module("tensorboard.backend.event_processing.event_accumulator")
     events = module.EventAccumulator("run/tensorboard", size_guidance={"scalars": 0}).Reload()
@@ -121,6 +150,7 @@ def main() -> None:
     check_wandb(curve, result, json.loads(Path("run/.trackers/wandb.json").read_text())["id"])
     check_mlflow(curve, result)
     check_tensorboard(curve)
+    check_restart()
     check_preset_mlflow_run()
 
     os.environ["MLFLOW_TRACKING_URI"] = "invalid://store"

@@ -64,6 +64,7 @@ class Run:
         directory: Keeps track of the files in `path`, if there is one.
         earlier_config: The stored settings that a resumed run had before, or nothing.
         is_overwriting: Whether the user has asked to replace an earlier run.
+        has_restarted: Whether training has discarded its steps and begun again with other settings.
         is_path_typed: Whether `path` is as the user gave it, rather than made absolute.
         earlier_rules: The changed rules that a resumed run may have begun under.
     """
@@ -92,6 +93,7 @@ class Run:
         self.directory = None if path is None else RunDirectory(path)
         self.earlier_config: Mapping[str, Any] = {}
         self.is_overwriting = False
+        self.has_restarted = False
         self.is_path_typed = False
         self._previous_elapsed_s = 0.0
         self.device = "cpu"

@@ -20,11 +20,14 @@ class RunInfo(NamedTuple):
         path: The absolute path of the run directory.
         study: The command, e.g. "qd.run".
         config: The resolved configuration, as JSON values.
+        suffix: Distinguishes the tracker run of restarted training from that of the discarded
+            steps, which a server cannot delete.
     """
 
     path: str
     study: str
     config: dict[str, Any]
+    suffix: str = ""
 
 
 class Point(NamedTuple):

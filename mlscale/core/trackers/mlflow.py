@@ -63,10 +63,10 @@ class MlflowTracker:
 
         If the run of `MLFLOW_RUN_ID` is already in use, the new run becomes its child.
         """
-        state_file = Path(info.path, TRACKER_STATE_DIR, "mlflow.json")
+        state_file = Path(info.path, TRACKER_STATE_DIR, f"mlflow{info.suffix}.json")
         tags = {COMMAND_TAG: info.study, "mlscale_run_dir": info.path}
         run = self._get_active_run(read_state(state_file).get("id"))
-        name = Path(info.path).name
+        name = Path(info.path).name + info.suffix
         if run is None and (preset := self._get_active_run(os.environ.get("MLFLOW_RUN_ID"))):
             if COMMAND_TAG in preset.data.tags or preset.data.metrics:
                 tags["mlflow.parentRunId"] = preset.info.run_id

@@ -96,7 +96,8 @@ class TrackerListener:
         run = self._run
         if self._tracker is None:
             assert run.path is not None  # noqa: S101
-            info = RunInfo(str(run.path.resolve()), run.study, to_dict(run.config))
+            suffix = "-restart" if run.has_restarted else ""
+            info = RunInfo(str(run.path.resolve()), run.study, to_dict(run.config), suffix)
             self._tracker = TRACKER_FACTORIES[self._name](info)
         positions = range(self._num_sent, len(records))
         self._tracker.log([self._to_point(position, records[position]) for position in positions])

@@ -31,9 +31,11 @@ class WandbTracker:
         import wandb
 
         run_path = Path(info.path)
-        state_file = run_path / TRACKER_STATE_DIR / "wandb.json"
+        state_file = run_path / TRACKER_STATE_DIR / f"wandb{info.suffix}.json"
         state = read_state(state_file)
-        run_id = state.get("id") or os.environ.get("WANDB_RUN_ID") or secrets.token_hex(6)
+        new_id = (os.environ.get("WANDB_RUN_ID") or secrets.token_hex(6)) + info.suffix
+        run_id = state.get("id") or new_id
+        name = (os.environ.get("WANDB_NAME") or run_path.name) + info.suffix
         project = state.get("project") or os.environ.get("WANDB_PROJECT")
         write_state(state_file, {**state, "id": run_id})
         self._run: Any = wandb.init(
@@ -41,13 +43,14 @@ class WandbTracker:
             resume="allow",
             project=project or wandb.setup().settings.project or DEFAULT_PROJECT,
             entity=state.get("entity") or None,
-            name=None if "project" in state else os.environ.get("WANDB_NAME") or run_path.name,
+            name=None if "project" in state else name,
             job_type=os.environ.get("WANDB_JOB_TYPE") or info.study,
             dir=os.environ.get("WANDB_DIR") or run_path,
-            settings=wandb.Settings(console="off", silent=True),
+            # The client would measure its own process, and not those that train.
+            settings=wandb.Settings(console="off", silent=True, x_disable_stats=True),
         )
         if not self._run.name:  # Only a server remembers the name of a resumed run.
-            self._run.name = os.environ.get("WANDB_NAME") or run_path.name
+            self._run.name = name
         write_state(
             state_file, {"id": run_id, "project": self._run.project, "entity": self._run.entity}
         )

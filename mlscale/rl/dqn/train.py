@@ -70,6 +70,7 @@ def _train(config: TrainConfig, run: Run, info: EnvInfo, restart: Restart | None
     """
     if restart is not None:
         config = restart.apply(config)
+        run.has_restarted = True
         run.note(restart.format_note())
         _check_memory(config, info)
     trainer = RestartableTrainer(config, restart)

@@ -2,6 +2,7 @@
 
 import json
 import signal
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,10 +11,12 @@ from matrix import nightly
 import mlscale
 from mlscale.commands.resolution import resolve_config
 from mlscale.commands.rl import RL_TRAIN_COMMAND
+from mlscale.core.runs import opening
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.runs.metrics_log import read_records
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.stored import read_run
+from mlscale.core.trackers import tracking
 from mlscale.rl.dqn import train
 from mlscale.rl.dqn.config import TrainConfig
 from mlscale.rl.dqn.hyperparameters import ExploreConfig, LearnConfig, MbeConfig
@@ -63,6 +66,27 @@ def run_training(path, learn=None, **changes):
         return run.finish(train.run(config, run))
     finally:
         run._close_log()
+
+
+def test_restart_begins_a_tracker_run_that_resuming_continues(tmp_path, events, monkeypatch):
+    attempts = []
+
+    def start_tracker(info):
+        attempts.append((info.suffix, points := []))
+        return SimpleNamespace(log=points.extend, finish=lambda *_: None)
+
+    def open_tracked_run(*arguments, **options):
+        run = opening.open_run(*arguments, **options)
+        run.listeners.append(tracking.TrackerListener("mlflow", run))
+        return run
+
+    monkeypatch.setitem(tracking.TRACKER_FACTORIES, "mlflow", start_tracker)
+    monkeypatch.setitem(globals(), "open_run", open_tracked_run)
+    run_training(tmp_path)
+    run_training(tmp_path, steps=2 * STEPS)
+    assert [suffix for suffix, _ in attempts] == ["", "-restart", "-restart"]
+    records = read_records(tmp_path / "metrics.jsonl")
+    assert [point.step for point in attempts[-1][1]] == [record["step"] for record in records]
 
 
 def read_final_state(path):
