@@ -18,7 +18,7 @@ from mlscale.core.report.answers import (
 from mlscale.core.report.numbers import format_fixed, format_percent
 from mlscale.core.report.summary import Document
 from mlscale.tokenize.compare.results import MODEL_TITLES
-from mlscale.tokenize.evaluation.results import TokenizerRow
+from mlscale.tokenize.evaluation.results import UNK_RATE_WARNING_THRESHOLD, TokenizerRow
 from mlscale.tokenize.evaluation.unknown import has_many_unknown_tokens, list_incomplete_languages
 
 
@@ -58,9 +58,15 @@ def _describe_compression(rows: Sequence[TokenizerRow], source: Mapping[str, Any
 
 
 def _describe_unknown(rows: Sequence[TokenizerRow]) -> str:
-    """Return a clause on the tokenizers with many unknown tokens, or "" if there are none."""
-    names = [row["name"] for row in rows if has_many_unknown_tokens(row)]
-    return f", but unknown tokens distort the counts of {format_names(names)}" if names else ""
+    """Return a clause on the tokenizers that lose much of the text, or "" if there are none."""
+    unknown = [row["name"] for row in rows if has_many_unknown_tokens(row)]
+    dropping = [row["name"] for row in rows if row.get("dropped", 0) > UNK_RATE_WARNING_THRESHOLD]
+    clauses = [
+        f"{cause} distort the counts of {format_names(names)}"
+        for cause, names in (("unknown tokens", unknown), ("dropped characters", dropping))
+        if names
+    ]
+    return f", but {' and '.join(clauses)}" if clauses else ""
 
 
 def _describe_f1(document: Document) -> str:

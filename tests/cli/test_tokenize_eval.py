@@ -198,3 +198,4 @@ def test_eval_notes_characters_that_bpe_drops(capsys: Capture, directory: Path) 
     out, err = capsys.readouterr()
     assert "parity of el with english" in " ".join(out.split())
     assert "drops 230 characters of el" in err
+    assert "dropped characters distort the counts of english" in " ".join(out.split())

@@ -93,10 +93,10 @@ def read_labeled_texts(file: str, columns: ColumnSelection | None = None) -> Lab
             f"provide at least two classes with at least {NUM_FOLDS} texts each",
         )
     texts = tuple(text for text, _ in rows)
-    if len(set(texts)) < len(texts) and _find_distinct_texts(texts, label_N) is None:
-        notes += (
-            f"{path} has too few distinct texts to keep duplicates in one fold, so naive Bayes is "
-            "evaluated on texts that it was trained on",
+    if np.bincount(label_N[np.unique(_find_first_occurrences(texts))]).max() < NUM_FOLDS:
+        raise UserError(
+            f"{path} has too few distinct texts for {NUM_FOLDS}-fold cross-validation",
+            f"provide at least {NUM_FOLDS} distinct texts per class",
         )
     return LabeledTexts(
         name=path.stem,
@@ -190,12 +190,10 @@ def cross_validate_naive_bayes(
 
 
 def assign_folds(dataset: LabeledTexts, seed: int) -> NDArray[np.int64]:
-    """Return each text's (N,) stratified fold. Duplicates share a fold, if enough texts differ."""
+    """Return each text's (N,) stratified fold. Duplicates share a fold."""
     from sklearn.model_selection import StratifiedKFold
 
-    first_N = _find_distinct_texts(dataset.texts, dataset.label_N)
-    if first_N is None:
-        first_N = np.arange(len(dataset.texts))
+    first_N = _find_first_occurrences(dataset.texts)
     distinct = np.unique(first_N)
     fold_N = np.zeros(len(first_N), np.int64)
     splitter = StratifiedKFold(NUM_FOLDS, shuffle=True, random_state=seed)
@@ -206,13 +204,10 @@ def assign_folds(dataset: LabeledTexts, seed: int) -> NDArray[np.int64]:
     return fold_N[first_N]
 
 
-def _find_distinct_texts(
-    texts: Sequence[str], label_N: NDArray[np.int64]
-) -> NDArray[np.int64] | None:
-    """Return the (N,) index of each text's first occurrence, or None if too few texts differ."""
+def _find_first_occurrences(texts: Sequence[str]) -> NDArray[np.int64]:
+    """Return the (N,) index of each text's first occurrence."""
     first: dict[str, int] = {}
-    first_N = np.array([first.setdefault(text, index) for index, text in enumerate(texts)])
-    return first_N if np.bincount(label_N[list(first.values())]).max() >= NUM_FOLDS else None
+    return np.array([first.setdefault(text, index) for index, text in enumerate(texts)])
 
 
 def _build_token_count_matrix(tokenizer: Tokenizer, texts: Sequence[str]) -> Any:

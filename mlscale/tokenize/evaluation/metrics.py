@@ -39,6 +39,7 @@ class TokenizerMetrics:
         shannon: Shannon efficiency.
         renyi: Renyi efficiency.
         golds: Boundary counts on each gold set, by name; independent of the stream.
+        dropped: Fraction of a sample's characters that the tokenizer omits, if it was measured.
     """
 
     tokenizer: str
@@ -54,6 +55,7 @@ class TokenizerMetrics:
     shannon: float
     renyi: float
     golds: dict[str, BoundaryCounts]
+    dropped: float = 0.0
 
     @property
     def fertility(self) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, NotRequired, TypedDict
 
 from mlscale.core.report.numbers import format_significant
@@ -53,6 +54,7 @@ class TokenizerRow(TypedDict):
     redundancy: float
     streams: dict[str, dict[str, float]]
     golds: dict[str, dict[str, MetricEstimate]]
+    dropped: NotRequired[float]
     size: NotRequired[int | None]
     labeled: NotRequired[dict[str, dict[str, Any]]]
     files: NotRequired[dict[str, dict[str, int]]]
@@ -88,9 +90,12 @@ def evaluate_tokenizer(
             "unknown, so its token count does not cover the whole text"
         )
     if num_dropped := count_dropped_chars(tokenizer, text.sample):
+        num_sampled = sum(map(len, text.sample))
+        dropped = num_dropped / num_sampled
+        metrics = {stream: replace(values, dropped=dropped) for stream, values in metrics.items()}
         run.note(
             f"{tokenizer.name} has no unknown token and drops {num_dropped:,} of "
-            f"{sum(map(len, text.sample)):,} sampled characters, so its token count does not cover "
+            f"{num_sampled:,} sampled characters, so its token count does not cover "
             "the whole text"
         )
     return metrics
@@ -103,7 +108,7 @@ def build_tokenizer_row(
 ) -> TokenizerRow:
     """Build a tokenizer's result row without gold metrics; lengths are relative to `reference`."""
     first = metrics[TOKEN_STREAMS[0]]
-    return {
+    row: TokenizerRow = {
         "name": tokenizer.name,
         "path": tokenizer.path.as_posix() if tokenizer.path else "None",
         "kind": tokenizer.kind,
@@ -117,6 +122,9 @@ def build_tokenizer_row(
         },
         "golds": {},
     }
+    if first.dropped:
+        row["dropped"] = first.dropped
+    return row
 
 
 def add_boundary_metrics(

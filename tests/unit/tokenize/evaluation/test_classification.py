@@ -53,10 +53,15 @@ def test_assign_folds_keeps_duplicate_texts_together(tmp_path: Path) -> None:
 def test_read_labeled_datasets_distinguishes_files_with_one_name(tmp_path: Path) -> None:
     files = [tmp_path / "x.csv", tmp_path / "x.tsv"]
     for file in files:
-        file.write_text("text,label\n" + "a,0\nb,1\n" * 5)
+        file.write_text("text,label\n" + "".join(f"a{k},{k % 2}\n" for k in range(10)))
     datasets = read_labeled_datasets(list(map(str, files)))
     assert [dataset.name for dataset in datasets] == list(map(str, files))
-    assert "evaluated on texts that it was trained on" in datasets[0].notes[0]
+
+
+def test_read_labeled_texts_rejects_texts_that_would_be_in_every_fold(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_text("text,label\n" + "a,0\nb,1\n" * 5)
+    with pytest.raises(UserError, match="too few distinct texts"):
+        read_labeled_texts(str(tmp_path / "x.csv"))
 
 
 def make_tokenizer(*pieces: str) -> Tokenizer:
