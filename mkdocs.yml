@@ -96,6 +96,7 @@ nav:
           - docs/reference/trained_models.md
           - docs/reference/finetuning.md
           - docs/reference/data.md
+          - docs/reference/held_out.md
       - Hardware:
           - docs/reference/devices.md
           - docs/reference/multi_node.md

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from labeled_tables import make_labeled_table
 from runner import run_mlscale
 
 pytestmark = pytest.mark.slow
@@ -26,7 +27,7 @@ def test_finetune_command_evaluates_pretrained_encoder_and_baseline(tmp_path: Pa
         model,
     )
     assert process.returncode == 0, process.stderr
-    table.write_text("text,label\n" + "to read,1\nto write,0\n" * 40)
+    table.write_text(make_labeled_table({"to read": "1", "to write": "0"}, 40))
     process = run_mlscale(
         "pretrain",
         "finetune",

@@ -5,6 +5,7 @@ import random
 from pathlib import Path
 
 import pytest
+from labeled_tables import make_labeled_table
 from runner import run_mlscale
 
 pytestmark = pytest.mark.slow
@@ -22,7 +23,7 @@ def test_study_command_extends_grid_and_writes_report(tmp_path: Path) -> None:
     words, table, settings = (tmp_path / name for name in ("text.txt", "task.csv", "c.json"))
     rng, verbs = random.Random(0), ("to read", "to write", "to count", "is", "again")
     words.write_text("".join(" ".join(rng.choices(verbs, k=20)) + "\n" for _ in range(600)))
-    table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
+    table.write_text(make_labeled_table({"to read": "1", "to write": "0"}))
     settings.write_text('{"vocab_size": 150, "batch_chars": 16000, "num_validations": 2}')
     grid = (
         "--config",

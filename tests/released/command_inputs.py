@@ -7,6 +7,8 @@ import itertools
 import json
 from typing import TYPE_CHECKING, Any
 
+from labeled_tables import make_labeled_table
+
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -153,6 +155,7 @@ def choose_graph(n, epoch, dispersion):
 OWN_CLASSES_SOURCE = """\
 import pickle
 from pathlib import Path
+from labeled_tables import make_labeled_table
 
 import torch
 from torch import nn
@@ -258,7 +261,7 @@ def write_inputs(folder: Path) -> None:
     (folder / "text.txt").write_text(text * 8, encoding="utf-8")
     (folder / "texts").mkdir()
     (folder / "texts" / "all.txt").write_text(text, encoding="utf-8")
-    (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
+    (folder / "labels.csv").write_text(make_labeled_table({"a reader": "1", "a painter": "0"}))
     parts = [(verb, f"{verb}er", "N", f"{verb}|er") for verb in VERBS if not verb.endswith("e")]
     (folder / "parts.tsv").write_text("".join("\t".join(row) + "\n" for row in parts))
     rows = [

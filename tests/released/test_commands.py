@@ -116,6 +116,12 @@ def test_result_is_comparable_with_released_result(name, result_of):
         if commit in SCHEMA_1_COMMITS and (reason := CHANGED_TEST_DATA.get(name)):
             assert any(item.startswith(reason) for item in mismatches), commit
             mismatches = [item for item in mismatches if not item.startswith(reason)]
+        if (
+            "labels.csv" in BY_OUT[name].arguments
+        ):  # The released table had only two distinct texts.
+            mismatches = [
+                item for item in mismatches if not item.startswith(("data", "tasks", "test set"))
+            ]
         # A decoder without a tokenizer is evaluated on its own samples, not on random tokens.
         assert set(mismatches) <= {
             "data: 'sampled tokens' in the run, 'random tokens' in the baseline"

@@ -42,7 +42,9 @@ from mlscale.commands.config_files import read_config_file
 from mlscale.commands.registry import get_command
 from mlscale.core.config.serialization import flatten_config, from_dict, to_dict
 from mlscale.core.config.stored import fill_missing_defaults
+from mlscale.core.inputs.decisions import COPIES_QUESTION
 from mlscale.core.runs.files import find_changed_files, find_run_files
+from mlscale.core.runs.manifest import RunManifest
 from mlscale.core.runs.migration.changed_rules import ChangedRule
 from mlscale.core.runs.migration.result_keys import rename_record
 from mlscale.core.runs.migration.resuming import CONTINUABLE_STUDIES, find_earlier_rules
@@ -135,8 +137,9 @@ EDITED_FILES = {
 TEST_SCORES = {"test_loss", "accuracy", "local_accuracy", "perplexity"}
 WITHOUT_MANIFESTS = ("9b14b53", "9c5f501")
 KILLED_IN_CI = ("walk-train", "interlock-train", "qd-map-elites")
-NOT_RESUMED_AFTER_KILL = ("doctor", "encoder", "encoders-study", "game-film")
-"""The first depends on the machine, and the others need checkpoints that are not stored."""
+NOT_RESUMED_AFTER_KILL = ("doctor", "encoders-plan", "encoder", "encoders-study", "game-film")
+"""The first depends on the machine, the second starts again with a table that cannot be split, and
+the others need checkpoints that are not stored."""
 NOT_COMPARED = {
     ("9b14b53", "tuned"): "the classification head has since become that of Transformers",
     ("9b14b53", "encoder"): "most of its stored weights were zeroed to keep the archive small",
@@ -335,12 +338,20 @@ def test_listing_keeps_released_values(
             assert not differences(row, by_name[row[key]]), row[key]
 
 
+def keep_copies_of_stored_table(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a new run train on the released labels.csv, whose two texts are in every split."""
+    if "--task labels.csv" in command.arguments:
+        manifest = RunManifest(decisions={COPIES_QUESTION: False})
+        monkeypatch.setattr("mlscale.core.runs.opening._verify_manifest", lambda *_: manifest)
+
+
 @pytest.mark.parametrize(("commit", "command"), READERS)
 def test_command_reproduces_result_from_stored_run(
     commit: str, command: Command, stored: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if "--reuse-errors" in command.arguments:
         report_stored_transformers_version(stored / command.out, monkeypatch)
+    keep_copies_of_stored_table(command, monkeypatch)
     today = run(command._replace(out=f"again/{command.out}"), stored)
     before = read_result(stored / command.out)
     if "--format gguf" in command.arguments:
@@ -403,6 +414,10 @@ def assert_remedy_works(path: Path, error: mlscale.UserError, rules: list[Change
     if earlier.config.get("trust"):
         options["trust"] = True
     assert "--overwrite" in error.hint
+    if "labels.csv" in json.dumps(earlier.config):  # A new run cannot hold out its two texts.
+        with pytest.raises(mlscale.UserError, match="held-out data also contains all"):
+            mlscale.run(earlier.study, out=path.with_name("new"), **options)
+        return
     assert ("--continue-from" in error.hint) == (earlier.study in CONTINUABLE_STUDIES)
     if earlier.study not in CONTINUABLE_STUDIES:
         with pytest.raises(mlscale.UserError, match=rules[0].name):
@@ -587,8 +602,9 @@ def repeat(extract: Callable[[str], Path]) -> Callable[[Command], Path]:
 
 @pytest.mark.parametrize(("commit", "command"), BASELINES)
 def test_stored_run_is_a_baseline_for_its_command_unless_its_test_set_has_changed(
-    commit: str, command: Command, stored: Path, repeat: Callable[[Command], Path]
+    commit: str, command: Command, stored: Path, repeat: Callable[[Command], Path], monkeypatch
 ) -> None:
+    keep_copies_of_stored_table(command, monkeypatch)
     baseline = read_result(stored / command.out)
     check = ["runs", "check", str(repeat(command)), "--baseline", command.out, "--json"]
     # Defaults have changed, so a gate may fail. Exit code 2 means that the runs are not comparable.

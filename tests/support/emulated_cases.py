@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from custom_tasks import task_reference
 from emulated_runs import Case
+from labeled_tables import make_labeled_table
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -414,7 +415,7 @@ def write_inputs(folder: Path) -> None:
     (folder / "text.txt").write_text(text * 4)
     (folder / "texts").mkdir()
     (folder / "texts" / "all.txt").write_text(text)
-    (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
+    (folder / "labels.csv").write_text(make_labeled_table({"a reader": "1", "a painter": "0"}))
     (folder / "sphere.py").write_text(SPHERE_TASK)
     for name, settings in CONFIGS.items():
         (folder / f"{name}.json").write_text(json.dumps(settings))

@@ -25,6 +25,7 @@ from mlscale.core.inputs.recorder import get_active_recorder
 from mlscale.core.system.environment import override_environment
 
 MANIFEST_ENV_VAR = "_MLSCALE_DECISIONS"
+COPIES_QUESTION = "whether copies of held-out examples are left out of training"
 _is_guessing = ContextVar("is_guessing", default=False)
 
 

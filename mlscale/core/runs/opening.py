@@ -34,6 +34,7 @@ from mlscale.core.runs.manifest import RunManifest, read_manifest, verify_inputs
 from mlscale.core.runs.metrics_log import RUN_LOCK_FILE, check_not_active
 from mlscale.core.runs.migration.continued_runs import migrate_source_inputs
 from mlscale.core.runs.migration.resuming import EarlierRules
+from mlscale.core.runs.migration.trained_copies import keep_trained_copies
 from mlscale.core.runs.output_names import list_output_patterns, matches_any
 from mlscale.core.runs.overwriting import (
     MOVING_RUN_DIR,
@@ -290,6 +291,7 @@ def _verify_manifest(run: Run, path: Path, policy: RunPolicy | None) -> RunManif
     else:
         for name in verify_inputs(path, manifest, allow_missing=policy.copies_inputs):
             run.note(f"{name} no longer exists, so it is not compared with the copy in the run")
+    manifest = keep_trained_copies(run.study, run.config, manifest)
     run.earlier_rules = EarlierRules(run.study, path)
     return dataclasses.replace(manifest, earlier_rules=run.earlier_rules.names)
 

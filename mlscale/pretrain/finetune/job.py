@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from mlscale.core.config.serialization import from_dict
-from mlscale.core.data.labeled.base import Example, LabeledDataset
+from mlscale.core.data.labeled.base import Example, LabeledDataset, remove_held_out_copies
 from mlscale.core.data.labeled.columns import ColumnSelection, get_text_columns
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
 from mlscale.core.data.labeled.stratify import sample_stratified, stratify_dataset
@@ -129,6 +129,7 @@ def load_configured_task(
     task = load_labeled_dataset(config.task, config.data, columns, kind=config.kind)
     if config.stratify:
         task = stratify_dataset(task)
+    task = remove_held_out_copies(task)
     if not task.dev or not task.test:
         raise UserError(
             f"{task.source.origin} has too few distinct texts per label for training, "

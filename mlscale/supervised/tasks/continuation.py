@@ -7,10 +7,8 @@ run, its source. See `mlscale.core.runs.source_run`.
 
 from __future__ import annotations
 
-import filecmp
-import re
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,16 +18,14 @@ from torch import Tensor
 from mlscale.core.config.fields import format_flag
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.config.stored import fill_missing_defaults
-from mlscale.core.data.hub import parse_dataset_spec
-from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.errors import UserError
-from mlscale.core.inputs.decisions import decide
+from mlscale.core.inputs.decisions import COPIES_QUESTION, decide
 from mlscale.core.inputs.file_filter import pause_file_tracking
 from mlscale.core.inputs.fingerprints import compute_fingerprint
 from mlscale.core.inputs.recorder import track_digest
 from mlscale.core.runs.checkpoints import CHECKPOINT_STATE_FILE, CHECKPOINT_TENSORS_FILE
 from mlscale.core.runs.files import RunPolicy, has_saved_progress
-from mlscale.core.runs.manifest import read_manifest
+from mlscale.core.runs.manifest import RunManifest, read_manifest
 from mlscale.core.runs.migration.resuming import find_earlier_rules
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.run import Run
@@ -43,6 +39,11 @@ MODEL_SETTINGS = ("task", "model", "revision", "subfolder", "lora_rank", "seed")
 """Settings that determine the weights that a checkpoint omits, and the names of the others."""
 SPLIT_SETTINGS = ("seq_len", "max_train_samples")
 """Settings that can move the boundary between the training and test examples of `--model`."""
+DATA_SETTINGS = (
+    *("data", "test_data", "objective", "text_column", "label_column"),
+    *("train_on", "chat_template", "template_date", "seq_len", "encoding"),
+)
+"""Settings that select the examples of `--model`, or that are valid only for some kinds of data."""
 TOKEN_ROWS_NAME = "trainable_tokens"  # noqa: S105
 """Occurs in the names of the embedding rows that an adapter trains, which depend on the data."""
 RESTART_HINT = "omit --continue-from to train from the start"
@@ -127,50 +128,32 @@ def _compare_with_source(config: TaskOptions, task: TrainingTask, directory: Pat
         is_fixed = settings["data_dir"] is None or not config.task.startswith("text-")
         has_same_directory = source.config.get("data_dir") == settings["data_dir"]
         return (is_fixed and has_same_directory) or _has_same_examples(source, task)
-    if config.test_data is not None and not _may_contain(source.config["data"], config.test_data):
+    if config.model is None:
+        return _has_same_examples(source, task)
+    manifest = read_manifest(directory) or RunManifest()
+    tested = source.result.get("test_set", {}).get("digest")
+    if tested == task.test_digest and manifest.decisions.get(COPIES_QUESTION):
         return True
-    if config.model is not None and (
-        any(source.config.get(name) != settings.get(name) for name in SPLIT_SETTINGS)
+    if config.test_data is not None and not _may_have_read_test_data(source, manifest, config):
+        return True
+    if (
+        tested not in (None, task.test_digest)
+        or any(source.config.get(name) != settings.get(name) for name in SPLIT_SETTINGS)
         or any(rule.changes_test_set for rule in find_earlier_rules(source.study, directory))
     ):
         return False
     return _has_same_examples(source, task)
 
 
-def _may_contain(data: str | None, test_data: str) -> bool:
-    """Return whether a run that read all of `data` may have read `test_data`."""
-    if data is None:
+def _may_have_read_test_data(source: StoredRun, manifest: RunManifest, config: TaskOptions) -> bool:
+    from mlscale.supervised.tasks.pretrained.shared_examples import may_share_examples
+
+    settings = fill_missing_defaults(type(config), source.config)
+    try:
+        trained = replace(config, **{name: settings[name] for name in DATA_SETTINGS})
+        return may_share_examples(trained, {entry.digest for entry in manifest.inputs}, config)
+    except UserError:  # e.g. its data has moved
         return True
-    if Path(test_data).exists():
-        root = Path(data)
-        if not root.exists():
-            return not data.startswith(HUB_PREFIX)  # a pattern, or data that has moved
-        return _share_a_file(root, Path(test_data))
-    if Path(data).exists():
-        return False
-    trained, tested = (
-        parse_dataset_spec(HUB_PREFIX + spec.removeprefix(HUB_PREFIX)) for spec in (data, test_data)
-    )
-    trained_splits, tested_splits = (
-        set(re.findall(r"[A-Za-z_]\w*", spec.split or "train")) for spec in (trained, tested)
-    )  # e.g. in "train[:90%]+validation"
-    return trained.repository == tested.repository and not trained_splits.isdisjoint(tested_splits)
-
-
-def _share_a_file(first: Path, second: Path) -> bool:
-    """Return whether two files or directories have a file in common, or a copy of one."""
-    files_by_size = defaultdict(list)
-    for file in _list_files(first):
-        files_by_size[file.stat().st_size].append(file)
-    return any(
-        filecmp.cmp(file, other, shallow=False)
-        for file in _list_files(second)
-        for other in files_by_size[file.stat().st_size]
-    )
-
-
-def _list_files(path: Path) -> list[Path]:
-    return [path] if path.is_file() else [file for file in path.rglob("[!.]*") if file.is_file()]
 
 
 def _has_same_examples(source: StoredRun, task: TrainingTask) -> bool:

@@ -5,6 +5,7 @@ import json
 
 import pytest
 from inline_engine import InlineEngine
+from labeled_tables import make_labeled_table
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
 from transformers import AutoTokenizer, RobertaConfig, RobertaForMaskedLM
 
@@ -69,7 +70,7 @@ def test_finetune_exports_training_tokenization(origin, tmp_path, monkeypatch):
     settings = {"mlscale_boundary": "marker"} if origin == "legacy_model" else {}
     oracle, auto_ids = save_model(tmp_path / "source", **settings)
     expected = oracle.encode(TEXT).ids if origin == "new" else auto_ids
-    (tmp_path / "task.csv").write_text("text,label\n" + "12 days,1\nnever,0\n" * 20)
+    (tmp_path / "task.csv").write_text(make_labeled_table({"12 days": "1", "never": "0"}))
     config = FinetuneConfig(
         ckpt=tmp_path / "source", task=str(tmp_path / "task.csv"), epochs=1, seeds=1, device="cpu"
     )

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from mlscale.core.data.copies import leaves_out_copies, select_without_copies
 from mlscale.core.data.holdout import (
     MIN_DISTINCT_INPUTS,
     SplitAssignment,
@@ -18,6 +19,7 @@ from mlscale.core.data.labeled.tags import are_span_tags, convert_to_iob2
 from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.splits import DatasetFiles, SplitName
 from mlscale.core.errors import UserError
+from mlscale.core.report.numbers import format_count
 from mlscale.core.seeding import make_rng
 
 TaskType = Literal["classes", "number", "tags", "labels"]
@@ -58,6 +60,11 @@ class Example:
 def hash_labeled_texts(examples: Iterable[Example]) -> str:
     """Compute the SHA-256 of the texts and labels of examples, in any order."""
     return hash_texts(sorted(f"{item.label}\t{item.text}\t{item.pair or ''}" for item in examples))
+
+
+def hash_in_order(examples: Iterable[Example]) -> str:
+    """Compute the SHA-256 of the texts and labels of examples, in their order."""
+    return hash_texts(f"{item.label}\t{item.text}\t{item.pair or ''}" for item in examples)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -195,9 +202,7 @@ def make_labeled_dataset(
         origin=origin,
         version=version,
         license=license_name,
-        sha256=hash_texts(
-            f"{example.label}\t{example.text}\t{example.pair or ''}" for example in everything
-        ),
+        sha256=hash_in_order(everything),
         hashed="one line per example: label, text and second text, separated by tabs",
     )
     return LabeledDataset(
@@ -214,7 +219,7 @@ def make_labeled_dataset(
         ),
         class_order=tuple(classes),
         reader_notes=notes,
-        split_notes=(*split_notes, *note_leakage(train, (*dev, *test))),
+        split_notes=(*split_notes, *_note_leakage(train, (*dev, *test))),
         source_splits=splits,
     )
 
@@ -259,18 +264,19 @@ def _list_positions(examples: Sequence[Example]) -> list[float]:
         if example.group:
             documents[example.group].append(example)
     by_group = {
-        group: compute_position(" ".join(map(_join_texts, parts)))
+        group: compute_position(" ".join(map(join_texts, parts)))
         for group, parts in documents.items()
     }
     if len(set(by_group.values())) < MIN_DISTINCT_INPUTS:
         by_group = {}
     return [
-        by_group[item.group] if item.group in by_group else compute_position(_join_texts(item))
+        by_group[item.group] if item.group in by_group else compute_position(join_texts(item))
         for item in examples
     ]
 
 
-def _join_texts(example: Example) -> str:
+def join_texts(example: Example) -> str:
+    """Return the input of an example as one text."""
     return f"{example.text} \0 {example.pair or ''}"
 
 
@@ -303,7 +309,44 @@ def get_split_keys(examples: Sequence[Example]) -> list[str]:
     )
 
 
-def note_leakage(train: Sequence[Example], held_out: Sequence[Example]) -> tuple[str, ...]:
+def remove_copies(
+    train: Sequence[Example], held_out: Iterable[Example], kind: TaskType
+) -> tuple[tuple[Example, ...], list[str]]:
+    """Return the training examples whose input is not held out. See `select_without_copies`."""
+    kept, notes = select_without_copies(
+        [compute_position(join_texts(example)) for example in train],
+        (compute_position(join_texts(example)) for example in held_out),
+        [_split_label(example.label, kind) for example in train],
+    )
+    return tuple(train[index] for index in kept), notes
+
+
+def remove_held_out_copies(dataset: LabeledDataset) -> LabeledDataset:
+    """Return the dataset without the training examples that are also held out.
+
+    Raises:
+        UserError: No training example remains, or none of a class.
+    """
+    dev, test = dataset.dev, dataset.test
+    train, notes = remove_copies(dataset.train, (*dev, *test), dataset.kind)
+    # A validation split that was taken from the training examples has its share of the copies.
+    if not get_given_splits(dataset.source_splits)[1] and leaves_out_copies():
+        tested = {compute_position(join_texts(example)) for example in test}
+        dev = tuple(item for item in dev if compute_position(join_texts(item)) not in tested)
+        if num_copies := len(dataset.dev) - len(dev):
+            amount = format_count(num_copies, "validation example")
+            notes.append(f"left out {amount} that the test data also contains")
+    replaced = _note_leakage(dataset.train, (*dataset.dev, *test))
+    return replace(
+        dataset,
+        train=train,
+        dev=dev,
+        source=replace(dataset.source, sha256=hash_in_order((*train, *dev, *test))),
+        split_notes=(*(note for note in dataset.split_notes if note not in replaced), *notes),
+    )
+
+
+def _note_leakage(train: Sequence[Example], held_out: Sequence[Example]) -> tuple[str, ...]:
     """Return a note if held-out examples also occur in the training split."""
     held_out_texts = {example.text for example in held_out}
     train_texts = {(item.text, item.pair) for item in train if item.text in held_out_texts}

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mlscale.core.data.copies import quote_classes
 from mlscale.core.data.holdout import SplitKeys
 from mlscale.core.data.source import DataSource, hash_texts
-from mlscale.core.errors import UserError, format_truncated_list
+from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
     import numpy as np
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
 
 SPLIT_BY_CONTENT = "by the hash of each input"
 """The `test_selection` of an automatic split."""
-MAX_LISTED_CLASSES = 5
 
 
 class PretrainedTask(NamedTuple):
@@ -80,12 +80,8 @@ def check_test_classes(
         return []
     if unseen == tested:
         raise UserError(
-            f"no test label occurs in the training data: the test data has {_quote(unseen)}, and "
-            f"the training data has {_quote(known)}",
+            f"no test label occurs in the training data: the test data has "
+            f"{quote_classes(unseen)}, and the training data has {quote_classes(known)}",
             "use the same class names in both" + (f", or {alternative}" if alternative else ""),
         )
-    return [f"classes that occur only in the test data cannot be learned: {_quote(unseen)}"]
-
-
-def _quote(names: set[str]) -> str:
-    return format_truncated_list([repr(name[:40]) for name in sorted(names)], MAX_LISTED_CLASSES)
+    return [f"classes that occur only in the test data cannot be learned: {quote_classes(unseen)}"]

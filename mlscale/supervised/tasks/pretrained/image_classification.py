@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset
 
+from mlscale.core.data.copies import select_without_copies
 from mlscale.core.data.holdout import HELD_OUT_FRACTION, SplitKeys, assign_splits
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.labeled.files import find_split_directories
@@ -20,8 +21,13 @@ from mlscale.core.data.saved_datasets import is_dataset_dict
 from mlscale.core.data.source import hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.training.task import Task
-from mlscale.supervised.data.labeled_images import HUB_OFFLINE_HINT, ImageSplit, open_image_splits
-from mlscale.supervised.tasks.options import TaskOptions
+from mlscale.supervised.data.labeled_images import (
+    HUB_OFFLINE_HINT,
+    ImageSplit,
+    ImageSplits,
+    open_image_splits,
+)
+from mlscale.supervised.tasks.options import TaskOptions, needs_validation
 from mlscale.supervised.tasks.pretrained.base import (
     SPLIT_BY_CONTENT,
     PretrainedTask,
@@ -64,22 +70,20 @@ def build_image_classification_task(
     Raises:
         UserError: The images are unavailable, or there are fewer than two classes.
     """
-    train_split, test_split, validation_split = open_image_splits(data, options.label_column)
-    if options.test_data is not None:
-        validation_split = None  # `--test-data` may name it
-        test_split = _open_test_data(data, options.test_data, options.label_column)
+    train_split, test_split, validation_split = _open_splits(data, options)
     splits = [train_split] if test_split is None else [train_split, test_split]
     classes = list(dict.fromkeys(name for split in splits for name in split.classes))
     if len(classes) < 2:
         raise UserError(f"{data} has only one class of images", HUB_OFFLINE_HINT)
     notes = [] if test_split is None else check_test_classes(train_split.labels, test_split.labels)
+    if validation_split is not None and not set(validation_split.labels).issubset(classes):
+        validation_split = None
     model.config.problem_type = "single_label_classification"
     class_ids = model.set_classes(classes)
     processor = model.load_image_processor()
     train: Any = ProcessedImages(train_split, processor, class_ids)
-    labels = [label for split in splits for label in split.labels]
+    positions, image_classes = train_split.list_split_keys()
     if test_split is None:
-        positions, image_classes = train_split.list_split_keys()
         assignment = assign_splits(positions, test=HELD_OUT_FRACTION, classes=image_classes)
         if "test" not in assignment.splits:
             raise UserError(
@@ -88,23 +92,27 @@ def build_image_classification_task(
             )
         notes += assignment.notes
         test: Any = Subset(train, assignment.select(range(len(train)), "test"))
-        train = Subset(train, assignment.select(range(len(train)), "train"))
-        contents = _describe_images(labels, positions)
+        indices = assignment.select(range(len(train)), "train")
+        contents = _describe_images(train_split.labels, positions)
         test_contents = assignment.select(contents, "test")
         source = describe_data(data, contents, "the class of each image, and a hash of its file")
-        list_split_keys: Any = functools.partial(
-            SplitKeys,
-            assignment.select(positions, "train"),
-            assignment.select(image_classes or (), "train"),
-        )
     else:
         test = ProcessedImages(test_split, processor, class_ids)
-        test_contents = _describe_images(test_split.labels, test_split.list_split_keys().positions)
+        held_out = list(test_split.list_split_keys().positions)
+        test_contents = _describe_images(test_split.labels, held_out)
+        if validation_split is not None and needs_validation(options):
+            held_out += validation_split.list_split_keys().positions
+        indices, copy_notes = select_without_copies(positions, held_out, image_classes)
+        notes += copy_notes
+        labels = [*(train_split.labels[index] for index in indices), *test_split.labels]
         source = describe_data(data, labels, "the class of each image; no pixels")
-        list_split_keys = train_split.list_split_keys
-    validation: Any = None
-    if validation_split is not None and class_ids.keys() >= set(validation_split.labels):
-        validation = ProcessedImages(validation_split, processor, class_ids)
+    train = Subset(train, indices)
+    list_split_keys = functools.partial(
+        SplitKeys,
+        [positions[index] for index in indices],
+        [[train_split.labels[index]] for index in indices],
+    )
+    validation: Any = validation_split and ProcessedImages(validation_split, processor, class_ids)
     definition = Task(functools.partial(model.build, objective), train, test, validation=validation)
     note = f"{len(train):,} training and {len(test):,} test images with {len(classes):,} classes"
     selection = SPLIT_BY_CONTENT if test_split is None else "default"
@@ -119,11 +127,21 @@ def build_image_classification_task(
     )
 
 
+def _open_splits(data: str, options: TaskOptions) -> ImageSplits:
+    splits = open_image_splits(data, options.label_column)
+    if options.test_data is None:
+        return splits
+    # The validation split is not used, because `--test-data` may name it.
+    return ImageSplits(
+        splits.train, open_test_images(data, options.test_data, options.label_column)
+    )
+
+
 def _describe_images(labels: Sequence[str], positions: Sequence[float]) -> list[str]:
     return [f"{label}\t{position!r}" for label, position in zip(labels, positions, strict=True)]
 
 
-def _open_test_data(data: str, test_data: str, label_column: str | None) -> ImageSplit:
+def open_test_images(data: str, test_data: str, label_column: str | None) -> ImageSplit:
     """Return the images of `--test-data`: its held-out split, or all if it has no splits."""
     images, held_out, _ = open_image_splits(test_data, label_column)
     path = Path(test_data)

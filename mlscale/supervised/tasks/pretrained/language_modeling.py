@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -38,7 +39,9 @@ from mlscale.core.training.task import Task
 from mlscale.supervised.tasks.objective import IGNORE_INDEX
 from mlscale.supervised.tasks.options import TaskOptions
 from mlscale.supervised.tasks.pretrained.base import SPLIT_BY_CONTENT, PretrainedTask, describe_data
+from mlscale.supervised.tasks.pretrained.corpus_copies import remove_copied_tokens
 from mlscale.supervised.tasks.pretrained.documents import MAX_HELD_OUT_SEQUENCES, split_documents
+from mlscale.supervised.tasks.pretrained.token_cache import find_cache_file, load_tokens
 from mlscale.supervised.tasks.pretrained.tokens import tokenize_corpus
 from mlscale.supervised.tasks.validation import NUM_FORWARD_EXAMPLES
 
@@ -142,17 +145,19 @@ def build_language_modeling_task(
         PackedSequences, seq_len=seq_len, prefix=prefix, suffix=suffix if is_masked else []
     )
     stride = pack(np.empty(0, np.int32)).num_text_tokens
-    corpus, test_corpus = _open_corpora(data, options, is_causal=not is_masked)
+    corpus, test_corpus = open_corpora(data, options.test_data, options, objective)
     reader = _TokenReader(
         data, tokenizer, None if is_masked else tokenizer.eos_token_id, stride, max_train_samples
     )
     if test_corpus:
         test_name = options.test_data or f"the held-out split of {data}"
         tokens = reader.read_given_splits(corpus, test_corpus, test_name)
-    elif _is_one_text_file(corpus):
+    elif len(corpus.paths) == 1 and _is_plain_text(corpus):
         tokens = reader.hold_out_end(corpus)
     else:
         tokens = reader.hold_out_documents(corpus)
+    if test_corpus is None and _is_plain_text(corpus):
+        tokens = reader.remove_copies(corpus, tokens)
     train_P, test_P, digest, notes, selection = tokens
 
     train_P = train_P if max_train_samples is None else train_P[: max_train_samples * stride]
@@ -196,9 +201,11 @@ class _TokenReader(NamedTuple):
     max_train_samples: int | None
 
     def read_given_splits(self, corpus: Corpus, test: Corpus, test_name: str) -> _CorpusTokens:
-        train_P, digest, notes = self._read(corpus, self._count_needed_tokens(0))
-        _check_length(train_P, self.data, self.stride, min_sequences=1)
         test_P, test_digest, test_notes = self._read(test, None)
+        test_texts = list(test.iter_texts())
+        train_P, digest, notes = self._read(corpus, self._count_needed_tokens(0), test_texts)
+        name = f"{self.data}, without any copies of the test text,"
+        _check_length(train_P, name, self.stride, min_sequences=1)
         _check_length(test_P, test_name, self.stride, min_sequences=1)
         return _CorpusTokens(train_P, test_P, digest + test_digest, notes + test_notes)
 
@@ -231,23 +238,33 @@ class _TokenReader(NamedTuple):
         digest = hash_arrays([train_P]) + hash_arrays([test_P])
         return _CorpusTokens(train_P, test_P, digest, notes, selection)
 
+    def remove_copies(self, corpus: Corpus, tokens: _CorpusTokens) -> _CorpusTokens:
+        parts, notes = remove_copied_tokens(tokens.train_P, tokens.test_P, self.stride)
+        tokens = tokens._replace(notes=tokens.notes + notes)
+        if len(parts) == 1:
+            return tokens
+        digest = tokens.digest + hash_arrays(parts)
+        # Through the cache, all processes share the memory of the joined parts.
+        cache_file = find_cache_file(corpus.paths, self.tokenizer, [digest])
+        train_P, _ = load_tokens(cache_file, lambda: (parts, None))
+        return tokens._replace(train_P=train_P, digest=digest)
+
     def _count_needed_tokens(self, held_out_fraction: float) -> int | None:
         if self.max_train_samples is None:
             return None
         return self.stride * math.ceil(self.max_train_samples / (1 - held_out_fraction))
 
     def _read(
-        self, corpus: Corpus, max_tokens: int | None
+        self, corpus: Corpus, max_tokens: int | None, test: Sequence[tuple[str, bool]] = ()
     ) -> tuple[NDArray[np.int32], str, list[str]]:
         return tokenize_corpus(
-            corpus, tokenizer=self.tokenizer, end_id=self.end_id, max_tokens=max_tokens
+            corpus, tokenizer=self.tokenizer, end_id=self.end_id, max_tokens=max_tokens, test=test
         )
 
 
-def _is_one_text_file(corpus: Corpus) -> bool:
-    if corpus.hub or len(corpus.paths) != 1:
-        return False
-    return detect_file_format(corpus.paths[0], corpus.rules.errors).kind == "text"
+def _is_plain_text(corpus: Corpus) -> bool:
+    formats = (detect_file_format(path, corpus.rules.errors) for path in corpus.paths)
+    return not corpus.hub and all(form.kind == "text" for form in formats)
 
 
 def _count_training_sequences(num_sequences: int) -> int:
@@ -256,8 +273,8 @@ def _count_training_sequences(num_sequences: int) -> int:
     return num_sequences - num_test
 
 
-def _open_corpora(
-    data: str, options: TaskOptions, *, is_causal: bool
+def open_corpora(
+    data: str, test_data: str | None, options: TaskOptions, objective: str
 ) -> tuple[Corpus, Corpus | None]:
     """Open the training text, and `--test-data` or else the held-out split of `data`, if any."""
     open_text = functools.partial(
@@ -265,8 +282,8 @@ def _open_corpora(
         rules=TextReadOptions(long_lines="cut"),
         column=options.text_column or "",
     )
-    corpus = open_text([data], split="train", suggests_answers=is_causal)
-    test_data = options.test_data or (data if corpus.has_held_out_split else None)
+    corpus = open_text([data], split="train", suggests_answers=objective == "causal-lm")
+    test_data = test_data or (data if corpus.has_held_out_split else None)
     if test_data is None:
         return corpus, None
     if test_data.startswith(HUB_PREFIX) and not parse_dataset_spec(test_data).split:

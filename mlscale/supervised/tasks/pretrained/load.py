@@ -10,6 +10,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from mlscale.core.data.copies import leaves_out_copies
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX, parse_hub_model_id, qualify_model_name
 from mlscale.core.data.reader_flags import replace_flags, replace_flags_in_errors
@@ -62,10 +63,11 @@ def load_pretrained_task(
     """
     assert options.model is not None  # noqa: S101 - checked by the configuration
     assert options.data is not None  # noqa: S101
+    leaves_out_copies()  # Every run records this, since a run without the answer keeps its copies.
     name = options.model
-    data = _resolve_data("--data", options.data)
+    data = resolve_data("--data", options.data)
     if options.test_data is not None:
-        options = replace(options, test_data=_resolve_data("--test-data", options.test_data))
+        options = replace(options, test_data=resolve_data("--test-data", options.test_data))
         if (
             options.test_data == data
             and data.startswith(HUB_PREFIX)
@@ -154,7 +156,7 @@ class _ModelFactory:
         return model
 
 
-def _resolve_data(flag: str, data: str) -> str:
+def resolve_data(flag: str, data: str) -> str:
     """Return an existing path, or a Hub dataset specification with its prefix."""
     if data.startswith(HUB_PREFIX) or Path(data).exists():
         return data

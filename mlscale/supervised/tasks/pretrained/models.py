@@ -14,6 +14,7 @@ import torch
 import transformers
 from torch import nn
 
+from mlscale.core.data.copies import MAX_LISTED_CLASSES
 from mlscale.core.data.hub_models import download_hub_model, resolve_model_path
 from mlscale.core.data.kernel_settings import remove_hub_kernels
 from mlscale.core.data.model_files import (
@@ -37,7 +38,6 @@ from mlscale.core.system.environment import override_environment
 from mlscale.core.system.hub_kernels import disable_hub_kernels, select_bitsandbytes_mps_kernel
 from mlscale.core.system.legacy_checkpoints import raise_if_legacy_format
 from mlscale.supervised.tasks.base import PRETRAINED_DIR
-from mlscale.supervised.tasks.pretrained.base import MAX_LISTED_CLASSES
 from mlscale.supervised.tasks.pretrained.lazy import (
     LazyLoadError,
     load_lazy_model,

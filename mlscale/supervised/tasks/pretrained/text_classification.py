@@ -20,7 +20,7 @@ from mlscale.core.data.labeled.base import (
     get_given_splits,
     hash_labeled_texts,
     list_text_keys,
-    note_leakage,
+    remove_copies,
     split_examples,
 )
 from mlscale.core.data.labeled.columns import ColumnSelection, get_text_columns
@@ -30,7 +30,7 @@ from mlscale.core.data.resolve import add_test_files
 from mlscale.core.data.source import describe_usage
 from mlscale.core.errors import UserError
 from mlscale.core.training.task import Task
-from mlscale.supervised.tasks.options import TaskOptions
+from mlscale.supervised.tasks.options import TaskOptions, needs_validation
 from mlscale.supervised.tasks.pretrained.base import (
     SPLIT_BY_CONTENT,
     PretrainedTask,
@@ -106,18 +106,18 @@ def build_text_classification_task(
     Raises:
         UserError: The data is unreadable, or it has one label per word.
     """
-    columns = ColumnSelection(options.text_column, label=options.label_column)
-    dataset = _read(data, columns, None)
-    if options.objective != "auto" and _has_integer_targets(dataset):
-        dataset = _read(data, columns, "classes")
+    dataset = read_texts(data, options)
     if dataset.kind not in PROBLEM_TYPES:
         raise UserError(
             f"{data} has one label per word, but --model supports only one per text",
             "for token classification, use --task FILE.py:FUNCTION",
         )
-    train, test, notes = _choose_splits(dataset, data, options.test_data, columns)
-    notes += note_leakage(train, test)
+    train, test, notes = _choose_splits(dataset, data, options)
+    is_automatic = len(train) < len(dataset.source_splits["train"])
     validation = _get_validation(dataset, train, test)
+    held_out = (*test, *validation) if needs_validation(options) else test
+    train, copy_notes = remove_copies(train, held_out, dataset.kind)
+    notes += copy_notes
 
     if dataset.kind != "number":
         alternative = ""
@@ -157,7 +157,6 @@ def build_text_classification_task(
     usage = describe_usage(dataset.files, dataset.columns, counts)
     source = describe_data(data, lines, dataset.source.hashed, usage)
     source = replace(source, version=dataset.source.version, license=dataset.source.license)
-    is_automatic = len(train) < len(dataset.source_splits["train"])
     return PretrainedTask(
         definition,
         tokenizer,
@@ -189,6 +188,26 @@ def _has_integer_targets(dataset: LabeledDataset) -> bool:
     return dataset.kind == "number" and all(float(item.label).is_integer() for item in examples)
 
 
+def read_texts(data: str, options: TaskOptions) -> LabeledDataset:
+    """Read the labeled texts of `--data`."""
+    columns = ColumnSelection(options.text_column, label=options.label_column)
+    dataset = _read(data, columns, None)
+    if options.objective != "auto" and _has_integer_targets(dataset):
+        return _read(data, columns, "classes")
+    return dataset
+
+
+def read_test_texts(
+    dataset: LabeledDataset, test_data: str, options: TaskOptions
+) -> LabeledDataset:
+    """Read `--test-data` as the "train" split, with the kind and the columns of a dataset."""
+    kind = next(name for name, kind in TASK_TYPES_BY_OPTION.items() if kind == dataset.kind)
+    columns = ColumnSelection(
+        options.text_column, label=options.label_column, preferred=get_text_columns(dataset.columns)
+    )
+    return _read(test_data, columns, kind, held_out=True)
+
+
 def _read(
     data: str, columns: ColumnSelection, kind: str | None, *, held_out: bool = False
 ) -> LabeledDataset:
@@ -199,15 +218,13 @@ def _read(
 
 
 def _choose_splits(
-    dataset: LabeledDataset, data: str, test_data: str | None, columns: ColumnSelection
+    dataset: LabeledDataset, data: str, options: TaskOptions
 ) -> tuple[Sequence[Example], Sequence[Example], list[str]]:
     """Return the training examples, the test examples and the reader's notes."""
     splits = dataset.source_splits
     notes = [*dataset.reader_notes]
-    if test_data is not None:
-        kind = next(name for name, kind in TASK_TYPES_BY_OPTION.items() if kind == dataset.kind)
-        columns = replace(columns, preferred=get_text_columns(dataset.columns))
-        test_dataset = _read(test_data, columns, kind, held_out=True)
+    if (test_data := options.test_data) is not None:
+        test_dataset = read_test_texts(dataset, test_data, options)
         notes += [note for note in test_dataset.reader_notes if note not in notes]
         notes = add_test_files(
             dataset.files, Path(data), test_dataset.files, Path(test_data), notes

@@ -28,7 +28,7 @@ from mlscale.core.system.files import replace_atomically, write_atomic
 from mlscale.core.system.locks import hold_lock
 
 MIN_CACHED_BYTES = 250_000
-CACHE_FORMAT_VERSION = "5"
+CACHE_FORMAT_VERSION = "6"
 """Increment this when the same data and tokenizer yield different tokens or labels."""
 
 

@@ -8,15 +8,17 @@ from __future__ import annotations
 import io
 import itertools
 import operator
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.core.data.copies import leaves_out_copies
 from mlscale.core.data.corpus.read import Corpus
-from mlscale.core.data.source import hash_arrays
+from mlscale.core.data.source import hash_arrays, hash_texts
 from mlscale.core.runs.reporter import get_active_reporter
+from mlscale.supervised.tasks.pretrained.corpus_copies import CopyFilter, Texts
 from mlscale.supervised.tasks.pretrained.token_cache import find_cache_file, load_tokens
 
 SEGMENT_CHARS = 10_000
@@ -25,7 +27,12 @@ SEGMENTS_PER_CALL = 32
 
 
 def tokenize_corpus(
-    corpus: Corpus, *, tokenizer: Any, end_id: int | None, max_tokens: int | None
+    corpus: Corpus,
+    *,
+    tokenizer: Any,
+    end_id: int | None,
+    max_tokens: int | None,
+    test: Sequence[tuple[str, bool]] = (),
 ) -> tuple[NDArray[np.int32], str, list[str]]:
     """Tokenize a corpus without the tokenizer's own special tokens.
 
@@ -34,6 +41,7 @@ def tokenize_corpus(
         tokenizer: A Transformers tokenizer.
         end_id: The token that follows each record. If None, records are joined with newlines.
         max_tokens: If set, reading stops after this many tokens.
+        test: The results of `iter_texts` for the test text, whose copies are left out.
 
     Returns:
         The token IDs (P,), their SHA-256 and notes on how the files were read.
@@ -45,28 +53,35 @@ def tokenize_corpus(
     def tokenize() -> tuple[list[NDArray[np.int32]], list[str]]:
         notes: list[str] = []
         corpus.on_note = notes.append
-        return _encode(_iter_segments(corpus, end_id), tokenizer, max_tokens), notes
+        texts: Texts = corpus.iter_texts()
+        if not test or not leaves_out_copies():
+            return _encode(_iter_segments(texts, end_id), tokenizer, max_tokens), notes
+        copies = CopyFilter(test)
+        chunks = _encode(_iter_segments(copies.filter(texts), end_id), tokenizer, max_tokens)
+        return chunks, notes + copies.describe()
 
     opening_notes = list(corpus.notes)
-    settings = [corpus.paths, corpus.column, end_id]
+    settings: list[object] = [corpus.paths, corpus.column, end_id]
+    if test:
+        settings += [hash_texts(map(repr, test)), leaves_out_copies()]
     cache_file = None if max_tokens else find_cache_file(corpus.paths, tokenizer, settings)
     tokens_P, notes = load_tokens(cache_file, tokenize)
     return tokens_P[:max_tokens], hash_arrays([tokens_P[:max_tokens]]), opening_notes + notes
 
 
-def _iter_segments(corpus: Corpus, end_id: int | None) -> Iterator[tuple[str, int | None]]:
+def _iter_segments(texts: Texts, end_id: int | None) -> Iterator[tuple[str, int | None]]:
     """Yield the texts to tokenize, each with the token that must end it, if any."""
     if end_id is None:
-        yield from (
-            (text, None) for text in split_into_segments(corpus.iter_blocks(lambda *_: None))
+        texts = (
+            (text.removesuffix("\n") + "\n" if is_record else text, False)
+            for text, is_record in texts
         )
-        return
-    for is_record, group in itertools.groupby(corpus.iter_texts(), operator.itemgetter(1)):
-        texts = map(operator.itemgetter(0), group)
+    for is_record, group in itertools.groupby(texts, operator.itemgetter(1)):
+        strings = map(operator.itemgetter(0), group)
         if is_record:
-            yield from ((text, end_id) for text in texts)
+            yield from ((text, end_id) for text in strings)
         else:
-            yield from ((text, None) for text in split_into_segments(texts))
+            yield from ((text, None) for text in split_into_segments(strings))
 
 
 def split_into_segments(blocks: Iterable[str]) -> Iterator[str]:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from mlscale.core.data.passages import MAX_PARTIAL_WORD_BYTES, WINDOW_SIZE
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
 from mlscale.pretrain.data.documents import is_unspaced, iter_document_lines
@@ -17,7 +18,7 @@ from mlscale.pretrain.data.holdout import (
     select_holdout,
     write_training_documents,
 )
-from mlscale.pretrain.data.overlap import MAX_PARTIAL_WORD_BYTES, WINDOW_BYTES, OverlapFilter
+from mlscale.pretrain.data.overlap import OverlapFilter
 from mlscale.pretrain.training.config import RunConfig
 
 CONFIG = RunConfig(passage_chars=300, batch_chars=600)
@@ -128,9 +129,7 @@ def test_validation_option_holds_out_nothing_and_removes_overlap(tmp_path: Path)
 
 def test_overlap_filter_removes_only_the_copy() -> None:
     before, copy, after = make_lines(3, 12)
-    overlap = OverlapFilter(
-        [[f"{before[-2:]} {copy} {after[:2]}"], ["x" * (WINDOW_BYTES - 1), "y"]]
-    )
+    overlap = OverlapFilter([[f"{before[-2:]} {copy} {after[:2]}"], ["x" * (WINDOW_SIZE - 1), "y"]])
     half = len(copy) // 2
     documents = [[f"{before} {copy[:half]}"], [f"{copy[half + 1 :]} {after}"], ["x" * 100]]
     assert list(overlap.filter(documents)) == [before, after, "x" * 100]

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from inline_engine import InlineEngine
+from labeled_tables import make_labeled_table
 from transformers import AutoTokenizer
 
 from mlscale.core.engine.jobs import Job, JobEvent
@@ -38,7 +39,7 @@ def config(
 ) -> FinetuneConfig:
     monkeypatch.setattr(study, "make_job_engine", lambda *_, **__: RecordingEngine())
     table = tmp_path / "words.csv"
-    table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
+    table.write_text(make_labeled_table({"to read": "1", "to write": "0"}))
     return FinetuneConfig(
         ckpt=write_model_dir("finetune-only"), task=str(table), epochs=1, seeds=1, device="cpu"
     )

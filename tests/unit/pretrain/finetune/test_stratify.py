@@ -23,6 +23,21 @@ def stratify(examples: list[Example], kind: TaskType) -> LabeledDataset:
     return task
 
 
+def test_load_configured_task_leaves_test_examples_out_of_training_and_selection(tmp_path):
+    def load(train, test):
+        for name, indices in (("train", train), ("test", test)):
+            rows = "".join(f"{'text' + ' ' * len(name)}{k},{min(k % 50, 2)}\n" for k in indices)
+            (tmp_path / f"{name}.csv").write_text("text,label\n" + rows)
+        return load_configured_task(FinetuneConfig(ckpt=Path(), task=str(tmp_path)))
+
+    task = load(range(200), range(120, 220))
+    assert sorted(int(item.text.split()[1]) for item in (*task.train, *task.dev)) == [*range(120)]
+    counts = [int(note.split()[2]) for note in task.notes if note.startswith("left out")]
+    assert sum(counts) == 80
+    with pytest.raises(UserError, match="none has the label '0'"):
+        load(range(200), [1, *range(0, 200, 50)])
+
+
 def write_task(
     path: Path, sizes: dict[str, int], copies: int = 1, **options: Any
 ) -> FinetuneConfig:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from inline_engine import InlineEngine
+from labeled_tables import make_labeled_table
 
 from mlscale.core.engine.jobs import Job, JobEvent, JobRecorded, Progress
 from mlscale.core.errors import DivergenceError, UserError, WorkFailed
@@ -56,7 +57,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> StudyC
     monkeypatch.setattr(grid, "make_job_engine", lambda *_, **__: CrashingEngine())
     (tmp_path / "text.txt").write_text(text[:60_000], encoding="utf-8")
     for name in ("words", "more"):
-        table = "text,label\n" + "to read,1\nto write,0\n" * 20
+        table = make_labeled_table({"to read": "1", "to write": "0"})
         (tmp_path / f"{name}.csv").write_text(table)
     return StudyConfig(
         corpus=(str(tmp_path / "text.txt"),),
@@ -132,7 +133,7 @@ def test_study_hints_refer_to_kind_flag(config: StudyConfig, tmp_path: Path) -> 
     assert any("--kind" in note for note in run.notes)
     numbers = dataclasses.replace(config, kind="regression")
     assert grid.load_study_tasks(numbers, run)[config.tasks[0]].kind == "number"
-    (tmp_path / "words.csv").write_text("text,label\n" + "to read,good\nto write,bad\n" * 20)
+    (tmp_path / "words.csv").write_text(make_labeled_table({"to read": "good", "to write": "bad"}))
     with pytest.raises(UserError, match="is not a number") as caught:
         grid.load_study_tasks(numbers, run)
     assert caught.value.hint == "use --kind classes"

@@ -20,10 +20,12 @@ def test_plan_matmul_weight_count_matches_model() -> None:
 
 def test_plan_counts_training_runs_and_flops(tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text("a" * 399 + "\n")
-    (tmp_path / "task.csv").write_text("text,label\n" + "abcd,1\nabce,0\n" * 50)
+    for name, indices in (("train", range(70)), ("dev", range(70, 80)), ("test", range(80, 100))):
+        rows = "".join(f"ab{index:02},{index % 2}\n" for index in indices)
+        (tmp_path / f"{name}.csv").write_text("text,label\n" + rows)
     config = StudyConfig(
         corpus=(str(tmp_path / "text.txt"),),
-        tasks=(str(tmp_path / "task.csv"),),
+        tasks=(str(tmp_path / "train.csv"),),
         tokenizers=("bpe", "unigram"),
         boundaries=("none", "marker", "binary"),
         seeds=2,

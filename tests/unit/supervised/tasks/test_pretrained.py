@@ -1,8 +1,9 @@
 """Tests for `--model` and `--data` tasks, with tiny Transformers models on disk."""
 
 import csv
+import json
 import shutil
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -13,8 +14,11 @@ from torch_features import requires_refused_legacy_format
 
 from mlscale.core.config.base import SeededConfig
 from mlscale.core.errors import UserError
+from mlscale.core.inputs.decisions import COPIES_QUESTION, reuse_decisions
+from mlscale.core.inputs.recorder import record_inputs
 from mlscale.supervised.tasks.evaluation import evaluate
 from mlscale.supervised.tasks.options import TaskOptions
+from mlscale.supervised.tasks.pretrained.shared_examples import may_share_examples
 from mlscale.supervised.tasks.registry import load_task
 from mlscale.supervised.tasks.saving import serialize_model
 
@@ -55,6 +59,9 @@ def models(tmp_path_factory):
     }.items():
         for component in components:
             component.save_pretrained(root / name)
+    shutil.copytree(root / "gpt2", root / "gpt2-with-eos")
+    tokenizer.eos_token = "[SEP]"
+    tokenizer.save_pretrained(root / "gpt2-with-eos")
     return root
 
 
@@ -148,7 +155,7 @@ def test_labeled_table_variants_splits_and_numeric_labels(load):
     assert load("bert", "excel.csv").source.sha256 == load("bert", "reviews.csv").source.sha256
     write_table("other.csv", [*rows[:19], ("a plot", "neutral")])
     task = load("bert", "reviews.csv", test_data="other.csv")
-    assert (len(task.train), len(task.test), task.num_classes) == (60, 20, 3)
+    assert (len(task.train), len(task.test), task.num_classes) == (41, 20, 3)
     assert any(note.endswith("cannot be learned: 'neutral'") for note in task.notes)
     write_table("ids.csv", [(line, int(label == "pos")) for line, label in rows[:20]])
     with pytest.raises(UserError, match=r"test data has '0', '1', and .* has 'neg', 'pos'"):
@@ -156,6 +163,73 @@ def test_labeled_table_variants_splits_and_numeric_labels(load):
     write_table("scores.csv", [(line, index / 7) for index, line in enumerate(LINES)])
     task = load("bert", "scores.csv")
     assert (task.metric_names, task.has_output_loss) == (("test_loss",), True)
+
+
+@pytest.mark.parametrize(
+    ("model", "suffix"),
+    [
+        ("gpt2", "txt"),
+        ("gpt2-with-eos", "jsonl"),
+        ("bert", "jsonl"),
+        ("bert", "csv"),
+        ("gpt2-with-eos", "qa.jsonl"),
+        ("resnet", "images"),
+    ],
+)
+def test_test_examples_are_left_out_of_training_unless_a_stored_run_has_them(
+    load, model, suffix, monkeypatch
+):
+    for name, indices in (("all", range(40)), ("sample", range(0, 40, 4))):
+        write_examples(f"{name}.{suffix}", indices)
+    write_examples(f"others.{suffix}", [index for index in range(40) if index % 4])
+    options = {"test_data": f"sample.{suffix}"}
+    monkeypatch.setattr("mlscale.supervised.tasks.pretrained.token_cache.MIN_CACHED_BYTES", 0)
+    task, expected = (load(model, f"{name}.{suffix}", **options) for name in ("all", "others"))
+    torch.testing.assert_close(read_all(task).inputs, read_all(expected).inputs)
+    (note,) = (note for note in task.notes if note.startswith("left out"))
+    assert suffix == "txt" or note.startswith("left out 10 ")
+    Path("manifest.json").write_text(json.dumps({"decisions": {COPIES_QUESTION: False}}))
+    with reuse_decisions(Path("manifest.json")):
+        assert len(load(model, f"all.{suffix}", **options).train) > len(task.train)
+
+    # A source whose data has some of the test examples, or has changed, may have trained on them.
+    with record_inputs() as recorder:
+        load(model, f"others.{suffix}")
+    digests = {entry.digest for entry in recorder.tracked.values()}
+    write_examples(f"mixed.{suffix}", [1, 40, 41, 42, 43])
+    trained = Config(model=task.name, data=f"others.{suffix}")
+    tested = replace(trained, data=f"all.{suffix}", **options)
+    assert not may_share_examples(trained, digests, tested)
+    assert may_share_examples(trained, set(), tested)
+    assert may_share_examples(trained, digests, replace(tested, test_data=f"mixed.{suffix}"))
+
+
+def write_examples(name, indices):
+    from PIL import Image
+
+    texts = [f"{LINES[index]} {LINES[index + 1]}" for index in indices]
+    labels = ["pos" if index % 3 else "neg" for index in indices]
+    if name.endswith("images"):
+        for index, label in zip(indices, labels, strict=True):
+            Path(name, label).mkdir(parents=True, exist_ok=True)
+            Image.new("RGB", (9, 9), (index, 0, 0)).save(f"{name}/{label}/{index:02}.png")
+    elif name.endswith("csv"):
+        write_table(name, zip(texts, labels, strict=True))
+    elif name.endswith("txt"):
+        Path(name).write_text("".join(f"{LINES[k]} film plot\n" for k in indices), "utf-8")
+    else:
+        rows = [
+            {"prompt": "a", "completion": f" {text}"} if "qa" in name else {"text": text}
+            for text in (LINES[index] for index in indices)
+        ]
+        Path(name).write_text("\n".join(map(json.dumps, rows)), "utf-8")
+
+
+def test_test_data_that_has_all_examples_of_a_class_is_rejected(load):
+    rows = [(line, "neg") for line in LINES if "good" not in line]
+    write_table("negative.csv", [*rows, ("a", "pos")])
+    with pytest.raises(UserError, match="none has the label 'neg'"):
+        load("bert", "reviews.csv", test_data="negative.csv")
 
 
 def test_image_directory_and_hub_dataset_give_the_same_task(load, monkeypatch):
@@ -221,7 +295,7 @@ def test_model_tasks_read_saved_datasets(load):
     texts.save_to_disk("labeled")
     texts.remove_columns("label").save_to_disk("unlabeled")
     images = Dataset.from_dict(
-        {"image": [np.zeros((8, 8, 3), np.uint8)] * 4, "label": [0, 1] * 2},
+        {"image": [np.full((8, 8, 3), k, np.uint8) for k in range(4)], "label": [0, 1] * 2},
         features=Features({"image": Image(), "label": ClassLabel(names=["cat", "dog"])}),
     )
     DatasetDict(train=images, validation=images.select([0, 1])).save_to_disk("images")
@@ -229,6 +303,6 @@ def test_model_tasks_read_saved_datasets(load):
         ("bert", "labeled", {}, "40 training and 20 test texts with 2 classes"),
         ("bert", "labeled/train", {"test_data": "labeled"}, "40 training and 20 test texts"),
         ("gpt2", "unlabeled", {}, "using the train split"),
-        ("resnet", "images", {}, "4 training and 2 test images with 2 classes"),
+        ("resnet", "images", {}, "2 training and 2 test images with 2 classes"),
     ):
         assert expected in " ".join(load(model, data, **options).notes)

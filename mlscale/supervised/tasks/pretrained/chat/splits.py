@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from mlscale.core.data.chat.encoding import EncodedRecord, RecordEncoder
 from mlscale.core.data.conversations import Completion, Conversation, remove_nulls
+from mlscale.core.data.copies import select_without_copies
 from mlscale.core.data.holdout import (
     HELD_OUT_FRACTION,
     assign_splits,
@@ -34,6 +35,7 @@ from mlscale.core.runs.reporter import get_active_reporter
 from mlscale.supervised.data.conversation_files import RecordDataset, load_records
 from mlscale.supervised.tasks.base import sample_subset_indices
 from mlscale.supervised.tasks.objective import IGNORE_INDEX
+from mlscale.supervised.tasks.options import TaskOptions
 
 if TYPE_CHECKING:
     Records = Sequence[Completion | Conversation]
@@ -55,6 +57,14 @@ class ChatSettings(NamedTuple):
     seed: int
     selection: ColumnSelection | None = None
     reads_validation: bool = False
+    leaves_out_copies: bool = True
+
+
+def select_record_columns(options: TaskOptions) -> ColumnSelection | None:
+    """Return the columns of a table whose labels are the answers, if the options name them."""
+    if options.label_column is None:
+        return None
+    return ColumnSelection(options.text_column, label=options.label_column)
 
 
 def unpack_example(stored_T: NDArray[np.int32]) -> NDArray[np.int32]:
@@ -75,12 +85,18 @@ def tokenize_splits(
     dataset = load_records(settings.data, settings.selection)
     encoder = SplitEncoder(settings, tokenizer)
     train_records, test_records, is_test_columnar = _choose_splits(dataset, settings)
+    is_automatic = len(train_records) < len(dataset.records["train"])
+    has_validation = _has_validation(dataset, settings, test_records)
+    held_out = [*test_records, *(dataset.records["dev"] if has_validation else ())]
+    kept, copy_notes = select_without_copies(_hash_records(train_records), _hash_records(held_out))
+    dataset.notes += copy_notes
+    train_records = [train_records[index] for index in kept]
     train = encoder.encode(
         "training", train_records, settings.max_train_samples, dataset.is_columnar
     )
     test = encoder.encode("test", test_records, None, is_test_columnar)
     validation = []
-    if _has_validation(dataset, settings, test_records):
+    if has_validation:
         validation = encoder.encode("validation", dataset.records["dev"], None, dataset.is_columnar)
     counts = encoder.counts
     seq_len = settings.seq_len
@@ -102,7 +118,7 @@ def tokenize_splits(
     }
     return [*train, *test, *validation], {
         "lengths": [list(map(len, split)) for split in (train, test, validation)],
-        "is_automatic": len(train_records) < len(dataset.records["train"]),
+        "is_automatic": is_automatic,
         "digests": encoder.digests,
         "usage": describe_usage(dataset.files, dataset.columns, examples),
         "notes": notes,
@@ -204,8 +220,8 @@ def _choose_splits(dataset: RecordDataset, settings: ChatSettings) -> tuple[Reco
         return records["train"], records[test_split], dataset.is_columnar
     examples = records["train"]
     positions = choose_prompt_positions(
-        [compute_position(_format_key(record, is_whole=False)) for record in examples],
-        [compute_position(_format_key(record, is_whole=True)) for record in examples],
+        [compute_position(format_key(record, is_whole=False)) for record in examples],
+        _hash_records(examples),
     )
     assignment = assign_splits(positions, test=HELD_OUT_FRACTION)
     dataset.notes += assignment.notes
@@ -218,7 +234,11 @@ def _has_validation(dataset: RecordDataset, settings: ChatSettings, test: Record
     return settings.reads_validation and dataset.records.get("dev", test) != test
 
 
-def _format_key(record: Completion | Conversation, *, is_whole: bool) -> str:
+def _hash_records(records: Records) -> list[float]:
+    return [compute_position(format_key(record, is_whole=True)) for record in records]
+
+
+def format_key(record: Completion | Conversation, *, is_whole: bool) -> str:
     """Return the text of a record, or only the part that the model is given."""
     record = remove_nulls(record)
     if isinstance(record, Completion):

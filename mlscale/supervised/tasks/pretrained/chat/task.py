@@ -19,8 +19,8 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import Dataset
 
+from mlscale.core.data.copies import leaves_out_copies
 from mlscale.core.data.holdout import SplitKeys, choose_prompt_positions, compute_position
-from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.source import hash_arrays
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.runs.reporter import WarningNote
@@ -31,6 +31,7 @@ from mlscale.supervised.tasks.options import TaskOptions, needs_validation
 from mlscale.supervised.tasks.pretrained.base import SPLIT_BY_CONTENT, PretrainedTask, describe_data
 from mlscale.supervised.tasks.pretrained.chat.splits import (
     ChatSettings,
+    select_record_columns,
     tokenize_splits,
     unpack_example,
 )
@@ -99,9 +100,6 @@ def build_chat_task(
     template_notes = []
     if options.chat_template is not None:
         template_notes = replace_chat_template(tokenizer, options.chat_template)
-    selection = None
-    if options.label_column is not None:
-        selection = ColumnSelection(options.text_column, label=options.label_column)
     settings = ChatSettings(
         data=data,
         test_data=options.test_data,
@@ -110,8 +108,9 @@ def build_chat_task(
         today=options.get_template_date(),
         max_train_samples=max_train_samples,
         seed=seed if max_train_samples else 0,
-        selection=selection,
+        selection=select_record_columns(options),
         reads_validation=needs_validation(options),
+        leaves_out_copies=leaves_out_copies(),
     )
     stored_P, summary = load_tokens(
         _find_chat_cache_file(settings, tokenizer),

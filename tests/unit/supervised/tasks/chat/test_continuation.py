@@ -63,8 +63,13 @@ def test_continued_run_omits_test_scores_unless_the_test_data_is_new(study, load
     write_records("new.jsonl", [{"messages": make_chat("c", "b " * k)} for k in range(1, 9)])
     Path("more.jsonl").write_text(Path("chats.jsonl").read_text() + Path("new.jsonl").read_text())
     more = CHATS | {"data": "more.jsonl", "continue_from": "first"}
-    Path("copy.jsonl").write_bytes(Path("chats.jsonl").read_bytes())
-    cases = {"split": {}, "seen": {"test_data": "chats.jsonl"}, "copy": {"test_data": "copy.jsonl"}}
+    lines = Path("more.jsonl").read_text().splitlines(keepends=True)
+    Path("partly.jsonl").write_text("".join(lines[-12:]))
+    cases = {
+        "split": {},
+        "seen": {"test_data": "chats.jsonl"},
+        "part": {"test_data": "partly.jsonl"},
+    }
     for out, options in cases.items():
         result = train(study, out, **more, **options)
         assert any("no test scores" in note for note in result.notes)

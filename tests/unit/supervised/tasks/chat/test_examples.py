@@ -111,8 +111,11 @@ def test_parquet_and_json_give_the_same_tool_calls(load, tokenizer):
         record["messages"][1]["tool_calls"] = [{"function": {"name": "a", "arguments": {key: 1}}}]
     write_records("calls.jsonl", records)
     pq.write_table(pa.Table.from_pylist(records), "calls.parquet")
-    task = load("calls.parquet", test_data="calls.jsonl")
-    assert read_words(task, "train") == read_words(task, "test")
+    write_records("other.jsonl", [{"messages": make_chat("c", "d")}])
+    parquet, lines = (
+        load(f"calls.{kind}", test_data="other.jsonl") for kind in ("parquet", "jsonl")
+    )
+    assert read_words(parquet, "train") == read_words(lines, "train")
 
 
 def test_sharegpt_tools_have_one_format_and_ignored_part_weights_are_reported(tmp_path):

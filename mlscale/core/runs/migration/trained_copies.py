@@ -1,0 +1,18 @@
+"""The manifest of a run of 0.6.0 or earlier, which trained on the copies of held-out examples."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from mlscale.core.inputs.decisions import COPIES_QUESTION
+from mlscale.core.runs.manifest import RunManifest
+from mlscale.core.runs.migration.changed_rules import FINETUNING_STUDIES
+from mlscale.core.runs.migration.settings import TASK_STUDIES
+
+
+def keep_trained_copies(study: str, config: Any, manifest: RunManifest) -> RunManifest:
+    """Make a run that has saved work without deciding on the copies resume with its examples."""
+    if study not in FINETUNING_STUDIES and not (study in TASK_STUDIES and config.model):
+        return manifest
+    return dataclasses.replace(manifest, decisions={COPIES_QUESTION: False} | manifest.decisions)
