@@ -143,7 +143,7 @@ def test_image_classifier_adapter_replaces_a_head_of_another_size():
     for root in ("images", "held_images"):
         for index in range(18):
             Path(root, "abc"[index % 3]).mkdir(parents=True, exist_ok=True)
-            Image.new("RGB", (8, 8), (10 * index, 0, 0)).save(
+            Image.new("RGB", (8, 8), (10 * index, len(root), 0)).save(
                 f"{root}/{'abc'[index % 3]}/{index}.png"
             )
     result = train("run", "images", model="vit")
@@ -169,17 +169,17 @@ def test_image_classifier_adapter_replaces_a_head_of_another_size():
     ],
 )
 def test_named_columns_are_the_prompt_and_the_trained_answer(rows, texts, label, prompt):
-    for name in ("fit.csv", "held.csv"):
-        write_table(name, [*rows, *[rows[-1]] * 3])
+    write_table("fit.csv", [*rows, *[rows[-1]] * 3])
+    write_table("held.csv", [*rows[:-1], *[[f"{cell} z" for cell in rows[-1]]] * 4])
     options = NAMED | {"text_column": texts, "label_column": label}
     task = load("fit.csv", test_data="held.csv", **options)
     assert decode_first_example(task) == [f"{prompt}\n\nz<|endoftext|>", "z<|endoftext|>"]
 
 
 def test_named_columns_of_messages_are_a_conversation():
-    cells = [json.dumps([{"role": role, "content": role[0]}]) for role in ("user", "assistant")]
-    for name in ("fit.csv", "held.csv"):
-        write_table(name, [("dialogue", "summary"), *[cells] * 3])
+    for name, length in (("fit.csv", 1), ("held.csv", 2)):
+        turns = ({"role": role, "content": role[:length]} for role in ("user", "assistant"))
+        write_table(name, [("dialogue", "summary"), *[[json.dumps([turn]) for turn in turns]] * 3])
     task = load("fit.csv", test_data="held.csv", chat_template="chat.jinja", **NAMED)
     assert (
         decode_first_example(task)[0] == "<|start|>user\nu<|end|>\n<|start|>assistant\na<|end|>\n"

@@ -39,7 +39,7 @@ class TokenizerMetrics:
         shannon: Shannon efficiency.
         renyi: Renyi efficiency.
         golds: Boundary counts on each gold set, by name; independent of the stream.
-        dropped: Fraction of a sample's characters that the tokenizer omits, if it was measured.
+        dropped: Fraction of the text's characters that the tokenizer omits, if it was measured.
     """
 
     tokenizer: str

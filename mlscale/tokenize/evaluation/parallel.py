@@ -5,6 +5,7 @@ Shape suffixes: N lines; L languages; B resamples.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -120,7 +121,7 @@ def compute_language_costs(
         encoded = tokenizer.encode_batch(lines, stream=stream)
         lengths.append([len(line.ids_T) for line in encoded])
         num_unknown[language] = sum(int(np.sum(line.ids_T == tokenizer.unk_id)) for line in encoded)
-        num_dropped[language] = count_dropped_chars(tokenizer, lines)
+        num_dropped[language] = count_dropped_chars(tokenizer, Counter(lines))
     tokens_NL = np.array(lengths, np.int64).T
     sums_1L = tokens_NL.sum(0, keepdims=True).astype(np.float64)
     sums_BL = bootstrap_sums(tokens_NL, num_resamples=num_resamples, seed=seed)

@@ -89,14 +89,14 @@ def evaluate_tokenizer(
             f"{tokenizer.name}: {format_significant(100 * unknown, 2)}% of the text's tokens are "
             "unknown, so its token count does not cover the whole text"
         )
-    if num_dropped := count_dropped_chars(tokenizer, text.sample):
-        num_sampled = sum(map(len, text.sample))
-        dropped = num_dropped / num_sampled
+    segments = text.line_starts + text.line_internal
+    if num_dropped := count_dropped_chars(tokenizer, segments):
+        num_chars = sum(len(segment) * count for segment, count in segments.items())
+        dropped = num_dropped / num_chars
         metrics = {stream: replace(values, dropped=dropped) for stream, values in metrics.items()}
         run.note(
-            f"{tokenizer.name} has no unknown token and drops {num_dropped:,} of "
-            f"{num_sampled:,} sampled characters, so its token count does not cover "
-            "the whole text"
+            f"{tokenizer.name} has no unknown token and drops {num_dropped:,} of {num_chars:,} "
+            "characters, so its token count does not cover the whole text"
         )
     return metrics
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain, islice
@@ -174,24 +174,26 @@ def count_tokens(
     return _count_weighted_tokens(tokenizer, lines, by_line=True)
 
 
-def count_dropped_chars(tokenizer: Tokenizer, lines: Iterable[str]) -> int:
+def count_dropped_chars(tokenizer: Tokenizer, texts: Mapping[str, int]) -> int:
     """Count the characters that BPE without an unknown token omits, as it has no token for them.
 
-    Whitespace is not counted. For a byte-level tokenizer, each byte is a character.
+    `texts` gives the number of occurrences of each text. Whitespace is not counted. For a
+    byte-level tokenizer, each byte is a character.
     """
     if tokenizer.kind != "bpe" or tokenizer.unk_id is not None:
         return 0
     backend: Any = tokenizer.backend
     if backend.model.byte_fallback:
         return 0
-    chars: Counter[str] = Counter()
-    for line in lines:
+    known = set("".join(tokenizer.vocabulary))
+    num_dropped = 0
+    for line, count in texts.items():
         text = line if backend.normalizer is None else backend.normalizer.normalize_str(line)
         if backend.pre_tokenizer is not None:
             text = "".join(word for word, _ in backend.pre_tokenizer.pre_tokenize_str(text))
-        chars.update(text)
-    known = set("".join(tokenizer.vocabulary))
-    return sum(count for char, count in chars.items() if char not in known and not char.isspace())
+        if not known.issuperset(text):
+            num_dropped += count * sum(char not in known and not char.isspace() for char in text)
+    return num_dropped
 
 
 def _iter_weighted_texts(text: TextCounts) -> Iterator[WeightedSegments]:
