@@ -16,7 +16,7 @@ from mlscale.rl.atari.metrics.rows import AgentScoreRow
 from mlscale.rl.atari.metrics.scales import ScoreScale, get_metric_scales
 from mlscale.rl.atari.metrics.verdict import Verdict
 from mlscale.rl.atari.report.labels import shorten_agent_labels
-from mlscale.rl.atari.report.tables import get_shown_aggregate, has_truncation_mark
+from mlscale.rl.atari.report.tables import has_truncation_mark
 from mlscale.rl.atari.terminal import (
     describe_environments,
     summarize_checkpoints,
@@ -158,7 +158,7 @@ def _list_scored_games(agent: AgentScoreRow, scale: ScoreScale) -> list[str]:
 
 
 def _format_aggregate(agent: AgentScoreRow, scale: ScoreScale, statistic: str) -> str:
-    aggregate = get_shown_aggregate(agent, f"{scale.name}_{statistic}")
+    aggregate = agent["aggregates"][f"{scale.name}_{statistic}"]
     text = format_percent(aggregate["value"])
     if aggregate["ci95"]:
         text += f" (95% CI {' to '.join(map(format_percent, aggregate['ci95']))})"

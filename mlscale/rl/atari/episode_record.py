@@ -16,6 +16,8 @@ SCORE_CAP = "score cap"
 """The end of an episode that `--stop-at-record` stopped, whose score is a lower bound."""
 TRUNCATED = "truncated"
 """The end of an episode that cannot have reached game over, if the reason is unknown."""
+CONDITION_FIELDS = ("protocol", "mode", "difficulty")
+"""The fields in which the episodes of one agent must agree. Exported tables have such columns."""
 
 _PLAYED_FIELDS = (
     *("game", "score", "end", "frames", "episode", "seed", "emulator_seed", "agent_seed"),

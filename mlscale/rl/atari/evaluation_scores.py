@@ -26,7 +26,7 @@ from mlscale.rl.atari.agents.suspect_scores import (
 )
 from mlscale.rl.atari.checkpoint_curves import build_checkpoint_curves
 from mlscale.rl.atari.config import EvalConfig, ScoringOptions
-from mlscale.rl.atari.episode_record import EpisodeRecord
+from mlscale.rl.atari.episode_record import CONDITION_FIELDS, EpisodeRecord
 from mlscale.rl.atari.evaluated_weights import describe_lr_restarts, get_policy_id
 from mlscale.rl.atari.metrics.agent_runs import (
     AgentRuns,
@@ -58,7 +58,7 @@ def collect_agent(
     entry: AgentEntry,
     protocol: Mapping[str, Any],
 ) -> list[AgentRuns]:
-    """Collect every (game, seed) pair whose episodes are all complete, and write `scores.csv`.
+    """Collect every (game, seed) pair whose episodes are all complete.
 
     Returns:
         The agent, or nothing if no pair is complete.
@@ -100,9 +100,6 @@ def collect_agent(
         whole = {game: runs for game, runs in scores.items() if game not in excluded}
         for note in note_random_like_scores(whole, reference):
             run.note(note)
-    columns = ("game", "seed", "episode", "score")
-    rows = [{"agent": entry.name, **{name: record[name] for name in columns}} for record in played]
-    run.write(EPISODES_FILE, to_csv(ExportTable.from_records(rows)))
     if agent.frames and entry.get_train_frames(scores) is None:
         frames_by_game = {game: entry.train_frames_by_game[game] for game in scores}
         run.note(
@@ -126,7 +123,7 @@ def collect_training_runs(
     training_runs: Sequence[TrainingRun],
     protocol: Mapping[str, Any],
 ) -> list[AgentRuns]:
-    """Collect the training runs whose episodes are all complete by agent, and write `scores.csv`.
+    """Collect the training runs whose episodes are all complete by agent.
 
     A training run gives one score, the mean over all evaluation seeds. For an agent with a single
     run per game, each evaluation seed gives one, as if the agent were evaluated alone.
@@ -134,34 +131,25 @@ def collect_training_runs(
     finished = _get_finished_episodes(config, run, grid)
     seeds = range(config.seed, config.seed + config.seeds)
     agents = []
-    rows: list[Record] = []
     for name in dict.fromkeys(trained.agent for trained in training_runs):
         own_runs = [trained for trained in training_runs if trained.agent == name]
         has_training_seeds = len({trained.game for trained in own_runs}) < len(own_runs)
         complete: dict[str, list[RunEpisodes]] = {}
         for trained in sorted(own_runs, key=lambda trained: trained.game):
-            keys = {seed: f"{trained.game}/{seed}/{trained.policy}" for seed in seeds}
-            if not all(key in finished for key in keys.values()):
+            keys = [f"{trained.game}/{seed}/{trained.policy}" for seed in seeds]
+            if not all(key in finished for key in keys):
                 continue
-            by_seed = {seed: finished[key] for seed, key in keys.items()}
-            if has_training_seeds:
-                by_seed = {trained.seed: list(itertools.chain(*by_seed.values()))}
-            for seed, episodes in by_seed.items():
-                known = {
-                    "protocol": protocol["name"],
-                    "policy": trained.policy,
-                    "train_frames": trained.weights["frames"],
-                    "training_seed": trained.seed,
-                }
+            runs = [finished[key] for key in keys]
+            known = {
+                "protocol": protocol["name"],
+                "policy": trained.policy,
+                "train_frames": trained.weights["frames"],
+                "training_seed": trained.seed,
+            }
+            for episodes in [itertools.chain(*runs)] if has_training_seeds else runs:
                 complete.setdefault(trained.game, []).append(
                     [EpisodeRecord.from_played(record, **known) for record in episodes]
                 )
-                cells: Record = {"agent": name, "game": trained.game, "seed": seed}
-                cells["frames"] = trained.weights["frames"]
-                rows += [
-                    cells | {"episode": number, "score": record["score"]}
-                    for number, record in enumerate(episodes)
-                ]
         if not complete:
             continue
         origin = _describe_origin(config, protocol) + FIXED_WEIGHTS_ORIGIN_SUFFIX
@@ -175,9 +163,28 @@ def collect_training_runs(
                 caveats=describe_lr_restarts(weights),
             )
         )
-    if rows:
-        run.write(EPISODES_FILE, to_csv(ExportTable.from_records(rows)))
     return agents
+
+
+def _write_episodes(run: Run, agents: Sequence[AgentRuns], *, has_training_runs: bool) -> None:
+    """Write `scores.csv`, with one row per episode."""
+    rows = [
+        {
+            "agent": agent.agent,
+            "game": game,
+            "seed": seed,
+            **({"frames": episode.train_frames} if has_training_runs else {}),
+            "episode": number,
+            "score": episode.score,
+            "num_truncated": int(episode.is_truncated),
+            **{name: getattr(episode, name) for name in CONDITION_FIELDS},
+        }
+        for agent in agents
+        for game in agent.episodes
+        for seed, episodes in agent.index_runs(game, has_training_runs=has_training_runs)
+        for number, episode in enumerate(episodes)
+    ]
+    run.write(EPISODES_FILE, to_csv(ExportTable.from_records(rows)))
 
 
 def score_evaluation(
@@ -188,10 +195,11 @@ def score_evaluation(
     protocol: dict[str, Any],
     status: RunStatus,
 ) -> Result:
-    """Score the evaluated agents. The report compares a single one with the published agents."""
+    """Write and score the episodes. The report compares a single agent with the published ones."""
     if not agents:
         protocol_info = protocol | describe_scoring_options(config, reference)
         return Result(study=run.study, protocol=protocol_info, status=status)
+    _write_episodes(run, agents, has_training_runs="training_runs" in protocol)
     agents = filter_games(agents, config.games)
     baselines = None
     if len(agents) == 1 and not agents[0].variants:

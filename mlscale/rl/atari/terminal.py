@@ -128,11 +128,6 @@ def _hide_shared_column(column: Column) -> Column:
     return dataclasses.replace(column, short="") if is_shared else column
 
 
-def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the agents of `atari compare`."""
-    yield from summarize_score(document)
-
-
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
     """Summarize an evaluation's scores. Yields nothing if no game was completed."""
     if "agents" in document["tables"]:

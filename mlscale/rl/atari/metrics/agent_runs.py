@@ -93,6 +93,17 @@ class AgentRuns:
             for run in runs:
                 yield from run
 
+    def index_runs(self, game: str, *, has_training_runs: bool) -> list[tuple[int, RunEpisodes]]:
+        """Pair a game's runs with seeds that distinguish them.
+
+        These are the training seeds if there are several, because those share evaluation seeds.
+        """
+        runs = self.episodes[game]
+        seeds = [run[0].training_seed for run in runs]
+        if not has_training_runs or None in seeds or len(set(seeds)) < len(seeds):
+            seeds = [run[0].seed for run in runs]
+        return [(k if seed is None else seed, runs[k]) for k, seed in enumerate(seeds)]
+
     def select_games(self, games: Collection[str]) -> AgentRuns:
         """Return the agent with only the given games (ROM IDs), and their training frames."""
         episodes = {game: runs for game, runs in self.episodes.items() if game in games}

@@ -10,6 +10,7 @@ M middle values of a sorted row.
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -73,7 +74,6 @@ class AgentMetrics:
             `records_broken`. Aggregates with no eligible game are omitted.
         hns_games: Games included in HNS and CHNS.
         record_games: Games included in HWRNS, SABER and records broken.
-        without_human: Games that lack a random or human score.
         without_record: Games that lack a random score or a world record.
         num_resamples: Number of bootstrap resamples used, or 0 if there are no intervals.
     """
@@ -82,7 +82,6 @@ class AgentMetrics:
     aggregates: Mapping[str, AggregateScore]
     hns_games: tuple[str, ...]
     record_games: tuple[str, ...]
-    without_human: tuple[str, ...]
     without_record: tuple[str, ...]
     num_resamples: int
 
@@ -195,23 +194,18 @@ def score_agent(
     is_truncated_G = np.array([game in truncated_games for game in games], np.bool_)
     is_unfinished_G = is_truncated_G & (refs.record < 0)
     resampling = _Resampling(method, num_resamples, seed)
+    bounds_2G = _compute_game_bounds(runs, resampling)
+    record_family = _make_record_family(clip, ties, is_unfinished_G[has_record_G])
+    aggregate = functools.partial(_aggregate, runs, bounds_2G, refs.random, resampling)
     families = (
-        _aggregate(runs, has_human_G, refs.random, refs.human, _HNS_FAMILY, resampling),
-        _aggregate(
-            runs,
-            has_record_G,
-            refs.random,
-            refs.record,
-            _make_record_family(clip, ties, is_unfinished_G[has_record_G]),
-            resampling,
-        ),
+        aggregate(has_human_G, refs.human, _HNS_FAMILY),
+        aggregate(has_record_G, refs.record, record_family),
     )
     return AgentMetrics(
-        games=_compute_game_metrics(games, runs, refs, clip, ties, is_unfinished_G, resampling),
+        games=_compute_game_metrics(games, runs, bounds_2G, refs, clip, ties, is_unfinished_G),
         aggregates={name: value for family, _ in families for name, value in family.items()},
         hns_games=tuple(itertools.compress(games, has_human_G)),
         record_games=tuple(itertools.compress(games, has_record_G)),
-        without_human=tuple(itertools.compress(games, ~has_human_G)),
         without_record=tuple(itertools.compress(games, ~has_record_G)),
         num_resamples=max(num_used for _, num_used in families),
     )
@@ -300,11 +294,12 @@ def _make_record_family(
 
 def _aggregate(
     runs: Sequence[FloatArray],
-    included_G: BoolArray,
+    bounds_2G: FloatArray,
     random_G: FloatArray,
+    resampling: _Resampling,
+    included_G: BoolArray,
     target_G: FloatArray,
     family: _MetricFamily,
-    resampling: _Resampling,
 ) -> tuple[dict[str, AggregateScore], int]:
     """Return the aggregates over the selected games and the number of resamples used.
 
@@ -323,22 +318,24 @@ def _aggregate(
     intervals = resampling.intervals(
         included, lambda x_BN: np.stack(list(values(x_BN).values()), axis=-1)
     )
-    aggregates = {
-        name: AggregateScore(
-            float(value_B[0]),
-            intervals.clip(*_get_range(name, family)).at(k) if intervals else None,
-        )
-        for k, (name, value_B) in enumerate(points.items())
-    }
-    if intervals and resampling.method == "t" and "records_broken" in points:
+    if intervals is None:
+        return {name: AggregateScore(float(x_B[0]), None) for name, x_B in points.items()}, 0
+    # These are the aggregates if every game is at the lower, or at the upper end of its interval.
+    ends = _aggregate_rows(
+        bounds_2G[:, included_G], np.ones_like(num_runs_G), low_G, high_G, family
+    )
+    aggregates = {}
+    for k, (name, value_B) in enumerate(points.items()):
+        # The mean or median of one game is that game's score, which has an interval already.
+        is_game_score = len(included) == 1 and name.endswith(("_mean", "_median"))
         # A resampled mean never exceeds the best run, so the bootstrap would miss a record that is
         # within a game's interval. The bounds count the certain and the possible records instead.
-        bounds_2G = _compute_game_bounds(included, resampling)
-        counts = family.counts(bounds_2G, low_G, high_G, normalize_scores(bounds_2G, low_G, high_G))
-        aggregates["records_broken"] = AggregateScore(
-            aggregates["records_broken"].value, _to_interval(counts["records_broken"])
-        )
-    return aggregates, intervals.num_resamples if intervals else 0
+        if is_game_score or (name == "records_broken" and resampling.method == "t"):
+            ci95 = _to_interval(ends[name])
+        else:
+            ci95 = intervals.clip(*_get_range(name, family)).at(k)
+        aggregates[name] = AggregateScore(float(value_B[0]), ci95)
+    return aggregates, intervals.num_resamples
 
 
 def _get_range(aggregate: str, family: _MetricFamily) -> tuple[float, float]:
@@ -398,15 +395,14 @@ def _compute_normalized_scores(
 def _compute_game_metrics(
     games: Sequence[str],
     runs: Sequence[FloatArray],
+    bounds_2G: FloatArray,
     refs: _References,
     clip: SaberClipMode,
     ties: RecordTieRule,
     is_unfinished_G: BoolArray,
-    resampling: _Resampling,
 ) -> tuple[GameMetrics, ...]:
     """Compute each game's mean raw and normalized scores with their confidence intervals."""
     score_G = np.array([runs_R.mean() for runs_R in runs])
-    bounds_2G = _compute_game_bounds(runs, resampling)
     broken_G = find_broken_records(score_G, refs.random, refs.record, ties) & ~is_unfinished_G
     values = _compute_normalized_scores(score_G, refs, clip)
     bounds = _compute_normalized_scores(bounds_2G, refs, clip)
@@ -446,9 +442,11 @@ def _compute_game_bounds(runs: Sequence[FloatArray], resampling: _Resampling) ->
     return bounds_2G
 
 
-def compute_mean_bounds(scores: FloatArray) -> tuple[FloatArray, FloatArray]:
-    """Return the lower and upper bounds of the t-interval of the mean over the first axis."""
+def compute_mean_bounds(scores: FloatArray) -> tuple[FloatArray, FloatArray] | None:
+    """Return the t-interval of the mean over the runs in the first axis, or None for too few."""
     num_runs = len(scores)
+    if num_runs < stats.MIN_RUNS_FOR_INTERVAL:
+        return None
     half_width = t_quantile(num_runs - 1) * scores.std(axis=0, ddof=1) / np.sqrt(num_runs)
     return scores.mean(axis=0) - half_width, scores.mean(axis=0) + half_width
 

@@ -149,8 +149,8 @@ def compute_game_band(
     if frames_P.size < 2:
         return None
     scores_SP = interpolate_scores(curve, frames_P)
-    if method == "t" and len(scores_SP) >= stats.MIN_RUNS_FOR_INTERVAL:
-        return ConfidenceBand(frames_P, scores_SP.mean(axis=0), *compute_mean_bounds(scores_SP))
+    if method == "t" and (bounds := compute_mean_bounds(scores_SP)):
+        return ConfidenceBand(frames_P, scores_SP.mean(axis=0), *bounds)
     return _bootstrap_band(
         frames_P, [scores_SP], lambda x_BN: x_BN.mean(axis=-1), method, num_resamples, seed
     )

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Cell
 from mlscale.core.report.exports import ExportTable
-from mlscale.rl.atari.episode_notes import count_truncated_episodes, get_variant
-from mlscale.rl.atari.metrics.rows import AgentScoreRow, ScoreKey
+from mlscale.rl.atari.episode_notes import count_truncated_episodes, get_variant, list_field_values
+from mlscale.rl.atari.metrics.rows import AgentScoreRow, GameScoreRow, ScoreKey
 from mlscale.rl.atari.report.tables import STATISTIC_TITLES, count_aggregate_games, format_truncated
 
 if TYPE_CHECKING:
@@ -63,12 +63,19 @@ def build_games_csv_table(agents: Sequence[AgentScoreRow]) -> ExportTable:
                 "num_runs": row["seeds"],
                 **{metric: row[metric] for metric in metric_keys},
                 "record_broken": _format_yes_no(row["record_broken"]),
-                **({"num_truncated": count_truncated_episodes(row)} if "ends" in row else {}),
+                "num_truncated": _count_truncated(row),
+                "protocol": "; ".join(list_field_values(row, "protocol")) or None,
+                **{name: row["episode_records"].get(name) for name in ("mode", "difficulty")},
             }
             for agent in agents
             for row in agent["games"]
         ]
     )
+
+
+def _count_truncated(row: GameScoreRow) -> Cell:
+    """Return the number of truncated episodes, or "yes" if it is only known that there are some."""
+    return count_truncated_episodes(row) if "ends" in row else format_truncated(row)
 
 
 def build_publication_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> ExportTable:

@@ -25,11 +25,7 @@ from mlscale.rl.atari.report.ratio_axis import (
     format_score_axis_label,
     set_log_percent_ticks,
 )
-from mlscale.rl.atari.report.tables import (
-    COMPARISON_AGGREGATES,
-    get_shown_aggregate,
-    shows_efficiency,
-)
+from mlscale.rl.atari.report.tables import COMPARISON_AGGREGATES, shows_efficiency
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -175,10 +171,7 @@ def plot_aggregate_intervals(
     shown = COMPARISON_AGGREGATES[scale.name]
     panels = figure.subplots(2, len(shown) // 2, sharey=True)
     for axes, (name, title) in zip(panels.flat, shown.items(), strict=True):
-        known = [
-            (y, get_shown_aggregate(agent, name) if name in agent["aggregates"] else None)
-            for y, agent in enumerate(agents)
-        ]
+        known = [(y, agent["aggregates"].get(name)) for y, agent in enumerate(agents)]
         _plot_intervals(axes, [(y, aggregate) for y, aggregate in known if aggregate])
         is_better_low = name.endswith("_gap")
         axes.set_title(title + " \N{DOWNWARDS ARROW}" if is_better_low else title, fontsize=9)

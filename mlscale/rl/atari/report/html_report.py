@@ -42,7 +42,6 @@ from mlscale.rl.atari.report.tables import (
     count_aggregate_games,
     format_aggregate_title,
     format_marked_name,
-    get_shown_aggregate,
     has_one_game,
     is_count_aggregate,
 )
@@ -185,7 +184,7 @@ def _build_card(title: str, agent: AgentScoreRow, name: str) -> MetricCard:
     def show(value: float | None) -> str:
         return format_fixed(value, 0) if is_count_aggregate(name) else format_percent(value)
 
-    aggregate = get_shown_aggregate(agent, name)
+    aggregate = agent["aggregates"][name]
     num_games = count_aggregate_games(agent, name)
     is_gap = name.endswith("_gap")
     unit = "" if is_count_aggregate(name) else CARD_UNIT_LABELS[name.split("_")[0]]

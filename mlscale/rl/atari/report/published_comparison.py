@@ -29,11 +29,7 @@ from mlscale.rl.atari.report.ratio_axis import (
     format_score_axis_label,
     set_log_percent_ticks,
 )
-from mlscale.rl.atari.report.tables import (
-    count_aggregate_games,
-    format_aggregate_title,
-    get_shown_aggregate,
-)
+from mlscale.rl.atari.report.tables import count_aggregate_games, format_aggregate_title
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -94,7 +90,7 @@ def plot_published_ranking(
     for axes, statistic in zip(panels, statistics, strict=True):
         key = f"{scale.name}_{statistic}"
         values = [row["aggregates"][key]["value"] for row in ranked]
-        bounds = get_shown_aggregate(evaluated, key)["ci95"] or ()
+        bounds = evaluated["aggregates"][key]["ci95"] or ()
         span = LogAxisRange.from_values([*values, *bounds])
         hide_axes_frame(axes, grid="x")
         axes.set_xscale("log")

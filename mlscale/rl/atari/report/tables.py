@@ -17,12 +17,7 @@ from mlscale.rl.atari.episode_notes import (
     list_field_values,
 )
 from mlscale.rl.atari.episode_record import SCORE_CAP
-from mlscale.rl.atari.metrics.rows import (
-    AgentScoreRow,
-    AggregateScoreRow,
-    GameScoreRow,
-    ImprovementRow,
-)
+from mlscale.rl.atari.metrics.rows import AgentScoreRow, GameScoreRow, ImprovementRow
 from mlscale.rl.atari.report.labels import truncate_name
 
 if TYPE_CHECKING:
@@ -89,20 +84,6 @@ def count_aggregate_games(agent: AgentScoreRow, name: str) -> int:
 def has_one_game(agents: Sequence[AgentScoreRow]) -> bool:
     """Return whether all scores are of one game, so that aggregates would only repeat them."""
     return len({row["game"] for agent in agents for row in agent["games"]}) == 1
-
-
-def get_shown_aggregate(agent: AgentScoreRow, name: str) -> AggregateScoreRow:
-    """Return an aggregate. The mean or median of one game has the interval of that game's row."""
-    aggregate = agent["aggregates"][name]
-    family, _, statistic = name.partition("_")
-    if statistic not in ("mean", "median") or count_aggregate_games(agent, name) != 1:
-        return aggregate
-    for row in agent["games"]:
-        if family == "hns" and row["hns"] is not None:
-            return {"value": aggregate["value"], "ci95": row["hns_ci95"]}
-        if family == "hwrns" and row["hwrns"] is not None:
-            return {"value": aggregate["value"], "ci95": row["hwrns_ci95"]}
-    return aggregate
 
 
 def shows_efficiency(agent: AgentScoreRow) -> bool:
@@ -304,7 +285,7 @@ def build_aggregates_table(
     """
     known = dict.fromkeys(name for agent in agents for name in agent["aggregates"])
     rows = [
-        {**get_shown_aggregate(agent, name), "name": name, "agent": agent}
+        {**agent["aggregates"][name], "name": name, "agent": agent}
         for name in known
         if not is_count_aggregate(name) and (names is None or name in names)
         for agent in agents

@@ -7,16 +7,18 @@ import os
 import numpy as np
 
 from mlscale.core.runs.reporter import WarningNote
-from mlscale.rl.atari.episode_record import TRUNCATED, EpisodeRecord
+from mlscale.rl.atari.episode_record import TRUNCATED
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes
 from mlscale.rl.atari.metrics.curves import LearningCurve, SeedCurve
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.evaluations import check_same_conditions, describe_evaluations
 from mlscale.rl.atari.scores.pooling import SAME_BUDGET_TOLERANCE, ScoredRun
-
-MAX_FINISHED_SKIING_SCORE = -3_000
-"""Skiing's score is minus the time in hundredths of a second. The world record is -3,272."""
+from mlscale.rl.atari.scores.stated_conditions import (
+    check_stated_conditions,
+    is_too_fast,
+    make_run_record,
+)
 
 
 def build_agent_runs(
@@ -29,6 +31,7 @@ def build_agent_runs(
     """
     all_runs = [run for seeds in games.values() for run in seeds]
     check_same_conditions(agent, all_runs)
+    check_stated_conditions(agent, all_runs)
     episodes: dict[str, list[RunEpisodes]] = {}
     curves: list[LearningCurve] = []
     ends: list[int] = []
@@ -47,13 +50,12 @@ def build_agent_runs(
         else:
             scores = [_compute_final_score(run) for run in seeds]
         episodes[rom_id] = [
-            run.episodes or [_make_record(rom_id, score)]
+            run.episodes or [make_run_record(run, score)]
             for run, score in zip(seeds, scores, strict=True)
         ]
         ends += [run[0].train_frames or last_frames for run in episodes[rom_id]]
-    skiing = [run[0] for run in episodes.get("skiing", ()) if run[0].end == TRUNCATED]
-    if skiing:
-        best_skiing = max(record.score for record in skiing)
+    skiing = [run[0].score for run in episodes.get("skiing", ()) if run[0].end == TRUNCATED]
+    if skiing and is_too_fast("skiing", best_skiing := max(skiing)):
         notes.append(
             WarningNote(
                 f"Skiing is not a broken record for {agent!r}: {best_skiing:,.6g} is too short a "
@@ -70,12 +72,6 @@ def build_agent_runs(
         curves=tuple(curves),
     )
     return describe_evaluations(runs, all_runs)
-
-
-def _make_record(game: str, score: float) -> EpisodeRecord:
-    """Return the record of a run of which only the score is known."""
-    is_too_fast = game == "skiing" and score > MAX_FINISHED_SKIING_SCORE
-    return EpisodeRecord(game=game, score=score, end=TRUNCATED if is_too_fast else None)
 
 
 def _compute_final_score(run: ScoredRun) -> float:

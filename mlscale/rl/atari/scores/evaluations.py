@@ -10,7 +10,7 @@ from statistics import fmean
 from mlscale.core.errors import UserError
 from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.games import find_game, get_benchmark_games
-from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes, find_train_frames
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns, find_train_frames
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.pooling import ScoredRun
 from mlscale.rl.atari.scores.sources import ScoreSource
@@ -26,11 +26,11 @@ def read_evaluation_runs(source: ScoreSource) -> Iterator[ScoredRun]:
         UserError: The evaluation is unfinished or corrupt.
     """
     directory = source.files[0].parent
+    has_training_runs = "training_runs" in source.settings
     for agent in load_stored_agents(read_run(directory)):
-        for game, runs in agent.episodes.items():
+        for game in agent.episodes:
             index = get_benchmark_games().index(find_game(game))
-            seeds = _get_seeds(runs, has_training_runs="training_runs" in source.settings)
-            for seed, episodes in zip(seeds, runs, strict=True):
+            for seed, episodes in agent.index_runs(game, has_training_runs=has_training_runs):
                 mean = fmean(episode.score for episode in episodes)
                 yield ScoredRun(
                     source=source,
@@ -42,14 +42,6 @@ def read_evaluation_runs(source: ScoreSource) -> Iterator[ScoredRun]:
                     episodes=episodes,
                     evaluation=agent,
                 )
-
-
-def _get_seeds(runs: Sequence[RunEpisodes], *, has_training_runs: bool) -> list[int]:
-    """Return the seeds that distinguish a game's runs. Training runs share evaluation seeds."""
-    seeds = [run[0].training_seed for run in runs]
-    if not has_training_runs or None in seeds or len(set(seeds)) < len(seeds):
-        seeds = [run[0].seed for run in runs]
-    return [number if seed is None else seed for number, seed in enumerate(seeds)]
 
 
 def check_same_conditions(agent: str, runs: Sequence[ScoredRun]) -> None:

@@ -23,6 +23,7 @@ from mlscale.rl.atari.scores.names import (
     is_rl_algorithm_name,
 )
 from mlscale.rl.atari.scores.settings import (
+    TRUNCATED_COLUMN,
     CellValue,
     ColumnValues,
     find_column_conflict,
@@ -184,6 +185,8 @@ def _check_environments(subject: str, runs: Sequence[ScoredRun]) -> None:
 def _check_columns(subject: str, runs: Sequence[ScoredRun]) -> None:
     has_steps = all(run.totals[-1].frames != UNKNOWN_FRAMES for run in runs)
     for key in dict.fromkeys(key for run in runs for key in run.columns):
+        if key == TRUNCATED_COLUMN:  # a measurement, which is collected to mark the score
+            continue
         column_runs = [run for run in runs if key in run.columns]
         values = find_column_conflict(
             [run.columns[key] for run in column_runs], has_steps=has_steps

@@ -21,6 +21,7 @@ import numpy as np
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import is_missing, parse_number
 from mlscale.core.data.tables import InputTable
+from mlscale.rl.atari.episode_record import CONDITION_FIELDS
 from mlscale.rl.atari.scores import vocabulary
 from mlscale.rl.atari.scores.columns import COLUMN_NAMES_BY_ROLE
 from mlscale.rl.atari.scores.entries import TableLayout, reread_batches
@@ -44,6 +45,8 @@ CellValue = float | str
 RunKey = tuple[str, int, int]
 """Agent, game and seed."""
 
+TRUNCATED_COLUMN = normalize_column_name("num_truncated")
+"""The folded name under which exported tables count the episodes that ended before game over."""
 MAX_SETTING_VALUES = 32
 """An unknown column with more distinct values than this in one run is a measurement."""
 MIN_BATCH_ROWS = 1 << 19
@@ -112,6 +115,11 @@ def classify_column(name: str) -> ColumnKind:
     return next((kind for kind, known in kinds.items() if words & known), "unknown")
 
 
+def is_condition_column(name: str) -> bool:
+    """Return whether a column states a condition that is kept in the record of an episode."""
+    return normalize_column_name(name) in (*CONDITION_FIELDS, TRUNCATED_COLUMN)
+
+
 class _Segment(NamedTuple):
     """Consecutive rows of a run with the same cell in some column."""
 
@@ -177,7 +185,7 @@ def collect_setting_columns(
         index: name
         for index in layout.unused
         if normalize_column_name(name := table.names[index]) not in ignored
-        and classify_column(name) != "measurement"
+        and (classify_column(name) != "measurement" or is_condition_column(name))
     }
     by_run: dict[RunKey, dict[str, ColumnValues]] = {}
     batches = reread_batches(layout, agents, names) if names else ()

@@ -55,7 +55,12 @@ from mlscale.rl.atari.scores.precedence import find_common_scores, prefer_evalua
 from mlscale.rl.atari.scores.recorded_games import find_recorded_files, read_recorded_agents
 from mlscale.rl.atari.scores.sb3_runs import drop_repeated_logs
 from mlscale.rl.atari.scores.seed_names import merge_as_seeds, merge_seed_names, restore_agent_names
-from mlscale.rl.atari.scores.settings import RunKey, classify_column, collect_setting_columns
+from mlscale.rl.atari.scores.settings import (
+    RunKey,
+    classify_column,
+    collect_setting_columns,
+    is_condition_column,
+)
 from mlscale.rl.atari.scores.sources import (
     ScoreSource,
     find_score_sources,
@@ -438,7 +443,8 @@ def _get_reader_notes(layout: TableLayout, cells: CellParser, agents: list[str])
     """Yield notes on skipped data and on agent names that differ only in case."""
     yield from cells.rollovers.get_notes()
     yield from layout.notes
-    if unused := [name for index in layout.unused if (name := cells.table.names[index])]:
+    names = (cells.table.names[index] for index in layout.unused)
+    if unused := [name for name in names if name and not is_condition_column(name)]:
         yield f"columns not used: {', '.join(unused)}"
     if cells.num_missing:
         unit = "row" if cells.num_missing == 1 else "rows"

@@ -46,7 +46,7 @@ def test_stop_at_record_ends_only_games_whose_score_cannot_fall(run_eval, tmp_pa
     for text in (notes, "\n".join(scored.notes)):
         assert "Alien (1 of 1); these scores are lower bounds" in text
         assert "frame limit in Pong (1 of 1)" in text
-    assert [row[-1] for row in build_games_csv_table(result.tables["agents"]).rows] == [1, 1]
+    assert [row[-4] for row in build_games_csv_table(result.tables["agents"]).rows] == [1, 1]
 
 
 @pytest.mark.nightly

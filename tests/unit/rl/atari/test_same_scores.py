@@ -176,6 +176,48 @@ def test_other_mode_has_only_raw_scores(engine, settings):
         assert_states_answer(read_document(directory), Path(directory))
 
 
+@pytest.mark.parametrize("name", ["scores.csv", "games.csv"])
+def test_exported_tables_keep_their_conditions(engine, name):
+    def concatenate(*directories):
+        header, *_ = Path(directories[0], name).read_text().splitlines()
+        rows = [row for path in directories for row in Path(path, name).read_text().split("\n")[1:]]
+        Path("all.csv").write_text("\n".join([header, *filter(None, rows)]))
+        return "all.csv"
+
+    def export(run, out, *args, **options):
+        run(out, *args, report=name == "games.csv", **options)
+        return out
+
+    shards = export(run_eval, "a", "pong"), export(run_eval, "b", "skiing")
+    run_score(concatenate(*shards), out="merged")
+    assert "ended before game over in 1 game" in read_document("merged")["answer"]
+    concatenate("a", export(run_eval, "c", "tennis", max_frames=400))
+    with pytest.raises(UserError, match="'saber' in Pong and 'saber, cap 400' in Tennis"):
+        run_score("all.csv")
+    assert run_score("all.csv", ignore_columns="protocol").metrics["hns_mean"].n == 2
+    engine.env_settings = {"mode": 1}
+    assert "hns_mean" not in run_score(concatenate(export(run_env_eval, "d", "pong"))).metrics
+
+
+def test_table_pools_the_default_modes_of_different_games():
+    Path("mine.csv").write_text("game,score,Mode\npong,3,0\nberzerk,500,1\n")
+    assert run_score("mine.csv").metrics["hns_mean"].n == 2
+    Path("mine.csv").write_text("game,score,Mode\npong,3,1\nberzerk,500,1\n")
+    with pytest.raises(UserError, match="the default in Berzerk and 1 in Pong"):
+        run_score("mine.csv")
+
+
+@pytest.mark.parametrize("method", ["t", "percentile"])
+def test_mean_of_one_game_has_the_interval_of_that_game(method):
+    rows = [f"pong,{seed},{seed**2}" for seed in range(5)]
+    Path("mine.csv").write_text("\n".join(["game,seed,score", *rows]))
+    result = run_score("mine.csv", interval_method=method)
+    (row,) = result.tables["agents"][0]["games"]
+    for name in ("hwrns_mean", "hwrns_median", "saber_mean", "hwrns_clipped_mean"):
+        assert result.metrics[name].ci95 == tuple(row["hwrns_ci95"])
+    assert result.metrics["hns_median"].ci95 == tuple(row["hns_ci95"])
+
+
 def test_missing_game_is_named_and_fails_gates_on_aggregates(capsys):
     run_eval("shards/a", "pong")
     command = "atari score shards --games pong,qbert --no-report --out merged --require"

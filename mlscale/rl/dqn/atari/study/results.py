@@ -11,14 +11,7 @@ from numpy.typing import ArrayLike
 
 from mlscale.core.runs.results import Result, RunStatus
 from mlscale.core.runs.run import Run
-from mlscale.core.statistics.comparison import (
-    INTERVAL_METHOD,
-    MeanDifference,
-    SeedSummary,
-    Verdict,
-    summarize_seed_curves,
-    summarize_values,
-)
+from mlscale.core.statistics.comparison import INTERVAL_METHOD, MeanDifference, SeedSummary, Verdict
 from mlscale.core.statistics.intervals import ConfidenceInterval
 from mlscale.core.sweeps.baselines import warn_if_not_better
 from mlscale.core.sweeps.seed_sweep import (
@@ -32,6 +25,7 @@ from mlscale.core.sweeps.seed_sweep import (
 from mlscale.rl.atari.episode_record import EpisodeRecord
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics.agent_runs import AgentRuns
+from mlscale.rl.atari.metrics.aggregates import compute_mean_bounds
 from mlscale.rl.atari.metrics.curves import LearningCurve, SeedCurve
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
@@ -40,7 +34,7 @@ from mlscale.rl.dqn.training.episodes import EPISODE_METRIC_UNITS
 
 
 class CurveWithIntervals(TypedDict):
-    """A mean learning curve and the 95% CI of each point; `ci95` is empty for one seed."""
+    """A mean learning curve and the 95% CI of each point; `ci95` is empty with too few seeds."""
 
     mean: list[float]
     ci95: list[ConfidenceInterval]
@@ -215,20 +209,27 @@ def _collect_runs(
 def _build_row(agent: AgentRuns, game: str) -> GameReturnRow:
     """Summarize the final returns and learning curves of an agent on a game over seeds."""
     curve = next(curve for curve in agent.curves if curve.game == game)
+    returns_R = agent.scores[game]
+    final = summarize_curves(returns_R[:, None])
     return {
         "game": game,
         "agent": agent.agent,
         "seeds": [episodes[0].training_seed or 0 for episodes in agent.episodes[game]],
-        "final_return": summarize_values(agent.scores[game].tolist()),
+        "final_return": {
+            "values": returns_R.tolist(),
+            "mean": final["mean"][0],
+            "ci95": final["ci95"][0] if final["ci95"] else None,
+        },
         "curve": summarize_curves([seed.scores for seed in curve.seeds]),
     }
 
 
 def summarize_curves(curves_RK: ArrayLike) -> CurveWithIntervals:
-    """Average R learning curves, with a 95% CI at each of K points ([] for one seed)."""
-    curve = summarize_seed_curves(curves_RK)
-    band = zip(curve["low"] or (), curve["high"] or (), strict=True)
-    return {"mean": curve["mean"], "ci95": list(band)}
+    """Average R learning curves, with the 95% CI of `atari score` at each of K points."""
+    scores_RK = np.asarray(curves_RK, np.float64)
+    bounds = compute_mean_bounds(scores_RK)
+    band = zip(bounds[0].tolist(), bounds[1].tolist(), strict=True) if bounds else ()
+    return {"mean": scores_RK.mean(axis=0).tolist(), "ci95": list(band)}
 
 
 def _compute_differences(

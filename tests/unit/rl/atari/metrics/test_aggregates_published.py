@@ -148,7 +148,7 @@ def test_score_agent_lists_surround_as_without_record() -> None:
     result = score_column("agent57_100b")
     surround = next(game for game in result.games if game.game == "surround")
     assert result.without_record == ("surround",)
-    assert result.without_human == ()
+    assert len(result.hns_games) == len(result.games)
     assert "surround" not in result.record_games
     assert surround.hns is not None
     assert (surround.hwrns, surround.saber, surround.record_broken) == (None, None, None)

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
+import mlscale
 from mlscale.cli.summary import print_summary
 from mlscale.core.errors import UserError
 from mlscale.core.runs.results import Result, build_result_document
@@ -67,11 +68,17 @@ def test_compare_agents_reports_mean_and_t_interval_per_game() -> None:
     assert result.metrics["pong"].ci95 == pong["final_return"]["ci95"]
 
 
-def test_compare_agents_has_no_interval_for_one_seed() -> None:
-    records = make_records("pong", 0, 1.0)
-    (pong,) = compute_result(records, agents=("dqn",))[0].tables["games"]
-    assert (pong["seeds"], pong["final_return"]["ci95"]) == ([0], None)
-    assert pong["curve"]["ci95"] == []
+@pytest.mark.parametrize("finals", [(1.0,), (1.0, 2.0), (3.0, 3.0, 3.0), (1.0, 2.0, 7.0)])
+def test_compare_agents_has_the_intervals_of_atari_score(finals, tmp_path) -> None:
+    records = [
+        record for seed, final in enumerate(finals) for record in make_records("pong", seed, final)
+    ]
+    result, _ = compute_result(records, agents=("dqn",))
+    table = tmp_path / "mine.csv"
+    table.write_text("game,seed,score\n" + "".join(f"pong,{k},{x}\n" for k, x in enumerate(finals)))
+    scored = mlscale.run("atari.score", file=table, out=tmp_path / "out", report=False, quiet=True)
+    assert result.metrics["pong"].ci95 == scored.metrics["score_pong"].ci95
+    assert bool(result.tables["games"][0]["curve"]["ci95"]) == (len(finals) > 2)
 
 
 def test_compare_agents_pairs_differences_by_seed() -> None:
