@@ -276,7 +276,7 @@ def restore_header(
     if first is None or first.is_directed is not None:  # arrows have no columns
         return lines
     headers = {line.line for line in lines if line.line < first.line and parse_header(line.cells)}
-    for number in reversed(commented):
+    for number in sorted(commented, reverse=True):
         if number >= first.line or not headers <= {number}:
             continue
         names = _parse_commented_names(commented[number])

@@ -215,7 +215,7 @@ class SentenceModel:
         candidates = [TextMode("", None, prompts.get(self.modules.default_prompt_name, ""))]
         names = dict.fromkeys([*tasks, *prompts])
         candidates += [TextMode(x, x if x in tasks else None, prompts[x]) for x in names]
-        modes = []
+        modes: list[TextMode] = []
         failures = []
         running: list[str] = []
         with contextlib.ExitStack() as hooks:

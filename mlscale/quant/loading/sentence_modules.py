@@ -195,7 +195,7 @@ def _provide_backbone(model: Any) -> Iterator[None]:
     original = vars(base)["from_pretrained"]
     settings = dict(vars(model.config))
 
-    def provide(cls: Any, *args: Any, config: Any = None, **kwargs: Any) -> Any:
+    def provide(cls: Any, /, *args: Any, config: Any = None, **kwargs: Any) -> Any:
         base.from_pretrained = original  # a later module may have a model of its own
         if part := next((part for part in model.modules() if type(part) is cls), None):
             return part

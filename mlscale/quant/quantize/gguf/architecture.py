@@ -48,7 +48,8 @@ MIN_CONTEXT_LENGTH = 1024
 
 def is_decoder_backbone(model: Any) -> bool:
     """Return whether a model is a causal language model without its head, such as `Qwen3Model`."""
-    if getattr(model, "base_model", None) is not model or model.config.is_encoder_decoder:
+    is_base_model: bool = getattr(model, "base_model", None) is model
+    if not is_base_model or model.config.is_encoder_decoder:
         return False
     import transformers
 
