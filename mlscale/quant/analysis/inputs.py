@@ -77,10 +77,14 @@ class InputStatistics:
     kurtosis_sum: float = 0.0
     num_kurtosis: int = 0
 
+    def add_maxima(self, inputs: LayerInput) -> None:
+        """Update only the feature maxima, on which schemes are calibrated."""
+        self.maxima_I = torch.maximum(self.maxima_I.to(inputs.source.device), inputs.maxima)
+
     def add(self, x_RI: Tensor | LayerInput) -> Tensor:
         """Update the statistics with input rows and return the sampled rows (S, I)."""
         inputs = LayerInput(x_RI) if isinstance(x_RI, Tensor) else x_RI
-        self.maxima_I = torch.maximum(self.maxima_I.to(inputs.source.device), inputs.maxima)
+        self.add_maxima(inputs)
         if self.max_rows is None:
             index_S = torch.arange(len(inputs))
             x_SI = inputs.rows
@@ -158,6 +162,7 @@ class InputStatisticsPass:
         }
         self._group_leaders: set[str] = set()
         self._calls: dict[str, int] = {}
+        self._subset: InputStatisticsPass | None = None
         for first, *others in wiring.groups():
             zeros_I = torch.zeros(features_in[first])
             statistics = InputStatistics(zeros_I.to(device), zeros_I)
@@ -165,8 +170,9 @@ class InputStatisticsPass:
             self._group_leaders.add(first)
         self.sites = _find_outlier_sites(wiring, features_in)
 
-    def begin(self) -> None:
-        """Reset the call counters before a forward pass."""
+    def begin(self, subset: InputStatisticsPass | None = None) -> None:
+        """Prepare for a forward pass, whose feature maxima are also added to `subset`."""
+        self._subset = subset
         self._calls.clear()
 
     def __call__(self, product: MatmulCall) -> Tensor:
@@ -174,6 +180,8 @@ class InputStatisticsPass:
         name = product.linear.name
         if name in self._group_leaders and len(product.inputs):
             x_SI = self.by_name[name].add(product.inputs)
+            if self._subset is not None:
+                self._subset.by_name[name].add_maxima(product.inputs)
             call = self._calls[name] = self._calls.get(name, 0) + 1
             if name in self.sites:
                 for counter in self.outliers.values():

@@ -10,6 +10,7 @@ features.
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -30,6 +31,7 @@ from mlscale.quant.analysis.wiring import LayerConnectivity
 from mlscale.quant.metrics.outputs import power_ratio_db
 from mlscale.quant.schemes.declarations import SCHEMES, Scheme
 from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_, find_outlier_features
+from mlscale.quant.schemes.quantizers import absmax
 from mlscale.quant.schemes.registry import SIMULATORS
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
 from mlscale.quant.structure.linears import LinearRef
@@ -102,7 +104,7 @@ class ReferenceCache:
         max_bytes: Size above which everything is discarded, so that the model has to run again.
 
     Attributes:
-        calls: The sampled rows of every call.
+        calls: The sampled rows of every call, by the example numbers of its batch.
         outputs: The model's output for each batch.
     """
 
@@ -110,8 +112,13 @@ class ReferenceCache:
         self._handler = handler
         self._free_bytes = max_bytes
         self._num_calls: Counter[str] = Counter()
-        self.calls: list[SampledCall] = []
+        self._numbers: tuple[int, ...] = ()
+        self.calls: dict[tuple[int, ...], list[SampledCall]] = {}
         self.outputs: list[ForwardOutput] = []
+
+    def begin(self, numbers: tuple[int, ...]) -> None:
+        """Prepare for a forward pass on the examples with these numbers."""
+        self._numbers = numbers
 
     @property
     def is_complete(self) -> bool:
@@ -123,7 +130,7 @@ class ReferenceCache:
         y = self._handler(product)
         if self.is_complete and len(product.inputs):
             call = sample_call(product, y, self._num_calls[product.linear.name])
-            self.calls.append(call)
+            self.calls.setdefault(self._numbers, []).append(call)
             self._num_calls[product.linear.name] += 1
             self._reserve(call.x_SI.nbytes + (0 if call.y_SO is None else call.y_SO.nbytes))
         return y
@@ -136,7 +143,7 @@ class ReferenceCache:
     def _reserve(self, num_bytes: int) -> None:
         self._free_bytes -= num_bytes
         if not self.is_complete:
-            self.calls = []
+            self.calls = {}
             self.outputs = []
 
 
@@ -165,6 +172,15 @@ class OutputSqnrPass:
         self._schemes = tuple(schemes)
         self._weights = weights or Int8WeightCache()
         self.by_name = {name: OutputStatistics() for name in inputs}
+
+    def with_calibration(
+        self, inputs: Mapping[str, InputStatistics], scales: Mapping[str, Tensor]
+    ) -> OutputSqnrPass:
+        """Return a handler that adds to the same statistics, but calibrates on other data."""
+        other = copy.copy(self)
+        other._inputs = inputs
+        other._scales = scales
+        return other
 
     def __call__(self, product: MatmulCall) -> Tensor:
         """Measure each scheme's error on sampled rows and return the unquantized output."""
@@ -207,20 +223,28 @@ class OutputSqnrPass:
         )
 
 
-def compute_smoothing_scales(
-    linears: Mapping[str, LinearRef],
-    wiring: LayerConnectivity,
-    inputs: Mapping[str, InputStatistics],
-) -> dict[str, Tensor]:
-    """Compute each layer's SmoothQuant scales (I,). Layers that share a norm share scales."""
-    scales: dict[str, Tensor] = {}
+def compute_weight_maxima(
+    linears: Mapping[str, LinearRef], wiring: LayerConnectivity
+) -> dict[tuple[str, ...], Tensor]:
+    """Return the largest weight magnitudes (I,) of each group of layers that share a norm."""
+    maxima = {}
     for group in wiring.groups():
-        weights = (
-            chunk_OI.float()
+        chunk_maxima = (
+            absmax(chunk_OI.float(), dim=0)
             for name in group
             for _, chunk_OI in iter_matmul_chunks(linears[name].weight)
         )
-        scale_I = compute_smoothquant_scales(inputs[group[0]].maxima_I, weights)
+        maxima[tuple(group)] = functools.reduce(torch.maximum, chunk_maxima)
+    return maxima
+
+
+def compute_smoothing_scales(
+    weight_maxima: Mapping[tuple[str, ...], Tensor], inputs: Mapping[str, InputStatistics]
+) -> dict[str, Tensor]:
+    """Compute each layer's SmoothQuant scales (I,). The layers of a group share scales."""
+    scales: dict[str, Tensor] = {}
+    for group, maxima_I in weight_maxima.items():
+        scale_I = compute_smoothquant_scales(inputs[group[0]].maxima_I, [maxima_I[None]])
         scales |= dict.fromkeys(group, scale_I)
     return scales
 

@@ -3,6 +3,9 @@
 Statistics are accumulated batch by batch, and the device holds one batch at a time. The first pass
 measures layer inputs. The second measures per-layer and end-to-end error under each scheme.
 
+A scheme looks too good on the examples that calibrated it. The probe therefore measures each half
+of its examples with the calibration of the other half (two-fold cross-validation).
+
 Shape letters: I features.
 """
 
@@ -13,7 +16,7 @@ import copy
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -50,6 +53,7 @@ from mlscale.quant.analysis.outputs import (
     QuantizingHandler,
     ReferenceCache,
     compute_smoothing_scales,
+    compute_weight_maxima,
 )
 from mlscale.quant.analysis.rows import ActivationHeatmap
 from mlscale.quant.analysis.sensitivity import (
@@ -76,6 +80,8 @@ from mlscale.quant.structure.multimodal import exclude_vision_layers
 if TYPE_CHECKING:
     Observer = Callable[[CalibrationBatch, Callable[[], bool]], AbstractContextManager[Any]]
     """Returns the context of a forward pass, given its batch and `BlockRunner.is_repeating`."""
+    Handler = MatmulHandler | Mapping[tuple[int, ...], MatmulHandler]
+    """One handler for all batches, or one for each by its example numbers."""
 
 
 TRACE_SEQ_LEN = 16
@@ -92,6 +98,7 @@ class CalibrationStats:
         scales: SmoothQuant scales (I,) by layer name.
         cache: The unquantized model's outputs, if they were kept.
         weights: The int8 weights that later passes keep.
+        halves: The feature maxima and scales of each half of the examples, if they were requested.
     """
 
     inputs: InputStatisticsPass
@@ -99,6 +106,7 @@ class CalibrationStats:
     scales: dict[str, Tensor]
     cache: ReferenceCache | None = None
     weights: Int8WeightCache = field(default_factory=Int8WeightCache)
+    halves: tuple[CalibrationStats, ...] = ()
 
 
 class Prober:
@@ -212,7 +220,7 @@ class Prober:
     def iter_outputs(
         self,
         batches: Sequence[CalibrationBatch],
-        handler: MatmulHandler | None = None,
+        handler: Handler | None = None,
         *,
         observe: Observer | None = None,
     ) -> Iterator[ForwardOutput]:
@@ -228,17 +236,19 @@ class Prober:
         is_blockwise = len(batches) > 1 and has_lazy_tensors(self.model)
         runner = BlockRunner(self.replayable_stacks if is_blockwise else (), batches, self.memory)
 
-        def handle(product: MatmulCall) -> Tensor:
+        def handle(batch_handler: MatmulHandler, product: MatmulCall) -> Tensor:
             is_skipped = observe is not None and runner.is_repeating
-            return product.exact() if handler is None or is_skipped else handler(product)
+            return product.exact() if is_skipped else batch_handler(product)
 
         def run(batch: CalibrationBatch) -> ForwardOutput:
             with contextlib.ExitStack() as stack:
                 if observe is not None:
                     stack.enter_context(observe(batch, lambda: runner.is_repeating))
                 if handler is not None:
+                    selected = handler[batch.numbers] if isinstance(handler, Mapping) else handler
+                    intercept = functools.partial(handle, selected)
                     stack.enter_context(
-                        intercept_matmuls(self.model, self.coverage.linears, handle)
+                        intercept_matmuls(self.model, self.coverage.linears, intercept)
                     )
                 return self.lazy_logits_forward(batch.inputs)
 
@@ -248,13 +258,16 @@ class Prober:
         """Return the number of batches in one pass over the calibration data."""
         return sum(1 for _ in self.examples.batches(self._batch_tokens))
 
-    def calibrate(self, *, cache_bytes: int = 0, weight_bytes: int = 0) -> CalibrationStats:
+    def calibrate(
+        self, *, cache_bytes: int = 0, weight_bytes: int = 0, by_halves: bool = False
+    ) -> CalibrationStats:
         """Run the first pass and return the input statistics of every layer.
 
         Args:
             cache_bytes: Memory for the unquantized model's outputs, which `measure` would
                 otherwise compute again.
             weight_bytes: Memory for the int8 weights that later passes share.
+            by_halves: Whether to also calibrate on each half of the examples.
 
         Raises:
             WorkFailed: The unquantized model produces non-finite activations.
@@ -263,21 +276,36 @@ class Prober:
         inputs = InputStatisticsPass(self.wiring, features_in, self.device)
         residual = ResidualStreamMonitor(self.model, self.wiring.blocks)
         cache = ReferenceCache(inputs, cache_bytes)
+        parts = self.list_half_batches() if by_halves else []
+        halves = [InputStatisticsPass(self.wiring, features_in, self.device) for _ in parts]
+        half_of = {
+            batch.numbers: half for half, part in zip(halves, parts, strict=True) for batch in part
+        }
 
         def observe(batch: CalibrationBatch, is_repeating: Callable[[], bool]) -> Any:
-            inputs.begin()
+            inputs.begin(half_of.get(batch.numbers))
+            cache.begin(batch.numbers)
             return residual.record(batch.numbers, is_repeating)
 
-        batches = self.list_batches()
+        batches = [batch for part in parts for batch in part] or self.list_batches()
         with self.memory.cache_weights(batches):
             for output in self.iter_outputs(batches, cache, observe=observe):
                 cache.add_output(output, is_reusable=self.has_compact_outputs)
                 self._on_progress("input statistics")
                 del output  # before the next batch runs
         _check_finite(inputs, self._dtype)
-        scales = compute_smoothing_scales(self.linears, self.wiring, inputs.by_name)
-        reference = cache if cache.is_complete else None
-        return CalibrationStats(inputs, residual, scales, reference, Int8WeightCache(weight_bytes))
+        weight_maxima = compute_weight_maxima(self.linears, self.wiring)
+        weights = Int8WeightCache(weight_bytes)
+
+        def summarize(part: InputStatisticsPass) -> CalibrationStats:
+            scales = compute_smoothing_scales(weight_maxima, part.by_name)
+            return CalibrationStats(part, residual, scales, weights=weights)
+
+        return replace(
+            summarize(inputs),
+            cache=cache if cache.is_complete else None,
+            halves=tuple(map(summarize, halves)),
+        )
 
     def measure(
         self, calibration: CalibrationStats, *, schemes: Sequence[str], end_to_end: Sequence[str]
@@ -285,28 +313,44 @@ class Prober:
         """Run the second pass and return the per-layer SQNR and the end-to-end error.
 
         Args:
-            calibration: Statistics from the first pass.
+            calibration: Statistics from the first pass. If it has halves, each half of the examples
+                is measured with the statistics of the other.
             schemes: Schemes to evaluate on each layer separately.
             end_to_end: Schemes to evaluate with all layers quantized.
         """
         outputs = OutputSqnrPass(
             calibration.inputs.by_name, calibration.scales, schemes, calibration.weights
         )
+        pairs = [(self.list_batches(), calibration)]
+        if calibration.halves:
+            pairs = list(zip(self.list_half_batches(), reversed(calibration.halves), strict=True))
+        batches = [batch for part, _ in pairs for batch in part]
+        stats_of = {batch.numbers: stats for part, stats in pairs for batch in part}
+        layer_handlers = {
+            numbers: outputs.with_calibration(stats.inputs.by_name, stats.scales)
+            for numbers, stats in stats_of.items()
+        }
         cache = calibration.cache
         with torch.inference_mode():
-            for call in cache.calls if cache else ():
-                outputs.add(call)
-        batches = self.list_batches()
+            for numbers, calls in cache.calls.items() if cache else ():
+                for call in calls:
+                    layer_handlers[numbers].add(call)
         references = self.iter_outputs(
-            batches, outputs, observe=lambda *_: contextlib.nullcontext()
+            batches, layer_handlers, observe=lambda *_: contextlib.nullcontext()
         )
-        handlers = {name: self.make_quantizing_handler(calibration, name) for name in end_to_end}
+        handlers = {
+            name: {
+                numbers: self.make_quantizing_handler(stats, name)
+                for numbers, stats in stats_of.items()
+            }
+            for name in end_to_end
+        }
         return outputs, self.compare(batches, handlers, cache.outputs if cache else references)
 
     def compare(
         self,
         batches: Sequence[CalibrationBatch],
-        handlers: Mapping[str, MatmulHandler | None],
+        handlers: Mapping[str, Handler | None],
         references: Iterable[ForwardOutput] | None = None,
     ) -> dict[str, OutputComparison]:
         """Measure the end-to-end error under each handler, in one progress step per batch of each.
@@ -455,6 +499,17 @@ class Prober:
     def list_batches(self, examples: CalibrationData | None = None) -> list[CalibrationBatch]:
         """Return the batches of some examples. Default: of the calibration data."""
         return list((examples or self.examples).batches(self._batch_tokens))
+
+    def list_half_batches(self) -> list[list[CalibrationBatch]]:
+        """Return the batches of each half of the calibration data, or [] if it cannot be split."""
+        first, second = self.examples.split_in_half()
+        if not first.inputs:
+            return []
+        renumbered = [
+            replace(batch, numbers=tuple(first.num_examples + number for number in batch.numbers))
+            for batch in self.list_batches(second)
+        ]
+        return [self.list_batches(first), renumbered]
 
     def make_quantizing_handler(
         self, calibration: CalibrationStats, scheme: str, kept: Collection[str] = ()

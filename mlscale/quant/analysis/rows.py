@@ -227,6 +227,7 @@ class RecommendationTable(TypedDict):
     """The `recommendation` table: the layers of `advice/keep.json` and their measured effect.
 
     `models` has the entries "w8a8" and "recommended", which is w8a8 with `keep`, and other schemes.
+    With a single example or batch, `is_held_out` is false, and it has none that is fitted to data.
     `best` is the entry that the probe recommends. The errors are those of the export `formats`.
     `unsupported` names the layers that w8a8 leaves in 16 bits in any case, and `weight_only` the
     parameters that are stored in int8 but multiplied in floating point. `weight_only_fraction` is

@@ -73,19 +73,19 @@ class Int8WeightCache:
 
     def __init__(self, max_bytes: int = 0) -> None:
         self._free_bytes = max_bytes
-        self._weights: dict[tuple[str, bool], SimulatedInt8Weight] = {}
+        self._weights: dict[tuple[str, Tensor | None], SimulatedInt8Weight] = {}
 
     def quantize(
         self, name: str, w_OI: Tensor, scale_I: Tensor | None = None
     ) -> SimulatedInt8Weight:
-        """Return a layer's int8 weight. Its arguments must be the same in every call.
+        """Return a layer's int8 weight. `w_OI` must be the same in every call for a layer.
 
         Args:
             name: Name of the layer.
             w_OI: (O, I) float32 weight, which may be lazy.
             scale_I: (I,) SmoothQuant scales that multiply the weight, or None.
         """
-        key = (name, scale_I is not None)
+        key = (name, scale_I)  # tensors are hashed by identity
         if key in self._weights:
             return self._weights[key]
         weight = SimulatedInt8Weight(load_unless_chunked(w_OI), scale_I)

@@ -123,6 +123,10 @@ class CalibrationData:
         indices = range(len(self.inputs))
         return self.select(indices[:num_first]), self.select(indices[num_first:])
 
+    def split_in_half(self) -> tuple[CalibrationData, CalibrationData]:
+        """Split the data in the middle. The second half gets an odd example."""
+        return self.split(len(self.inputs) // 2)
+
     def select(self, indices: Sequence[int]) -> CalibrationData:
         """Return the examples with the given indices."""
         targets = tuple(self.targets[index] for index in indices) if self.targets else ()

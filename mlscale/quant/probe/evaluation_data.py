@@ -3,7 +3,7 @@
 With `--keep-budget`, the first examples, up to about 512 tokens, rank the layers. Up to 16 of the
 remaining examples measure the error. `--target-kl` and `--min-sqnr-db` select the layers on all
 examples. Whenever no example remains, the probe reads up to four more from the data. If it has no
-more, the second half of the examples is measured.
+more, the second half of the examples is measured, and only the first half selects the layers.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class EvaluationData(NamedTuple):
     Attributes:
         examples: The calibration data, or a longer selection from its source.
         indices: The entries of `examples.inputs` to use.
-        is_held_out: False if they also chose the layers.
+        is_held_out: False if they are also needed to choose the layers.
     """
 
     examples: CalibrationData
@@ -85,8 +85,15 @@ def _select_unused(
         added = longer.inputs[len(indices) :]
         if added and not any(_are_equal(new, old) for new in added for old in examples.inputs):
             return EvaluationData(longer, range(len(indices), len(longer.inputs)))
-    second_half = indices[len(indices) // 2 :]
+    first_half, _ = examples.split_in_half()
+    second_half = indices[len(first_half.inputs) :]
     return EvaluationData(examples, second_half[:MAX_HELD_OUT_EXAMPLES], is_held_out=False)
+
+
+def have_same_inputs(first: CalibrationData, second: CalibrationData) -> bool:
+    """Return whether two selections from one source consist of the same examples."""
+    is_same_size = len(first.inputs) == len(second.inputs)
+    return is_same_size and all(map(_are_equal, first.inputs, second.inputs))
 
 
 def _are_equal(first: ModelInputs, second: ModelInputs) -> bool:

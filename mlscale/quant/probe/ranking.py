@@ -17,6 +17,7 @@ from mlscale.quant.schemes.declarations import BITSANDBYTES, PRIMARY_SCHEME
 from mlscale.quant.schemes.llm_int8 import find_outlier_features
 
 SQNR_RANKING_DESCRIPTION = "output SQNR under w8a8"
+RANKED_SCHEMES = (PRIMARY_SCHEME, BITSANDBYTES.name)
 
 
 class Ranking(NamedTuple):
@@ -26,29 +27,21 @@ class Ranking(NamedTuple):
         description: The method.
         scores: Higher is more sensitive.
         errors: Additive errors by scheme and layer, for spending a size budget.
-        uses_all_examples: Whether it depends on more examples than those of the backward pass.
     """
 
     description: str
     scores: dict[str, float]
     errors: dict[str, dict[str, float]]
-    uses_all_examples: bool = False
 
 
-def compute_ranking(
-    prober: Prober,
-    calibration: CalibrationStats,
-    outputs: OutputSqnrPass,
-    run: Run,
-    seed: int,
-    batch_bytes: int,
-) -> Ranking:
-    """Rank the layers by predicted error, or by SQNR if the model has no gradients."""
+def rank_by_gradients(
+    prober: Prober, calibration: CalibrationStats, run: Run, seed: int, batch_bytes: int
+) -> Ranking | None:
+    """Rank the layers by predicted error, or return None if the model has no gradients."""
     outliers = {
         name: find_outlier_features(stats.maxima_I[None])
         for name, stats in calibration.inputs.by_name.items()
     }
-    schemes = (PRIMARY_SCHEME, BITSANDBYTES.name)
     try:
         estimator = prober.backpropagate(
             PRIMARY_SCHEME,
@@ -62,17 +55,23 @@ def compute_ranking(
             f"gradients are unavailable, so layers are ranked by {SQNR_RANKING_DESCRIPTION}: "
             f"{error}"
         )
-        sqnr = {name: stats.db() for name, stats in outputs.by_name.items()}
-        scores = {name: -db.get(PRIMARY_SCHEME, math.inf) for name, db in sqnr.items()}
-        errors = {
-            scheme: {name: 10 ** (-db.get(scheme, math.inf) / 10) for name, db in sqnr.items()}
-            for scheme in schemes
-        }
-        return Ranking(SQNR_RANKING_DESCRIPTION, scores, errors, uses_all_examples=True)
+        return None
     errors = {
-        name: estimator.compute_scores(bitsandbytes=name != PRIMARY_SCHEME) for name in schemes
+        name: estimator.compute_scores(bitsandbytes=name != PRIMARY_SCHEME)
+        for name in RANKED_SCHEMES
     }
     inputs = select_gradient_inputs(prober.examples)
     if not isinstance(prober.examples, UserBatches):
         run.note(InfoNote(f"the ranking uses {describe_sequences(inputs)}"))
     return Ranking(GRADIENT_RANKING_DESCRIPTION, errors[PRIMARY_SCHEME], errors)
+
+
+def rank_by_sqnr(outputs: OutputSqnrPass) -> Ranking:
+    """Rank the layers by the noise in their own outputs."""
+    sqnr = {name: stats.db() for name, stats in outputs.by_name.items()}
+    scores = {name: -db.get(PRIMARY_SCHEME, math.inf) for name, db in sqnr.items()}
+    errors = {
+        scheme: {name: 10 ** (-db.get(scheme, math.inf) / 10) for name, db in sqnr.items()}
+        for scheme in RANKED_SCHEMES
+    }
+    return Ranking(SQNR_RANKING_DESCRIPTION, scores, errors)

@@ -25,7 +25,7 @@ from mlscale.quant.options import CalibrationOptions, CheckpointConfig, ModuleOp
 from mlscale.quant.probe.advice import KEEP_FILE
 from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.probe.evaluation_data import EvaluationData
+from mlscale.quant.probe.evaluation_data import EvaluationData, have_same_inputs
 from mlscale.quant.probe.simulation import simulate_export, unfuse_layers
 from mlscale.quant.probe.verdict import judge_plain_int8
 from mlscale.quant.quantize.config import DEFAULT_NUM_EVAL_SEQUENCES
@@ -103,12 +103,10 @@ class RecommendationEvaluator:
         layout = self.layout
         others = data.select_others()
         schemes = (*REMEDY_SCHEMES, *(FULL_EXPORT_SCHEMES if config.full else ()))
-        usable = (name for name in schemes if others.inputs or not SCHEMES[name].calibration)
-        names = (PRIMARY_SCHEME, WITH_KEPT_LAYERS, *usable)
+        names = [PRIMARY_SCHEME, WITH_KEPT_LAYERS] if data.is_held_out else [PRIMARY_SCHEME]
+        names += (name for name in schemes if others.inputs or not SCHEMES[name].calibration)
         exports = {name: _get_export(name, kept) for name in names}
-        calibration = self.calibration
-        if others.inputs:  # the first pass has also seen the examples that are measured
-            calibration = self.prober.with_examples(others).calibrate()
+        calibration = self._calibrate(others) if others.inputs else self.calibration
         selected = data.examples.select(data.indices)
         comparisons = self._compare(selected, list(exports.values()), calibration)
         errors = {
@@ -116,7 +114,7 @@ class RecommendationEvaluator:
             for name, export in exports.items()
         }
         if not layout.quantizes_any(kept):  # `quant quantize` would have nothing to do
-            del exports[WITH_KEPT_LAYERS]
+            exports.pop(WITH_KEPT_LAYERS, None)
 
         sizes = {PRIMARY_SCHEME: 0, WITH_KEPT_LAYERS: layout.count_extra_bytes(kept)}
         models: dict[str, MeasuredModelRow] = {
@@ -213,6 +211,14 @@ class RecommendationEvaluator:
         layout = self.layout
         has_weight_only = layout.module_plan is not None and layout.module_plan.weight_only
         return not (layout.unsupported or has_weight_only)
+
+    def _calibrate(self, examples: CalibrationData) -> CalibrationStats:
+        """Return the statistics of some examples, from the first pass if it has collected them."""
+        if have_same_inputs(examples, self.prober.examples):
+            return self.calibration
+        if have_same_inputs(examples, self.prober.examples.split_in_half()[0]):
+            return self.calibration.halves[0]
+        return self.prober.with_examples(examples).calibrate()
 
     def _compare_plain(
         self, examples: CalibrationData, known: OutputComparison | None = None

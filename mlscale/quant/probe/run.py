@@ -14,7 +14,7 @@ from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.quant.analysis.output_error import OutputComparison
-from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.analysis.prober import CalibrationStats, Prober
 from mlscale.quant.analysis.progress import ProgressCounter
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
 from mlscale.quant.analysis.sweep import run_sensitivity_sweep
@@ -31,7 +31,7 @@ from mlscale.quant.probe.advice import write_quantization_advice
 from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.evaluation_data import EvaluationData, select_evaluation_data
-from mlscale.quant.probe.ranking import compute_ranking
+from mlscale.quant.probe.ranking import Ranking, rank_by_gradients, rank_by_sqnr
 from mlscale.quant.probe.recommendation import RecommendationEvaluator
 from mlscale.quant.probe.results import (
     ProbeCoverageTable,
@@ -51,6 +51,7 @@ from mlscale.quant.schemes.declarations import (
     END_TO_END_SCHEMES,
     FULL_SCHEMES,
     PRIMARY_SCHEME,
+    SCHEMES,
 )
 from mlscale.quant.streaming.offload import has_spare_memory
 from mlscale.quant.terminal import MIN_PREDICTIONS
@@ -171,19 +172,17 @@ def probe_model(
     if placement is not None:
         placement.reserve_logits(is_compact=prober.has_compact_outputs)
     _check_layers_called(prober)
-    schemes, end_to_end_schemes = _select_schemes(config)
-    steps.total = (
-        (1 + len(end_to_end_schemes)) * prober.num_batches()
-        + len(select_gradient_inputs(examples))
-        + 2  # the weight statistics and the recommendation
-    )
+    schemes, end_to_end_schemes = _select_schemes(config, prober)
+    steps.total = _count_steps(prober, len(end_to_end_schemes))
     weights = build_weight_tables(checkpoint, steps.report_status, prober.device)
     steps("weight statistics")
 
     # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
     caches = _plan_caches(prober, placement, cache_bytes)
     with steps.track_blocks(prober.model, prober.wiring.blocks):
-        calibration = prober.calibrate(cache_bytes=caches.references, weight_bytes=caches.weights)
+        calibration = prober.calibrate(
+            cache_bytes=caches.references, weight_bytes=caches.weights, by_halves=True
+        )
         outputs, comparisons = prober.measure(
             calibration, schemes=(*schemes, BITSANDBYTES.name), end_to_end=end_to_end_schemes
         )
@@ -191,15 +190,16 @@ def probe_model(
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
     probed = comparisons[PRIMARY_SCHEME]
-    selector, held_out = _split_examples(config, checkpoint, prober, probed)
     with steps.track_blocks(prober.model, prober.wiring.blocks):
-        ranking = compute_ranking(
-            selector, calibration, outputs, run, config.seed, caches.gradients
+        ranking, selector, held_out = _rank_and_split(
+            config, checkpoint, prober, calibration, probed, run, caches.gradients
         )
-    if ranking.uses_all_examples:
-        held_out = select_evaluation_data(
-            config, checkpoint, examples, len(examples.inputs), probed
-        )
+        # An SQNR that selects the layers must leave out a second half that measures them.
+        if selector is not prober and (ranking is None or config.min_sqnr_db is not None):
+            outputs, _ = selector.measure(
+                calibration.halves[1], schemes=(*schemes, BITSANDBYTES.name), end_to_end=()
+            )
+    ranking = ranking or rank_by_sqnr(outputs)
     rows = build_layer_rows(
         prober,
         calibration,
@@ -263,17 +263,47 @@ def probe_model(
     )
 
 
-def _split_examples(
-    config: ProbeConfig, checkpoint: Checkpoint, prober: Prober, probed: OutputComparison
-) -> tuple[Prober, EvaluationData]:
-    """Return a prober of the examples that may select the layers, and those that measure them."""
+def _count_steps(prober: Prober, num_end_to_end_schemes: int) -> int:
+    num_batches = sum(map(len, prober.list_half_batches())) or prober.num_batches()
+    return (
+        (1 + num_end_to_end_schemes) * num_batches
+        + len(select_gradient_inputs(prober.examples))
+        + 2  # the weight statistics and the recommendation
+    )
+
+
+def _rank_and_split(
+    config: ProbeConfig,
+    checkpoint: Checkpoint,
+    prober: Prober,
+    calibration: CalibrationStats,
+    probed: OutputComparison,
+    run: Run,
+    batch_bytes: int,
+) -> tuple[Ranking | None, Prober, EvaluationData]:
+    """Return the ranking by gradients, if there is one, and the result of `_split_examples`."""
     examples = prober.examples
     used = select_gradient_inputs(examples) if config.uses_budget else examples.inputs
-    data = select_evaluation_data(config, checkpoint, examples, len(used), probed)
-    # The SQNR of a layer has already been measured on all examples.
-    if data.is_held_out or not data.indices.start or config.min_sqnr_db is not None:
+    selector, held_out = _split_examples(config, checkpoint, prober, probed, len(used))
+    ranking = rank_by_gradients(selector, calibration, run, config.seed, batch_bytes)
+    num_inputs = len(examples.inputs)
+    if ranking is None and len(used) < num_inputs:  # a ranking by SQNR uses all examples
+        selector, held_out = _split_examples(config, checkpoint, prober, probed, num_inputs)
+    return ranking, selector, held_out
+
+
+def _split_examples(
+    config: ProbeConfig,
+    checkpoint: Checkpoint,
+    prober: Prober,
+    probed: OutputComparison,
+    num_used: int,
+) -> tuple[Prober, EvaluationData]:
+    """Return a prober of the examples that may select the layers, and those that measure them."""
+    data = select_evaluation_data(config, checkpoint, prober.examples, num_used, probed)
+    first_half, _ = prober.examples.split_in_half()
+    if data.is_held_out or not first_half.inputs:
         return prober, data
-    first_half, _ = examples.split(data.indices.start)
     return prober.with_examples(first_half), data._replace(is_held_out=True)
 
 
@@ -312,11 +342,17 @@ def _is_exportable(config: ProbeConfig, checkpoint: Checkpoint) -> bool:
     return not config.model_factory and not checkpoint.unknown_model_classes
 
 
-def _select_schemes(config: ProbeConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _select_schemes(config: ProbeConfig, prober: Prober) -> tuple[list[str], list[str]]:
     """Return the schemes that are measured per layer, and those that are measured end to end."""
-    if config.full:
-        return FULL_SCHEMES, FULL_SCHEMES
-    return DEFAULT_SCHEMES, END_TO_END_SCHEMES
+
+    def is_measurable(name: str) -> bool:
+        # The simulation of LLM.int8() finds the outliers of a linear layer anew in each call.
+        is_dynamic = SCHEMES[name].keeps_outliers and not prober.wiring.num_conv_outputs
+        return not SCHEMES[name].calibration or is_dynamic or len(prober.examples.inputs) > 1
+
+    per_layer = FULL_SCHEMES if config.full else DEFAULT_SCHEMES
+    end_to_end = FULL_SCHEMES if config.full else END_TO_END_SCHEMES
+    return list(filter(is_measurable, per_layer)), list(filter(is_measurable, end_to_end))
 
 
 def _check_layers_called(prober: Prober) -> None:
@@ -340,8 +376,8 @@ def _plan_caches(prober: Prober, placement: Placement | None, cache_bytes: int) 
     """Divide the spare host memory. On another device, only `cache_bytes` is known to be free."""
     if placement is None or placement.device != "cpu":
         return _CacheSizes(cache_bytes, cache_bytes, GRADIENT_BATCH_BYTES if cache_bytes else 0)
-    # Each weight has plain codes and those of SmoothQuant.
-    num_codes = 2 * sum(linear.weight.numel() for linear in prober.coverage.linears)
+    # Each weight has plain codes and those of SmoothQuant for each half of the examples.
+    num_codes = 3 * sum(linear.weight.numel() for linear in prober.coverage.linears)
     weight_bytes = placement.reserve_cache(num_codes)
     # The outputs are freed before the backward pass.
     shared_bytes = placement.reserve_cache(GRADIENT_BATCH_BYTES)

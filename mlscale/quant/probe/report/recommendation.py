@@ -82,6 +82,9 @@ def _describe_verdict(table: RecommendationTable) -> str:
         gain = 1 - lowest / plain
         amount = "more than 99%" if gain > MAX_STATED_GAIN else f"{gain:.0%}"
         remedy = f"{action}, which removes {amount} of the error"
+    elif "recommended" not in table["models"]:
+        finding = harm or "plain int8 has a noticeable error"
+        return f"{finding}; measuring a remedy takes at least two examples or batches"
     elif table["keep"]:
         remedy = f"keeping {layers} does not lower the measured error"
     else:
@@ -176,14 +179,16 @@ def build_recommendation_table(
     ]
     if any(row["ci95"] for row in rows):
         fields.append(make_interval_field(column))
-    role = "did not choose the layers"
+    role = " that did not choose the layers"
     if "row_commands" in protocol:  # stored results without it calibrated on all examples
         role += " or calibrate a scheme"
-    if not table["is_held_out"]:
-        role = "also chose the layers, because no others are available"
+    if "recommended" not in table["models"]:
+        role = ", with none left to choose layers or calibrate a scheme"
+    elif not table["is_held_out"]:  # only stored results have such a row
+        role = " that also chose the layers, because no others are available"
     formats = table["formats"]
     caption = (
-        f"Measured on {format_count(table['examples'], 'example')} that {role}. The figures "
+        f"Measured on {format_count(table['examples'], 'example')}{role}. The figures "
         f"describe the {' or '.join(formats)} format; ONNX and GGUF exports round differently."
     )
     return build_table(caption, rows, fields)

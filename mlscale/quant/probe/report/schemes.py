@@ -184,8 +184,6 @@ def _describe_simulated_part(tables: Mapping[str, Any]) -> str:
             "End-to-end error with only the measured layers quantized: "
             f"{format_percent(coverage)} of the matmul weights."
         )
-    if any(SCHEMES[row["scheme"]].smooths for row in tables["model"]):
-        caption += " Here, calibration uses the same examples; the recommendation holds them out."
     if "recommendation" in tables and not tables["recommendation"]["compares_schemes"]:
         caption += " The export treats some layers differently; the recommendation has its error."
     return caption

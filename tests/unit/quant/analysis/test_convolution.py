@@ -37,7 +37,7 @@ def test_probe_model_measures_every_scheme_as_it_is_exported(num_dims: int) -> N
     x = torch.randn(3, 4, *[5] * num_dims)
     x[0].view(-1)[-1] = 40  # no patch has it, but it sets the scale of its example
     x[1].view(-1)[0] = 9  # an outlier for LLM.int8()
-    tables = probe_model(nn.Sequential(conv), [x], full=True).tables
+    tables = probe_model(nn.Sequential(conv), [x, x], full=True).tables
     end_to_end = {row["scheme"]: row["quantization_error"] for row in tables["model"]}
     (layer,) = tables["layers"]
     for scheme in RUNTIME_SCHEMES:

@@ -19,7 +19,6 @@ from mlscale.quant.analysis.outputs import (
     MAX_OUTPUT_SAMPLE_ROWS,
     OutputSqnrPass,
     QuantizingHandler,
-    compute_smoothing_scales,
     iter_quantized_outputs,
 )
 from mlscale.quant.analysis.prober import CalibrationStats, Prober
@@ -88,7 +87,7 @@ def test_smoothing_scales_are_shared_by_layers_after_one_norm(
 ) -> None:
     prober = Prober(make_model("llama"), make_sequences(2, 16))
     calibration = prober.calibrate()
-    scales = compute_smoothing_scales(prober.linears, prober.wiring, calibration.inputs.by_name)
+    scales = calibration.scales
     names = [f"model.layers.1.self_attn.{part}_proj" for part in "qkv"]
     for name in names[1:]:
         assert torch.equal(scales[name], scales[names[0]])

@@ -27,6 +27,7 @@ from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.recommendation import Export, choose_export
 from mlscale.quant.probe.report.recommendation import describe_recommendation
+from mlscale.quant.runtime.convert import make_quantized_linear
 from mlscale.quant.structure.fused import split_into_fused_units
 
 SIZES = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2}
@@ -163,11 +164,25 @@ def test_only_the_default_budget_grows_for_a_layer_with_most_of_the_error(keep_b
     assert table["models"][table["best"]]["error"] < table["models"]["w8a8"]["error"] / 10
 
 
-@pytest.mark.parametrize("options", [{}, {"target_kl": 1e-6}])
-def test_no_row_is_fitted_on_the_examples_that_measure_it(options):
+class WithoutGradients(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x).detach()
+
+
+@pytest.mark.parametrize(
+    ("cls", "options"),
+    [
+        (nn.Sequential, {"keep_budget": 30}),
+        (nn.Sequential, {"target_kl": 1e-6}),
+        (nn.Sequential, {"min_sqnr_db": 30}),
+        (WithoutGradients, {"keep_budget": 30}),
+    ],
+)
+def test_no_row_is_fitted_on_the_examples_that_measure_it(cls, options):
     """Only the second batch has outliers, of which neither the scales nor the ranking may know."""
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32), nn.Linear(32, 32))
+    model = cls(nn.Linear(32, 32), nn.Linear(32, 32), nn.Linear(32, 32))
+    model[0].weight.data[:, 0] = 0
     first, plain = torch.randn(2, 64, 32)
     with_outliers = plain.index_fill(1, torch.tensor([0]), 300)
     tables, unaffected = (
@@ -177,10 +192,38 @@ def test_no_row_is_fitted_on_the_examples_that_measure_it(options):
     table = tables["recommendation"]
     assert table["is_held_out"]
     assert table["keep"] == unaffected["recommendation"]["keep"]
-    assert table["models"]["smoothquant"]["error"] > table["models"]["w8a8"]["error"] / 2
-    single = probe_model(model, [first], model_output="features").tables["recommendation"]
-    assert not single["is_held_out"]
-    assert "smoothquant" not in single["models"]
+    assert table["models"]["smoothquant"]["error"] > table["models"]["w8a8"]["error"] / 10
+
+
+@pytest.mark.parametrize("has_spare_memory", [False, True])
+def test_each_half_is_measured_with_the_scales_of_the_other(has_spare_memory, monkeypatch):
+    monkeypatch.setattr("mlscale.quant.in_memory.probe.has_spare_memory", lambda: has_spare_memory)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(32, 32, bias=False)).requires_grad_(False)
+    batches = list(torch.randn(2, 64, 32) * torch.randn(2, 1, 32).exp())
+    tables = probe_model(model, batches, model_output="features").tables
+    noise = 0
+    for x, other in (batches, batches[::-1]):
+        layer = make_quantized_linear("smoothquant", model[0].weight, maxima_I=other.abs().amax(0))
+        noise += (layer(x) - model(x)).square().sum()
+    expected = pytest.approx(float(noise / model(torch.cat(batches)).square().sum()), rel=1e-3)
+    errors = {row["scheme"]: row["quantization_error"] for row in tables["model"]}
+    assert errors["smoothquant"] == expected
+    assert 10 ** (-tables["layers"][0]["sqnr_db"]["smoothquant"] / 10) == expected
+
+
+def test_single_batch_measures_nothing_that_is_fitted_to_data():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32))
+    model[0].weight.data[:, 0] = 0
+    x = torch.randn(64, 32).index_fill(1, torch.tensor([0]), 300)
+    result = probe_model(model, [x], model_output="features", full=True)
+    tables = result.tables
+    assert tables["recommendation"]["keep"] == ["0"]
+    assert list(tables["recommendation"]["models"]) == ["w8a8", "fp8", "w4-group"]
+    measured = {row["scheme"] for row in tables["model"]} | tables["layers"][0]["sqnr_db"].keys()
+    assert not measured & {"smoothquant", "per-tensor"}
+    assert "at least two" in describe_recommendation(tables, result.protocol)["recommendation"]
 
 
 @pytest.mark.slow
