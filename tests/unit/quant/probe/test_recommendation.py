@@ -192,7 +192,13 @@ def test_no_row_is_fitted_on_the_examples_that_measure_it(cls, options):
     table = tables["recommendation"]
     assert table["is_held_out"]
     assert table["keep"] == unaffected["recommendation"]["keep"]
-    assert table["models"]["smoothquant"]["error"] > table["models"]["w8a8"]["error"] / 10
+    expected = actual = with_outliers
+    for layer in model.requires_grad_(False):
+        maxima = first.abs().amax(0)
+        smoothed = make_quantized_linear("smoothquant", layer.weight, layer.bias, maxima_I=maxima)
+        first, expected, actual = layer(first), layer(expected), smoothed(actual)
+    error = float((actual - expected).square().sum() / expected.square().sum())
+    assert table["models"]["smoothquant"]["error"] == pytest.approx(error, rel=1e-3)
 
 
 @pytest.mark.parametrize("has_spare_memory", [False, True])
