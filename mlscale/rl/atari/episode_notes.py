@@ -47,7 +47,7 @@ def list_field_values(row: GameScoreRow, name: str) -> list[str]:
     """Return the distinct known values of a text field of a game's episodes."""
     value = row.get("episode_records", {}).get(name)
     values = [item for run in value for item in run] if isinstance(value, list) else [value]
-    return sorted(set(values) - {None})
+    return sorted({item for item in values if item is not None})
 
 
 def describe_masked_actions(games: str, num_policy_actions: int) -> str:

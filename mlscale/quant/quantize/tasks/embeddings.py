@@ -205,7 +205,7 @@ class EmbeddingTask(EvalTask[Embeddings]):
 
 def _compute_cosine(old: Tensor, new: Tensor) -> float:
     """Return the cosine similarity of two embeddings, or its mean over the vectors of a text."""
-    old_TD, new_TD = (F.normalize(torch.atleast_2d(x).double()) for x in (old, new))
+    old_TD, new_TD = (F.normalize((x if x.ndim > 1 else x[None]).double()) for x in (old, new))
     if not len(old_TD) or not len(new_TD):  # all tokens are skipped
         return float(len(old_TD) == len(new_TD))
     # Token pooling can change the number and the order of the vectors, so pair the nearest ones.

@@ -102,7 +102,7 @@ def _compute_metrics(
     for name, game in keys:
         seeds = [next(means) for _ in agents[name].episodes[game]]
         scores.setdefault(name, {})[game] = np.stack(seeds, axis=1)
-    metrics = {}
+    metrics: dict[str, FloatArray] = {}
     for (name, agent), row in zip(agents.items(), document["tables"]["agents"], strict=True):
         if name in scores:
             values = _compute_agent_metrics(agent, scores[name], row["games"], document["protocol"])
