@@ -136,7 +136,8 @@ class TrainingTask:
         max_eval_batch_size: Maximum batch size for evaluation.
         test_digest: Hash of the test examples alone, or "" for a custom task or fixed data.
         test_selection: For `--model`, how the test examples are taken from the data files.
-        reports_test_scores: False if the initial weights may have been trained on `test`.
+        reports_test_scores: False if `train` repeats `test`, or if the initial weights may have
+            been trained on it.
         notes: Remarks on the task for the user.
         reload: Picklable function that loads the task again in another process.
         causal_models: For a causal language model of `--model`, loads the weights on demand.

@@ -34,6 +34,7 @@ from mlscale.core.runs.stored import StoredRun, read_run
 from mlscale.core.system.files import from_json
 from mlscale.supervised.tasks.base import TrainingTask
 from mlscale.supervised.tasks.options import TaskOptions, is_custom_task
+from mlscale.supervised.tasks.pretrained.corpus_copies import NO_SCORES_WARNING
 
 MODEL_SETTINGS = ("task", "model", "revision", "subfolder", "lora_rank", "seed")
 """Settings that determine the weights that a checkpoint omits, and the names of the others."""
@@ -61,7 +62,7 @@ def report_continuation(run: Run, task: TrainingTask) -> None:
     if not has_begun(run):
         _check_source(run, directory)
     run.note(f"starting from the weights of {directory.as_posix()}, with a new optimizer")
-    if not task.reports_test_scores:
+    if not task.reports_test_scores and NO_SCORES_WARNING not in task.notes:
         run.note(
             WarningNote(
                 f"no test scores are reported, because {directory.as_posix()} may have trained on "
@@ -133,7 +134,7 @@ def _compare_with_source(config: TaskOptions, task: TrainingTask, directory: Pat
     manifest = read_manifest(directory) or RunManifest()
     tested = source.result.get("test_set", {}).get("digest")
     if tested == task.test_digest and manifest.decisions.get(COPIES_QUESTION):
-        return True
+        return NO_SCORES_WARNING not in source.result.get("notes", ())
     if config.test_data is not None and not _may_have_read_test_data(source, manifest, config):
         return True
     if (

@@ -156,7 +156,9 @@ def load_task(config: TaskOptions, *, lazy: bool = False) -> TrainingTask:
         return task
     from mlscale.supervised.tasks.continuation import is_test_set_unseen
 
-    return replace(task, reports_test_scores=is_test_set_unseen(config, task, directory))
+    if is_test_set_unseen(config, task, directory):
+        return task
+    return replace(task, reports_test_scores=False)
 
 
 def _load_task(config: TaskOptions, *, lazy: bool) -> TrainingTask:
@@ -169,6 +171,11 @@ def _load_task(config: TaskOptions, *, lazy: bool) -> TrainingTask:
     if config.model is not None and config.max_train_samples is not None:
         max_loaded = math.ceil(LOADED_EXAMPLES_FACTOR * config.max_train_samples)
     task = _load_examples(config, max_loaded, lazy=lazy)
+    if not task.reports_test_scores:
+        raise UserError(
+            "the test text recurs throughout the training text, so no scores can be compared",
+            "remove the repetitions, or hold out other text",
+        )
     return hold_out_validation(task, config.max_train_samples, getattr(config, "seed", 0))
 
 

@@ -40,6 +40,10 @@ REPETITION_WARNING = WarningNote(
     "most of the test text recurs throughout the training text, so the test loss does not show "
     "how the model does on new text; pass other text as --test-data"
 )
+NO_SCORES_WARNING = WarningNote(
+    "no test scores are reported, because the test text recurs throughout the training text; "
+    "remove the repetitions, or hold out other text"
+)
 _TO_SPACES = bytes.maketrans(b"\t\r", b"  ")
 
 
@@ -118,7 +122,10 @@ class CopyFilter:
         """Return the notes on the texts that have been filtered."""
         amount = " and ".join(format_count(count, noun) for noun, count in self.counts.items())
         notes = [describe_copies(amount, are_left_out=True)] if amount else []
-        return [*notes, REPETITION_WARNING] if self._windows.is_mostly_boilerplate else notes
+        if self._windows.is_mostly_boilerplate:
+            # Records that share a long template are still new, since their copies are left out.
+            notes.append(REPETITION_WARNING if self._records else NO_SCORES_WARNING)
+        return notes
 
     def _mark_copies(self, data: bytes) -> NDArray[np.bool_]:
         is_copy_N = np.zeros(len(data), bool)
@@ -146,18 +153,19 @@ def remove_copied_tokens(
     """Return the parts of the training tokens between the passages of an automatic test split.
 
     Here, a window is `WINDOW_SIZE` tokens, because the parts of one text share many short passages.
-    A text that consists of repetitions stays whole, with a warning.
+    A text that consists of repetitions stays whole, with `NO_SCORES_WARNING`.
     """
+    are_left_out = leaves_out_copies()
+    warning = NO_SCORES_WARNING if are_left_out else REPETITION_WARNING
     windows = _TestWindows(hash_value_windows(test_P))
     copies = _find_passages(train_P, windows)
     num_copied = sum(end - begin for begin, end in copies)
     num_spare = min(len(train_P) // 2, len(train_P) - min_tokens)
     if copies and num_copied > num_spare:
-        return [train_P], [REPETITION_WARNING]
-    notes: list[str] = [REPETITION_WARNING] if windows.is_mostly_boilerplate else []
+        return [train_P], [warning]
+    notes: list[str] = [warning] if windows.is_mostly_boilerplate else []
     if not copies:
         return [train_P], notes
-    are_left_out = leaves_out_copies()
     amount = format_count(num_copied, "training token")
     notes.append(describe_copies(amount, are_left_out=are_left_out))
     if not are_left_out:

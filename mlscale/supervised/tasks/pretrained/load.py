@@ -25,6 +25,7 @@ from mlscale.supervised.tasks.pretrained.classifier_adapters import (
     ClassifierExport,
     add_classifier_adapter,
 )
+from mlscale.supervised.tasks.pretrained.corpus_copies import NO_SCORES_WARNING
 from mlscale.supervised.tasks.pretrained.export import PretrainedExport
 from mlscale.supervised.tasks.pretrained.image_classification import build_image_classification_task
 from mlscale.supervised.tasks.pretrained.image_learning_rates import choose_image_lr
@@ -121,6 +122,7 @@ def load_pretrained_task(
         processor=built.processor,
         test_digest=built.test_digest,
         test_selection=built.test_selection,
+        reports_test_scores=NO_SCORES_WARNING not in built.notes,
         list_split_keys=built.list_split_keys,
         derived=compute_perplexity if objective == "causal-lm" else task.derived,
         notes=(*notes, *task.notes),

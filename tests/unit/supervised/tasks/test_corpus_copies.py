@@ -5,6 +5,7 @@ import pytest
 
 from mlscale.supervised.tasks.pretrained import corpus_copies
 from mlscale.supervised.tasks.pretrained.corpus_copies import (
+    NO_SCORES_WARNING,
     REPETITION_WARNING,
     CopyFilter,
     remove_copied_tokens,
@@ -47,6 +48,14 @@ def test_copy_filter_removes_a_rewrapped_passage():
     assert kept.split() == f"{before} {after}".split()
 
 
+@pytest.mark.parametrize(
+    ("are_records", "warning"), [(False, NO_SCORES_WARNING), (True, REPETITION_WARNING)]
+)
+def test_copy_filter_withholds_scores_only_for_repetitive_plain_text(are_records, warning):
+    texts = [(f"{TEMPLATE * 2}{number}\n", are_records) for number in range(20)]
+    assert apply(texts[:5], texts[5:])[1][-1] == warning
+
+
 def test_remove_copied_tokens_finds_a_passage_across_chunks(monkeypatch):
     monkeypatch.setattr(corpus_copies, "TOKENS_PER_CHUNK", 128)
     train_P = np.arange(1000, dtype=np.int32)
@@ -60,4 +69,4 @@ def test_remove_copied_tokens_finds_a_passage_across_chunks(monkeypatch):
 def test_remove_copied_tokens_warns_of_a_text_that_only_repeats(period):
     tokens_P = np.arange(1000, dtype=np.int32) % period
     (part,), notes = remove_copied_tokens(tokens_P[:900], tokens_P[900:], min_tokens=10)
-    assert (len(part), notes) == (900, [REPETITION_WARNING])
+    assert (len(part), notes) == (900, [NO_SCORES_WARNING])

@@ -33,6 +33,7 @@ SIZES = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
 class Config(TaskOptions, SeededConfig):
     task: str = "transformers"
     batch_size: int = 2
+    holds_out_validation: bool = False
 
 
 @pytest.fixture(scope="module")
@@ -106,6 +107,19 @@ def test_causal_lm_packs_the_text_and_reports_the_models_own_loss(load):
     expected = reloaded(test, labels=test).loss.item()
     assert evaluate(task, [model])[0]["test_loss"] == pytest.approx(expected)
     assert len(load("gpt2", "text.txt", max_train_samples=9).train) == 9
+
+
+@pytest.mark.parametrize("test_data", [None, "test.txt"])
+def test_repetitive_text_has_no_test_scores_unless_a_stored_run_had_them(load, test_data):
+    text = "\n".join(LINES[:10]) + "\n"
+    Path("train.txt").write_text(text * 40, "utf-8")
+    Path("test.txt").write_text(text * 4, "utf-8")
+    assert not load("gpt2", "train.txt", test_data=test_data).reports_test_scores
+    with pytest.raises(UserError, match="no scores can be compared"):
+        load("gpt2", "train.txt", test_data=test_data, holds_out_validation=True)
+    Path("manifest.json").write_text(json.dumps({"decisions": {COPIES_QUESTION: False}}))
+    with reuse_decisions(Path("manifest.json")):
+        assert load("gpt2", "train.txt", test_data=test_data).reports_test_scores
 
 
 def test_corpus_gives_the_same_tokens_in_any_encoding_and_from_the_cache(load, monkeypatch):
