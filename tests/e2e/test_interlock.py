@@ -101,7 +101,7 @@ def test_pipeline_stages_wait_for_slow_evaluation(
 
     monkeypatch.setattr(PipelineEvaluator, "log_epoch", log_slowly)
     (tmp_path / "text").mkdir()
-    (tmp_path / "text" / "fox.txt").write_text("the quick brown fox jumps over the dog\n" * 200)
+    (tmp_path / "text" / "fox.txt").write_text("".join(f"fox {k}\n" for k in range(1_000)))
     task = (
         "--task",
         "text-gpt",

@@ -236,6 +236,14 @@ def _split_off_test_tails(
     )
 
 
+def hash_splits(train: Sequence[bytes], test: Sequence[bytes]) -> str:
+    """Return the SHA-256 in the `source` of a `TextDataset`."""
+    digest = hashlib.sha256()
+    for text in (*train, *test):
+        digest.update(len(text).to_bytes(8, "little") + text)
+    return digest.hexdigest()
+
+
 def _make_text_dataset(
     train: Sequence[bytes],
     test: Sequence[bytes],
@@ -245,15 +253,12 @@ def _make_text_dataset(
     version: str,
     license_name: str,
 ) -> TextDataset:
-    digest = hashlib.sha256()
-    for text in (*train, *test):
-        digest.update(len(text).to_bytes(8, "little") + text)
     source = DataSource(
         name=name,
         origin=origin,
         version=version,
         license=license_name,
-        sha256=digest.hexdigest(),
+        sha256=hash_splits(train, test),
         hashed="length and bytes of every training text, then of every test text",
     )
     return TextDataset(train=tuple(train), test=tuple(test), source=source)

@@ -9,10 +9,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
+from mlscale.core.data.copies import COPIES_HINT, describe_copies, leaves_out_copies
 from mlscale.core.data.corpus.read import Corpus, open_configured_corpus
 from mlscale.core.data.holdout import HELD_OUT_FRACTION, assign_splits, compute_position
 from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
+from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.run import Run
 from mlscale.tokenize.compare.config import CompareConfig
 from mlscale.tokenize.evaluation.token_counts import TextCounts
@@ -42,11 +44,11 @@ def read_split_corpus(config: CompareConfig, run: Run) -> SplitCorpus:
     progress = run.reporter.progress
     if corpus.has_held_out_split and len(corpus.names) == 1:
         held_out = open_configured_corpus(config, run, "held_out", corpus.column)
-        words = count_block_words(corpus.iter_blocks(progress), name, config, run)
+        words, training = _count_without_copies(corpus, held_out, config, run)
         text = TextCounts(lambda: held_out.iter_blocks(progress))
         for block in held_out.iter_blocks(progress):
             text.add(block)
-        sources = corpus.source(), held_out.source()
+        sources = training, held_out.source()
     else:
         text = TextCounts(lambda: (block for _, block in _iter_split_blocks(corpus, run)))
         digests = hashlib.sha256(), hashlib.sha256()
@@ -65,6 +67,37 @@ def read_split_corpus(config: CompareConfig, run: Run) -> SplitCorpus:
         raise UserError(f"corpus {name} has too little text to hold out any", "use more text")
     run.note(f"the corpus metrics are measured on {text.num_words:,} held-out words")
     return SplitCorpus(corpus, words, sources[0], text, sources[1])
+
+
+def _count_without_copies(
+    corpus: Corpus, held_out: Corpus, config: CompareConfig, run: Run
+) -> tuple[WordCounts, DataSource]:
+    """Count the words of the records and lines that are not held out, and give their provenance."""
+    name = ", ".join(corpus.names)
+    progress = run.reporter.progress
+    if not leaves_out_copies():
+        return count_block_words(corpus.iter_blocks(progress), name, config, run), corpus.source()
+    held_out_units = _iter_units(held_out.iter_blocks(progress, mark_records=True))
+    positions = set(map(compute_position, held_out_units))
+    digest = hashlib.sha256()
+
+    def iter_training_blocks() -> Iterator[str]:
+        units = _iter_units(corpus.iter_blocks(progress, mark_records=True))
+        num_kept = num_copies = 0
+        while batch := list(itertools.islice(units, UNITS_PER_BLOCK)):
+            kept = [unit for unit in batch if compute_position(unit) not in positions]
+            num_kept += len(kept)
+            num_copies += len(batch) - len(kept)
+            block = "".join(kept)
+            digest.update(block.encode())
+            yield block
+        if num_copies and not num_kept:
+            raise UserError(f"the held-out split of {name} has all its training text", COPIES_HINT)
+        if num_copies:
+            run.note(describe_copies(format_count(num_copies, "training text"), are_left_out=True))
+
+    words = count_block_words(iter_training_blocks(), name, config, run)
+    return words, replace(corpus.source(), sha256=digest.hexdigest())
 
 
 def _iter_split_blocks(corpus: Corpus, run: Run) -> Iterator[tuple[str, str]]:

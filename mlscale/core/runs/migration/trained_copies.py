@@ -13,6 +13,12 @@ from mlscale.core.runs.migration.settings import TASK_STUDIES
 
 def keep_trained_copies(study: str, config: Any, manifest: RunManifest) -> RunManifest:
     """Make a run that has saved work without deciding on the copies resume with its examples."""
-    if study not in FINETUNING_STUDIES and not (study in TASK_STUDIES and config.model):
+    if not _has_rule_for_copies(study, config):
         return manifest
     return dataclasses.replace(manifest, decisions={COPIES_QUESTION: False} | manifest.decisions)
+
+
+def _has_rule_for_copies(study: str, config: Any) -> bool:
+    if study in TASK_STUDIES:
+        return bool(config.model or (config.task.startswith("text-") and config.data_dir))
+    return study in (*FINETUNING_STUDIES, "tokenize.compare")

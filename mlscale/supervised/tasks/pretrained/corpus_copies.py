@@ -10,6 +10,7 @@ Shape letters: N bytes or tokens; W windows; H distinct windows; P tokens of a s
 
 from __future__ import annotations
 
+import io
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
@@ -36,6 +37,7 @@ type Texts = Iterable[tuple[str, bool]]
 MIN_BOILERPLATE_COUNT = 3
 """A passage that occurs this often in the test text is part of a template, not of one example."""
 TOKENS_PER_CHUNK = 1 << 20
+BYTES_PER_BLOCK = 1 << 20
 REPETITION_WARNING = WarningNote(
     "most of the test text recurs throughout the training text, so the test loss does not show "
     "how the model does on new text; pass other text as --test-data"
@@ -82,7 +84,7 @@ class CopyFilter:
         counts: The numbers of copied records and characters that have been found, by noun.
     """
 
-    def __init__(self, test: Texts) -> None:
+    def __init__(self, test: Iterable[tuple[str | bytes, bool]]) -> None:
         self.counts: Counter[str] = Counter()
         self._records: set[float] = set()
         lines: Counter[bytes] = Counter()
@@ -118,6 +120,18 @@ class CopyFilter:
                 self.counts["training character"] += len(text) - len(kept)
                 yield kept, False
 
+    def filter_bytes(self, text: bytes) -> bytes:
+        """Return plain text in any encoding without the copies."""
+        parts = []
+        stream = io.BytesIO(text)
+        while block := stream.read(BYTES_PER_BLOCK) + stream.readline(BYTES_PER_BLOCK):
+            is_copy_N = self._mark_copies(block.translate(_TO_SPACES))
+            parts.append(np.frombuffer(block, np.uint8)[~is_copy_N].tobytes())
+        kept = b"".join(parts)
+        if len(kept) < len(text):
+            self.counts["training byte"] += len(text) - len(kept)
+        return kept
+
     def describe(self) -> list[str]:
         """Return the notes on the texts that have been filtered."""
         amount = " and ".join(format_count(count, noun) for noun, count in self.counts.items())
@@ -143,8 +157,8 @@ class CopyFilter:
         return is_copy_N
 
 
-def _encode(text: str) -> bytes:
-    return text.encode(errors="surrogatepass")
+def _encode(text: str | bytes) -> bytes:
+    return text if isinstance(text, bytes) else text.encode(errors="surrogatepass")
 
 
 def remove_copied_tokens(

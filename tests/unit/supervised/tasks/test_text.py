@@ -1,7 +1,9 @@
 """Byte-level and word-level language modeling tasks and their models."""
 
+import json
 import math
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,6 +12,9 @@ from torch import nn
 
 from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
+from mlscale.core.inputs.decisions import reuse_decisions
+from mlscale.core.runs.manifest import RunManifest
+from mlscale.core.runs.migration.trained_copies import keep_trained_copies
 from mlscale.supervised.tasks.evaluation import evaluate
 from mlscale.supervised.tasks.registry import make_task
 from mlscale.supervised.tasks.text import (
@@ -171,6 +176,30 @@ def test_max_train_subsamples_blocks_and_labels(text_dir: Path) -> None:
     assert set(full.train.labels.tolist()) == {0, 1}
     other = make_task("text-gpt", data_dir=text_dir, max_train_samples=5, seed=1)
     assert not torch.equal(subset.train.take(np.arange(5))[0], other.train.take(np.arange(5))[0])
+
+
+@pytest.mark.parametrize("has_splits", [False, True])
+def test_byte_task_leaves_out_copies_unless_a_stored_run_has_them(tmp_path, has_splits):
+    lines = [f"é{k} ".encode("latin-1") * 8 + b"\n" for k in range(100, 200)]
+    own, held_out = b"".join(lines[:80]), b"".join(lines[90:])
+    (tmp_path / "train.txt").write_bytes(held_out + own + (b"" if has_splits else held_out))
+    if has_splits:
+        (tmp_path / "test.txt").write_bytes(held_out)
+
+    def read_training_text():
+        train = make_task("text-gpt", data_dir=tmp_path).train
+        return bytes(train.take(np.arange(len(train)))[0].flatten().tolist())
+
+    assert own.startswith(read_training_text())
+    config = SimpleNamespace(model=None, task="text-gpt", data_dir=tmp_path)
+    decisions = keep_trained_copies("batch.train", config, RunManifest()).decisions
+    (tmp_path / "manifest.json").write_text(json.dumps({"decisions": decisions}))
+    with reuse_decisions(tmp_path / "manifest.json"):
+        assert read_training_text().startswith(held_out)
+
+
+def test_byte_task_has_no_test_scores_for_repetitive_text(text_dir):
+    assert not make_task("text-gpt", data_dir=text_dir).reports_test_scores
 
 
 def test_byte_task_rejects_text_shorter_than_one_block(tmp_path: Path) -> None:
