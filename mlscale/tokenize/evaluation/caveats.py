@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from mlscale.core.data.corpus.docstrings import parse_package_names
 from mlscale.core.data.corpus.read import Corpus
 from mlscale.core.data.saved_datasets import is_dataset_dict
 from mlscale.core.data.scripts import compute_unspaced_fraction
@@ -76,12 +77,9 @@ def _describe_training_text(tokenizers: Sequence[Tokenizer], corpus: Corpus) -> 
 
 def _shares_source(training: Mapping[str, Any], corpus: Corpus) -> bool:
     """Return whether a training corpus names a package, Hub dataset or file of this corpus."""
-    packages = [
-        {entry.split()[0] for entry in version.replace(";", ",").split(",") if entry.strip()}
-        for version in (training.get("version") or "", corpus.version)
-    ]
+    packages = parse_package_names(training.get("version") or "")
     names = [name for name in (training.get("name") or "").split(", ") if name]
-    if packages[0] & packages[1] or set(names) & set(corpus.hub):
+    if packages & parse_package_names(corpus.version) or set(names) & set(corpus.hub):
         return True
     names = list(map(os.path.expanduser, names))
     sources = {

@@ -8,6 +8,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from mlscale.core.data.corpus.docstrings import (
+    DOCSTRING_PACKAGES,
+    DOCSTRINGS_SPEC,
+    HELD_OUT_PACKAGE,
+    parse_package_names,
+)
 from mlscale.core.data.corpus.read import Corpus, names_corpus_column, open_configured_corpus
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.errors import UserError
@@ -70,7 +76,8 @@ def run(config: EvalConfig, run: Run) -> Result:
     warn_about_small_samples(sizes, run.note)
     samples = [(len(gold.words), len(WORD_COUNT_FIELDS) * len(tokenizers)) for gold in golds]
     check_bootstrap_memory(config, [*samples, *((size, len(tokenizers)) for _, size in sizes)])
-    corpus, text = count_evaluation_text(config, run)
+    names = config.corpus or choose_default_corpus(tokenizers, run.note)
+    corpus, text = count_evaluation_text(dataclasses.replace(config, corpus=names), run)
 
     # Corpus metrics: token counts, fertility and vocabulary usage.
     metrics = [
@@ -152,6 +159,28 @@ def load_tokenizers(paths: Sequence[Path], note: Callable[[str], None]) -> list[
                 f"tokenizer {tokenizer.name} is listed twice", "list each tokenizer once"
             )
     return tokenizers
+
+
+def choose_default_corpus(
+    tokenizers: Sequence[Tokenizer], note: Callable[[str], None]
+) -> tuple[str, ...]:
+    """Return the corpus arguments for docstrings that no tokenizer records as its training text.
+
+    Raises:
+        UserError: There are none.
+    """
+    trained: set[str] = set()
+    for tokenizer in tokenizers:
+        trained |= parse_package_names((tokenizer.facts.get("corpus") or {}).get("version") or "")
+    if trained.isdisjoint(DOCSTRING_PACKAGES):
+        return ()
+    if HELD_OUT_PACKAGE in trained:
+        raise UserError(
+            "the tokenizers were trained on the default corpus", "pass other text as --corpus"
+        )
+    name = f"{DOCSTRINGS_SPEC}:{HELD_OUT_PACKAGE}"
+    note(f"evaluating on {name}, because a tokenizer was trained on text of the default corpus")
+    return (name,)
 
 
 def count_evaluation_text(config: EvalConfig, run: Run) -> tuple[Corpus, TextCounts]:

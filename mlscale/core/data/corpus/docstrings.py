@@ -27,6 +27,8 @@ DOCSTRING_PACKAGES = (
     "gymnasium",
     STDLIB_PACKAGE_NAME,
 )
+HELD_OUT_PACKAGE = "scipy"
+"""A dependency that the default corpus omits, so that its text is new to what is trained on it."""
 DOCSTRINGS_SPEC = "docstrings"
 DOCSTRING_CACHE_VERSION = "1"
 """Version of the cached corpus; increment it when the same packages yield different text."""
@@ -49,6 +51,11 @@ class PackageSelection:
         return ", ".join(f"{name} {version}" for name, version in self.versions.items())
 
 
+def parse_package_names(version: str) -> set[str]:
+    """Return the packages in the `version` of a corpus, which `PackageSelection` has described."""
+    return {entry.split()[0] for entry in version.replace(";", ",").split(",") if entry.strip()}
+
+
 def find_packages(spec: str) -> PackageSelection:
     """Resolve `docstrings` or `docstrings:NAME,NAME` to installed packages.
 
@@ -58,13 +65,11 @@ def find_packages(spec: str) -> PackageSelection:
     named = [
         name for name in spec.removeprefix(DOCSTRINGS_SPEC).removeprefix(":").split(",") if name
     ]
+    supported = (*DOCSTRING_PACKAGES, HELD_OUT_PACKAGE)
     for name in named:
-        if name not in DOCSTRING_PACKAGES:
+        if name not in supported:
             raise make_unknown_name_error(
-                "package",
-                name,
-                DOCSTRING_PACKAGES,
-                listing=f"one of {', '.join(DOCSTRING_PACKAGES)}",
+                "package", name, supported, listing=f"one of {', '.join(supported)}"
             )
     versions = {}
     missing = []

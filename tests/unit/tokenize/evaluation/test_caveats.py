@@ -1,10 +1,13 @@
 """Notes of `tokenize eval` on training text, text without spaces and omitted metrics."""
 
+import json
 from pathlib import Path
 
 import pytest
 
+from mlscale.core.data.corpus import docstrings
 from mlscale.core.data.corpus.read import open_corpus
+from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
 from mlscale.tokenize.evaluation import run as evaluation
 from mlscale.tokenize.evaluation.config import EvalConfig
@@ -46,6 +49,25 @@ def test_eval_notes_training_text() -> None:
     assert "corpus is the training corpus of bpe" in collect_notes("copy.txt")
     assert "shares a source with the training corpus" in collect_notes("train/a.txt")
     assert collect_notes("other.txt") == ""
+
+
+def test_default_corpus_is_text_that_no_tokenizer_was_trained_on(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(docstrings, "_list_source_files", lambda _: [Path(__file__)])
+
+    def find_evaluated_packages(trained):
+        file = Path("bpe/mlscale_tokenizer.json")
+        facts = json.loads(file.read_bytes())
+        facts["corpus"]["version"] = trained
+        file.write_text(json.dumps(facts))
+        config = EvalConfig(tokenizers=(Path("bpe"),), gold=("none",))
+        result = evaluation.run(config, Run("tokenize.eval", config))
+        return docstrings.parse_package_names(result.protocol["text"]["version"])
+
+    assert {"numpy", "python"} <= find_evaluated_packages("")
+    assert find_evaluated_packages("numpy 2.0, python 3.13") == {"scipy"}
+    with pytest.raises(UserError, match="trained on the default corpus"):
+        find_evaluated_packages("numpy 2.0; scipy 1.13")
 
 
 def test_eval_notes_text_without_spaces() -> None:
