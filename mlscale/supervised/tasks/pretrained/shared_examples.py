@@ -13,7 +13,7 @@ from mlscale.supervised.data.conversation_files import load_records
 from mlscale.supervised.data.labeled_images import open_image_splits
 from mlscale.supervised.tasks.options import TaskOptions
 from mlscale.supervised.tasks.pretrained.chat.splits import format_key, select_record_columns
-from mlscale.supervised.tasks.pretrained.corpus_copies import CopyFilter, Texts
+from mlscale.supervised.tasks.pretrained.corpus_copies import NO_SCORES_WARNING, CopyFilter, Texts
 from mlscale.supervised.tasks.pretrained.image_classification import open_test_images
 from mlscale.supervised.tasks.pretrained.language_modeling import open_corpora
 from mlscale.supervised.tasks.pretrained.load import resolve_data
@@ -43,7 +43,7 @@ def may_share_examples(trained: TaskOptions, digests: Collection[str], tested: T
                 if copies.counts:
                     break
     has_changed = any(entry.digest not in digests for entry in recorder.tracked.values())
-    return has_changed or bool(copies.counts)
+    return has_changed or bool(copies.counts) or NO_SCORES_WARNING in copies.describe()
 
 
 def _read_examples(model: PretrainedModel, options: TaskOptions, *, is_test: bool) -> Texts:

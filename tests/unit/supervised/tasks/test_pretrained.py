@@ -122,6 +122,14 @@ def test_repetitive_text_has_no_test_scores_unless_a_stored_run_had_them(load, t
         assert load("gpt2", "train.txt", test_data=test_data).reports_test_scores
 
 
+def test_source_has_trained_on_a_test_text_that_repeats_its_data(load):
+    with record_inputs() as recorder:
+        trained = Config(model=load("gpt2", "text.txt").name, data="text.txt")
+    digests = {entry.digest for entry in recorder.tracked.values()}
+    Path("test.txt").write_text("\n".join(LINES * 4), "utf-8")
+    assert may_share_examples(trained, digests, replace(trained, test_data="test.txt"))
+
+
 def test_corpus_gives_the_same_tokens_in_any_encoding_and_from_the_cache(load, monkeypatch):
     expected = load("gpt2", "text.txt").source.sha256
     Path("windows.txt").write_bytes("\r\n".join(LINES).encode("utf-16"))
