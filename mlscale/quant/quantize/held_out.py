@@ -68,7 +68,9 @@ def load_compared_examples(
         for note in spread.notes:
             run.note(note)
         return spread
-    if len(held_out.inputs) < config.num_held_out:
+    if config.num_held_out and not held_out.inputs:
+        run.note("no error is measured, because calibration uses all of the data; provide more")
+    elif len(held_out.inputs) < config.num_held_out:
         run.note(describe_stage("evaluation", held_out, config.num_held_out))
     return held_out
 

@@ -256,10 +256,17 @@ def _load_examples(
     if config.uses_gptq and not config.text and examples.kind == "text":
         # GPTQ fits its calibration domain, so text from the same source would understate its error
         calibration = load(num_sequences, mixed=True)
+    elif not calibration.inputs and is_calibrated:
+        # The error on the calibration data would be too low, so each stage gets half of the data.
+        evaluation, rest = examples.split(len(indices) // 2)
+        calibration, _ = rest.split(num_sequences)
+        if config.target_kl and not evaluation.inputs:
+            raise UserError(
+                "--target-kl needs held-out sequences, but calibration uses the only one",
+                "provide more data, or lower --seq-len",
+            )
     elif not calibration.inputs:
         calibration = examples
-        if is_calibrated:
-            run.note("there are too few examples to hold any out, so calibration uses all")
     if is_calibrated:
         run.note(describe_stage("calibration", calibration, num_sequences))
     return examples, evaluation, calibration

@@ -210,10 +210,21 @@ def test_quantize_protocol_records_model_and_token_counts(run_quantize: RunQuant
     assert protocol["calibration"]["num_tokens"] == 48
 
 
-def test_short_text_is_reused_for_calibration_and_evaluation(run_quantize: RunQuantize) -> None:
-    result, run = run_quantize("gpt2", scheme="smoothquant", num_eval_sequences=4)
-    assert result.protocol["calibration"]["num_tokens"] == 96
-    assert any("too few examples to hold any out" in note for note in run.notes)
+def test_short_text_is_divided_between_calibration_and_evaluation(run_quantize) -> None:
+    result, _ = run_quantize("gpt2", scheme="smoothquant", num_eval_sequences=4)
+    halves, _ = run_quantize("gpt2", "halves", scheme="smoothquant", num_eval_sequences=2)
+    assert result.protocol["calibration"]["num_tokens"] == 48
+    assert result.protocol["compared_on"]["num_tokens"] == 48
+    assert result.tables["model"]["kl"] == halves.tables["model"]["kl"]
+
+
+def test_single_sequence_calibrates_and_gives_no_error(run_quantize, ids_file: Path) -> None:
+    np.save(ids_file, np.load(ids_file)[:1])
+    result, run = run_quantize("gpt2", scheme="smoothquant")
+    assert result.tables["model"] is None
+    assert any("no error is measured" in note for note in run.notes)
+    with pytest.raises(UserError, match="calibration uses the only one"):
+        run_quantize("gpt2", "target", target_kl=0.1)
 
 
 LAYER_NAMES = ["layers.0.up", "layers.0.down", "layers.1.up", "layers.1.down", "layers.10.up"]
