@@ -35,6 +35,9 @@ RECORD_COLUMNS = frozenset(name for layout in RECORD_LAYOUTS for name in layout)
 NAN_STRINGS = ("nan", "NaN")
 """The missing cell of an optional column, as a CSV file can have it."""
 TEXT_PART_TYPES = ("text", "input_text", "output_text")
+PARTS_KEY = "content_parts"
+"""If an assistant's message excludes a part of its content from training, as Axolotl allows, this
+key has the text of each part and whether it is trained on."""
 SPEAKER_ROLES = {
     "human": "user",
     "gpt": "assistant",
@@ -127,16 +130,6 @@ def assign_message_roles(cells: dict[str, Any]) -> dict[str, Any]:
 def has_sharegpt_calls(cells: Mapping[str, Any]) -> bool:
     """Return whether a row has a message with one of `SHAREGPT_TOOL_ROLES`."""
     return any(_read_speaker(turn) in SHAREGPT_TOOL_ROLES for turn in _iter_turns(cells))
-
-
-def has_excluded_parts(cells: Mapping[str, Any]) -> bool:
-    """Return whether a row excludes a part of a content from training, as Axolotl allows."""
-    return any(
-        isinstance(part, dict) and 0 in (part.get("train"), part.get("weight"))
-        for turn in _iter_turns(cells)
-        if isinstance(turn.get("content"), list)
-        for part in turn["content"]
-    )
 
 
 def wrap_tools(tools: Any) -> Any:
@@ -303,7 +296,10 @@ def _parse_message(turn: Message) -> Message:
     content = message.get("content")
     allows_json = role == "tool" or speaker == "function_call"
     if isinstance(content, list) and (not allows_json or any(map(_is_part, content))):
-        message["content"] = "".join(map(_parse_text_part, content))
+        parts = [(_parse_text_part(part), not _is_excluded(part)) for part in content]
+        message["content"] = "".join(text for text, _ in parts)
+        if role == "assistant" and not all(is_trained for _, is_trained in parts):
+            message[PARTS_KEY] = parts
     elif allows_json and not isinstance(content, str | None):
         message["content"] = json.dumps(content, ensure_ascii=False, default=str)
     if not isinstance(message.get("content"), str):
@@ -322,6 +318,10 @@ def _parse_tool_calls(cell: Any) -> list[dict[str, Any]]:
 
 def _is_part(item: Any) -> bool:
     return isinstance(item, dict) and item.get("type") in (*TEXT_PART_TYPES, "image", "image_url")
+
+
+def _is_excluded(part: Any) -> bool:
+    return isinstance(part, dict) and 0 in (part.get("train"), part.get("weight"))
 
 
 def _parse_text_part(part: Any) -> str:

@@ -14,7 +14,6 @@ from mlscale.core.data.conversations import (
     Conversation,
     assign_message_roles,
     find_record_columns,
-    has_excluded_parts,
     has_sharegpt_calls,
     parse_record,
     wrap_tools,
@@ -54,7 +53,6 @@ class RecordDataset:
         notes: Messages for the user.
         is_columnar: Whether the format gives each object the keys of all others, as Parquet does.
         has_sharegpt_calls: Whether any row has ShareGPT's roles for tool calls.
-        num_with_excluded_parts: Number of rows that exclude a part of a content from training.
     """
 
     selection: ColumnSelection | None = None
@@ -65,7 +63,6 @@ class RecordDataset:
     notes: list[str] = field(default_factory=list)
     is_columnar: bool = False
     has_sharegpt_calls: bool = False
-    num_with_excluded_parts: int = 0
 
     def add_rows(
         self,
@@ -98,7 +95,6 @@ class RecordDataset:
             if self.selection is not None:
                 row = assign_message_roles(row)
             self.has_sharegpt_calls |= has_sharegpt_calls(row)
-            self.num_with_excluded_parts += has_excluded_parts(row)
             try:
                 record = parse_record(row)
             except UserError as error:
@@ -166,11 +162,6 @@ def _open_shard(shard: Path, selection: ColumnSelection | None) -> Iterator[Inpu
 
 
 def _note_unused_content(dataset: RecordDataset, data: str) -> None:
-    if dataset.num_with_excluded_parts:
-        dataset.notes.append(
-            f'{data}: "train" and "weight" apply only to whole messages, so they are ignored in '
-            f"the content parts of {dataset.num_with_excluded_parts:,} rows"
-        )
     if unused := [name for name, role in dataset.columns.items() if role == "unused"]:
         dataset.notes.append(f"{data}: columns not used: {', '.join(unused)}")
     # LLaVA's and LLaMA-Factory's records list their images next to the messages.

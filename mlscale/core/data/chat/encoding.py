@@ -22,7 +22,13 @@ from mlscale.core.data.chat.turns import (
     find_unmarked_text,
     list_called_tools,
 )
-from mlscale.core.data.conversations import Completion, Conversation, Message, convert_function_call
+from mlscale.core.data.conversations import (
+    PARTS_KEY,
+    Completion,
+    Conversation,
+    Message,
+    convert_function_call,
+)
 from mlscale.core.errors import UserError
 
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
@@ -30,6 +36,10 @@ REASONING_END_PATTERN = re.compile(r"/[\w:]*think", re.IGNORECASE)
 STRUCTURAL_KEYS = PLAIN_KEYS | {"tool_calls", "tool_call_id", *REASONING_KEYS}
 WEIGHT_KEYS = {"weight": "0 or 1", "train": "true or false"}
 """The keys with which OpenAI's and Axolotl's formats exclude a turn, and their valid values."""
+UNLOCATED_PARTS_FINDING = (
+    "turns with an excluded content part are not trained on at all, because the chat template "
+    "rewrites them or is missing"
+)
 
 
 class EncodedRecord(NamedTuple):
@@ -46,15 +56,24 @@ class RecordEncoder:
         tokenizer: A Transformers tokenizer.
         today: The date that the chat template prints.
         train_on_all: Whether all tokens are targets.
+        excludes_parts: Whether `weight` and `train` also apply to the parts of a content.
 
     Attributes:
         findings: The number of conversations to which each remark for the user applies.
     """
 
-    def __init__(self, tokenizer: Any, today: date, *, train_on_all: bool = False) -> None:
+    def __init__(
+        self,
+        tokenizer: Any,
+        today: date,
+        *,
+        train_on_all: bool = False,
+        excludes_parts: bool = True,
+    ) -> None:
         self.tokenizer = tokenizer
         self.today = today
         self.train_on_all = train_on_all
+        self.excludes_parts = excludes_parts
         self.findings: Counter[str] = Counter()
         self._added_tokens: dict[str, int] = tokenizer.get_added_vocab()
         self._control_ids = {index for token, index in self._added_tokens.items() if token.strip()}
@@ -84,12 +103,11 @@ class RecordEncoder:
         for index, record in enumerate(records):
             if self.train_on_all:
                 encoded[index].is_target.fill(True)
-            elif (
-                index in completions
-                and isinstance(record, Conversation)
-                and not self.is_trained(record.messages[1])
-            ):
-                encoded[index].is_target.fill(False)
+            elif index in completions and isinstance(record, Conversation):
+                if has_excluded_parts := self.excludes_parts and PARTS_KEY in record.messages[1]:
+                    self.findings[UNLOCATED_PARTS_FINDING] += 1
+                if not self.is_trained(record.messages[1]) or has_excluded_parts:
+                    encoded[index].is_target.fill(False)
         return [encoded[index] for index in range(len(records))]
 
     def tokenize(self, text: str) -> list[int]:
@@ -106,7 +124,8 @@ class RecordEncoder:
             with contextlib.suppress(UserError):
                 contents = find_contents(template, messages, record.tools, text)
                 self.findings.update(set(_list_omissions(record, text, contents, {})))
-            if any(message.get(key, 1) != 1 for message in messages for key in WEIGHT_KEYS):
+            keys = (*WEIGHT_KEYS, PARTS_KEY)
+            if any(message.get(key, 1) != 1 for message in messages for key in keys):
                 self.findings['--train-on all ignores "weight" and "train" in messages'] += 1
             return text, []
         contents = find_contents(template, messages, record.tools, text)
@@ -146,12 +165,17 @@ class RecordEncoder:
             message = record.messages[index]
             names = list_called_tools(message)
             is_rendered = index in contents or any(name in said[index] for name in names)
+            parts = message.get(PARTS_KEY, []) if self.excludes_parts else []
             if not self.is_trained(message):
                 findings.add('turns with "weight": 0 or "train": false are not trained on')
             elif (names or message["content"].strip()) and not is_rendered:
                 findings.add("turns that the chat template leaves empty are not trained on")
+            elif (excluded := _find_excluded_parts(parts, text, contents.get(index))) is None:
+                findings.add(UNLOCATED_PARTS_FINDING)
             else:
-                spans += turns[index]
+                if excluded:
+                    findings.add('parts with "weight": 0 or "train": false are not trained on')
+                spans += _subtract_spans(text, turns[index], excluded)
                 if has_markers and index in contents:
                     findings.update(self.check_markers(text, contents[index], turns[index]))
         return spans, findings
@@ -255,6 +279,37 @@ class RecordEncoder:
             if input_ids[-1:] != [end_id]:
                 input_ids.append(end_id)
             yield EncodedRecord(np.array(input_ids, np.int32), np.arange(len(input_ids)) >= start)
+
+
+def _find_excluded_parts(
+    parts: list[tuple[str, bool]], text: str, content: Span | None
+) -> list[Span] | None:
+    """Return the spans of a message's excluded parts, or None if its content was rewritten."""
+    if not parts:
+        return []
+    joined = "".join(part for part, _ in parts)
+    if content is None or text[slice(*content)] != joined.strip():
+        return None
+    spans = []
+    start = content[0] - (len(joined) - len(joined.lstrip()))
+    for part, is_trained in parts:
+        if not is_trained and part.strip():
+            spans.append((max(start, content[0]), min(start + len(part), content[1])))
+        start += len(part)
+    return spans
+
+
+def _subtract_spans(text: str, spans: list[Span], excluded: list[Span]) -> Iterator[Span]:
+    """Yield what remains of each span. The last piece is kept even if empty: it ends the turn."""
+    for first, end in spans:
+        start = first
+        for gap_start, gap_end in excluded:
+            if gap_start < end and start < gap_end:
+                # A space before an excluded word belongs to the token of that word.
+                if kept := text[start:gap_start].rstrip():
+                    yield start, start + len(kept)
+                start = min(gap_end, end)
+        yield start, end
 
 
 def _list_omissions(

@@ -30,7 +30,7 @@ from typing import Any
 
 from mlscale.core.data.chat.delimiters import TurnDelimiters
 from mlscale.core.data.chat.template import ChatTemplate, Span
-from mlscale.core.data.conversations import Message
+from mlscale.core.data.conversations import PARTS_KEY, Message
 from mlscale.core.errors import UserError
 
 SENTINEL = "@@7310594826"
@@ -38,7 +38,7 @@ SENTINEL = "@@7310594826"
 SENTINEL_PATTERN = re.compile(SENTINEL + r"(\d+)@")
 MIN_DISTINCTIVE_CHARS = 16
 """A shorter content may have been dropped, and equal a part of the template's own text."""
-PLAIN_KEYS = frozenset({"role", "content", "weight", "train"})
+PLAIN_KEYS = frozenset({"role", "content", "weight", "train", PARTS_KEY})
 LOCATION_HINT = "use --train-on all, or add {% generation %} markers to the chat template"
 
 

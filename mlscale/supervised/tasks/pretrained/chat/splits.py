@@ -131,7 +131,13 @@ class SplitEncoder:
 
     def __init__(self, settings: ChatSettings, tokenizer: Any) -> None:
         self._settings = settings
-        self._encoder = RecordEncoder(tokenizer, settings.today, train_on_all=settings.train_on_all)
+        self._encoder = RecordEncoder(
+            tokenizer,
+            settings.today,
+            train_on_all=settings.train_on_all,
+            # A resumed run that began with the copies also began with labels for all parts.
+            excludes_parts=settings.leaves_out_copies,
+        )
         self.counts: Counter[str] = Counter()
         self.digests: list[str] = []
 

@@ -210,6 +210,30 @@ def test_encoder_skips_turns_with_train_false(tokenizer, flags):
     assert findings == 'turns with "weight": 0 or "train": false are not trained on'
 
 
+@pytest.mark.parametrize("flag", [{"train": False}, {"weight": 0}])
+@pytest.mark.parametrize(
+    ("template", "expected"),
+    [
+        (make_template(), ["é", "b", "<end>"]),
+        (make_template("<ROLE>{{ m.content|trim }}<end>"), ["é", "b", "<end>"]),
+        (make_template("<ROLE>" + MARKED.replace("TURN", BODY + "<end>")), ["é", "b", "<end>"]),
+        (make_template("<ROLE>{{ m.content|replace('x', 'xx') }}<end>"), []),
+        (None, []),
+    ],
+)
+def test_encoder_skips_excluded_content_parts(tokenizer, template, expected, flag):
+    parts = [
+        {"text": text, **({} if text in "é b" else flag)} for text in (" x", "é ", "x", "b", "x")
+    ]
+    texts, findings = encode(tokenizer, template, make_chat("a", parts))
+    assert texts == expected
+    assert ("not trained on at all" in findings) == (not expected)
+    resumed = RecordEncoder(tokenizer, date(2020, 2, 3), excludes_parts=False)
+    records = [parse_record({"messages": make_chat("a", item)}) for item in (parts, " xé xbx")]
+    with_parts, plain = resumed.encode(records)
+    assert with_parts.is_target.tolist() == plain.is_target.tolist()
+
+
 CALL = {"name": "lookup", "arguments": {"city": "</think>"}}
 
 

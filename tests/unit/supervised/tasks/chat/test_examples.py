@@ -118,7 +118,7 @@ def test_parquet_and_json_give_the_same_tool_calls(load, tokenizer):
     assert read_words(parquet, "train") == read_words(lines, "train")
 
 
-def test_sharegpt_tools_have_one_format_and_ignored_part_weights_are_reported(tmp_path):
+def test_sharegpt_tools_have_one_format(tmp_path):
     call = {"from": "function_call", "value": '{"name": "f", "arguments": {}}'}
     parts = {"role": "assistant", "content": [{"type": "text", "text": "b", "train": False}]}
     rows = [{"conversations": make_chat("a", "b"), "tools": '[{"name": "f"}]'} for _ in range(2)]
@@ -128,4 +128,3 @@ def test_sharegpt_tools_have_one_format_and_ignored_part_weights_are_reported(tm
         write_records(tmp_path / "rows.jsonl", rows)
         dataset = load_records(str(tmp_path / "rows.jsonl"))
         assert all(record.tools[0].items() >= tool.items() for record in dataset.records["train"])
-    assert "ignored in the content parts of 1 rows" in dataset.notes[-1]
