@@ -12,6 +12,7 @@ from matrix import nightly
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.engine.work import THREAD_ENV_VARS
 from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.trackers.base import TRACKER_STATE_DIR, count_restarts
 
 pytestmark = pytest.mark.slow
 
@@ -176,7 +177,9 @@ def test_class_that_is_added_to_a_used_file_can_be_corrected(sweep, location):
         sweep(command, codes=(1, 2))
         edit(faulty_file, wrong, right)
     assert list(Path("run/unfinished").glob("**/*.safetensors"))
+    Path("run", TRACKER_STATE_DIR).mkdir()
     assert "restarting" in sweep(command)
+    assert count_restarts(Path("run")) == 1
     assert Path("run/metrics.jsonl").read_text().startswith(finished)
     sweep(command, out="once")
     assert read_results("run") == read_results("once")

@@ -12,6 +12,7 @@ from mlscale.core.inputs.methods import SHARED, MethodInputs, get_method_key
 from mlscale.core.runs.run import Run
 from mlscale.core.sweeps.grid import JobGrid
 from mlscale.core.sweeps.names import FILE_PREFIX
+from mlscale.core.trackers.base import record_restart
 from mlscale.core.user_code.trust import is_class_reference
 
 MAX_LISTED_RESTARTS = 2
@@ -67,4 +68,6 @@ def _discard_work(run: Run, grid: JobGrid, jobs: Sequence[Job]) -> None:
     if started := sorted(keys.intersection(record_keys)):
         listed = format_truncated_list(started, MAX_LISTED_RESTARTS, "; ")
         run.note(f"restarting the unfinished {grid.job_label} whose files have changed: {listed}")
+        if run.path is not None:
+            record_restart(run.path)
     run.remove_records({index for index, key in enumerate(record_keys) if key in keys})

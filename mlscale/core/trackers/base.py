@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Protocol
 from mlscale.core.system.files import from_json, to_json, write_atomic
 
 TRACKER_STATE_DIR = ".trackers"
+RESTARTS_FILE = "restarts.json"
 DEFAULT_PROJECT = "mlscale"
 FINAL_METRIC_PREFIX = "final/"
 
@@ -71,3 +72,15 @@ def read_state(file: Path) -> dict[str, Any]:
 def write_state(file: Path, state: Mapping[str, Any]) -> None:
     """Store what identifies a tracker run, so that a resumed run continues it."""
     write_atomic(file, to_json(dict(state)) + "\n")
+
+
+def count_restarts(run_path: Path) -> int:
+    """Return how often `record_restart` has given a run new tracker runs."""
+    return int(read_state(run_path / TRACKER_STATE_DIR / RESTARTS_FILE).get("count", 0))
+
+
+def record_restart(run_path: Path) -> None:
+    """Make later attempts log to new tracker runs, because the current ones have wrong values."""
+    directory = run_path / TRACKER_STATE_DIR
+    if directory.is_dir():
+        write_state(directory / RESTARTS_FILE, {"count": count_restarts(run_path) + 1})

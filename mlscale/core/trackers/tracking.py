@@ -12,7 +12,7 @@ from mlscale.core.config.serialization import to_dict
 from mlscale.core.errors import MlscaleError, UserError, summarize_error
 from mlscale.core.runs.run import Run
 from mlscale.core.system.shell import format_install_command
-from mlscale.core.trackers.base import Point, RunInfo, Tracker
+from mlscale.core.trackers.base import Point, RunInfo, Tracker, count_restarts
 from mlscale.core.trackers.options import get_tracker_names
 from mlscale.core.trackers.process import TrackerProcess
 from mlscale.core.trackers.tensorboard import TensorBoardTracker
@@ -96,7 +96,8 @@ class TrackerListener:
         run = self._run
         if self._tracker is None:
             assert run.path is not None  # noqa: S101
-            suffix = "-restart" if run.has_restarted else ""
+            num_restarts = count_restarts(run.path) + run.has_restarted
+            suffix = {0: "", 1: "-restart"}.get(num_restarts, f"-restart{num_restarts}")
             info = RunInfo(str(run.path.resolve()), run.study, to_dict(run.config), suffix)
             self._tracker = TRACKER_FACTORIES[self._name](info)
         positions = range(self._num_sent, len(records))

@@ -18,7 +18,7 @@ from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.run import Run
 from mlscale.core.trackers import process, tracking
-from mlscale.core.trackers.base import RunInfo
+from mlscale.core.trackers.base import TRACKER_STATE_DIR, RunInfo, record_restart
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.core.trackers.tracking import track_run
 
@@ -57,6 +57,24 @@ def test_training_commands_have_log_to_that_may_change() -> None:
     for command in commands:
         fields = {field.name: field for field in dataclasses.fields(command.config_type)}
         assert fields["log_to"].metadata["may_change"], command.name
+
+
+def test_each_restart_begins_a_tracker_run_that_resuming_continues(tmp_path, monkeypatch) -> None:
+    suffixes = []
+
+    def start_tracker(info):
+        Path(info.path, TRACKER_STATE_DIR).mkdir(exist_ok=True)
+        suffixes.append(info.suffix)
+        return RecordingTracker()
+
+    monkeypatch.setitem(tracking.TRACKER_FACTORIES, "wandb", start_tracker)
+    run = open_tracked_run(tmp_path, "wandb")
+    for is_restarted in (True, True, False, True):  # the first has no tracker run to replace
+        if is_restarted:
+            record_restart(tmp_path)
+        tracking.TrackerListener("wandb", run).logged([{"loss": 1.0}])
+    run.finish(Result(study="test"))
+    assert suffixes == ["", "-restart", "-restart", "-restart2"]
 
 
 def test_track_run_gives_each_job_its_own_series(tmp_path: Path, tracker: RecordingTracker) -> None:
