@@ -34,7 +34,7 @@ MIN_SEEDS_FOR_COVERAGE = 10
 """Below this many seeds per game, a note warns that percentile intervals are too narrow."""
 VIDEO_PINBALL_NOTE = (
     "Video Pinball's random score is set to 0 to match published means; other tables use "
-    "16,256.9, so its HNS is overestimated in this evaluation"
+    "16,256.9, which gives a lower HNS below the human score and a higher one above it"
 )
 
 
