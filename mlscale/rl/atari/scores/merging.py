@@ -67,7 +67,7 @@ def merge_evaluations(
     repeats: list[tuple[str, str]] = []
     for game in sorted({run.game for run in trained}):
         by_seed = _assign_seeds([run for run in trained if run.game == game], repeats)
-        for seed, run in by_seed.items():
+        for seed, run in _drop_repeated_weights(by_seed, notes).items():
             notes.append(f"{get_benchmark_games()[game].display_name}, seed {seed}: {run.file}")
             settings = {
                 key: value
@@ -90,6 +90,13 @@ def _get_policy(run: ScoredRun) -> str:
 def _get_weights_entry(run: ScoredRun, name: str) -> Any:
     """Return an evaluation's record of the weights for a run's game, or None."""
     return run.source.settings.get(f"weights.{get_benchmark_games()[run.game].rom_id}.{name}")
+
+
+def _get_weights_id(run: ScoredRun) -> str | None:
+    """Return the hash of the weights that played, or None for code, which may load any."""
+    agent = str(run.source.settings.get("agent"))
+    policy = run.episodes[0].policy if run.episodes else None
+    return None if policy == agent or agent.endswith(".py") else policy
 
 
 def _has_training_seeds(run: ScoredRun) -> bool:
@@ -182,7 +189,7 @@ def _assign_seeds(
 ) -> dict[int, ScoredRun]:
     """Index the runs of one game by seed. Those without one get the next free number.
 
-    `repeats` receives the files of labeled runs that name the policy of an earlier one.
+    `repeats` receives the files of labeled runs that name the code of an earlier one.
     """
     by_seed: dict[int, ScoredRun] = {}
     by_policy: dict[str, ScoredRun] = {}
@@ -197,13 +204,30 @@ def _assign_seeds(
                 f"{other.file} and {run.file} evaluate the same training run",
                 "keep one of them, or assign their seeds with --training-seeds DIR=SEED,DIR=SEED",
             )
-        if first is not run and not _has_training_seeds(first):
+        if first is not run and not _has_training_seeds(first) and not _get_weights_id(run):
             repeats.append((first.file, run.file))
     free_seeds = (seed for seed in itertools.count() if seed not in by_seed)
     for run in runs:
         if run.seed is None:
             by_seed[next(free_seeds)] = run
     return dict(sorted(by_seed.items()))
+
+
+def _drop_repeated_weights(
+    by_seed: Mapping[int, ScoredRun], notes: list[str]
+) -> dict[int, ScoredRun]:
+    """Keep one evaluation of the same weights, since further ones would narrow the intervals."""
+    kept: dict[int, ScoredRun] = {}
+    by_weights: dict[str, ScoredRun] = {}
+    for seed, run in by_seed.items():
+        weights = _get_weights_id(run)
+        first = by_weights.setdefault(weights, run) if weights else run
+        if first.file == run.file:
+            kept[seed] = run
+        else:
+            game = get_benchmark_games()[run.game].display_name
+            notes.append(f"{game}: skipped {run.file}, which has the same weights as {first.file}")
+    return kept
 
 
 def _describe_repeats(repeats: Sequence[tuple[str, str]]) -> WarningNote:

@@ -38,6 +38,8 @@ SAME_BUDGET_TOLERANCE = 0.05
 """Training runs whose lengths differ by less than this fraction count as equally long."""
 MIN_SCORES_TO_DETECT_COPY = 3
 """Distinct scores that two identical learning curves need to be reported as a likely copy."""
+MIN_SCORES_TO_SKIP_COPY = 10
+"""With fewer distinct scores, as in a game with sparse rewards, two seeds may agree by chance."""
 SEED_NAMING_HINT = (
     "if they are seeds, add seed1, seed2, ... to otherwise equal names; if not, score them "
     "separately or name them AGENT_GAME_seed1.csv"
@@ -110,6 +112,9 @@ def group_runs(
             _check_columns(subject, seeds)
             _check_files(subject, seeds, ignore_columns)
             _check_budgets(subject, seeds)
+            for first, copy in list(_find_copies(seeds, MIN_SCORES_TO_SKIP_COPY)):
+                notes.append(f"{subject}: skipped {copy.file}, which repeats {first.file}")
+                seeds.remove(copy)
             for topic, note in _get_notes(subject, seeds):
                 examples.setdefault(topic, note)
     notes += examples.values()
@@ -372,12 +377,19 @@ def _get_notes(subject: str, runs: Sequence[ScoredRun]) -> Iterator[tuple[str, s
             f"seeds end at different training steps, e.g. {min(ends):,} and {max(ends):,} {unit} "
             f"for {subject}; each seed's last score is used",
         )
+    for first, run in _find_copies(runs, MIN_SCORES_TO_DETECT_COPY):
+        yield "copy", f"{first.file} and {run.file} have identical scores; one may be a copy"
+
+
+def _find_copies(
+    runs: Sequence[ScoredRun], min_scores: int
+) -> Iterator[tuple[ScoredRun, ScoredRun]]:
+    """Yield (first, copy) for equal curves of different files with `min_scores` distinct scores."""
+    if all(run.source is runs[0].source for run in runs):
+        return
     curves: dict[int, ScoredRun] = {}
-    for run in runs if other is not None else ():
+    for run in runs:
         totals = run.step_means
         first = curves.setdefault(hash((totals.frames.tobytes(), totals.means.tobytes())), run)
-        if (
-            first.source is not run.source
-            and len(set(totals.means.tolist())) >= MIN_SCORES_TO_DETECT_COPY
-        ):
-            yield "copy", f"{first.file} and {run.file} have identical scores; one may be a copy"
+        if first.source is not run.source and len(set(totals.means.tolist())) >= min_scores:
+            yield first, run

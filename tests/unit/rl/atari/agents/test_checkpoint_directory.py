@@ -133,8 +133,8 @@ def test_directory_and_merged_evaluations_give_the_same_training_runs():
 
     seeds = {"a": 1, "evals/b": 2, "ag*": 0}
     table = read_scores(Path("evals"), merge_as="mine", training_seeds=seeds)
-    assert table.agents[0].scores["freeway"].tolist()[1:] == scores
-    assert any("name the same policy" in note for note in table.notes)
+    assert table.agents[0].scores["freeway"].tolist() == scores
+    assert any("has the same weights" in note for note in table.notes)
     for path, seeds in (("evals", {"c": 1}), ("evals", {"a": 1, "a*": 2}), ("whole", {"whole": 1})):
         with pytest.raises(UserError, match="--training-seeds"):
             read_scores(Path(path), merge_as="mine", training_seeds=seeds)

@@ -233,6 +233,14 @@ def test_read_scores_notes_identical_curves(write: Write) -> None:
     assert any("may be a copy" in note for note in table.notes)
 
 
+def test_read_scores_counts_a_copied_log_once(write: Write) -> None:
+    log = "Wall time,Step,Value\n" + "".join(f"{k},{10 * k},{k}\n" for k in range(1, 11))
+    other = log.replace(",10\n", ",12\n")
+    root = write({"ppo_pong_1.csv": log, "ppo_pong_2.csv": other, "ppo_pong_3.csv": log})
+    assert get_scores(root) == {"ppo": {"pong": [10, 12]}}
+    assert any("skipped" in note and "ppo_pong_3.csv" in note for note in read_scores(root).notes)
+
+
 # Saved settings
 
 
