@@ -63,6 +63,7 @@ class Run:
         higher_is_better: The declared directions of a custom task's metrics, by name.
         directory: Keeps track of the files in `path`, if there is one.
         earlier_config: The stored settings that a resumed run had before, or nothing.
+        earlier_metrics: The stored metrics of a resumed run that was complete, or nothing.
         is_overwriting: Whether the user has asked to replace an earlier run.
         has_restarted: Whether training has discarded its steps and begun again with other settings.
         is_path_typed: Whether `path` is as the user gave it, rather than made absolute.
@@ -92,6 +93,7 @@ class Run:
         self._was_complete = False
         self.directory = None if path is None else RunDirectory(path)
         self.earlier_config: Mapping[str, Any] = {}
+        self.earlier_metrics: Mapping[str, Any] = {}
         self.is_overwriting = False
         self.has_restarted = False
         self.is_path_typed = False
@@ -306,6 +308,7 @@ class Run:
                 self._was_complete = result["status"] == "complete"
                 self.device = str(result["environment"]["device"])
                 self.earlier_config = result["config"]
+                self.earlier_metrics = result["metrics"] if self._was_complete else {}
         directory.open(has_records=bool(self.records))
         config = {"schema": CONFIG_SCHEMA_ID, **to_dict(self.config)}
         write_atomic(run_dir / "config.json", to_json(config) + "\n")

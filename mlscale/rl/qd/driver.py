@@ -68,7 +68,7 @@ def run_search(config: RunConfig, run: Run) -> Result:
             run_training_loop(
                 loop, run, config.evaluations, every_s=config.checkpoint_every_s, unit="evaluation"
             )
-            held_out = evaluate_best_elite(config, loop, run.note)
+            held_out = evaluate_best_elite(config, loop, run)
         except KeyboardInterrupt:
             # Without a checkpoint of this step, a second Ctrl-C has asked to exit without saving.
             if loop.step in CheckpointManager(run).steps() and ARCHIVE_FILE not in run.artifacts:

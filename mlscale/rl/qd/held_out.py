@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from torch import Tensor
 
 from mlscale.core.errors import MlscaleError
 from mlscale.core.runs.results import Metric
+from mlscale.core.runs.run import Run
 from mlscale.core.seeding import derive_seed
 from mlscale.core.statistics.comparison import summarize_values
 from mlscale.core.user_code.loading import isolate_user_output
@@ -33,12 +33,19 @@ ROUNDING_TOLERANCE = 1e-4
 """Fraction of the archive's largest absolute fitness by which another batch may round a result."""
 
 
-def evaluate_best_elite(
-    config: RunConfig, loop: QdSearchLoop, note: Callable[[str], None]
-) -> Metric | None:
+def evaluate_best_elite(config: RunConfig, loop: QdSearchLoop, run: Run) -> Metric | None:
     """Return the best elite's mean fitness in new evaluations, or None for a deterministic task."""
     if not isinstance(loop.task, UserTask) or not len(loop.archive.filled_F):
         return None
+    is_repeated = (
+        run.earlier_metrics and run.earlier_config.get("evaluations") == config.evaluations
+    )
+    if is_repeated and not is_gym_task(config.task):
+        # A custom function may be expensive, and need not give the same values again.
+        if not (stored := run.earlier_metrics.get("held_out_fitness")):
+            return None
+        interval = tuple(stored["ci95"]) if stored["ci95"] else None
+        return Metric(stored["value"], stored["unit"], stored["n"], interval)
     genome_1D = loop.archive.get_genomes(loop.archive.fitness_C.argmax().reshape(1))
     try:
         if is_gym_task(config.task):
@@ -48,7 +55,7 @@ def evaluate_best_elite(
             values = _repeat_evaluation(loop, genome_1D)
             unit = "fitness of the best elite in new evaluations"
     except MlscaleError as error:  # The archive is complete, and must not be lost to this error.
-        note(f"the best elite could not be evaluated again: {error.message}")
+        run.note(f"the best elite could not be evaluated again: {error.message}")
         return None
     finite = [value for value in values if math.isfinite(value)]  # as in the search
     if not finite:

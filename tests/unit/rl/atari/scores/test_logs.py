@@ -122,7 +122,7 @@ def test_read_scores_skips_exports_of_other_tags(write: Write) -> None:
 def test_read_scores_reads_cleanrl_events(tmp_path: Path, new_style: bool) -> None:
     for algo, seed, score in [("dqn", 1, -20), ("ppo", 1, 19), ("ppo", 2, 20)]:
         run = tmp_path / f"Pong-v4__{algo}__{seed}__170000000{seed}"
-        points = [(10, -21.0), (20, score - 1.0), (20, score + 1.0)]
+        points = [(10, score), (20, score - 1.0), (20, score + 1.0)]
         file = write_events(run, points, new_style=new_style, seed=seed, learning_rate=0.1)
     assert get_pong_scores(tmp_path) == {"dqn": [-20], "ppo": [19, 20]}
     assert get_pong_scores(file) == get_pong_scores(run) == {"ppo": [20]}
@@ -136,9 +136,10 @@ def test_read_scores_joins_events_of_resumed_run(tmp_path: Path) -> None:
     run = tmp_path / "ppo_pong"
     write_events(run, [(10, 1), (20, 2), (30, 3), (40, 4)]).rename(run / "events.out.tfevents.1")
     write_events(run, [(30, 5)]).rename(run / "events.out.tfevents.2")
-    assert read_scores(run).agents[0].curves[0].seeds[0].scores.tolist() == [1, 2, 5]
+    # With at most five episodes, each point is the mean of all so far.
+    assert read_scores(run).agents[0].curves[0].seeds[0].scores.tolist() == [1, 3 / 2, 8 / 3]
     write_events(run, [(20, 6)], purge_step=20).rename(run / "events.out.tfevents.3")
-    assert read_scores(run).agents[0].curves[0].seeds[0].scores.tolist() == [1, 6]
+    assert read_scores(run).agents[0].curves[0].seeds[0].scores.tolist() == [1, 7 / 2]
     write_events(run, [(12, 7)]).rename(run / "events.out.tfevents.4")
     with pytest.raises(UserError, match="several runs"):
         read_scores(run)
