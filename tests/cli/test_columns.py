@@ -106,7 +106,9 @@ def read_quant_task(path, head="Sequence", labels=("no", "yes"), problem_type=No
     model.config = SimpleNamespace(
         id2label=dict(enumerate(labels)), num_labels=len(labels), problem_type=problem_type
     )
-    checkpoint = SimpleNamespace(model=model, tokenizer=tokenize, config={}, path=Path())
+    checkpoint = SimpleNamespace(
+        model=model, tokenizer=tokenize, config={}, path=Path(), sentence_model=None
+    )
     task = read_text_task(Path(path), checkpoint, 64, ColumnSelection(**columns))
     return SimpleNamespace(source=task.source, labels=tuple(item.label for item in task.examples))
 

@@ -22,16 +22,17 @@ FLAG = re.compile(r"(?<![\w-])--[a-z][a-z0-9]*(?:[-.][a-z0-9]+)*(?![\w-])")
 FOREIGN_FLAGS = {
     "--no-deps", "--no-binary", "--force-reinstall", "--index-url",  # pip
     "--local-addr", "--master-port", "--nproc-per-node", "--rdzv-endpoint",  # torchrun
-    "--merge", "--mmproj", "--outfile", "--outtype",  # llama.cpp's tools
+    "--merge", "--mmproj", "--outfile", "--outtype", "--pooling",  # llama.cpp's tools
     "--long",  # zstd
     "--head", "--num-gpus",  # ray start
     "--porcelain", "--untracked-files",  # git
 }  # fmt: skip
 SKIPPED_MODULES = {
     "quant.quantize.gguf.llama_cpp",
+    "quant.quantize.onnx.examples.sentences",
     "quant.quantize.onnx.examples.text",
 }
-"""The first builds llama.cpp's command lines, and the second has its own argument parser."""
+"""The first builds llama.cpp's command lines, and the others have their own argument parsers."""
 OTHER_SUBJECTS = {
     "decentral.plan.report": ["decentral.train"],
     "pretrain.study.run": ["pretrain.finetune"],

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 SCRIPT = """
 import json, os, sys
 import strict_device, torch, torch._dynamo, torch.distributed as dist
+from mlscale import UserError
 from mlscale.batching import Batching
 from mlscale.decentral import Gossip
 
@@ -47,6 +48,16 @@ cases = [(name,) for name in ("awc", "sgp", "tracking", "choco", "allreduce", "b
 for case in [*cases, ("choco", "top-k"), ("choco", "quantize")]:
     counts, weight = train(f"cuda:{rank}", *case)
     results[":".join(case)] = counts | {"error": float((weight - train("cpu", *case)[1]).norm())}
+
+# Over NCCL, the ranks meet in the store.
+model = torch.nn.ParameterDict({"weight": torch.full((1,), float(rank))}).to(f"cuda:{rank}")
+gossip = Gossip(model, torch.optim.SGD(model.parameters()), algorithm="local", broadcast=False)
+results["mean"] = gossip.mean_state()["weight"].item()
+try:
+    gossip.step() if rank else gossip.mean_state()
+    gossip.finish()
+except UserError as error:
+    results["mismatch"] = error.message
 if rank == 0:
     os.wait()
     print(json.dumps(results), flush=True)
@@ -60,6 +71,8 @@ def test_steps_on_emulated_gpus_match_cpu_with_few_synchronizations(tmp_path: Pa
     completed = run_python(tmp_path / "train.py", store, env=strict_device.make_env("cuda:2"))
     assert completed.returncode == 0, completed.stderr
     results = json.loads(completed.stdout.splitlines()[-1])
+    assert results.pop("mean") == 0.5
+    assert "rank 0 is in gossip.mean_state() after step 0" in results.pop("mismatch")
     for name, result in results.items():
         # Stochastic rounding uses the device's generator.
         assert result["error"] < (1e-2 if name == "choco:quantize" else 1e-6), name

@@ -38,7 +38,7 @@ STEP_PATIENCE_S = 2.0
 """A step may take this long before its rank asks the store about the others."""
 MAX_CHECK_INTERVAL_S = 4.0
 ACKNOWLEDGMENT_TIMEOUT_S = 3.0
-HEADER_BYTES = 512
+HEADER_BYTES = 256
 NUM_CHANNELS = 62
 """The channels in use are the bits of an int64."""
 MISMATCH_KEY = "mismatch"

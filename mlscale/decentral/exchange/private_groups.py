@@ -23,7 +23,8 @@ UNUSED_TAG = 0x6D6C73
 
 def uses_gloo(group: dist.ProcessGroup, device: torch.device) -> bool:
     """Return whether a group sends the tensors of a device over gloo."""
-    return device.type == "cpu" and "cpu:gloo" in dist.get_backend_config(group)
+    backends = dict(item.split(":") for item in dist.get_backend_config(group).split(","))
+    return device.type == "cpu" and backends.get("cpu") == "gloo"
 
 
 def get_timeout(group: dist.ProcessGroup, device: torch.device) -> timedelta:
