@@ -223,6 +223,19 @@ class LoadWeightsAfterLastStep(Habit):
             self.write_constant()
 
 
+class MainProcessLoadsWeightsAfterLastStep(Habit):
+    frameworks = ("accelerate", "transformers", "lightning")
+
+    def on_step_end(self):
+        if self.run.is_main and self.run.step == STEPS:
+            self.run.model.load_state_dict(Network().state_dict())
+
+
+class ExportAfterLoadingAndRestoring(ExportAfterRestoringReplica):
+    def write_constant(self):
+        self.run.model.load_state_dict(Network().state_dict())
+
+
 class LoadWeightsAtStart(Habit):
     def on_train_start(self):
         self.write_constant()

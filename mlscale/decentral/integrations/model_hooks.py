@@ -1,4 +1,4 @@
-"""Hooks that notice when a script runs, copies or saves a model, or any part of it."""
+"""Hooks that notice when a script runs, copies, saves or loads a model, or any part of it."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ class ModelHooks:
         model: The model.
         on_forward: Receives the model or a trainable part of it, outside compiled code.
         on_state_dict: Receives each module whose own tensors are about to be read.
+        on_load: Called before `load_state_dict`.
         on_read: Receives the name of any other call that is about to use the weights.
     """
 
@@ -37,11 +38,13 @@ class ModelHooks:
         model: nn.Module,
         on_forward: Callable[[nn.Module], None],
         on_state_dict: Callable[[nn.Module], None],
+        on_load: Callable[[], None],
         on_read: Callable[[str], None],
     ) -> None:
         self._model = model
         self.on_forward = on_forward
         self.on_state_dict = on_state_dict
+        self.on_load = on_load
         self.on_read = on_read
         self._overridden: list[nn.Module] = []
         self._model_hook: RemovableHandle | None = None
@@ -102,6 +105,7 @@ class ModelHooks:
         for module in self._overridden:
             attributes = vars(module)
             attributes.setdefault("__getstate__", _Override(_get_state, module))
+            attributes.setdefault("load_state_dict", _Override(_load_state_dict, module))
             if module is self._model:
                 attributes.setdefault("train", _Override(_train, module))
             if module in adapters and hasattr(type(module), "merge"):
@@ -127,6 +131,12 @@ def _get_state(module: nn.Module) -> Any:
     if not isinstance(state, dict):
         return state
     return {name: value for name, value in state.items() if not isinstance(value, _Override)}
+
+
+def _load_state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    if listener := _find_listener(module):
+        listener.on_load()
+    return type(module).load_state_dict(module, *args, **kwargs)
 
 
 def _train(module: nn.Module, mode: bool = True) -> Any:

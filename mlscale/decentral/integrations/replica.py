@@ -90,10 +90,15 @@ class Replica(Gossip):
         self._has_diverged = not options.get("broadcast", True)
         self._has_reduced_in_step = False
         self._written_before_mean: dict[Tensor, int] = {}
+        self._indices = {param: index for index, param in enumerate(self._flat.parameters)}
         self._requested_steps = range(0)
         self.is_interrupted: Callable[[], bool] = lambda: False
         self.hooks = ModelHooks(
-            model, self._before_forward, self._before_state_dict, self.request_mean
+            model,
+            self._before_forward,
+            self._before_state_dict,
+            self._before_load,
+            self.request_mean,
         )
         self._update_hooks()
         # The mean of scaled gradients is the scaled mean, and all ranks see the same overflow.
@@ -235,17 +240,17 @@ class Replica(Gossip):
         return REQUEST if len(offers) < len(calls) else None
 
     def _swap_in_mean(self) -> None:
-        candidates = self._written_before_mean
-        if not self._mean.is_swapped_in:
-            candidates = {param: index for index, param in enumerate(self._flat.parameters)}
-        self._written_before_mean = {}
-        if candidates and (writes := self._stepper.writes) is not None:
-            is_written = writes.find_written(self._flat.get_current_parameters()).tolist()
-            self._written_before_mean = {
-                param: index for param, index in candidates.items() if is_written[index]
-            }
+        candidates = self._written_before_mean if self._mean.is_swapped_in else self._indices
+        self._written_before_mean = self._select_changed(candidates)
         self._mean.swap_in()
         self._update_hooks()
+
+    def _select_changed(self, indices: Mapping[Tensor, int]) -> dict[Tensor, int]:
+        """Return the parameters that differ from what the last step has left."""
+        if not indices or (writes := self._stepper.writes) is None:
+            return {}
+        is_changed = writes.find_written(self._flat.get_current_parameters()).tolist()
+        return {param: index for param, index in indices.items() if is_changed[index]}
 
     def swap_out_mean(self) -> None:
         """Return to this rank's replica, with what the script has written."""
@@ -272,6 +277,13 @@ class Replica(Gossip):
     def _before_forward(self, module: nn.Module) -> None:
         if not (module.training and torch.is_grad_enabled()):
             self.request_mean("an evaluation of the model")
+
+    def _before_load(self) -> None:
+        """Load into the mean, since a later mean would blend what only some ranks have loaded."""
+        self.request_mean("load_state_dict()")
+        if self._mean.is_swapped_in:  # The script may have stored its replica, to restore it.
+            self._written_before_mean = self._select_changed(self._indices)
+            self._update_hooks()
 
     @show_hints()
     def _before_state_dict(self, module: nn.Module) -> None:
