@@ -1,6 +1,7 @@
 """Tests for `OutlierMonitor` in a plain training loop."""
 
 import statistics
+from functools import partial
 
 import pytest
 import torch
@@ -48,14 +49,16 @@ def test_monitor_matches_probe():
     model, batch = make_llama(), collate(make_sequences())
     monitor = OutlierMonitor(model, every=1, per_layer=True)
     metrics, tables = monitor.step(batch), probe_model(model, batch).tables
+    approx = partial(pytest.approx, rel=1e-6)  # The probe sums over each half of the batch.
     for row, expected in zip(monitor.tables["layers"], tables["layers"], strict=True):
-        assert row.items() <= expected.items()
-        assert metrics[f"outliers/layers/crest/{row['name']}"] == expected["crest"]
+        for name, value in row.items():
+            assert value == (approx(expected[name]) if isinstance(value, float) else expected[name])
+        assert metrics[f"outliers/layers/crest/{row['name']}"] == approx(expected["crest"])
     for name in ("outliers", "massive", "residual"):
         assert monitor.tables[name] == tables[name]
     kurtosis = [row["kurtosis"] for row in tables["layers"]]
-    assert metrics["outliers/kurtosis_mean"] == statistics.fmean(kurtosis)
-    assert metrics["outliers/kurtosis_max"] == max(kurtosis)
+    assert metrics["outliers/kurtosis_mean"] == approx(statistics.fmean(kurtosis))
+    assert metrics["outliers/kurtosis_max"] == approx(max(kurtosis))
     assert metrics["outliers/max_abs"] == max(row["max_abs"] for row in tables["layers"])
     assert metrics["outliers/num_outlier_features"] == 1
     assert monitor.tables["outliers"][0]["pooled"][0]["feature"] == OUTLIER_FEATURE
