@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import sys
 import tempfile
 from pathlib import Path
 
@@ -138,3 +139,14 @@ def stop_ignoring_signals() -> None:
     for signum in TERMINATION_SIGNALS:
         if signal.getsignal(signum) == signal.SIG_IGN:
             signal.signal(signum, lambda *_: None)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_remote_code():
+    """Transformers imports remote code as one package, which would stay in a test's own cache."""
+    yield
+    package = "transformers_modules"
+    sys.path[:] = [entry for entry in sys.path if not Path(entry, package).is_dir()]
+    if package in sys.modules:
+        for name in [name for name in sys.modules if name.startswith(package)]:
+            del sys.modules[name]

@@ -29,6 +29,11 @@ pytestmark = pytest.mark.renders_figures
 INTERVAL_PATTERN = re.compile(r"(?:\S+ \[)?([-+\d.e]+)%? (?:to )?([-+\d.e]+)%?\]?")
 TIMING_DEPENDENT_KEYS = {"/tables/verdict/fixed costs"}
 """`qd study` has this finding only if its measured times show a fixed cost."""
+BOUNDED_KEYS = (
+    *(f"/tables/targets/{name}/" for name in ("steps", "steps_ratio", "bytes", "bytes_ratio")),
+    "/tables/strategies/time_to_target/",
+)
+"""These summaries are null in a sweep of one epoch, which can only bound the cost of a target."""
 CHANGED_TEST_DATA = {
     "compare": "games:",
     "encoded": "text:",
@@ -134,7 +139,8 @@ def test_migrated_result_has_todays_keys_and_units(name, result_of):
     keys = {*iter_key_paths(result), *TIMING_DEPENDENT_KEYS, "/earlier_rules"}
     for commit in COMMANDS:
         if released := read_released_results(commit).get(name):
-            assert {*iter_key_paths(released)} - keys == set(), commit
+            missing = {*iter_key_paths(released)} - keys
+            assert {key for key in missing if not key.startswith(BOUNDED_KEYS)} == set(), commit
             for metric_name, metric in released["metrics"].items():
                 assert metric["unit"] == result["metrics"][metric_name]["unit"], commit
 

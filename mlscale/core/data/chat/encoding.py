@@ -160,7 +160,7 @@ class RecordEncoder:
         findings = set(_list_omissions(record, text, contents, said))
         if any(item.get("train") for item in record.messages if item["role"] != "assistant"):
             findings.add('"train": true is ignored in messages of other roles than the assistant')
-        spans = []
+        spans: list[Span] = []
         for index in (index for index in turns if index >= record.num_prompt_messages):
             message = record.messages[index]
             names = list_called_tools(message)
