@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
+import torch
 from torch import Tensor
 
 from mlscale.decentral.algorithms.base import Algorithm
@@ -65,16 +66,20 @@ class DiLoCo(Algorithm):
 
     def _average_updates(self) -> Tensor:
         """Return the mean update. That of a written tensor is applied here, with no outer step."""
-        delta = self._old - self.x
         if self.round_tally is None:
-            mean_delta: Tensor = self.mixer.mean(delta, in_place=True)
+            mean_delta: Tensor = self.mixer.mean(self._old - self.x, in_place=True)
             return mean_delta
+        # One message has the update and a flag for each tensor that was written.
+        flags = self.round_tally.take_writes()
+        size = len(self.x)
+        message = self.x.new_empty(size + len(flags))
+        delta = torch.sub(self._old, self.x, out=message[:size])
+        message[size:] = flags
         own, mean = self.round_tally.take_samples()
         if own != mean:
             delta.mul_(own / mean)
-        wait_for_written = self.round_tally.share_writes()
-        self.mixer.mean(delta, in_place=True)
-        for start, stop in wait_for_written():
+        self.mixer.mean(message, in_place=True)
+        for start, stop in self.round_tally.list_ranges(message[size:]):
             self._old[start:stop] -= delta[start:stop]
             delta[start:stop] = self._momentum[start:stop] = 0
         return delta

@@ -82,7 +82,17 @@ class RoundTally:
         self._is_weighted = bool(has_samples)
         return (float(own[0]), mean) if has_samples else (1.0, 1.0)
 
-    def share_writes(self, fragment: int = 0) -> Callable[[], list[tuple[int, int]]]:
+    def take_writes(self, fragment: int = 0) -> Tensor:
+        """Return whether each tensor (K,) was written in a fragment's round, which then ends."""
+        written_K = self._written_FK[fragment].clone()
+        self._written_FK[fragment].zero_()
+        return written_K
+
+    def list_ranges(self, flags_K: Tensor) -> list[tuple[int, int]]:
+        """Return the flat range of each tensor whose flag is not zero."""
+        return list(itertools.compress(self._parts, flags_K.tolist()))
+
+    def share_writes(self, fragment: int) -> Callable[[], list[tuple[int, int]]]:
         """Start telling all ranks the tensors that were written in a fragment's round.
 
         Returns:
@@ -90,8 +100,7 @@ class RoundTally:
         """
         if not self.tracks_writes:
             return list
-        written_K = self._written_FK[fragment].clone()
-        self._written_FK[fragment].zero_()
+        written_K = self.take_writes(fragment)
         with self._mixer.monitor.watch():
             work: Any = dist.all_reduce(
                 written_K, dist.ReduceOp.MAX, self._mixer.group, async_op=True
@@ -100,7 +109,7 @@ class RoundTally:
         def wait() -> list[tuple[int, int]]:
             with self._mixer.monitor.watch():
                 work.wait()
-            return list(itertools.compress(self._parts, written_K.tolist()))
+            return self.list_ranges(written_K)
 
         return wait
 
