@@ -1,4 +1,4 @@
-"""What each replica of a `Gossip` has done in a round of local SGD or DiLoCo.
+"""The sample counts and written tensors of each replica in a round of local SGD or DiLoCo.
 
 Shape letters: F fragments; K parameter tensors.
 """

@@ -263,7 +263,7 @@ def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
 def restore_header(
     lines: list[TokenizedLine], commented: Mapping[int, Sequence[str]]
 ) -> list[TokenizedLine]:
-    """Put back a header that was removed as a comment, entirely or in part.
+    """Restore a header that was removed as a comment, entirely or in part.
 
     `numpy.savetxt` writes `# round,source,target`, and a spreadsheet may have `Round #`. Such a
     line is the header if it names the columns of the first edge, unlike `# edges from 0 to 3`.

@@ -75,7 +75,7 @@ class WriteTracker:
             self._algorithm.shift(self._previous_P.neg_().add_(self._algorithm.x))
 
     def state_dict(self, x_P: Tensor) -> dict[str, Tensor]:
-        """Return what is needed to see a write that the saved parameters already contain."""
+        """Return the last step's values if the saved parameters contain a later write."""
         if not self.find_written(x_P).any():
             return {}
         previous = {} if self._previous_P is None else {"previous": self._previous_P}

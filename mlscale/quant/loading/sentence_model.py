@@ -153,7 +153,7 @@ class SentenceModel:
         return {name: value for name, value in features.items() if not isinstance(value, Tensor)}
 
     def compute(self, features: Mapping[str, Any], mode: TextMode) -> tuple[Tensor, Tensor]:
-        """Return what `encode` does for padded token IDs, and a mask (B, N) of the used tokens.
+        """Return `encode`'s output for padded token IDs, and a mask (B, N) of the used tokens.
 
         This can be traced. The library's method cannot, and has a few steps after the modules.
 

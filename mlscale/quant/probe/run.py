@@ -346,7 +346,7 @@ def _select_schemes(config: ProbeConfig, prober: Prober) -> tuple[list[str], lis
     """Return the schemes that are measured per layer, and those that are measured end to end."""
 
     def is_measurable(name: str) -> bool:
-        # The simulation of LLM.int8() finds the outliers of a linear layer anew in each call.
+        # The simulation of LLM.int8() finds the outliers of a linear layer again in each call.
         is_dynamic = SCHEMES[name].keeps_outliers and not prober.wiring.num_conv_outputs
         return not SCHEMES[name].calibration or is_dynamic or len(prober.examples.inputs) > 1
 

@@ -300,7 +300,7 @@ def _find_excluded_parts(
 
 
 def _subtract_spans(text: str, spans: list[Span], excluded: list[Span]) -> Iterator[Span]:
-    """Yield what remains of each span. The last piece is kept even if empty: it ends the turn."""
+    """Yield the remainder of each span. The last piece ends the turn, so it may be empty."""
     for first, end in spans:
         start = first
         for gap_start, gap_end in excluded:

@@ -166,7 +166,7 @@ def _get_pooling(modules: Any) -> str:
 
 
 def _find_affixes(modules: Any, tokenizer: Any) -> tuple[str, str]:
-    """Return what must surround a text, so that the tokenizer alone gives the modules' tokens.
+    """Return the prefix and suffix with which the tokenizer alone gives the modules' tokens.
 
     With the default prompt "query: ", that is ("query: ", ""). sentence-transformers also applies
     the chat template of a tokenizer, such as SmolLM2's, if a model is built from its backbone.
