@@ -53,7 +53,7 @@ def _label_quantize_run(config: QuantizeConfig) -> str:
         (f"{value:g}{unit}" for unit, value in targets.items() if value), config.gguf_size
     )
     suffix = f"-{config.format}" if config.format in ("gguf", "onnx") else ""
-    return f"{config.ckpt.name}-{target or config.gguf_type or config.scheme}{suffix}"
+    return f"{config.ckpt.name}-{target or config.gguf_type or config.main_scheme}{suffix}"
 
 
 def _identify_data(path: str) -> tuple[ConditionSource, ...]:

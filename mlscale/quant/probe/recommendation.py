@@ -30,27 +30,33 @@ from mlscale.quant.probe.simulation import simulate_export, unfuse_layers
 from mlscale.quant.probe.verdict import judge_plain_int8
 from mlscale.quant.quantize.config import DEFAULT_NUM_EVAL_SEQUENCES
 from mlscale.quant.quantize.evaluation import ReferenceOutputs
+from mlscale.quant.quantize.layer_schemes import assign_schemes
 from mlscale.quant.quantize.module_plan import WeightOnlyParameter
 from mlscale.quant.schemes.declarations import (
-    END_TO_END_SCHEMES,
+    DEFAULT_SCHEMES,
     EXPORT_SCHEMES,
     FULL_SCHEMES,
     PRIMARY_SCHEME,
     REMEDY_SCHEMES,
     SCHEMES,
+    W8,
 )
 from mlscale.quant.structure.linears import EMBEDDING_AND_HEAD_REASONS
 
 WITH_KEPT_LAYERS = "recommended"
 """The row of w8a8 with the recommended layers in 16 bits."""
 FULL_EXPORT_SCHEMES = tuple(
-    name for name in FULL_SCHEMES if name in EXPORT_SCHEMES and name not in END_TO_END_SCHEMES
+    name for name in FULL_SCHEMES if name in EXPORT_SCHEMES and name not in DEFAULT_SCHEMES
 )
 """The export schemes that only `--full` measures."""
 NEGLIGIBLE_KL = 0.005
 """Nats per position. It raises the perplexity of a calibrated model by about 0.5%."""
 NEGLIGIBLE_RELATIVE_ERROR = 0.001
 """Squared error of hidden states or scores, relative to their energy or variance (30 dB)."""
+SEVERE_ERROR_FACTOR = 20
+"""Beyond this multiple of the negligible error, integer computation is not worth its speed."""
+MAX_W8_ERROR_FRACTION = 0.25
+"""To be worth the speed that it gives up, w8 must leave at most this fraction of a severe error."""
 
 
 class Export(NamedTuple):
@@ -115,6 +121,11 @@ class RecommendationEvaluator:
         }
         if not layout.quantizes_any(kept):  # `quant quantize` would have nothing to do
             exports.pop(WITH_KEPT_LAYERS, None)
+        best = choose_export(exports, {name: error.value for name, error in errors.items()})
+        if (limit := self._find_w8_limit(errors[best].value)) is not None:
+            (comparison,) = self._compare(selected, [Export(W8.name)], calibration).values()
+            errors[W8.name] = comparison.estimate_error(range(selected.num_examples))
+            best = W8.name if errors[W8.name].value < limit else best
 
         sizes = {PRIMARY_SCHEME: 0, WITH_KEPT_LAYERS: layout.count_extra_bytes(kept)}
         models: dict[str, MeasuredModelRow] = {
@@ -141,7 +152,7 @@ class RecommendationEvaluator:
             "examples": selected.num_examples,
             "is_held_out": data.is_held_out,
             "models": models,
-            "best": choose_export(exports, {name: error.value for name, error in errors.items()}),
+            "best": best,
             "formats": ["compressed-tensors", "mlscale"] if is_transformers_export else ["mlscale"],
             "acceptable_error": acceptable_error,
             "verdict": verdict,
@@ -212,6 +223,23 @@ class RecommendationEvaluator:
         has_weight_only = layout.module_plan is not None and layout.module_plan.weight_only
         return not (layout.unsupported or has_weight_only)
 
+    def _find_w8_limit(self, error: float) -> float | None:
+        """Return the error below which w8 is the better export, or None if it cannot be.
+
+        Args:
+            error: That of the best export with int8 activations.
+        """
+        error = math.inf if math.isnan(error) else error
+        work = {
+            layer: layer.num_weights * self.calibration.inputs.by_name[name].num_rows
+            for name, layer in self.prober.linears.items()
+        }
+        # Convolutions compute in floating point under every scheme, so w8 costs little speed.
+        if 2 * sum(work[layer] for layer in work if layer.is_convolution) > sum(work.values()):
+            return error
+        is_severe = error > SEVERE_ERROR_FACTOR * self._get_negligible_error()
+        return MAX_W8_ERROR_FRACTION * error if is_severe else None
+
     def _calibrate(self, examples: CalibrationData) -> CalibrationStats:
         """Return the statistics of some examples, from the first pass if it has collected them."""
         if have_same_inputs(examples, self.prober.examples):
@@ -253,16 +281,16 @@ class RecommendationEvaluator:
         model = self.prober.model
         scheme = export.scheme
         if plan := self.layout.module_plan:
-            linears, weight_only = plan.select(export.kept)
-            with simulate_export(
-                model, scheme, linears, calibration, weight_only=weight_only, max_bytes=sys.maxsize
-            ):
+            assigned = assign_schemes(scheme, *plan.select(export.kept))
+            with simulate_export(model, assigned, calibration, max_bytes=sys.maxsize):
                 yield
             return
         unquantized = self.layout.list_unquantized(scheme, export.kept, export.format)
         with (
             unfuse_layers(model, self.prober.linears.keys() - unquantized) as linears,
-            simulate_export(model, scheme, linears, calibration, max_bytes=self.weight_bytes),
+            simulate_export(
+                model, assign_schemes(scheme, linears), calibration, max_bytes=self.weight_bytes
+            ),
         ):
             yield
 
@@ -288,7 +316,10 @@ class RecommendationEvaluator:
             value = getattr(config, field.name)
             if value != field.default and field.metadata["flag"]:
                 arguments += [get_display_name(field), *([] if value is True else [str(value)])]
-        if export.scheme != PRIMARY_SCHEME:
+        # By default, convolutions would get w8.
+        quantized = self.prober.linears.keys() - set(self.layout.unsupported)
+        has_convolutions = any(self.prober.linears[name].is_convolution for name in quantized)
+        if export.scheme != PRIMARY_SCHEME or has_convolutions:
             arguments += ["--scheme", export.scheme]
         if export.format != "auto":
             arguments += ["--format", export.format]

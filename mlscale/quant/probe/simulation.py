@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from mlscale.core.streaming.files import load_unless_chunked
 from mlscale.quant.analysis.prober import CalibrationStats
-from mlscale.quant.quantize.module_plan import WeightOnlyParameter
+from mlscale.quant.quantize.layer_schemes import LayerSchemes
 from mlscale.quant.quantize.unfuse import restore_kept_experts, unfuse_experts
 from mlscale.quant.runtime.convert import (
     find_modules_sharing_weight,
@@ -64,21 +64,17 @@ def unfuse_layers(model: nn.Module, names: Collection[str]) -> Iterator[list[Lin
 @contextlib.contextmanager
 def simulate_export(
     model: nn.Module,
-    scheme: str,
-    linears: Sequence[LinearRef],
+    assigned: LayerSchemes,
     calibration: CalibrationStats,
     *,
-    weight_only: Sequence[WeightOnlyParameter] = (),
     max_bytes: int,
 ) -> Iterator[None]:
     """Make a model compute as its export does within this context.
 
     Args:
         model: The unquantized model.
-        scheme: An export scheme that rounds to nearest.
-        linears: The layers to replace with quantized layers.
+        assigned: What the export quantizes, with schemes that round to nearest.
         calibration: The statistics of the export's calibration data, if the scheme needs any.
-        weight_only: The parameters that are stored in int8, and compute in floating point.
         max_bytes: Memory for the quantized layers. Those that do not fit are built on each call.
     """
 
@@ -86,7 +82,7 @@ def simulate_export(
     def build(linear: LinearRef, module: nn.Module) -> nn.Module:
         bias = getattr(module, "bias", None)
         layer = make_quantized_linear(
-            scheme,
+            assigned.schemes[linear.name],
             load_unless_chunked(linear.weight).contiguous(),
             None if bias is None else bias.detach(),
             maxima_I=calibration.inputs.by_name[linear.name].maxima_I,
@@ -96,7 +92,7 @@ def simulate_export(
 
     replacements: dict[nn.Module, nn.Module] = {}
     num_bytes = 0
-    for linear in linears:
+    for linear in assigned.layers:
         for _, module in find_modules_sharing_weight(model, linear):
             num_bytes += linear.num_weights
             if num_bytes <= max_bytes:
@@ -106,7 +102,9 @@ def simulate_export(
     originals: dict[nn.Parameter, Tensor] = {}
     replace_modules(model, replacements)
     try:
-        rounded = {weight.parameter: weight.quantize().dequantize() for weight in weight_only}
+        rounded = {
+            weight.parameter: weight.quantize().dequantize() for weight in assigned.weight_only
+        }
         for param in get_half_precision_params(model):
             values = originals[param] = param.data
             if param in rounded:

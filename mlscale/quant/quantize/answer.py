@@ -13,6 +13,7 @@ from mlscale.core.report.numbers import format_fixed, format_magnitude, format_p
 from mlscale.core.report.summary import Document
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.formatting import format_name_list
+from mlscale.quant.quantize.choice_wording import describe_scheme_choice
 from mlscale.quant.quantize.rows import SpeedTable, UnusedTensorsTable
 from mlscale.quant.quantize.tasks.wording import describe_task
 from mlscale.quant.quantize.terminal import is_within_noise
@@ -31,6 +32,8 @@ def answer_quantize(document: Document) -> str:
     size += _describe_speed(tables.get("speed"))
     if tables["severe_degradation"]:
         size += ", but it is severely degraded"
+    if choice := tables.get("scheme_choice"):
+        size += f"; {describe_scheme_choice(choice)}"
     task = tables["task"]
     first, second = (describe_task(task), size) if task else (size, _describe_outputs(document))
     if document["protocol"]["ignores_custom_code"]:

@@ -57,10 +57,11 @@ ONNX_FIXED_OPTIONS = (
 class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     """Config for `mlscale quant quantize`."""
 
-    scheme: SchemeName = opt(
-        W8A8.name,
-        help="Quantization scheme for the linear layers. "
-        + " ".join(f"{name} is {scheme.description}." for name, scheme in EXPORT_SCHEMES.items()),
+    scheme: SchemeName | None = opt(
+        None,
+        help="Quantization scheme. "
+        + " ".join(f"{name} is {scheme.description}." for name, scheme in EXPORT_SCHEMES.items())
+        + " Default: w8a8, and w8 for the layers that gain nothing from int8 activations.",
         section="Quantization",
     )
     format: FormatChoice = opt(
@@ -246,11 +247,11 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
                 f"{flags[0]} and {flags[1]} cannot be used together", "remove one of the two flags"
             )
         self._check_gguf_options()
-        is_gguf_gptq = self.scheme in HESSIAN_SCHEMES and self.format == "gguf"
-        is_implied = self.scheme in EIGHT_BIT_TARGET_SCHEMES or is_gguf_gptq
+        is_gguf_gptq = self.main_scheme in HESSIAN_SCHEMES and self.format == "gguf"
+        is_implied = self.main_scheme in EIGHT_BIT_TARGET_SCHEMES or is_gguf_gptq
         if flags and not is_implied:
             raise UserError(
-                f"--scheme {self.scheme} cannot be combined with {flags[0]}",
+                f"--scheme {self.main_scheme} cannot be combined with {flags[0]}",
                 f"{flags[0]} selects the precision of each layer; remove it or --scheme",
             )
         if self.task_classes and not self.task:
@@ -264,10 +265,10 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
             )
 
     def _check_onnx_options(self) -> None:
-        if "onnx" not in EXPORT_SCHEMES[self.scheme].formats:
+        if "onnx" not in EXPORT_SCHEMES[self.main_scheme].formats:
             raise UserError(
-                f"--format onnx does not support --scheme {self.scheme}",
-                "remove --scheme; the ONNX model has int8 weights and activations",
+                f"--format onnx does not support --scheme {self.main_scheme}",
+                "use --scheme w8a8 or w8, or remove it to choose for each layer",
             )
         for option in fields(self):
             if option.name in ONNX_FIXED_OPTIONS and getattr(self, option.name) != option.default:
@@ -294,17 +295,22 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
                 "--reuse-errors requires --format gguf and a target",
                 "add --format gguf and --gguf-size, --target-mb, --target-bpw or --target-kl",
             )
-        if self.format == "gguf" and self.scheme not in GGUF_SCHEMES:
+        if self.format == "gguf" and self.main_scheme not in GGUF_SCHEMES:
             raise UserError(
-                f"GGUF export does not support --scheme {self.scheme}",
+                f"GGUF export does not support --scheme {self.main_scheme}",
                 "use --target-bpw, --gguf-type, or --scheme "
                 f"{', '.join(GGUF_SCHEMES[:-1])} or {GGUF_SCHEMES[-1]}",
             )
-        if self.gguf_type in ("F16", "BF16") and self.scheme in HESSIAN_SCHEMES:
+        if self.gguf_type in ("F16", "BF16") and self.main_scheme in HESSIAN_SCHEMES:
             raise UserError(
-                f"--scheme {self.scheme} does not apply to --gguf-type {self.gguf_type}",
+                f"--scheme {self.main_scheme} does not apply to --gguf-type {self.gguf_type}",
                 "remove --scheme",
             )
+
+    @property
+    def main_scheme(self) -> str:
+        """`scheme`, or else the one of all layers for which the format does not choose w8."""
+        return self.scheme or W8A8.name
 
     @property
     def num_held_out(self) -> int:
@@ -315,7 +321,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     @property
     def is_calibrated(self) -> bool:
         """Whether the calibration data can change a weight or a scale."""
-        return self.uses_gptq or self.scheme in CALIBRATED_SCHEMES or self.format == "onnx"
+        return self.uses_gptq or self.main_scheme in CALIBRATED_SCHEMES or self.format == "onnx"
 
     @property
     def has_size_target(self) -> bool:
@@ -330,7 +336,7 @@ class QuantizeConfig(CheckpointConfig, ModuleOptions, CalibrationOptions):
     @property
     def uses_gptq(self) -> bool:
         """Whether any layer may be quantized with GPTQ."""
-        return self.scheme in HESSIAN_SCHEMES or self.has_target
+        return self.main_scheme in HESSIAN_SCHEMES or self.has_target
 
     @property
     def selects_gguf_types(self) -> bool:

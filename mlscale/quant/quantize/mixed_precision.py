@@ -76,7 +76,7 @@ def allocate_bits(
         raise _make_trivial_target_error(config, max_bytes)
     errors: dict[str, dict[str, float]] = {
         scheme: prober.estimate_sensitivity(scheme=PROXY_SCHEMES[scheme])
-        for scheme in (INT4_SCHEME, config.scheme)
+        for scheme in (INT4_SCHEME, config.main_scheme)
     }
     candidates = list_candidates(layers, errors, groups)
     frontier = SizeErrorFrontier(list(candidates.values()), fixed_bytes)
@@ -105,7 +105,7 @@ def allocate_bits(
     counts = {scheme: list(schemes.values()).count(scheme) for scheme in errors}
     run.note(
         f"bit allocation: {counts[INT4_SCHEME]} layers in 4 bits, "
-        f"{counts[config.scheme]} in 8 bits, {len(layers) - len(schemes)} in 16 bits"
+        f"{counts[config.main_scheme]} in 8 bits, {len(layers) - len(schemes)} in 16 bits"
     )
     return schemes
 

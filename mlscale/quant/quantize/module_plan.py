@@ -18,17 +18,15 @@ from mlscale.quant.runtime.module_files import Int8Tensor
 from mlscale.quant.schemes.quantizers import quantize_rows
 from mlscale.quant.structure.linears import LinearRef
 
-WEIGHT_ONLY_CLASSES = (
+CONVOLUTION_CLASSES = (
     nn.Conv1d,
     nn.Conv2d,
     nn.Conv3d,
     nn.ConvTranspose1d,
     nn.ConvTranspose2d,
     nn.ConvTranspose3d,
-    nn.Embedding,
-    nn.EmbeddingBag,
-    nn.Linear,
 )
+WEIGHT_ONLY_CLASSES = (*CONVOLUTION_CLASSES, nn.Embedding, nn.EmbeddingBag, nn.Linear)
 """Modules whose `weight` is stored in int8 even if the probe has no statistics for them."""
 
 
@@ -40,13 +38,25 @@ class WeightOnlyParameter:
         name: Name in the state dict.
         parameter: The parameter.
         layers: The names by which `--keep` selects it, e.g. those of q, k and v in one matrix.
+        module: The module that owns it.
         num_row_dims: Number of leading dimensions that have their own scales.
     """
 
     name: str
     parameter: nn.Parameter
     layers: tuple[str, ...]
+    module: nn.Module
     num_row_dims: int = 1
+
+    @property
+    def is_convolution(self) -> bool:
+        """Whether it holds the kernels of a convolution."""
+        return isinstance(self.module, CONVOLUTION_CLASSES)
+
+    @property
+    def is_depthwise(self) -> bool:
+        """Whether it holds the kernels of a convolution with one channel in each group."""
+        return self.is_convolution and self.module.groups != 1 and self.parameter.shape[1] == 1
 
     def quantize(self) -> Int8Tensor:
         """Round the parameter's current values to nearest."""
@@ -132,5 +142,6 @@ def _list_weight_only_parameters(
     for name, param in model.named_parameters():
         if names := layer_names.get(id(param)):
             num_row_dims = 2 if id(param) in expert_stacks else 1  # each expert has its own scales
-            weights.append(WeightOnlyParameter(name, param, tuple(names), num_row_dims))
+            module = model.get_submodule(name.rpartition(".")[0])
+            weights.append(WeightOnlyParameter(name, param, tuple(names), module, num_row_dims))
     return weights

@@ -20,6 +20,11 @@ from mlscale.quant.quantize.formats.base import (
     QuantizationSummary,
 )
 from mlscale.quant.quantize.keep import select_layers
+from mlscale.quant.quantize.layer_schemes import (
+    assign_schemes,
+    describe_default_schemes,
+    get_default_scheme,
+)
 from mlscale.quant.quantize.mixed_precision import allocate_bits, evaluate_fake_quantized
 from mlscale.quant.quantize.replacement import find_irreplaceable_layers
 from mlscale.quant.quantize.resources import make_room
@@ -31,6 +36,8 @@ from mlscale.quant.schemes.declarations import (
     EXPORT_SCHEMES,
     HESSIAN_SCHEMES,
     MAXIMA_SCHEMES,
+    W8,
+    W8A8,
 )
 from mlscale.quant.structure.experts import build_experts_table
 from mlscale.quant.structure.linears import LinearRef
@@ -66,12 +73,11 @@ def plan_quantization(requested: ExportFormat, job: QuantizationJob) -> Quantiza
         # Backward passes for 4 and 8 bits
         job.progress.total += 2 * len(select_gradient_inputs(prober.examples))
     device_note = describe_compute_setup(config.dtype, run.device)
-    if EXPORT_SCHEMES[config.scheme].is_float:
-        device_note += f"; {config.scheme} layers multiply in float32"
-    elif run.device == "cpu" and not has_lazy_tensors(prober.model):
+    if EXPORT_SCHEMES[config.main_scheme].is_float:
+        device_note += f"; {config.main_scheme} layers multiply in float32"
+    elif config.scheme != W8.name and run.device == "cpu" and not has_lazy_tensors(prober.model):
         device_note += f"; int8 matmul: {describe_int8_backend()}"
     run.reporter.note(device_note)
-    schemes: dict[str, str] = dict.fromkeys((linear.name for linear in layers), config.scheme)
     if config.has_target:
         groups = requested.group_layers(layers, prober.wiring.fused)
         schemes = allocate_bits(
@@ -79,11 +85,17 @@ def plan_quantization(requested: ExportFormat, job: QuantizationJob) -> Quantiza
         )
         kept += [layer.name for layer in layers if layer.name not in schemes]
         layers = [layer for layer in layers if layer.name in schemes]
+        for layer in layers:
+            if config.scheme is None and schemes[layer.name] == W8A8.name:
+                schemes[layer.name] = get_default_scheme(layer)
+    else:
+        layers, schemes, _, small = assign_schemes(config.scheme, layers)
+        kept += small
     restore_kept_experts(job.unfused, layers)
     export_plan = requested.plan_export(job, schemes, reference)
-    if export_plan.scheme != config.scheme:
+    if export_plan.scheme != config.main_scheme:
         schemes = dict.fromkeys(schemes, export_plan.scheme)
-    is_calibrated = bool({config.scheme, *schemes.values()} & set(CALIBRATED_SCHEMES))
+    is_calibrated = bool({config.main_scheme, *schemes.values()} & set(CALIBRATED_SCHEMES))
     if is_calibrated:
         run.note(prober.examples.source.format_summary())
     return QuantizationPlan(
@@ -130,6 +142,9 @@ def apply_plan(plan: QuantizationPlan, job: QuantizationJob) -> QuantizationSumm
         skipped=[*plan.skipped, *unsmoothed],
         experts=experts,
         float_compute=[layer.name for layer in plan.layers if layer.is_convolution],
+        scheme_choice=None
+        if export_format.config.scheme
+        else describe_default_schemes(plan.schemes),
     )
 
 

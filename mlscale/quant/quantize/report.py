@@ -12,6 +12,7 @@ from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.quant.formatting import format_name_list
+from mlscale.quant.quantize.choice_wording import summarize_scheme_choice
 from mlscale.quant.quantize.gguf.report import build_gguf_sections
 from mlscale.quant.quantize.tasks import wording
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows
@@ -69,6 +70,10 @@ def _describe_model(result: Result) -> dict[str, str]:
         "Scheme and format": f"{protocol['scheme']}, {protocol['format']}",
         "Bits per weight": f"{result.metrics['bits_per_weight'].value:.2f}",
     }
+    if tables["scheme_choice"] and (
+        lines := list(summarize_scheme_choice(tables["scheme_choice"]))
+    ):
+        facts["Choice of scheme"] = "; ".join(lines)
     if tables["onnx"]:
         facts["Floating point"] = "; ".join(summarize_float_layers(tables["onnx"])) or "no layer"
     elif kept := [*tables["kept"], *tables["heads"]]:

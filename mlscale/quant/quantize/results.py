@@ -25,6 +25,7 @@ from mlscale.quant.quantize.rows import SpeedTable, TaskTable, VerificationTable
 from mlscale.quant.quantize.speed import build_speed_metrics
 from mlscale.quant.quantize.tasks.metrics import get_metric_name, list_styled_rows
 from mlscale.quant.runtime.convert import get_half_precision_params
+from mlscale.quant.schemes.declarations import W8
 
 METRIC_DEFINITIONS = {
     "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
@@ -134,7 +135,7 @@ def build_result(
         metrics=metrics,
         protocol={
             "model": type(checkpoint.model).__name__,
-            "scheme": get_scheme_name(config),
+            "scheme": get_scheme_name(config, summary),
             "format": summary.export_format.name,
             "checkpoint": checkpoint.kind,
             "module": _describe_module(checkpoint),
@@ -174,6 +175,7 @@ def build_result(
             "float_compute": list(summary.float_compute),
             "speed": speed,
             "onnx": summary.onnx,
+            "scheme_choice": summary.scheme_choice,
             "suggests_onnx": summary.onnx is None and is_worth_suggesting(checkpoint, num_weights),
         },
     )
@@ -209,11 +211,14 @@ def _describe_module(checkpoint: Checkpoint) -> str | None:
     return checkpoint.module.architecture.name if checkpoint.module.architecture else "custom"
 
 
-def get_scheme_name(config: QuantizeConfig) -> str:
+def get_scheme_name(config: QuantizeConfig, summary: QuantizationSummary) -> str:
     """Return the scheme name that is stored in the result and in `mlscale_quant.json`."""
     if config.gguf_type:
         return f"gptq {config.gguf_type}" if config.uses_gptq else config.gguf_type
-    return MIXED_PRECISION_SCHEME if config.has_target else config.scheme
+    if config.has_target:
+        return MIXED_PRECISION_SCHEME
+    choice = summary.scheme_choice
+    return W8.name if choice and not choice["num_integer_layers"] else config.main_scheme
 
 
 def measure_input_bytes(checkpoint: Checkpoint) -> int:

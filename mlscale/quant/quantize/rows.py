@@ -68,6 +68,29 @@ class SpeedTable(TypedDict):
     setup: str
 
 
+WeightOnlyReason = Literal["not faster", "too inaccurate", "needs own data", "no integer kernel"]
+
+
+class CalibrationErrorRow(TypedDict):
+    """The error of a graph's worst output on the calibration data, and the limit for it."""
+
+    metric: Literal["KL divergence", "relative error"]
+    value: float
+    limit: float
+
+
+class SchemeChoiceTable(TypedDict):
+    """The "scheme_choice" table of an export without `--scheme`.
+
+    `weight_only` has the layers with the scheme w8, by the reason. `calibration_error` is that of
+    integer activations in all layers that they make faster.
+    """
+
+    num_integer_layers: int
+    weight_only: dict[WeightOnlyReason, list[str]]
+    calibration_error: CalibrationErrorRow | None
+
+
 class OnnxTable(TypedDict):
     """The "onnx" table. `inputs` has their shapes, with names for the dynamic axes.
 

@@ -232,7 +232,7 @@ def _load_examples(
     num_sequences = config.num_sequences or DEFAULT_NUM_SEQUENCES
     is_calibrated = config.is_calibrated
     # A few short rows are too few tokens, but the offset in a command of the probe counts rows.
-    counts_rows = config.eval_offset > 0 and config.scheme in MAXIMA_SCHEMES
+    counts_rows = config.eval_offset > 0 and config.main_scheme in MAXIMA_SCHEMES
     pack_rows = config.pack_rows or (is_calibrated and not counts_rows)
 
     def load(count: int, *, mixed: bool = False) -> CalibrationData:

@@ -11,6 +11,7 @@ from mlscale.core.report.numbers import format_count, format_significant
 from mlscale.core.report.summary import Document, StyledText, SummaryBlock, to_plain_text
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.formatting import format_name_list
+from mlscale.quant.quantize.choice_wording import summarize_scheme_choice
 from mlscale.quant.quantize.rows import OnnxTable, SpeedTable, TaskTable, VerificationTable
 from mlscale.quant.quantize.tasks import wording
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows
@@ -86,7 +87,11 @@ def _summarize_layers(
         )
     if unquantized and tables["layers"]:
         yield f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}"
-    if names := tables.get("float_compute"):
+    explained: set[str] = set()
+    if choice := tables.get("scheme_choice"):
+        yield from summarize_scheme_choice(choice)
+        explained.update(*choice["weight_only"].values())
+    if names := [name for name in tables.get("float_compute", ()) if name not in explained]:
         yield (
             "quantized layers that still compute in floating point: "
             f"{format_name_list(names, MAX_LISTED_NAMES)}"

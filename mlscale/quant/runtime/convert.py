@@ -20,7 +20,13 @@ from mlscale.quant.metrics.outputs import SqnrAccumulator
 from mlscale.quant.runtime.convolution import make_replacement
 from mlscale.quant.runtime.experts import ExpertLinear
 from mlscale.quant.runtime.fp8 import Fp8Linear
-from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.layers import (
+    Int4Linear,
+    Int8Linear,
+    Int8WeightOnlyLinear,
+    LlmInt8Linear,
+    SmoothedInt8Linear,
+)
 from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.declarations import EXPORT_SCHEMES, Scheme
 from mlscale.quant.schemes.plain import choose_group_size
@@ -235,6 +241,8 @@ def make_quantized_linear(
             return Fp8Linear.from_float(w_OI, bias_O)
         case Scheme(has_int8_weights=True, input_scale="token", rotates=False, calibration=None):
             return Int8Linear.from_float(w_OI, bias_O)
+        case Scheme(has_int8_weights=True, is_weight_only=True, calibration=None):
+            return Int8WeightOnlyLinear.from_float(w_OI, bias_O)
         case Scheme(computes_in_int8=True, keeps_outliers=True, smooths=False):
             return LlmInt8Linear.from_float_with_outliers(materialize(w_OI), maxima_I, bias_O)
         case Scheme(computes_in_int8=True, keeps_outliers=False, smooths=True):

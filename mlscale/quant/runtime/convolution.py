@@ -1,7 +1,7 @@
 """Convolutions with quantized kernels, stored as linear layers over unfolded patches.
 
-The kernels are dequantized to float32 on every call, which saves memory but not time. With 8-bit
-activations, each input sample has one scale.
+The kernels are dequantized to float32 on every call, which saves memory but not time. So they have
+the scheme w8 by default. With 8-bit activations, each input sample has one scale.
 
 Shape letters: B batch size; O output and C input channels; H, W spatial size; I = C * kernel size.
 """

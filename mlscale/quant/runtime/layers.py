@@ -1,6 +1,7 @@
 """Quantized linear layers for the schemes of `mlscale quant quantize`.
 
 - w8a8 quantizes activations dynamically, per token. Its weights take a quarter of the float32 size.
+- w8 has the same weights, and dequantizes them on every call instead of rounding the inputs.
 - smoothquant first divides each input feature by its scale, so no preceding module has to change.
   Runtimes that fold the scales into the preceding norm avoid this division.
 - llm-int8 detects outlier features on each call and multiplies them in floating point. It stores
@@ -291,6 +292,62 @@ class LlmInt8Linear(Int8Linear):
         return w_KO
 
 
+class Int8WeightOnlyLinear(QuantizedLinear):
+    """A linear layer with per-channel int8 weights, which computes in floating point.
+
+    Args:
+        codes: (O, I) int8 weight.
+        scale: (O,) float32 per-channel scales.
+        bias: (O,) float32 bias, or None.
+    """
+
+    kind = "int8 weight-only"
+    compressed_format = None
+    input_rounding = "none"
+    group = None
+    codes: Tensor
+    scale: Tensor
+
+    def __init__(self, codes: Tensor, scale: Tensor, bias: Tensor | None = None) -> None:
+        super().__init__()
+        self.out_features, self.in_features = codes.shape
+        self.register_buffer("codes", codes)
+        self.register_buffer("scale", scale)
+        self.register_buffer("bias", bias)
+
+    @classmethod
+    def from_float(cls, w_OI: Tensor, bias: Tensor | None = None) -> Self:
+        """Quantize a float weight (O, I) per output channel and build the layer."""
+        quantized = quantize_rows(w_OI.float())
+        return cls(quantized.codes, quantized.scale.flatten(), bias)
+
+    @classmethod
+    def from_stored(
+        cls, entry: Mapping[str, Any], get_tensor: Callable[[str], Tensor], bias: Tensor | None
+    ) -> Self:
+        """Build the layer from its stored form."""
+        return cls(get_tensor("codes"), get_tensor("scale"), bias)
+
+    @property
+    def weight(self) -> Tensor:
+        """The dequantized float32 weight (O, I), computed on each access."""
+        return materialize(self.codes) * materialize(self.scale)[:, None]
+
+    def iter_weight_chunks(self) -> Iterator[tuple[slice, Tensor]]:
+        """Yield `weight` in chunks of rows, each with its range."""
+        scale_O = materialize(self.scale)
+        for rows, chunk_OI in iter_matmul_chunks(self.codes):
+            yield rows, chunk_OI * scale_O[rows, None]
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the outputs (..., O) for inputs (..., I), in the input dtype."""
+        return F.linear(x.float(), self.weight, self.bias).to(x.dtype)
+
+    def extra_repr(self) -> str:
+        """Return the feature counts and bias flag for `repr`."""
+        return f"{self.in_features}, {self.out_features}, bias={self.bias is not None}"
+
+
 INT4_ZERO_POINT = 8
 """Added to values in [-8, 7] to store them as unsigned 4-bit integers."""
 
@@ -375,7 +432,14 @@ class Int4Linear(QuantizedLinear):
 
 LAYER_CLASSES: dict[str, type[QuantizedLinear]] = {
     layer.kind: layer
-    for layer in (Int8Linear, SmoothedInt8Linear, LlmInt8Linear, Int4Linear, Fp8Linear)
+    for layer in (
+        Int8Linear,
+        Int8WeightOnlyLinear,
+        SmoothedInt8Linear,
+        LlmInt8Linear,
+        Int4Linear,
+        Fp8Linear,
+    )
 }
 """The layers that an export can have, by their kind in its metadata file."""
 

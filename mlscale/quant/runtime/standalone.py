@@ -67,12 +67,13 @@ class QuantizedLayer(nn.Module):
         inputs = x.float()
         bias = None if buffers.bias is None else buffers.bias.float()
         fake_quantize = fake_quantize_fp8 if self.metadata["kind"] == "fp8" else fake_quantize_rows
+        rounds_inputs = "codes" in self._buffers and self.metadata["kind"] != "int8 weight-only"
         if self.kernel:
-            if "codes" in self._buffers:  # one activation scale per sample
+            if rounds_inputs:  # one activation scale per sample
                 inputs = fake_quantize(inputs.flatten(1)).view(x.shape)
             convolve = {1: F.conv1d, 2: F.conv2d, 3: F.conv3d}[len(self.kernel)]
             return convolve(inputs, self.weight, bias, **self.options).to(x.dtype)
-        if "codes" not in self._buffers:
+        if not rounds_inputs:
             return F.linear(inputs, self.weight, bias).to(x.dtype)
         if "divisor" in self._buffers:
             inputs = inputs / buffers.divisor.float()

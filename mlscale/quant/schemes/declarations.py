@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq", "fp8"]
+SchemeName = Literal["w8a8", "w8", "llm-int8", "smoothquant", "w4-group", "gptq", "fp8"]
 """The choices of `--scheme`: the schemes that have `formats`, in the order of the help."""
 FormatName = Literal["compressed-tensors", "gguf", "mlscale", "onnx"]
 DEFAULT_GROUP_SIZE = 64
@@ -106,6 +106,8 @@ W8 = Scheme(
     bits=8,
     input_scale=None,
     probe="default",
+    formats=("mlscale", "onnx"),
+    limitation="computes in floating point",
 )
 A8 = Scheme(
     name="a8",

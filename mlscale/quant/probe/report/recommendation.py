@@ -20,7 +20,7 @@ from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.analysis.rows import LayerRow, RecommendationTable
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.schemes import MIN_WHOLE_MODEL_FRACTION, has_predicted_ranking
-from mlscale.quant.schemes.declarations import PRIMARY_SCHEME, REMEDY_SCHEMES
+from mlscale.quant.schemes.declarations import PRIMARY_SCHEME, REMEDY_SCHEMES, W8
 
 ERROR_HEADERS = {"scores": "mean squared error", "hidden states": "relative squared error"}
 MIN_NON_EMBEDDING_FRACTION = 0.1
@@ -38,7 +38,7 @@ def describe_recommendation(
     facts = {"recommendation": _add_scope(_describe_verdict(table), tables, protocol)}
     if table["keep"]:
         facts["layers in keep.json"] = format_name_list(table["keep"], 2)
-    if table["best"] in REMEDY_SCHEMES and "compressed-tensors" in table["formats"]:
+    if table["best"] in (*REMEDY_SCHEMES, W8.name) and "compressed-tensors" in table["formats"]:
         facts["for vLLM"] = (
             f"use plain int8 or keep.json, because the {table['best']} model is in the mlscale "
             "format"
@@ -66,19 +66,20 @@ def _describe_verdict(table: RecommendationTable) -> str:
     best = table["best"]
     plain, lowest = (get_error(table["models"][name]) for name in (PRIMARY_SCHEME, best))
     layers = f"{format_count(len(table['keep']), 'layer')} in 16 bits"
+    scheme = f"{best} (int8 weights only)" if best == W8.name else best
     if verdict["status"] == "withheld":
         return f"no verdict: the int8 error is small here, but {verdict['reason']}"
     if verdict["status"] == "undecided":
         return f"undecided: {verdict['reason']}"
     if verdict["status"] == "good enough":
-        remedy = f"keeping {layers}" if best == "recommended" else best
+        remedy = f"keeping {layers}" if best == "recommended" else scheme
         optional = f"; {remedy} is optional" if lowest < plain else ""
         return f"plain int8 is good enough (error below {table['acceptable_error']:.2g}){optional}"
     harm = (
         f"plain int8 is not good enough, because {verdict['reason']}" if verdict["reason"] else ""
     )
     if lowest < plain:
-        action = f"keep {layers}" if best == "recommended" else f"use {best}"
+        action = f"keep {layers}" if best == "recommended" else f"use {scheme}"
         gain = 1 - lowest / plain
         amount = "more than 99%" if gain > MAX_STATED_GAIN else f"{gain:.0%}"
         remedy = f"{action}, which removes {amount} of the error"

@@ -18,7 +18,13 @@ from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.quantize.blocks import BlockStore
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.layers import QuantizedLayers
-from mlscale.quant.quantize.rows import GgufTable, OnnxTable, UnusedTensorsTable, VerificationTable
+from mlscale.quant.quantize.rows import (
+    GgufTable,
+    OnnxTable,
+    SchemeChoiceTable,
+    UnusedTensorsTable,
+    VerificationTable,
+)
 from mlscale.quant.quantize.transforms import ReferenceOutput, SkippedLayer
 from mlscale.quant.quantize.unfuse import FusedExperts, unfuse_experts
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
@@ -113,6 +119,7 @@ class QuantizationSummary(NamedTuple):
         gguf: The types and predicted errors of the matrices, if mlscale's GGUF encoders ran.
         float_compute: The quantized layers that have no integer kernel.
         onnx: The interface of an ONNX model, and its layers in floating point.
+        scheme_choice: Which layers got w8 without `--scheme`, and why.
     """
 
     export_format: ExportFormat
@@ -127,6 +134,7 @@ class QuantizationSummary(NamedTuple):
     gguf: GgufTable | None = None
     float_compute: Sequence[str] = ()
     onnx: OnnxTable | None = None
+    scheme_choice: SchemeChoiceTable | None = None
 
     def describe_calibration(self) -> dict[str, Any] | None:
         """Return the source and token count of the calibration data, or None if none was used."""
@@ -243,7 +251,7 @@ class ExportFormat(ABC):
         Raises:
             UserError: The requested format does not support the model.
         """
-        return ExportPlan(self, self.config.scheme)
+        return ExportPlan(self, self.config.main_scheme)
 
     def quantize_layers(self, job: QuantizationJob, plan: QuantizationPlan) -> QuantizedLayers:
         """Quantize the planned layers in place, and round the remaining weights to 16 bits."""

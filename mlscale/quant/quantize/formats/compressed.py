@@ -75,7 +75,7 @@ class CompressedTensorsFormat(SafetensorsFormat):
 
     def exclude_layers(self, layers: Sequence[LinearRef]) -> list[str]:
         """Exclude a few convolutions, and unloadable experts if the format is required."""
-        names = find_layers_to_exclude(self.model, layers, self.config.scheme)
+        names = find_layers_to_exclude(self.model, layers, self.config.main_scheme)
         if names:
             kinds = describe_unsupported_kinds([layer for layer in layers if layer.name in names])
             self.run.note(
@@ -85,7 +85,7 @@ class CompressedTensorsFormat(SafetensorsFormat):
         if not self._is_required:
             return names
         remaining = [layer for layer in layers if layer.name not in names]
-        experts = find_unloadable_experts(self.model, remaining, self.config.scheme)
+        experts = find_unloadable_experts(self.model, remaining, self.config.main_scheme)
         if experts:
             self.run.note(
                 "the experts stay in 16 bits because transformers cannot load quantized experts "
@@ -109,7 +109,7 @@ class CompressedTensorsFormat(SafetensorsFormat):
         prober = job.prober
         if reason := find_incompatibility(self.config, prober, schemes, reference):
             return self._fall_back(reason)
-        scheme = EXPORT_SCHEMES[self.config.scheme]
+        scheme = EXPORT_SCHEMES[self.config.main_scheme]
         if not scheme.smooths:
             return ExportPlan(self, scheme.name)
         job.progress.total += prober.num_batches()
@@ -156,4 +156,6 @@ class CompressedTensorsFormat(SafetensorsFormat):
         if self._is_required:
             raise UserError(finding, "use --format mlscale and load it with load_quantized()")
         self.run.note(f"using the mlscale format because {finding}")
-        return ExportPlan(MlscaleFormat(self.config, self.checkpoint, self.run), self.config.scheme)
+        return ExportPlan(
+            MlscaleFormat(self.config, self.checkpoint, self.run), self.config.main_scheme
+        )

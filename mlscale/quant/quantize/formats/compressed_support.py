@@ -90,7 +90,7 @@ def find_incompatibility(
     model = prober.model
     layers = [prober.linears[name] for name in schemes]
     return (
-        _find_model_incompatibility(model, config.scheme)
+        _find_model_incompatibility(model, config.main_scheme)
         or _find_unsupported_layers(model, layers, reference)
         or _find_expert_incompatibility(config, model, layers, schemes)
         or _find_packing_incompatibility(model, layers, schemes)

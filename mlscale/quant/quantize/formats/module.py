@@ -27,6 +27,7 @@ from mlscale.quant.quantize.formats.base import (
 )
 from mlscale.quant.quantize.formats.safetensors import MlscaleFormat
 from mlscale.quant.quantize.keep import resolve_kept_layers
+from mlscale.quant.quantize.layer_schemes import assign_schemes
 from mlscale.quant.quantize.layers import QuantizedLayers
 from mlscale.quant.quantize.module_plan import ModulePlan, WeightOnlyParameter
 from mlscale.quant.quantize.plan import apply_plan
@@ -36,7 +37,7 @@ from mlscale.quant.quantize.unfuse import FusedExperts
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
 from mlscale.quant.runtime.module_files import Int8Tensor, check_storable, save_module
 from mlscale.quant.runtime.restore import load_quantized
-from mlscale.quant.schemes.declarations import CALIBRATED_SCHEMES, W8A8
+from mlscale.quant.schemes.declarations import CALIBRATED_SCHEMES, W8
 
 TRANSFORMERS_ONLY_OPTIONS = ("target_mb", "target_bpw", "target_kl")
 
@@ -77,18 +78,20 @@ class ModuleFormat(MlscaleFormat):
         module_plan = ModulePlan(job.prober)
         coverage = job.prober.coverage
         kept = resolve_kept_layers(self.config.keep, module_plan.layer_names, coverage.routers)
-        layers, self._weight_only = module_plan.select(kept)
+        layers, schemes, self._weight_only, small = assign_schemes(
+            self.config.scheme, *module_plan.select(kept)
+        )
         if not layers and not self._weight_only:
             raise UserError("no layer is left to quantize", "exclude fewer layers with --keep")
         stored = {weight.name for weight in module_plan.weight_only}
         if others := [weight.name for weight in coverage.excluded if weight.name not in stored]:
             self.run.note(f"not quantized (not a layer's weight): {format_name_list(others, 2)}")
 
-        scheme = self.config.scheme
+        scheme = self.config.main_scheme
         plan = QuantizationPlan(
             layers=layers,
-            schemes={layer.name: scheme for layer in layers},
-            kept=kept,
+            schemes=schemes,
+            kept=[*kept, *small],
             skipped=(),
             export=ExportPlan(self, scheme),
             is_calibrated=scheme in CALIBRATED_SCHEMES,
@@ -98,7 +101,7 @@ class ModuleFormat(MlscaleFormat):
         summary = apply_plan(plan, job)
         names = [weight.name for weight in self._weight_only]
         return summary._replace(
-            schemes={**summary.schemes, **dict.fromkeys(names, W8A8.name)},
+            schemes={**summary.schemes, **dict.fromkeys(names, W8.name)},
             heads=(),
             float_compute=[*summary.float_compute, *names],
         )

@@ -66,7 +66,7 @@ class SafetensorsFormat(LayerwiseFormat):
     def estimate_disk_space(self) -> DiskSpace:
         """Return the size of the quantized layers, and of the whole model."""
         layers = find_linears(self.model).linears
-        scheme = INT4_SCHEME if self.config.has_target else self.config.scheme
+        scheme = INT4_SCHEME if self.config.has_target else self.config.main_scheme
         block_bytes = sum(compute_layer_bytes(layer, scheme) for layer in layers)
         other_bytes = count_unquantized_bytes(self.model, layers)
         unused_bytes = count_tensor_bytes(self.checkpoint.unused_tensors.values())
@@ -93,9 +93,9 @@ class SafetensorsFormat(LayerwiseFormat):
         """Return the metadata on how the model was quantized."""
         config = self.config
         checkpoint = self.checkpoint
-        scheme = EXPORT_SCHEMES[config.scheme]
+        scheme = EXPORT_SCHEMES[config.main_scheme]
         return {
-            "scheme": get_scheme_name(config),
+            "scheme": get_scheme_name(config, summary),
             "alpha": config.alpha if scheme.smooths else None,
             "threshold": OUTLIER_THRESHOLD if scheme.keeps_outliers else None,
             "group": scheme.group_size,

@@ -106,12 +106,12 @@ class GgufFormat(LayerwiseFormat):
         """Return the size of the encoded linear layers, and of the file."""
         layers = find_linears(self.model).linears
         names = [layer.name for layer in layers]
-        num_bytes = compute_gguf_bytes(self.model, None, self.config.scheme, names)
+        num_bytes = compute_gguf_bytes(self.model, None, self.config.main_scheme, names)
         return DiskSpace(num_bytes - count_unquantized_bytes(self.model, layers), num_bytes)
 
     def quantize_layers(self, job: QuantizationJob, plan: QuantizationPlan) -> QuantizedLayers:
         """Give the planned layers the values of their encoded blocks."""
-        scheme = self.config.scheme
+        scheme = self.config.main_scheme
         store = job.store
         round_unquantized_weights(self.model)  # GGUF blocks are computed from the rounded weights
         if store is not None:
@@ -160,7 +160,9 @@ class GgufFormat(LayerwiseFormat):
     def _prepare_converter(self) -> None:
         check_architecture(self.model)  # an unsupported model makes its pooling irrelevant
         self._load_embedder()  # the tokenizer's conversion depends on it
-        for note in check_gguf_support(self.model, self.config.scheme, self.checkpoint.tokenizer):
+        for note in check_gguf_support(
+            self.model, self.config.main_scheme, self.checkpoint.tokenizer
+        ):
             self.run.note(note)
 
     def _load_embedder(self, score_labels: Sequence[str] = ()) -> None:
@@ -191,7 +193,7 @@ class GgufFormat(LayerwiseFormat):
             directory,
             self.model,
             checkpoint.tokenizer,
-            self.config.scheme,
+            self.config.main_scheme,
             [layer.name for layer in summary.replaced],
             metadata=add_provenance(metadata, checkpoint, self.run),
             matrices=self._matrices,
@@ -257,7 +259,7 @@ class TypedGgufFormat(GgufFormat):
         half_bytes = HALF_PRECISION_BYTES * num_weights
         if (budget := get_size_budget(config, num_weights)) is not None:
             return min(budget, half_bytes)
-        scheme = GPTQ if config.has_target else EXPORT_SCHEMES[config.scheme]
+        scheme = GPTQ if config.has_target else EXPORT_SCHEMES[config.main_scheme]
         block_type = BLOCK_TYPES.get(config.gguf_type or scheme.gguf_type)
         return int(num_weights * block_type.bits_per_weight / 8) if block_type else half_bytes
 

@@ -62,7 +62,7 @@ def plan_gguf_layout(
         elif matrix.pieces[0].weight.role != "linear" and not (
             config.uses_gptq or config.gguf_type
         ):
-            kept[matrix.gguf_name] = f"--scheme {config.scheme} quantizes only linear layers"
+            kept[matrix.gguf_name] = f"--scheme {config.main_scheme} quantizes only linear layers"
     selected = [matrix for matrix in quantizable if matrix.gguf_name not in kept]
     if not selected and config.gguf_type not in ("F16", "BF16"):
         raise UserError(

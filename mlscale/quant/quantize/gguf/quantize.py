@@ -94,7 +94,7 @@ class GgufQuantizer:
             frontier = SizeErrorFrontier(candidates, self._layout.fixed_bytes)
             types = self._select_for_target(frontier, batches, reference_outputs)
         else:
-            type_name = config.gguf_type or EXPORT_SCHEMES[config.scheme].gguf_type
+            type_name = config.gguf_type or EXPORT_SCHEMES[config.main_scheme].gguf_type
             types = select_uniform_types(self._layout.selected, type_name, run)
         half_type = "BF16" if config.gguf_type == "BF16" else "F16"
         types = dict.fromkeys(self._layout.matrices, half_type) | types

@@ -3,6 +3,8 @@
 - `format.py` has the steps of the command. It and its own imports work without the extra.
 - `interface.py` and `trace.py` export the float32 graph, and check it against PyTorch.
 - `heads.py` adds the modules of sentence-transformers. `tokenization.py` describes their inputs.
-- `graph.py` finds its layers, and `convert.py` rewrites them with `linear.py` and `convolution.py`.
+- `graph.py` finds its layers, and `convert.py` quantizes them.
+- `choice.py` chooses their schemes, from `cost.py` and `accuracy.py`.
+- `rewrite.py` rounds and writes them, with `linear.py`, `convolution.py` and `weight_only.py`.
 - `session.py` runs graphs, and `usage.py` writes the files next to the model.
 """

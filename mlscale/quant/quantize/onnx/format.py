@@ -21,7 +21,7 @@ from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.core.system.files import translate_write_errors, write_atomic
 from mlscale.core.system.shell import format_install_command
 from mlscale.core.system.signatures import read_signature
-from mlscale.quant.analysis.forward import ForwardOutput, run_on_device
+from mlscale.quant.analysis.forward import ForwardOutput, OutputKind, run_on_device
 from mlscale.quant.calibration.examples import (
     INPUT_IDS_KEY,
     CalibrationData,
@@ -49,7 +49,6 @@ from mlscale.quant.quantize.sentence_export import make_sentence_forward, make_t
 from mlscale.quant.quantize.tasks.embeddings import MEAN_POOLING, is_embedding_model
 from mlscale.quant.quantize.unfuse import FusedExperts
 from mlscale.quant.runtime.module_files import STANDALONE_FILE
-from mlscale.quant.schemes.declarations import W8A8
 
 if TYPE_CHECKING:
     from mlscale.quant.quantize.onnx.session import Feeds, Session
@@ -159,6 +158,9 @@ class OnnxFormat(ExportFormat):
         self._quantized = quantized = quantize_graph(
             self._traced.graph,
             [part for feeds in self._batches for part in self._split(feeds)],
+            scheme=self.config.scheme,
+            has_own_data=not is_default_data(self.config),
+            logits=self._list_logits(job.prober.kind),
             kept=self._kept,
             routers=job.prober.coverage.routers,
             on_progress=self.run.reporter.progress,
@@ -175,7 +177,7 @@ class OnnxFormat(ExportFormat):
         self.exported = self._describe_exported(self._session)
         return QuantizationSummary(
             export_format=self,
-            schemes={record.name: W8A8.name for record in quantized.records},
+            schemes=quantized.schemes,
             replaced=quantized.records,
             kept=quantized.float_layers.get(REASON_KEPT, []),
             heads=(),
@@ -183,6 +185,7 @@ class OnnxFormat(ExportFormat):
             rtn_baseline=None,
             skipped=(),
             float_compute=quantized.unfused,
+            scheme_choice=quantized.choice,
             onnx={
                 "inputs": self._session.input_shapes,
                 "outputs": self._session.output_names,
@@ -237,6 +240,14 @@ class OnnxFormat(ExportFormat):
         """Return the size of the initializers, and that of the file."""
         num_bytes = self._quantized.num_weight_bytes
         return ExportSize(num_bytes, len(self._quantized.content), 8 * num_bytes / num_weights)
+
+    def _list_logits(self, kind: OutputKind) -> list[str]:
+        """Return the outputs that hold a classifier's logits, and not e.g. its features or maps."""
+        outputs = self._traced.graph.model.graph.outputs
+        names = [str(value.name) for value in outputs if len(value.shape or ()) in (2, 3)]
+        if kind not in ("classes", "words"):
+            return []
+        return [name for name in names if name.endswith("logits")] or names[:1]
 
     def _describe_alternative(self) -> str:
         if self.checkpoint.module is None:

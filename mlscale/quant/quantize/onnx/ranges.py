@@ -17,6 +17,7 @@ Source: Nagel et al. 2019 (equalization of channels).
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -37,6 +38,9 @@ MIN_RANGE_FRACTION = 1 / 16
 MIN_EQUALIZED_VALUES = 2000
 """The number of values that calibration must have seen in each channel of a map with divisors."""
 MIN_MAP_SCALE = 1e-10
+NEGATIVE_LIMITS = {"HardSwish": 3.0, "Gelu": 4.0}
+"""Below the negative of these values, an activation function is zero, or within 0.0005 of it."""
+SILU_NEGATIVE_LIMIT = 10.0
 
 
 class MapQuantization(NamedTuple):
@@ -57,6 +61,7 @@ class MapRanges:
         self._maxima_2C: dict[str, Tensor] = {}
         self._counts: Counter[str] = Counter()
         self._num_dims: dict[str, int] = {}
+        self._negative_limits = {str(x.name): _find_negative_limit(x) for x in regions.maps}
 
     def observe(self, values: Mapping[str, Tensor], num_batches: int) -> None:
         """Add the maps of one calibration batch."""
@@ -67,6 +72,7 @@ class MapRanges:
             maxima_2C = self._maxima_2C.setdefault(name, torch.zeros(2, x_BCN.shape[1]))
             if x_BCN.numel():
                 maxima_2C.clamp_min_(torch.stack([-x_BCN.amin(dim=(0, 2)), x_BCN.amax(dim=(0, 2))]))
+                maxima_2C[0].clamp_max_(self._negative_limits[name])
 
     def choose(self) -> dict[ir.Value, MapQuantization]:
         """Return the scale, the zero point and the divisors of each map."""
@@ -102,3 +108,14 @@ class MapRanges:
             return torch.ones(ranges_MC.shape[1])
         relative_MC = ranges_MC / ranges_MC.amax(dim=1, keepdim=True).clamp_min(MIN_MAP_SCALE)
         return relative_MC.amax(dim=0).clamp_min(MIN_RANGE_FRACTION) ** EQUALIZATION_STRENGTH
+
+
+def _find_negative_limit(value: ir.Value) -> float:
+    """Return the magnitude beyond which the negative values of a map make no difference."""
+    consumers = {node.op_type: node for node in value.consumers()}
+    if value.is_graph_output() or len(consumers) != len(value.consumers()):
+        return math.inf
+    if consumers.keys() == {"Sigmoid", "Mul"}:
+        is_silu = get_only_consumer(consumers["Sigmoid"].outputs[0]) is consumers["Mul"]
+        return SILU_NEGATIVE_LIMIT if is_silu else math.inf
+    return max((NEGATIVE_LIMITS.get(op_type, math.inf) for op_type in consumers), default=math.inf)

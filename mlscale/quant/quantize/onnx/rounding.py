@@ -78,16 +78,20 @@ class RoundedWeight(NamedTuple):
 
 
 def round_weight(
-    w_OI: Tensor, divisor_I: Tensor, factor: HessianFactor, min_scale_O: Tensor | None = None
+    w_OI: Tensor,
+    divisor_I: Tensor,
+    factor: HessianFactor,
+    min_scale_O: Tensor | None = None,
+    max_code: int = MAX_WEIGHT_CODE,
 ) -> RoundedWeight:
     """Round `w_OI * divisor_I` with one scale per output feature, given the undivided Hessian."""
-    scale_O = ((w_OI * divisor_I).abs().amax(dim=1) / MAX_WEIGHT_CODE).clamp_min(MIN_SCALE)
+    scale_O = ((w_OI * divisor_I).abs().amax(dim=1) / max_code).clamp_min(MIN_SCALE)
     if min_scale_O is not None:
         scale_O = scale_O.maximum(min_scale_O)
     levels_IO = select_levels(
         w_OI.T.contiguous(),
         scale_O / divisor_I[:, None],
         factor,
-        lambda values: values.round_().clamp_(-MAX_WEIGHT_CODE, MAX_WEIGHT_CODE),
+        lambda values: values.round_().clamp_(-max_code, max_code),
     )
     return RoundedWeight(levels_IO.to(torch.int8).T, scale_O, divisor_I)
