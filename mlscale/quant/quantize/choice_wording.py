@@ -39,7 +39,8 @@ def summarize_scheme_choice(table: SchemeChoiceTable) -> Iterator[str]:
         yield f"w8 for {layers} ({reason}): {format_name_list(names, MAX_LISTED_NAMES)}"
     error = table["calibration_error"]
     if error and "too inaccurate" in table["weight_only"]:
+        value, limit = (format_magnitude(x, 2) for x in (error["value"], error["limit"]))
         yield (
             f"with w8a8 for these layers, the {error['metric']} on the calibration data was "
-            f"{format_magnitude(error['value'], 2)}; the limit is {format_magnitude(error['limit'], 2)}"
+            f"{value}; the limit is {limit}"
         )
