@@ -150,6 +150,21 @@ def test_migration_never_overwrites_a_user_metric_that_has_the_new_name():
     assert rename_record("decentral.train", record) == record
 
 
+@pytest.mark.parametrize(
+    ("stored", "expected"),
+    [
+        ("played, protocol saber, 1 episodes a seed", "1 episode per seed"),
+        ("evaluated with protocol saber, 1 episodes per seed", "1 episode per seed"),
+        ("evaluated with protocol saber, 11 episodes per seed", "11 episodes per seed"),
+    ],
+)
+def test_migration_writes_one_episode_in_the_singular(stored, expected):
+    migrated = migrate("atari.eval", tables={"agents": [{"origin": stored}]})
+    assert migrated["tables"]["agents"] == [
+        {"origin": f"evaluated with protocol saber, {expected}"}
+    ]
+
+
 def test_migration_rewords_values_with_a_variable_part():
     origin = "played, protocol saber, 5 episodes a seed, one training a game"
     migrated = migrate(

@@ -34,7 +34,11 @@ from mlscale.rl.atari.metrics.agent_runs import (
     filter_games,
     find_train_frames,
 )
-from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX, FIXED_WEIGHTS_ORIGIN_SUFFIX
+from mlscale.rl.atari.metrics.origins import (
+    EVALUATED_ORIGIN_PREFIX,
+    FIXED_WEIGHTS_ORIGIN_SUFFIX,
+    describe_episodes,
+)
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
 from mlscale.rl.atari.metrics.scoring import describe_scoring_options
 from mlscale.rl.atari.records import ReferenceScores
@@ -154,8 +158,8 @@ def collect_training_runs(
             continue
         origin = _describe_origin(config, protocol) + FIXED_WEIGHTS_ORIGIN_SUFFIX
         if has_training_seeds:
-            num_episodes = config.episodes * config.seeds
-            origin = f"{_describe_protocol(protocol)}, {num_episodes} episodes per training run"
+            played = describe_episodes(config.episodes * config.seeds)
+            origin = f"{_describe_protocol(protocol)}, {played} per training run"
         weights = [trained.weights for trained in own_runs if trained.game in complete]
         agents.append(
             replace(
@@ -246,7 +250,7 @@ def _describe_protocol(protocol: Mapping[str, Any]) -> str:
 
 
 def _describe_origin(config: EvalConfig, protocol: Mapping[str, Any]) -> str:
-    return f"{_describe_protocol(protocol)}, {config.episodes} episodes per seed"
+    return f"{_describe_protocol(protocol)}, {describe_episodes(config.episodes)} per seed"
 
 
 def _build_agent(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from mlscale.core.report.numbers import format_count
 from mlscale.core.report.summary import (
     Document,
     SummaryBlock,
@@ -68,7 +69,7 @@ def summarize_explore(document: Document) -> Iterator[SummaryBlock]:
             _format_per_seed(row["cells"], "-"),
         )
     yield table
-    yield f"{protocol['env']}, {protocol['episodes']} episodes per seed"
+    yield f"{protocol['env']}, {format_count(protocol['episodes'], 'episode')} per seed"
     yield f"success criterion: {protocol['success']}; first goal: zero-based episode index"
 
 

@@ -173,7 +173,7 @@ def _load_task(config: TaskOptions, *, lazy: bool) -> TrainingTask:
     task = _load_examples(config, max_loaded, lazy=lazy)
     if not task.reports_test_scores:
         raise UserError(
-            "the test text recurs throughout the training text, so no scores can be compared",
+            "the test text is repeated throughout the training text, so no scores can be compared",
             "remove the repetitions, or hold out other text",
         )
     return hold_out_validation(task, config.max_train_samples, getattr(config, "seed", 0))

@@ -232,10 +232,12 @@ REWORDED_RESULT_VALUES: StudyTable[Mapping[str, str]] = {
             r"played, protocol (.+), stored with the weights": (
                 r"evaluated with protocol \1, stored with the weights"
             ),
+            r"(evaluated with .+, 1 episode)s (per .+)": r"\1 \2",
         },
     },
 }
-"""Replacements for strings with a variable part, by the pattern that the whole string matches."""
+"""Replacements for strings with a variable part, by the pattern that the whole string matches.
+They are applied in order, each to the result of the previous ones."""
 
 RENAMED_RECORD_KEYS: StudyTable[str] = {
     ("batch.study",): {"contender": "method"},
@@ -295,7 +297,7 @@ def _respell(spellings: Mapping[str, str], text: str) -> str:
 def _reword(replacements: Mapping[str, str], text: str) -> str:
     for pattern, replacement in replacements.items():
         if match := re.fullmatch(pattern, text):
-            return match.expand(replacement)
+            text = match.expand(replacement)
     return text
 
 

@@ -21,7 +21,7 @@ from mlscale.core.errors import UserError, format_truncated_list
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX
+from mlscale.rl.atari.metrics.origins import EVALUATED_ORIGIN_PREFIX, describe_episodes
 from mlscale.rl.atari.scores.evaluations import check_same_conditions
 from mlscale.rl.atari.scores.names import SEED_PATTERN, ParsedRunPath, match_cleanrl_name
 from mlscale.rl.atari.scores.pooling import MERGE_HINT, ScoredRun
@@ -170,7 +170,7 @@ def _get_training_runs(seeds: Sequence[ScoredRun], seed: int | None) -> Sequence
     episodes = [episode for run in seeds for episode in run.episodes]
     evaluation = first.evaluation
     if evaluation:
-        origin = f"{episodes[0].protocol}, {len(episodes)} episodes per training run"
+        origin = f"{episodes[0].protocol}, {describe_episodes(len(episodes))} per training run"
         evaluation = replace(evaluation, origin=EVALUATED_ORIGIN_PREFIX + origin)
     return [replace(first, seed=seed, totals=totals, episodes=episodes, evaluation=evaluation)]
 

@@ -39,11 +39,11 @@ MIN_BOILERPLATE_COUNT = 3
 TOKENS_PER_CHUNK = 1 << 20
 BYTES_PER_BLOCK = 1 << 20
 REPETITION_WARNING = WarningNote(
-    "most of the test text recurs throughout the training text, so the test loss does not show "
-    "how the model does on new text; pass other text as --test-data"
+    "most of the test text is repeated throughout the training text, so the test loss does not "
+    "show how the model does on new text; pass other text as --test-data"
 )
 NO_SCORES_WARNING = WarningNote(
-    "no test scores are reported, because the test text recurs throughout the training text; "
+    "no test scores are reported, because the test text is repeated throughout the training text; "
     "remove the repetitions, or hold out other text"
 )
 _TO_SPACES = bytes.maketrans(b"\t\r", b"  ")
