@@ -12,7 +12,7 @@ From a test:
 
 Child processes inherit the emulation. `strict_tensors` enforces the placement rules,
 `strict_runtime` replaces `torch.cuda` and `torch.mps`, and `strict_nccl` enforces NCCL's rules.
-docs/reference/devices.md lists what is and is not modeled. These environment variables are read:
+docs/platform_testing.md lists what is and is not modeled. These environment variables are read:
 
 - STRICT_DEVICE: "mps", or "cuda:N" for a machine with N GPUs.
 - STRICT_LOG: A file to which each process appends its `Usage` as a JSON line when it exits.

@@ -1,5 +1,8 @@
 """Membership through the lighthouse of torchft, which forms a quorum of the live replicas.
 
+torchrun's elastic rendezvous is not used, because it restarts all processes on every change, which
+loses their state without a shared disk.
+
 torchft's `Manager` is not used, because it listens on all interfaces and unpickles recovered state.
 The data that replicas attach to a quorum is JSON.
 """

@@ -4,6 +4,10 @@ An export with a target needs the Hessians of the first tokens to rank the types
 tokens to encode, once for each round of `--target-kl`. Each pass continues the sums of the previous
 one if they fit in memory. The additions are the same either way, and so is the file.
 
+On a CPU with AVX-512 BF16 that uses oneDNN's kernels, the Hessians are computed with bfloat16
+matmuls and summed in float32. The model must have no experts and no narrow layer, and bfloat16 must
+barely change its output. The gradients and the measured errors still use `--dtype`.
+
 Shape letters: I input features.
 """
 

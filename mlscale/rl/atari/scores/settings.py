@@ -2,7 +2,12 @@
 
 A column that is not used for scoring is either a measurement (episode length, wall time), which
 may vary freely, or a setting (`lr`, `eval_mode`), which must not vary among pooled rows. Columns
-are classified by name, and by their values if the name is unknown.
+are classified by name, and by their values if the name is unknown. For four runs of one row each:
+
+    small, small, large, large     a setting, because they are category labels
+    0.1, 0.25, 0.95, 256           a setting, because all are round numbers
+    0.137, 0.137, 0.412, 0.412     a setting, because each occurs in several runs
+    0.137, 0.412, 0.268, 0.351     a measurement
 """
 
 from __future__ import annotations

@@ -1,5 +1,14 @@
 """Model-based exploration from pixels: take the action with the most novel predicted latent.
 
+It differs from Gou and Liu 2019, whose states have at most eight dimensions, for these reasons:
+
+- The state is the Q-network's features in float32. Pixel distances are uninformative, a second
+  encoder is costly, and bfloat16 rounds away small objects.
+- The model predicts the change of the features, which is small relative to them.
+- An exploratory action is repeated, because after one step the features barely depend on it.
+- The model is updated once per exploratory action. It has no other use, and costs as much to update
+  as the Q-network.
+
 Shape suffixes: L environments; B batch size; A actions; D latent features; H hidden units.
 """
 
