@@ -1,8 +1,8 @@
 """Measure on the calibration data which layers can have integer activations.
 
-The limits apply to a network that computes in integers throughout. Layers that gain only a fraction
-of that may use only that fraction of the limit. They are usually the last ones, whose small maps
-give calibration few values, so their error on other examples can be twice the measured one.
+The limits apply to a network that computes in integers throughout. Layers that bring a fraction
+of that benefit may use only that fraction of the limit. They are usually the last ones, whose small
+maps give calibration few values, so their error on other examples can be twice the measured one.
 
 If the graph with all candidates is accurate enough, one run decides. Otherwise the candidates are
 split into consecutive parts, and each part is measured alone. Their errors add up, roughly, so the
@@ -128,10 +128,10 @@ def select_accurate_layers(
     parts.sort(key=lambda part: usages[part] / max(1, sum(costs.multiplications[x] for x in part)))
     for count in reversed(range(1, len(parts))):
         remaining = set(itertools.chain(*parts[:count]))
-        selected, gain = costs.select_faster([layer for layer in layers if layer in remaining])
+        selected, benefit = costs.select_faster([layer for layer in layers if layer in remaining])
         predicted = sum(
             usages[part] for part in parts[:count] if not set(part).isdisjoint(selected)
         )
-        if not selected or (predicted <= gain and measure(selected).usage <= gain):
+        if not selected or (predicted <= benefit and measure(selected).usage <= benefit):
             return selected
     return []

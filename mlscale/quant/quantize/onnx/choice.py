@@ -70,7 +70,7 @@ def choose_integer_layers(
         faster = [layer for layer in layers if layer in candidates or layer not in linear]
     else:
         faster = costs.select_faster(layers).layers
-        candidates, gain = costs.select_faster(layers if has_own_data else linear)
+        candidates, benefit = costs.select_faster(layers if has_own_data else linear)
     reasons: dict[GraphLayer, WeightOnlyReason] = {
         layer: "needs own data" if layer in faster else "not faster"
         for layer in layers
@@ -91,7 +91,7 @@ def choose_integer_layers(
 
     error = measure(candidates)
     integer = candidates
-    if error.usage > gain:
+    if error.usage > benefit:
         integer = select_accurate_layers(candidates, costs, measure)
         reasons |= {layer: "too inaccurate" for layer in candidates if layer not in integer}
-    return SchemeChoice(integer, reasons, error.scale_limit(gain))
+    return SchemeChoice(integer, reasons, error.scale_limit(benefit))

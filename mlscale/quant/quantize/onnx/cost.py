@@ -30,16 +30,32 @@ CONVERSION_COST = 90
 """For each value that is converted."""
 CALL_COST = 50_000
 """For the additional operators of each conversion. It matters for an input of a single row."""
+VALUE_COST = 8
+"""For each value that an integer convolution reads into a patch, or rescales to write it."""
+PATCH_COST = 240
+"""For each position and group of a patch. It outweighs the gain if a group has few channels."""
+DEPTHWISE_LOSS = 1.5
+"""For each multiplication of a depthwise convolution, which is slower in integers."""
+UNALIGNED_DEPTHWISE_LOSS = 10
+"""The same if its channels do not fill the kernel's vectors."""
+DEPTHWISE_VECTOR_SIZE = 16
 MIN_CONVOLUTION_GAIN = 0.1
 """The fraction of all multiplications that integer convolutions must save. Less is not worth the
 risk of static scales, as for the patch embedding of a ViT."""
+CLEAR_GAIN = 0.3
+"""A fraction of all multiplications that MobileNetV2 and wider networks save."""
 
 
 class Selection(NamedTuple):
-    """Layers with integer activations, and their net gain as a fraction of all multiplications."""
+    """Layers with integer activations.
+
+    Attributes:
+        layers: The layers.
+        benefit: 1 if they do all multiplications and are clearly faster, and 0 for no layer.
+    """
 
     layers: list[GraphLayer]
-    gain: float
+    benefit: float
 
 
 def find_faster_linear_layers(layers: Sequence[GraphLayer]) -> dict[GraphLayer, float]:
@@ -91,10 +107,12 @@ class LayerCosts:
         faster, gain = self._find_faster_convolutions(layers)
         if gain < MIN_CONVOLUTION_GAIN * total:
             faster, gain = set(), 0.0
-        for layer, fraction in find_faster_linear_layers(layers).items():
+        for layer, relative_gain in find_faster_linear_layers(layers).items():
             faster.add(layer)
-            gain += fraction * self.multiplications[layer]
-        return Selection([layer for layer in layers if layer in faster], gain / total)
+            gain += relative_gain * self.multiplications[layer]
+        fraction = sum(self.multiplications[layer] for layer in faster) / total
+        benefit = fraction * min(1, gain / (CLEAR_GAIN * total))
+        return Selection([layer for layer in layers if layer in faster], benefit)
 
     def _find_faster_convolutions(
         self, layers: Sequence[GraphLayer]
@@ -106,7 +124,7 @@ class LayerCosts:
         total_gain = 0.0
         for nodes in _split_into_components(regions, layer_of):
             members = {layer_of[node] for node in nodes if node in layer_of}
-            gain = sum(map(self._count_saved, members))
+            gain = sum(map(self._predict_kernel_gain, members))
             for value in _list_converted(nodes, regions):
                 gain -= CONVERSION_COST * self._sizes[value] + CALL_COST * self._num_examples
             if gain > 0:
@@ -114,8 +132,20 @@ class LayerCosts:
                 total_gain += gain
         return faster, total_gain
 
-    def _count_saved(self, layer: GraphLayer) -> float:
-        return self.multiplications[layer]
+    def _predict_kernel_gain(self, layer: GraphLayer) -> float:
+        """Return the time that a convolution's integer kernel saves, which can be negative."""
+        num_out, group_size, *kernel = layer.shape
+        num_groups = layer.nodes[0].attributes.get_int("group", 1)
+        multiplications = self.multiplications[layer]
+        if num_groups > 1 and group_size == 1:
+            is_aligned = num_out % DEPTHWISE_VECTOR_SIZE == 0
+            return -multiplications * (DEPTHWISE_LOSS if is_aligned else UNALIGNED_DEPTHWISE_LOSS)
+        num_outputs = multiplications / (group_size * math.prod(kernel))
+        num_inputs = multiplications * num_groups / num_out
+        gain = multiplications - VALUE_COST * (num_inputs + num_outputs)
+        if math.prod(kernel) > 1:
+            gain -= PATCH_COST * num_inputs / group_size
+        return gain
 
 
 def _map_convolutions(layers: Sequence[GraphLayer]) -> dict[ir.Node, GraphLayer]:

@@ -19,7 +19,7 @@ import onnx_ir as ir  # noqa: E402
 from mlscale.core.errors import UserError  # noqa: E402
 from mlscale.quant.custom.batches import ForwardArguments  # noqa: E402
 from mlscale.quant.equivalence import relative_error  # noqa: E402
-from mlscale.quant.quantize.onnx import convert  # noqa: E402
+from mlscale.quant.quantize.onnx import calibration, convert  # noqa: E402
 from mlscale.quant.quantize.onnx.convolution import sample_patches  # noqa: E402
 from mlscale.quant.quantize.onnx.interface import ModuleInterface  # noqa: E402
 from mlscale.quant.quantize.onnx.session import Session  # noqa: E402
@@ -95,7 +95,7 @@ def mlp():
     module = Mlp()
     module.first.weight.data[:, :2] /= 30
     graph, feeds = trace(module, [make_tokens(8, 20) for _ in range(4)])
-    return module, graph, feeds, convert.quantize_graph(graph, feeds)
+    return module, graph, feeds, convert.quantize_graph(graph, feeds, scheme="w8a8")
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +103,7 @@ def conv_net():
     torch.manual_seed(0)
     module = ConvNet()
     graph, feeds = trace(module, [torch.randn(8, 3, 24, 24) for _ in range(4)])
-    return module, graph, feeds, convert.quantize_graph(graph, feeds)
+    return module, graph, feeds, convert.quantize_graph(graph, feeds, scheme="w8a8")
 
 
 def test_linear_layers_use_integer_kernels(mlp, tmp_path):
@@ -121,7 +121,7 @@ def test_linear_layers_take_a_vector():
 
     module = Bag()
     graph, feeds = trace(module, [torch.randn(2 + index % 3, 32) for index in range(24)])
-    quantized = convert.quantize_graph(graph, feeds)
+    quantized = convert.quantize_graph(graph, feeds, scheme="w8a8")
     assert len(quantized.records) == 3
     assert 1e-4 < measure_error(quantized.content, module, torch.randn(3, 32)) < 0.05
 
@@ -137,8 +137,8 @@ def test_result_does_not_depend_on_the_batch(mlp):
 
 def test_calibration_in_several_passes_gives_the_same_file(mlp, monkeypatch):
     _, graph, feeds, quantized = mlp
-    monkeypatch.setattr(convert, "MAX_HESSIAN_BYTES", 1)
-    assert convert.quantize_graph(graph, feeds).content == quantized.content
+    monkeypatch.setattr(calibration, "MAX_HESSIAN_BYTES", 1)
+    assert convert.quantize_graph(graph, feeds, scheme="w8a8").content == quantized.content
 
 
 @pytest.mark.parametrize("name", ["mlp", "conv_net"])
@@ -163,7 +163,7 @@ def test_convolutions_and_the_operators_between_them_use_integer_kernels(conv_ne
 
 def test_kept_convolution_between_integer_ones_is_not_quantized_on_loading(conv_net, tmp_path):
     module, graph, feeds, _ = conv_net
-    quantized = convert.quantize_graph(graph, feeds, kept={"middle"})
+    quantized = convert.quantize_graph(graph, feeds, scheme="w8a8", kept={"middle"})
     assert count_kernels(quantized.content, tmp_path)("QLinearConv") == 4
     assert measure_error(quantized.content, module, torch.randn(3, 3, 24, 24)) < 0.03
 
@@ -213,7 +213,7 @@ def test_attention_recurrent_and_normalized_weights_have_the_names_of_the_probe(
 
     torch.manual_seed(0)
     module = Sequence()
-    quantized = convert.quantize_graph(*trace(module, [torch.randn(8, 8, 12)] * 2))
+    quantized = convert.quantize_graph(*trace(module, [torch.randn(8, 8, 12)] * 2), scheme="w8a8")
     assert [record.name for record in quantized.records] == [
         "conv",
         "block.self_attn.q, block.self_attn.k, block.self_attn.v",
