@@ -289,6 +289,11 @@ CASES = [
         ],
         modules=["onnxscript"],
     ),
+    Case(
+        "quant_onnx_convolutions.py all networks",
+        ["| ResNet | 0 / # | # | # | # | # | ~ | ~ |"],
+        modules=["onnxscript"],
+    ),
     Case("quant_probe.py --full", ["| probe | ~ | ~ | # |", "| probe --full | ~ | ~ | # |"]),
     Case(
         "quant_ranking.py",

@@ -123,7 +123,9 @@ def test_command_of_each_row_reproduces_its_size_and_error(name, flags, offset, 
     assert table["keep"] == json.loads(Path("probe/advice/keep.json").read_text())["keep"] != []
     assert table["is_held_out"]
     assert "compressed-tensors or mlscale format" in " ".join(output.split())
-    best = min(("w8a8", "recommended", "smoothquant", "llm-int8"), key=lambda x: rows[x]["error"])
+    assert ("w8" in rows) == (name == "ResNetModel")
+    int8_rows = rows.keys() & {"w8a8", "recommended", "smoothquant", "llm-int8", "w8"}
+    best = min(int8_rows, key=lambda x: rows[x]["error"])
     assert output.splitlines()[-1] == probe["protocol"]["quantize_command"] == commands[best]
     for key, row in rows.items():
         assert commands[key].endswith(f"--eval-offset {offset}")
@@ -226,10 +228,12 @@ def test_single_batch_measures_nothing_that_is_fitted_to_data():
     result = probe_model(model, [x], model_output="features", full=True)
     tables = result.tables
     assert tables["recommendation"]["keep"] == ["0"]
-    assert list(tables["recommendation"]["models"]) == ["w8a8", "fp8", "w4-group"]
+    assert list(tables["recommendation"]["models"]) == ["w8a8", "fp8", "w4-group", "w8"]
     measured = {row["scheme"] for row in tables["model"]} | tables["layers"][0]["sqnr_db"].keys()
     assert not measured & {"smoothquant", "per-tensor"}
-    assert "at least two" in describe_recommendation(tables, result.protocol)["recommendation"]
+    assert "use w8" in describe_recommendation(tables, result.protocol)["recommendation"]
+    mild = probe_model(model, [x.index_fill(1, torch.tensor([0]), 30)], model_output="features")
+    assert "at least two" in describe_recommendation(mild.tables, mild.protocol)["recommendation"]
 
 
 @pytest.mark.slow

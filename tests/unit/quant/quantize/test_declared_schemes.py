@@ -41,7 +41,7 @@ def test_layer_of_a_new_scheme_follows_from_its_declaration(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "fields", [{"bits": 3}, {"group_size": 32}, {"input_scale": None}, {"rotates": True}]
+    "fields", [{"bits": 3}, {"group_size": 32}, {"input_scale": "tensor"}, {"rotates": True}]
 )
 def test_declaration_without_a_layer_is_rejected(fields, monkeypatch):
     declared = dataclasses.replace(declarations.W8A8, name="new", **fields)

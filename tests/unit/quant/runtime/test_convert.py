@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from mlscale.quant.runtime.convert import is_layer_replaceable
 from mlscale.quant.runtime.fp8 import Fp8Linear
-from mlscale.quant.runtime.layers import Int8Linear
+from mlscale.quant.runtime.layers import Int8Linear, Int8WeightOnlyLinear
 from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.declarations import RUNTIME_SCHEMES
 from mlscale.quant.schemes.registry import SIMULATORS
@@ -82,7 +82,10 @@ def test_quantized_model_layers_match_fake_quantization(
     maxima = collect_input_maxima(model, ids)
     records = calibrate_and_quantize(model, scheme, ids)
     assert {layer.name for layer in records} == set(weights)
-    with torch.inference_mode(), record_calls(model, (Int8Linear, Fp8Linear)) as seen:
+    with (
+        torch.inference_mode(),
+        record_calls(model, (Int8Linear, Int8WeightOnlyLinear, Fp8Linear)) as seen,
+    ):
         model(input_ids=ids)
     if scheme != "w4-group":
         assert {layer_name for layer_name, _, _ in seen} == set(weights)

@@ -219,6 +219,6 @@ def test_make_quantized_linear_rejects_unknown_scheme_and_missing_maxima() -> No
     with pytest.raises(UserError, match="unknown scheme 'w8a9'") as caught:
         make_quantized_linear("w8a9", torch.eye(2))
     assert "'w8a8'" in caught.value.hint
-    assert "w8a8, llm-int8, smoothquant, w4-group" in caught.value.hint
+    assert "w8a8, w8, llm-int8, smoothquant, w4-group" in caught.value.hint
     with pytest.raises(ValueError, match="smoothquant needs calibrated maxima"):
         make_quantized_linear("smoothquant", torch.eye(2))
