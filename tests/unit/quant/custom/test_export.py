@@ -91,6 +91,13 @@ def denoiser():
     return nn.Sequential(*layers), list(torch.randn(24, 3, 1, 8, 8))
 
 
+def mobile():
+    return nn.Sequential(
+        nn.Conv2d(3, 64, 1), nn.ReLU(), nn.Conv2d(64, 64, 3, groups=64), nn.Conv2d(64, 256, 1),
+        nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(256, 32),
+    ), make_images()
+
+
 def recurrent(): return Recurrent(), make_ids()
 def tied(): return Tied(), make_ids()
 def single_rows(): return regressor()[0], make_rows(1)
@@ -194,6 +201,39 @@ def test_exported_script_loads_the_same_weights_without_mlscale(name, scheme, bu
     for key, tensor in plain.state_dict().items():
         owner, _, attribute = key.rpartition(".")
         torch.testing.assert_close(getattr(reloaded.get_submodule(owner), attribute), tensor)
+
+
+@pytest.mark.parametrize("scheme", ["", "w8", "w8a8"])
+def test_convolutions_round_their_inputs_only_on_request(scheme, build):
+    batches = build("mobile")[1]
+    result = quantize("mobile", scheme and f"--scheme {scheme}")
+    schemes = {row["name"]: row["scheme"] for row in result["tables"]["layers"]}
+    if scheme == "w8a8":
+        assert schemes == {"0": "w8a8", "2.weight": "w8", "3": "w8a8", "6": "w8a8"}
+    else:
+        assert schemes == {"3": "w8", "6": scheme or "w8a8"}
+        assert result["tables"]["kept"] == ["0", "2"]
+    assert ("computes in floating point (w8)" in result["answer"]) == (not scheme)
+    plain = build("mobile", seed=2)[0]
+    plain.load_state_dict(
+        runpy.run_path("out/model/dequantize.py")["dequantize_state_dict"]("out/model")
+    )
+    reloaded = load_quantized("out", build("mobile", seed=3)[0])
+    is_exact = [
+        compute_error(plain[:end], reloaded[:end], batches, False) < 1e-12 for end in (6, 7)
+    ]
+    assert is_exact == [scheme != "w8a8", scheme == "w8"]
+
+
+def test_probe_recommends_w8_for_convolutions_but_not_for_linear_layers(build):
+    for name, has_w8 in (("mobile", True), ("regressor", False)):
+        build(name)
+        probe = run(f"mlscale quant probe --ckpt model.pt --model-factory nets.py:{name}", name)
+        table = probe["tables"]["recommendation"]
+        assert ("w8" in table["models"], table["best"] == "w8") == (has_w8, has_w8)
+        result = run(probe["protocol"]["quantize_command"], f"{name}-export")
+        error = result["tables"]["model"]["quantization_error"]
+        assert error == pytest.approx(table["models"][table["best"]]["error"], rel=0.02)
 
 
 def test_linear_layers_of_an_unknown_class_compute_in_int8_and_keep_their_layout(build):

@@ -118,14 +118,12 @@ def test_only_wide_linear_layers_get_integers_even_without_examples():
 
 
 def test_layer_that_integers_degrade_gets_w8_and_the_others_keep_them():
-    # The last layer ignores a feature whose varying values would set the scale of each token.
-    net = Builder(5, 384).linear("a", 384, 384).linear("b", 384, 384)
-    factors, weight = torch.ones(384), torch.randn(384, 384) / 20
-    factors[0], weight[0] = 1e5, 0
-    net.add("Mul", factors).add("Mul", 1 + 100 * torch.eye(5)[:, :1])
-    net.layer("c", "MatMul", weight)
-    net.finish()
-    net.batches = [{"x": batch["x"] * torch.rand(8, 5, 384) ** 8} for batch in net.batches]
+    # The last layer ignores a direction whose large values would set the scale of each token.
+    net = Builder(200, 384).linear("a", 384, 384).linear("b", 384, 384)
+    direction = F.normalize(torch.randn(384), dim=0)
+    projection = torch.outer(direction, direction)
+    net.add("MatMul", torch.eye(384) + 500 * projection)
+    net.layer("c", "MatMul", (torch.eye(384) - projection) @ torch.randn(384, 384)).finish()
     forced = net.measure_error(net.quantize(scheme="w8a8"))
     quantized = net.quantize()
     assert quantized.schemes == {"a": "w8a8", "b": "w8a8", "c": "w8"}
