@@ -135,7 +135,7 @@ def test_embedding_model_is_served_with_its_pooling(tmp_path, run_usage, capsys)
 def test_image_model_is_served_with_its_preprocessing(architecture, tmp_path, run_usage):
     model = save_image_model(tmp_path / "ckpt", architecture)
     paths = save_images(tmp_path / "images", 24)
-    result = quantize(tmp_path, "--images", tmp_path / "images")
+    result = quantize(tmp_path, "--images", tmp_path / "images", "--scheme", "w8a8")
 
     processor = transformers.AutoImageProcessor.from_pretrained(tmp_path / "ckpt")
     pixels = processor([Image.open(path).copy() for path in paths[:3]], return_tensors="pt")
@@ -150,8 +150,8 @@ def test_image_model_is_served_with_its_preprocessing(architecture, tmp_path, ru
     narrow, wide = run_usage(tmp_path, tmp_path / "8.png", tmp_path / "16.png")
     assert [*narrow.values()] == [*wide.values()]
     assert result["tables"]["float_compute"] == []
-    reasons = ["convolutions with little of the work"] if architecture == "vit" else []
-    assert list(result["tables"]["onnx"]["float_layers"]) == reasons
+    assert result["tables"]["onnx"]["float_layers"] == {}
+    assert result["tables"]["scheme_choice"] is None
 
 
 def test_factory_module_keeps_its_inputs_and_outputs(tmp_path, run_usage):

@@ -10,26 +10,25 @@ from mlscale.quant.quantize.rows import SchemeChoiceTable, WeightOnlyReason
 from mlscale.quant.terminal import MAX_LISTED_NAMES
 
 REASONS: dict[WeightOnlyReason, str] = {
-    "too inaccurate": "integers were too inaccurate",
-    "needs own data": "static scales need your own examples (--images may make the model faster)",
-    "not faster": "integers would not be faster",
-    "no integer kernel": "the runtime has no integer kernel",
+    "not faster": "not be faster",
+    "too inaccurate": "be too inaccurate",
+    "no integer kernel": "have no integer kernel",
+    "needs own data": "need your own examples, so --images may make the model faster",
 }
-"""In the order of their importance to the user."""
 
 
 def describe_scheme_choice(table: SchemeChoiceTable) -> str:
     """Return a clause for the answer."""
     groups = table["weight_only"]
-    if not groups:
-        return "all layers have int8 activations (w8a8)"
-    reasons = [reason for reason in REASONS if reason in groups]
     count = sum(map(len, groups.values()))
     total = count + table["num_integer_layers"]
-    layers = f"{count:,} of the {total:,} quantized layers" if count < total else "all layers"
-    verb = "computes" if count == 1 < total else "compute"
-    because = " or ".join(REASONS[reason] for reason in reasons[:2])
-    return f"{layers} {verb} in floating point (w8), because {because}"
+    if not count:
+        return "it has int8 activations (w8a8)" if total else "it has only int8 weights (w8)"
+    layers = "it computes"
+    if count < total:
+        layers = f"{count:,} of its {total:,} layers {'computes' if count == 1 else 'compute'}"
+    reasons = " or ".join(phrase for reason, phrase in REASONS.items() if reason in groups)
+    return f"{layers} in floating point (w8), because int8 activations would {reasons}"
 
 
 def summarize_scheme_choice(table: SchemeChoiceTable) -> Iterator[str]:

@@ -27,13 +27,12 @@ class SchemeChoice(NamedTuple):
     reasons: dict[GraphLayer, WeightOnlyReason]
     error: OutputError | None
 
-    def describe(self, weight_only: Sequence[GraphLayer]) -> SchemeChoiceTable:
-        """Build the table of the result, given the layers that have the scheme w8."""
+    def describe(self, others: Sequence[GraphLayer]) -> SchemeChoiceTable:
+        """Build the table of the result, given the layers with w8, including the small ones."""
         groups: dict[WeightOnlyReason, list[str]] = {}
-        for layer in weight_only:
-            if not is_embedding(layer):
-                reason = self.reasons.get(layer, "no integer kernel")
-                groups.setdefault(reason, []).append(", ".join(layer.names))
+        for layer in others:
+            reason = self.reasons.get(layer, "no integer kernel")
+            groups.setdefault(reason, []).append(", ".join(layer.names))
         error = self.error
         return {
             "num_integer_layers": len(self.integer),

@@ -134,7 +134,7 @@ def quantize_graph(
             rewriter.records[layer].name: W8A8.name if layer in integer else W8.name
             for layer in quantized
         },
-        choice=choice.describe(weight_only) if choice else None,
+        choice=choice.describe(others) if choice else None,
         float_layers=_group_float_layers(reasons, graph.used_layers),
         unfused=[name for codes, name in layer_names.items() if codes in dequantized],
         num_weight_bytes=num_bytes,

@@ -44,6 +44,8 @@ MIN_CONVOLUTION_GAIN = 0.1
 risk of static scales, as for the patch embedding of a ViT."""
 CLEAR_GAIN = 0.3
 """A fraction of all multiplications that MobileNetV2 and wider networks save."""
+MIN_BENEFIT = 0.1
+"""It allows an error that is negligible, however little is gained."""
 
 
 class Selection(NamedTuple):
@@ -51,7 +53,7 @@ class Selection(NamedTuple):
 
     Attributes:
         layers: The layers.
-        benefit: 1 if they do all multiplications and are clearly faster, and 0 for no layer.
+        benefit: 1 if they do all multiplications and are clearly faster, and otherwise less.
     """
 
     layers: list[GraphLayer]
@@ -111,7 +113,7 @@ class LayerCosts:
             faster.add(layer)
             gain += relative_gain * self.multiplications[layer]
         fraction = sum(self.multiplications[layer] for layer in faster) / total
-        benefit = fraction * min(1, gain / (CLEAR_GAIN * total))
+        benefit = max(MIN_BENEFIT, fraction * min(1, gain / (CLEAR_GAIN * total)))
         return Selection([layer for layer in layers if layer in faster], benefit)
 
     def _find_faster_convolutions(

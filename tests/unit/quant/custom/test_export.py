@@ -226,7 +226,7 @@ def test_convolutions_round_their_inputs_only_on_request(scheme, build):
 
 
 def test_probe_recommends_w8_for_convolutions_but_not_for_linear_layers(build):
-    for name, has_w8 in (("mobile", True), ("regressor", False)):
+    for name, has_w8 in (("denoiser", True), ("regressor", False)):
         build(name)
         probe = run(f"mlscale quant probe --ckpt model.pt --model-factory nets.py:{name}", name)
         table = probe["tables"]["recommendation"]

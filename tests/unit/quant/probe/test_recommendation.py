@@ -124,7 +124,7 @@ def test_command_of_each_row_reproduces_its_size_and_error(name, flags, offset, 
     assert table["is_held_out"]
     assert "compressed-tensors or mlscale format" in " ".join(output.split())
     assert ("w8" in rows) == (name == "ResNetModel")
-    int8_rows = rows.keys() & {"w8a8", "recommended", "smoothquant", "llm-int8", "w8"}
+    int8_rows = [name for name in rows if name not in ("fp8", "w4-group")]
     best = min(int8_rows, key=lambda x: rows[x]["error"])
     assert output.splitlines()[-1] == probe["protocol"]["quantize_command"] == commands[best]
     for key, row in rows.items():

@@ -308,7 +308,11 @@ def test_vit_keeps_patch_convolution_to_allow_compressed_tensors(tmp_path: Path)
     assert result.tables["kept"] == ["vit.embeddings.patch_embeddings.projection"]
     assert "model/preprocessor_config.json" in run.artifacts
     mlscale_config = QuantizeConfig(
-        ckpt=tmp_path / "vit", num_sequences=2, num_eval_sequences=2, format="mlscale"
+        ckpt=tmp_path / "vit",
+        num_sequences=2,
+        num_eval_sequences=2,
+        format="mlscale",
+        scheme="w8a8",
     )
     assert quantize.run(mlscale_config, Run("quant.quantize", mlscale_config)).tables["kept"] == []
 

@@ -97,7 +97,7 @@ def test_wide_convolutions_get_integers_only_with_the_users_examples(tmp_path):
 def test_mobile_network_runs_the_float32_kernels(tmp_path):
     net = make_mobile_network()
     quantized = net.quantize()
-    assert quantized.choice["weight_only"] == {"not faster": ["expand", "project"]}
+    assert quantized.choice["weight_only"] == {"not faster": list(net.names)}
     assert quantized.float_layers == {"small or depthwise": ["depthwise", "narrow"]}
     assert quantized.content == net.quantize(scheme="w8").content
     original = quantized._replace(content=ir.to_proto(net.graph.model).SerializeToString())
