@@ -31,6 +31,12 @@ def freeze_objects() -> None:
     atexit.register(_unfreeze_if_triton_is_loaded)
 
 
+def collect_at_exit() -> None:
+    """Free frozen objects at exit after all, for a library that would report them as leaks."""
+    atexit.unregister(gc.unfreeze)
+    atexit.register(gc.unfreeze)
+
+
 def _unfreeze_if_triton_is_loaded() -> None:
     # PyPI's torch for Linux imports Triton with Dynamo. If its objects are not freed at exit,
     # Triton 3.9 reports them as leaks in 27 lines on stderr, and it has no setting to prevent that.

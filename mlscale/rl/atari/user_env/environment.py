@@ -10,6 +10,7 @@ import gymnasium as gym
 import numpy as np
 
 from mlscale.core.errors import UserError
+from mlscale.core.system.garbage_collection import collect_at_exit
 from mlscale.core.system.requirements import find_unmet_requirements
 from mlscale.core.system.script_state import run_as_script
 from mlscale.core.system.signatures import read_signature
@@ -66,6 +67,7 @@ class UserEnv:
             envs = _get_only_env_list(self.env)
             self.meter = envs[0] = GameMeter(envs[0], plays_all_lives=True)
         self.base = stack.find_emulator(self.meter)
+        collect_at_exit()  # The meter and the emulator refer to each other.
         for wrapper in stack.list_wrappers(self.meter):
             if isinstance(wrapper, RecordAtariScores):  # Keep these games out of a training log.
                 wrapper.is_enabled = False

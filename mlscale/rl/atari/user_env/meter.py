@@ -93,7 +93,6 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
         self._start_frame: int | None = None
         self._base = base = stack.find_emulator(self.env)
         self._loaded = stack.read_initial_settings(base)
-        self._get_frame_number = base.ale.getEpisodeFrameNumber
         # Instance attributes also intercept a wrapper that calls `unwrapped.step`.
         self._base_step, self._base_reset = base.step, base.reset
         base.step = self._step_emulator
@@ -101,7 +100,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the hooks. A copy of an ALE environment is a new emulator without them."""
-        hooks = ("_base", "_base_step", "_base_reset", "_get_frame_number")
+        hooks = ("_base", "_base_step", "_base_reset")
         return {name: value for name, value in vars(self).items() if name not in hooks}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -214,7 +213,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
             settings=stack.read_settings(self.env, self._loaded),
             lives=self._base.ale.lives(),
         )
-        self._start_frame = self.running_game.score.frames = self._get_frame_number()
+        self._start_frame = self.running_game.score.frames = self._base.ale.getEpisodeFrameNumber()
 
     def _reset_emulator(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
@@ -230,7 +229,7 @@ class GameMeter(gym.Wrapper[Any, Any, Any, Any]):
 
     def _step_emulator(self, action: Any) -> StepResult:
         game = self.running_game
-        frame_number = self._get_frame_number()
+        frame_number = self._base.ale.getEpisodeFrameNumber()
         if game is None or frame_number != game.score.frames:
             game = self._follow_jump(frame_number)
         result: StepResult = self._base_step(action)

@@ -19,6 +19,7 @@ from mlscale.core.user_code.loading import locate_user_error
 from mlscale.rl.atari.play.async_env import EpisodeSeeds
 from mlscale.rl.atari.play.episode_score import EpisodeScore
 from mlscale.rl.atari.play.protocols import EvalProtocol
+from mlscale.rl.atari.user_env.deferred_rom import GameFacts, defer_rom_loading
 from mlscale.rl.atari.user_env.environment import UserEnv
 from mlscale.rl.atari.user_env.games import UNSCORED_ENDS, PlayedGame
 from mlscale.rl.atari.user_env.policies import UserCode, call_policy, check_action
@@ -70,10 +71,11 @@ class EnvPlayer:
         self._protocol = protocol
         self._max_frames = protocol.max_frames if protocol else max_frames
         self._max_score = max_score
+        self._game_facts: GameFacts = {}
         self._sticky_prob = self._protocol.sticky_prob if self._protocol else None
         if self._sticky_prob:
             seed_global_generators(0)
-            env = UserEnv(code.make_env, self._game)
+            env = self._build_env()
             if env.unknown_wrappers and env.repeats_actions():
                 self._sticky_prob = 0.0  # never twice
             env.close()
@@ -89,7 +91,7 @@ class EnvPlayer:
             UserError: The emulator was changed in a way that makes the score unknown.
         """
         seed_global_generators(seeds.emulator_seed)
-        env = UserEnv(self._code.make_env, self._game)
+        env = self._build_env()
         if observe is not None:
             observe(env)
         try:
@@ -108,6 +110,10 @@ class EnvPlayer:
             unknown=tuple(dict.fromkeys((*game.settings.unknown, *env.unknown_wrappers))),
         )
         yield dataclasses.replace(game, settings=settings)
+
+    def _build_env(self) -> UserEnv:
+        with defer_rom_loading(self._game_facts):
+            return UserEnv(self._code.make_env, self._game)
 
     def _play_game(
         self, env: UserEnv, seeds: EpisodeSeeds

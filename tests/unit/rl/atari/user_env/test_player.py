@@ -14,6 +14,8 @@ from matrix import nightly
 from mlscale.rl.atari import RecordAtariScores
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.play.async_env import EpisodeSeeds
+from mlscale.rl.atari.user_env.deferred_rom import defer_rom_loading
+from mlscale.rl.atari.user_env.games import PlayedGame
 from mlscale.rl.atari.user_env.player import EnvPlayer
 from mlscale.rl.atari.user_env.policies import Policy, UserCode
 from mlscale.rl.atari.user_env.settings import match_protocol
@@ -81,6 +83,53 @@ def test_recorder_follows_resets_of_another_mode_that_it_does_not_see(tmp_path):
         played = env.last_game
         assert (played.score, played.frames, played.episode) == (*expected, episode)
         env.unwrapped.ale.reset_game()
+
+
+def play_recorded(player, seed):
+    """Return the game and the console's memory before each of its steps."""
+    envs = []
+    steps = player.play(EpisodeSeeds(episode=0, emulator_seed=seed, agent_seed=0), envs.append)
+    return [
+        step if isinstance(step, PlayedGame) else envs[0].base.ale.getRAM().tobytes()
+        for step in steps
+    ]
+
+
+def make_player(make_env, game):
+    code = UserCode(make_env, lambda env: Policy(make_policy(env.env.action_space.n)))
+    return EnvPlayer(code, game, None, max_frames=200)
+
+
+@pytest.mark.parametrize(
+    "game", ["breakout", *(nightly(game.rom_id) for game in get_benchmark_games())]
+)
+def test_later_episode_loads_the_rom_once_and_equals_a_first_one(monkeypatch, game):
+    def make_env():
+        env = ale_py.AtariEnv(game)
+        env.ale.setFloat("repeat_action_probability", 0.5)
+        return env
+
+    player = make_player(make_env, game)
+    expected = play_recorded(player, SEED)
+    loads = []
+    load_rom = ale_py.ALEInterface.loadROM
+    monkeypatch.setattr(ale_py.ALEInterface, "loadROM", lambda *args: loads.append(load_rom(*args)))
+    assert play_recorded(player, SEED) == expected
+    assert expected[-1].settings.sticky_prob == 0.5
+    assert len(loads) == 1
+
+
+def test_deferred_rom_is_loaded_with_the_constructors_settings():
+    facts = {}
+    for _ in range(2):
+        with defer_rom_loading(facts):
+            env = ale_py.AtariEnv("space_invaders", mode=1, max_num_frames_per_episode=0)
+        ale = env.ale
+        ale.setInt("max_num_frames_per_episode", 4)  # It has no effect until the next load.
+        assert ale.cloneState().getCurrentMode() == 1
+        assert not any(env.step(0)[3] for _ in range(3))
+        assert ale.getInt("max_num_frames_per_episode") == 4
+        assert isinstance(env.ale, ale_py.ALEInterface)
 
 
 class TruncateAtLostLife(stacks.LifeEpisodes):
