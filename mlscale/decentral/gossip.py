@@ -44,6 +44,7 @@ from mlscale.decentral.exchange.sharded import ShardedFlatModel, check_sharding_
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.user_loop.attached_step import replace_step
 from mlscale.decentral.user_loop.calls import RankCalls
+from mlscale.decentral.user_loop.checkpointer import GossipCheckpointer
 from mlscale.decentral.user_loop.checks import (
     check_model_supported,
     check_optimizer_covered,
@@ -58,12 +59,6 @@ from mlscale.decentral.user_loop.gradient_trackers import GradientModificationTr
 from mlscale.decentral.user_loop.join import UnevenInputsJoinable
 from mlscale.decentral.user_loop.mean_model import MeanModel
 from mlscale.decentral.user_loop.model_tensors import broadcast_model, compute_digests
-from mlscale.decentral.user_loop.state import (
-    build_state_dict,
-    check_can_load,
-    check_one_checkpoint,
-    restore_state_dict,
-)
 from mlscale.decentral.user_loop.step_guard import StepGuard
 from mlscale.decentral.user_loop.stepper import AlgorithmStepper
 from mlscale.decentral.user_loop.topology import LoopTopology
@@ -209,7 +204,7 @@ class Gossip(UnevenInputsJoinable):
         specs = describe_tensors(get_trainable_parameters(model))
         check_ranks_have_same_tensors(specs, self._flat.x.device, gossip_group)
         topology.connect(self._mixer, self._flat, sharding)
-        self._overwritten = self._broadcast_model() if broadcast else {}
+        overwritten = self._broadcast_model() if broadcast else {}
 
         self._stepper = AlgorithmStepper(
             self._algorithm_class,
@@ -235,6 +230,13 @@ class Gossip(UnevenInputsJoinable):
         has_local_rounds = self._algorithm_class.period_steps != 1
         self._mean = MeanModel(
             model, self._flat, self._mixer, sharding, has_local_rounds=has_local_rounds
+        )
+        self._checkpointer = GossipCheckpointer(
+            self._stepper,
+            self._calls,
+            self._mean,
+            rank=None if self._algorithm_class.averages_gradients else dist.get_rank(gossip_group),
+            overwritten=overwritten,
         )
         self._sends_early = is_custom_algorithm(self._algorithm_class) or overrides_hook(
             self._algorithm_class, "before_forward"
@@ -541,20 +543,7 @@ class Gossip(UnevenInputsJoinable):
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's gossip state, to be saved with the model and optimizer states."""
-        x_P = self._flat.get_current_parameters()
-        return self._build_state(x_P, self._calls.run_id) | {"digest": compute_digests([x_P])[0]}
-
-    def _build_state(self, x_P: Tensor, save_id: int) -> dict[str, Any]:
-        statistics = self._mean.statistics
-        # A run that resumes from here lacks the earlier inputs. Lightning saves again within the
-        # first step after resuming, which the uninterrupted run does not.
-        if statistics.inputs is not None and not self._stepper.is_in_step:
-            statistics.inputs.expire()
-        state = build_state_dict(self._stepper, x_P)
-        state |= {"save_id": save_id, "mean_statistics": statistics.latest}
-        if not self._algorithm_class.averages_gradients:  # whose ranks can share a checkpoint
-            state["rank"] = dist.get_rank(self._mixer.group)
-        return state
+        return self._checkpointer.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, after the model's state. All ranks must call this.
@@ -564,22 +553,7 @@ class Gossip(UnevenInputsJoinable):
                 from different steps or runs, the graph file or function has changed, or a step is
                 in progress.
         """
-        check_can_load(self._stepper, state)
-        (digest,) = compute_digests([self._flat.get_current_parameters()])
-        # The broadcast has replaced a model that was loaded too early, if none was loaded since.
-        overwritten = self._overwritten if state["step"] and not self._stepper.algorithm else {}
-        is_lost = bool(overwritten) and compute_digests(overwritten) == list(overwritten.values())
-        has_weights = digest == state.get("digest", digest) and not is_lost
-        check_one_checkpoint(self._stepper, self._calls, state, has_weights=has_weights)
-        self._restore_state(state)
-
-    def _restore_state(self, state: dict[str, Any]) -> None:
-        with torch.no_grad():
-            restore_state_dict(self._stepper, state)
-        statistics = self._mean.statistics
-        statistics.latest = dict(state.get("mean_statistics", {}))
-        if statistics.inputs is not None:
-            statistics.inputs.clear()
+        self._checkpointer.load_state_dict(state)
 
     def release(self) -> None:
         """Detach the model, to train it locally or wrap it in a new `Gossip`.

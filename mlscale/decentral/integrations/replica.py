@@ -338,7 +338,7 @@ class Replica(Gossip):
             "buffers": {name: replica.get(item, item.data) for name, item in buffers.items()},
             "frozen": {name: replica[param] for name, param in frozen.items()},
             "mean_digests": self.describe_model(),
-            "gossip": self._build_state(x_P, save_id),
+            "gossip": self._checkpointer.build_state(x_P, save_id),
             "sent_bytes": float(self.traffic.sent_bytes),
             "num_replicas": dist.get_world_size(),
         }
@@ -400,7 +400,7 @@ class Replica(Gossip):
         }
         for name, values in saved.items():
             tensors[name].data.copy_(values)
-        self._restore_state(state["gossip"])
+        self._checkpointer.restore_state(state["gossip"])
         self._mean.statistics.latest = state.get("mean_statistics", self._mean.statistics.latest)
         for name in changed & means.keys():
             tensors[name].data.copy_(means[name])
