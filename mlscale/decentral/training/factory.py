@@ -21,6 +21,7 @@ from mlscale.decentral.training.replica import ModuleReplicas
 from mlscale.decentral.training.setup import TrainingSetup
 from mlscale.decentral.training.stacked import StackedReplicas
 from mlscale.decentral.training.trainer import Replicas, Trainer
+from mlscale.supervised.distributed.gloo_threads import stop_gloo_from_preempting
 from mlscale.supervised.tasks.batch import Batch
 
 
@@ -32,6 +33,7 @@ def build_rank_trainer(
     initial_checkpoints: Sequence[Path] = (),
 ) -> Trainer:
     """Build the trainer of a replica that has its own process. See `load_initial_weights`."""
+    stop_gloo_from_preempting()
     config = setup.config
     task = setup.task
     model = task.make_model(config.seed, device)

@@ -38,18 +38,23 @@ def collate_examples(examples: list[Any]) -> Any:
 
 
 def _convert_number_lists(example: Any) -> Any:
-    def convert(field: Any) -> Any:
-        if isinstance(field, Mapping):
-            return _convert_number_lists(field)
-        innermost = field
-        while isinstance(innermost, list) and innermost:
-            innermost = innermost[0]
-        is_number_list = isinstance(field, list) and isinstance(innermost, Number)
-        return torch.tensor(field) if is_number_list else field
-
+    if isinstance(example, tuple | list):
+        return tuple(map(_convert_field, example))
     if isinstance(example, Mapping):
-        return {key: convert(field) for key, field in example.items()}
-    return tuple(map(convert, example)) if isinstance(example, tuple | list) else example
+        return {key: _convert_field(field) for key, field in example.items()}
+    return example
+
+
+def _convert_field(field: Any) -> Any:
+    if type(field) is Tensor:  # the usual case, for which the other checks would be slow
+        return field
+    if isinstance(field, Mapping):
+        return _convert_number_lists(field)
+    innermost = field
+    while isinstance(innermost, list) and innermost:
+        innermost = innermost[0]
+    is_number_list = isinstance(field, list) and isinstance(innermost, Number)
+    return torch.tensor(field) if is_number_list else field
 
 
 def split_targets(collated: Any) -> tuple[Any, Any]:

@@ -107,6 +107,14 @@ def test_trainer_loads_optimizer_state_in_released_format() -> None:
     torch.testing.assert_close(second.state_dict()[0], first.state_dict()[0], rtol=0, atol=0)
 
 
+def test_rank_trainer_stops_gloo_from_preempting(monkeypatch):
+    calls = []
+    monkeypatch.setattr(factory, "stop_gloo_from_preempting", lambda: calls.append(None))
+    setup = build_small_setup(gpus=1, graph="complete", algorithm="local")
+    factory.build_rank_trainer(setup, 0, SimulatedMixer(setup.get_mixing))
+    assert len(calls) == 1
+
+
 @pytest.mark.parametrize("max_grad_norm", [None, 0.5])
 @pytest.mark.parametrize("task", ["digits", "digits-cnn"])
 def test_single_replica_matches_plain_training(task: str, max_grad_norm: float | None) -> None:
