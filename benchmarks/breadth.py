@@ -26,7 +26,7 @@ from typing import Any
 
 from breadth_rows import atari, control, encoders, loops, quant, robots, runs, text, training
 from breadth_rows.row import Row, import_libraries, measure_row, repeat_row
-from helpers.measure import call_in_fork, format_median_and_range
+from helpers.measure import call_in_fork, format_median_and_range, format_ratios
 from helpers.tiny_inputs import make_scratch_dir
 from helpers.tiny_mode import parse_arguments
 
@@ -54,15 +54,23 @@ def measure_rows(rows: list[Row], directory: Path) -> None:
             print(format_row(row, result), file=sys.stderr, flush=True)
 
 
-def print_repeated_growth(row: Row, directory: Path, num_rounds: int) -> None:
-    """Measure a stored row's sizes again, and print how much the growth of its time varies."""
+def print_repeated_row(row: Row, directory: Path, num_rounds: int) -> None:
+    """Measure a stored row's sizes again, and print how much its growth and its gap vary."""
     import_libraries(row.libraries)
     sizes = json.loads((directory / f"{row.name}.json").read_text())["sizes"]
+    rounds = repeat_row(row, sizes, directory / "inputs", num_rounds)
     growths = [
         (large_s - smallest_s) / max(usual_s - smallest_s, MIN_TIME_S)
-        for smallest_s, usual_s, large_s in repeat_row(row, sizes, directory / "inputs", num_rounds)
+        for smallest_s, usual_s, large_s in rounds["mlscale"]
     ]
-    print(f"{row.name}: growth", format_median_and_range(growths, ".1f"), flush=True)
+    parts = [f"growth {format_median_and_range(growths, '.1f')}"]
+    if row.plain is not None:
+        own_s, plain_s = (
+            [max(large_s - smallest_s, MIN_TIME_S) for smallest_s, _, large_s in rounds[name]]
+            for name in ("mlscale", "plain")
+        )
+        parts.append(f"gap {format_ratios(own_s, plain_s, '.1f')}")
+    print(f"{row.name}: {', '.join(parts)}", flush=True)
 
 
 def subtract_smallest(measurements: list[dict[str, float]], key: str) -> list[float]:
@@ -126,8 +134,9 @@ def main() -> None:
         "--repeat",
         type=int,
         metavar="ROUNDS",
-        help="Afterward, print the range of each row's growth over this many further rounds. The "
-        "stored results stay as they are.",
+        help="Afterward, print the range of each row's growth and gap over this many further "
+        "rounds, in which mlscale and the plain script alternate. The stored results stay as "
+        "they are.",
     )
     arguments = parse_arguments(parser)
     directory = make_scratch_dir() if arguments.tiny else arguments.directory.resolve()
@@ -150,7 +159,7 @@ def main() -> None:
     if arguments.repeat:
         sys.stdout.flush()  # before the forks, which would print the table again
         for name in results:
-            call_in_fork(print_repeated_growth, ROWS[name], directory, arguments.repeat)
+            call_in_fork(print_repeated_row, ROWS[name], directory, arguments.repeat)
     if failed := [name for name in paths if name not in results]:
         sys.exit(f"failed: {', '.join(failed)}")
 

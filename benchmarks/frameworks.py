@@ -5,7 +5,7 @@ Then, as root: python benchmarks/frameworks.py time DIR
 
 Two ranks fine-tune all weights of DistilGPT-2 on the Python documentation, with 128 tokens per rank
 and step, AdamW and a constant learning rate. mlscale uses DiLoCo with int8 updates. Its rounds have
-16 steps, as do those of `LocalSGD`. Finished runs are stored in DIR, and are not repeated.
+16 steps, as do those of `LocalSGD`. Tuning runs are stored in DIR, and are not repeated.
 
 tune: each method gets five trials on the same seeds, scored by the validation loss after DDP's
 number of steps. The first three are the same learning rates. The other two lie between the two best
@@ -15,10 +15,12 @@ limit, and its times are not used.
 outer: the three outer optimizers at mlscale's tuned learning rate, on more tuning seeds. This phase
 informs the manual, and does not change the settings that are timed.
 
-time: each rank is a network namespace with a link of 500 Mbit/s, and the seeds are new. DDP runs
-first and sets the target. The others stop at the target, or after twice its steps. All are
-evaluated every 16 steps, and a method's time is that of its first evaluation at or below the
-target. The clock excludes start-up and evaluation. Bytes are the kernel's count for rank 0's link.
+time: each rank is a network namespace with a link of 500 Mbit/s. Each new seed is one round of all
+three methods, and no time is stored, so both sides of a ratio are from the same round. DDP runs
+first and sets the target. The others swap their order in every round, and stop at the target, or
+after twice its steps. All are evaluated every 16 steps, and a method's time is that of its first
+evaluation at or below the target. The clock excludes start-up and evaluation. Bytes are the
+kernel's count for rank 0's link.
 """
 
 from __future__ import annotations
@@ -124,24 +126,29 @@ def run_ranks(settings: dict[str, Any], log_path: Path, *, in_namespaces: bool) 
             time.sleep(0.5)
 
 
-def run_once(args: argparse.Namespace, phase: str, **settings: Any) -> Records:
-    """Return the records of a run, and train only if they are not stored."""
-    name = "-".join([phase, *(f"{key}={value}" for key, value in settings.items())])
+def train(args: argparse.Namespace, *, is_timed: bool, **settings: Any) -> Records:
+    """Run one method, and return its records."""
+    print(f"running {settings}", file=sys.stderr, flush=True)
+    out = args.directory / "current.json"
+    shared = {
+        "model": args.model,
+        "tokens": str(args.directory / "tokens.pt"),
+        "out": str(out),
+        "inner_steps": INNER_STEPS,
+        "split": "test" if is_timed else "validation",
+        "eval_steps": INNER_STEPS if is_timed else settings["steps"],
+        "target_loss": None,
+    }
+    run_ranks(shared | settings, args.directory / "current.log", in_namespaces=is_timed)
+    return json.loads(out.read_text())
+
+
+def run_trial(args: argparse.Namespace, **settings: Any) -> Records:
+    """Return the records of a tuning run, and train only if they are not stored."""
+    name = "-".join(["tune", *(f"{key}={value}" for key, value in settings.items())])
     path = args.directory / f"{name}.json"
     if not path.is_file():
-        print(f"running {name}", file=sys.stderr, flush=True)
-        out = args.directory / "current.json"
-        shared = {
-            "model": args.model,
-            "tokens": str(args.directory / "tokens.pt"),
-            "out": str(out),
-            "inner_steps": INNER_STEPS,
-            "split": "test" if phase == "time" else "validation",
-            "eval_steps": INNER_STEPS if phase == "time" else settings["steps"],
-            "target_loss": None,
-        }
-        run_ranks(shared | settings, args.directory / "current.log", in_namespaces=phase == "time")
-        write_atomic(path, out.read_text())
+        write_atomic(path, json.dumps(train(args, is_timed=False, **settings)))
     return json.loads(path.read_text())
 
 
@@ -151,7 +158,7 @@ def tune_method(args: argparse.Namespace, method: str) -> dict[str, float]:
 
     def compute_losses(trial: dict[str, float]) -> list[float]:
         return [
-            run_once(args, "tune", method=method, steps=args.steps, seed=seed, **trial)[-1]["loss"]
+            run_trial(args, method=method, steps=args.steps, seed=seed, **trial)[-1]["loss"]
             for seed in seeds
         ]
 
@@ -176,7 +183,7 @@ def compare_outer_optimizers(args: argparse.Namespace, lr: float) -> None:
     print("\n| outer_lr | outer_momentum | validation loss by seed |\n| ---: | ---: | ---: |")
     for outer in (MILD_OUTER, *OTHER_OUTERS):
         runs = [
-            run_once(args, "tune", method="mlscale", steps=args.steps, seed=seed, lr=lr, **outer)
+            run_trial(args, method="mlscale", steps=args.steps, seed=seed, lr=lr, **outer)
             for seed in range(FIRST_TUNING_SEED, FIRST_TUNING_SEED + args.seeds)
         ]
         losses = ", ".join(f"{records[-1]['loss']:.3f}" for records in runs)
@@ -185,12 +192,12 @@ def compare_outer_optimizers(args: argparse.Namespace, lr: float) -> None:
 
 def time_seed(args: argparse.Namespace, tuned: dict[str, Any], seed: int) -> dict[str, Any]:
     """Run and print all methods, and return the first record of each at the target, or None."""
-    ddp = run_once(args, "time", method="ddp", steps=args.steps, seed=seed, **tuned["ddp"])
+    ddp = train(args, is_timed=True, method="ddp", steps=args.steps, seed=seed, **tuned["ddp"])
     target = ddp[-1]["loss"]
     runs = {"ddp": ddp}
-    for method in METHODS[1:]:
+    for method in reversed(METHODS[1:]) if seed % 2 else METHODS[1:]:
         settings = {"steps": 2 * args.steps, "seed": seed, "target_loss": target} | tuned[method]
-        runs[method] = run_once(args, "time", method=method, **settings)
+        runs[method] = train(args, is_timed=True, method=method, **settings)
     reached = {}
     for method, records in runs.items():
         reached[method] = next((record for record in records if record["loss"] <= target), None)
@@ -204,8 +211,8 @@ def time_seed(args: argparse.Namespace, tuned: dict[str, Any], seed: int) -> dic
 
 
 def print_speedups(results: list[dict[str, Any]]) -> None:
-    """Print how much sooner mlscale reaches the target, over the seeds on which both do."""
-    print("\n| mlscale is sooner than | times | seeds on which both reach the target |")
+    """Print how much sooner mlscale reaches the target, over the rounds in which both do."""
+    print("\n| mlscale is sooner than | times | rounds in which both reach the target |")
     print("| --- | ---: | ---: |")
     for method in METHODS[:2]:
         ratios = [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import importlib
 import os
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from helpers.measure import call_in_fork, measure_in_fork, start_fork
+from helpers.measure import alternate, call_in_fork, measure_in_fork, start_fork
 from helpers.tiny_mode import IS_TINY
 
 InputWriter = Callable[[int], None]
@@ -190,12 +191,17 @@ def _find_usual_size(row: Row, smallest_s: float, root: Path) -> tuple[int, dict
     return size, usage
 
 
-def repeat_row(row: Row, sizes: list[int], root: Path, num_rounds: int) -> list[list[float]]:
-    """Return the CPU seconds of mlscale's job at each size, for rounds that alternate the sizes."""
-    return [
-        [measure_job(row.job, row.write, size, root)["cpu_s"] for size in sizes]
-        for _ in range(num_rounds)
-    ]
+def repeat_row(
+    row: Row, sizes: list[int], root: Path, num_rounds: int
+) -> dict[str, list[list[float]]]:
+    """Return each round's CPU seconds by size, for "mlscale" and "plain", which alternate."""
+
+    def measure_sizes(job: Job) -> list[float]:
+        return [measure_job(job, row.write, size, root)["cpu_s"] for size in sizes]
+
+    jobs = {"mlscale": row.job, "plain": row.plain}
+    methods = {name: functools.partial(measure_sizes, job) for name, job in jobs.items() if job}
+    return alternate(methods, num_rounds)
 
 
 def measure_row(row: Row, root: Path) -> dict[str, Any] | None:

@@ -77,6 +77,11 @@ CASES = [
         ["| `atari-score-csv` | # rows | #, # | # | #, # | # | #, # | # |", "| `Gossip` | "],
         modules=["pandas", "tensorboard"],
     ),
+    Case(
+        "breadth.py runs --only atari-score-monitors --repeat 1",
+        ["atari-score-monitors: growth ~, gap ~"],
+        modules=["pandas"],
+    ),
     Case("batching.py", ["measured every 1 steps: ~", "measured every 10 steps: ~"]),
     Case(
         "chat_base_model.py",
@@ -128,7 +133,13 @@ CASES = [
     Case("float32_matmul.py", ["| 330 x 768 x 768 | # | # | ~ |", "| 32 x 64 x 64 | # | # | ~ |"]),
     Case(
         "frameworks.py time",
-        ["| 0 | ddp | yes | # | # | # | # |", "| 0 | localsgd |", "| 0 | mlscale |", "of 1 |"],
+        [
+            "| 0 | ddp | yes | # | # | # | # |",
+            "| 0 | localsgd |",
+            "| 0 | mlscale |",
+            "| times | rounds in which both reach the target |",
+            "of 1 |",
+        ],
         modules=["accelerate"],
         uses_namespaces=True,
     ),
