@@ -72,7 +72,9 @@ def detect_dialect(
     declared = _SEPARATOR_LINE.fullmatch(first.strip("\r"))
     if declared:
         sample = rest
-    lines = sample.splitlines(keepends=True)
+    # Without another candidate the delimiter is a comma, and no line has to be examined.
+    has_choice = any(candidate in sample for candidate in CSV_DELIMITERS if candidate != ",")
+    lines = sample.splitlines(keepends=True) if has_choice else []
     lines = lines if is_complete or len(lines) == 1 else lines[:-1]
     delimiter = declared[1] if declared else _choose_delimiter(lines, known, quotes=quotes)
     barred_lines = [line for line in lines if "|" in line] if delimiter == "|" else []
@@ -104,8 +106,6 @@ def _has_space_before_quote(sample: str, delimiter: str) -> bool:
 def _choose_delimiter(lines: list[str], known: Callable[[str], bool], *, quotes: bool) -> str:
     """Choose the delimiter that yields the most known column names, then the most uniform rows."""
     sample = "".join(lines)
-    if not any(candidate in sample for candidate in CSV_DELIMITERS if candidate != ","):
-        return ","
 
     def score(delimiter: str) -> tuple[int, float]:
         if delimiter not in sample:

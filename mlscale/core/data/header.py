@@ -60,13 +60,14 @@ def find_header(rows: Sequence[NumberedRow], known: Callable[[str], bool]) -> Ta
     max_known = 0
     max_width = 0
     for number, (_, cells) in enumerate(non_empty):
-        num_filled = sum(not is_blank_cell(cell) for cell in cells)
-        num_known = sum(known(str(cell)) for cell in cells)
-        if num_known > max_known and (num_filled > max_width or num_known == num_filled > 1):
-            header_index = number
-            max_known = num_known
+        filled = [cell for cell in cells if not is_blank_cell(cell)]
+        if len(filled) > max_width or (len(filled) > 1 and all(map(known, map(str, filled)))):
+            num_known = sum(map(known, map(str, filled)))
+            if num_known > max_known:
+                header_index = number
+                max_known = num_known
         if not str(cells[0]).startswith("#"):
-            max_width = max(max_width, num_filled)
+            max_width = max(max_width, len(filled))
     row_index, cells = non_empty[header_index]
     names = tuple("" if is_blank_cell(cell) else str(cell).strip() for cell in cells)
     if _has_row_names(names, [cells for _, cells in non_empty[header_index + 1 :]]):

@@ -39,8 +39,7 @@ _UNAMBIGUOUS = {
         r"[+-]?(\d{1,3}(\.\d{3})+,\d*|\d{1,3}(\.\d{3}){2,}|0?,\d+|\d+,(\d{1,2}|\d{4,})?|\d{4,},\d*)"
     ),
 }
-_COMMA_EVIDENCE = re.compile(r",|\.\d{3}\.")
-"""Part of every number that identifies a decimal comma."""
+_PERIOD_GROUP = re.compile(r"\.\d{3}\.")
 
 
 def is_nan(cell: Any) -> bool:
@@ -55,6 +54,12 @@ def is_missing(cell: Any) -> bool:
     return cell is None or cell != cell
 
 
+def may_have_decimal_comma(text: str) -> bool:
+    """Return whether a text has a comma or a group such as `.000.`, as `1,5` and `1.000.000` do."""
+    text = text if text.isascii() else text.translate(_SIGNS)
+    return "," in text or _PERIOD_GROUP.search(text) is not None
+
+
 def detect_decimal_separator(cells: Iterable[str], *, semicolons: bool) -> DecimalSeparator:
     """Infer a table's decimal separator from a sample of its cells.
 
@@ -63,7 +68,7 @@ def detect_decimal_separator(cells: Iterable[str], *, semicolons: bool) -> Decim
         semicolons: Whether the delimiter is a semicolon, as is usual with decimal commas.
     """
     cells = list(cells)
-    if not semicolons and not _COMMA_EVIDENCE.search("\n".join(cells).translate(_SIGNS)):
+    if not semicolons and not may_have_decimal_comma("\n".join(cells)):
         return "."
     votes = {".": 0, ",": 0}
     for cell in cells:

@@ -29,7 +29,12 @@ from mlscale.core.data.delimited import CsvDialect, detect_dialect, iter_delimit
 from mlscale.core.data.header import find_header, fit_rows_to_header, normalize_column_name
 from mlscale.core.data.json_blocks import find_json_keys
 from mlscale.core.data.json_records import RecordFlattener
-from mlscale.core.data.numbers import DecimalSeparator, detect_decimal_separator, parse_number
+from mlscale.core.data.numbers import (
+    DecimalSeparator,
+    detect_decimal_separator,
+    may_have_decimal_comma,
+    parse_number,
+)
 from mlscale.core.data.saved_datasets import is_saved_dataset, list_saved_shards, select_saved_split
 from mlscale.core.data.text_files import (
     DecodeErrorMode,
@@ -316,6 +321,7 @@ def _apply_header(
 ) -> InputTable:
     """Return the table with column names from its detected header, or from `names` if given."""
     above: tuple[int, tuple[str, ...]] = 0, ()
+    first: list[TableRow] = []
     if names is None:
         first = list(itertools.islice(raw_table.rows(), HEADER_SEARCH_ROWS))
         header = find_header(first, lambda cell: normalize_column_name(cell) in known)
@@ -336,7 +342,10 @@ def _apply_header(
             return padded
         return ((line, [cells[index] for index in indices]) for line, cells in padded)
 
-    sample = list(itertools.islice(raw_table.rows(), num_above, num_above + INFERENCE_SAMPLE_ROWS))
+    sample = first[num_above : num_above + 1]
+    if not sample or _must_parse_sample(raw_table, first_line=sample[0][0]):
+        stop = num_above + INFERENCE_SAMPLE_ROWS
+        sample = list(itertools.islice(raw_table.rows(), num_above, stop))
     cells = (cell for _, row in sample for cell in row if isinstance(cell, str))
     semicolons = raw_table.dialect is not None and raw_table.dialect.delimiter == ";"
     return replace(
@@ -347,3 +356,16 @@ def _apply_header(
         first_line=sample[0][0] if sample else 0,
         _rows=rows,
     )
+
+
+def _must_parse_sample(table: InputTable, first_line: int) -> bool:
+    """Return whether the first rows could have a quote or a decimal comma, by their raw text.
+
+    Parsing them takes longer than Arrow takes for a whole training log.
+    """
+    if table.text is None or table.dialect is None or table.dialect.delimiter not in ",\t":
+        return True
+    with table.text.open() as stream:
+        lines = filter(str.strip, itertools.islice(stream, first_line - 1, None))
+        text = "".join(itertools.islice(lines, INFERENCE_SAMPLE_ROWS))
+    return '"' in text or may_have_decimal_comma(text.replace(table.dialect.delimiter, "\n"))

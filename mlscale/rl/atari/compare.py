@@ -34,6 +34,7 @@ from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report.labels import format_label_list
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
 from mlscale.rl.atari.scores.pooling import MERGE_HINT
+from mlscale.rl.atari.scores.sources import explain_report_tables
 from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.atari.stored_scores import load_stored_runs
 
@@ -170,7 +171,10 @@ def read_score_file_agents(
     reference = resolve_reference_scores(options.records) if options.human_normalized else None
     # Only `atari score` has --merge-as.
     hints = {} if hasattr(options, "merge_as") else {re.escape(MERGE_HINT): MERGE_IN_SCORE_HINT}
-    with replace_flags_in_errors(hints) if hints else contextlib.nullcontext():
+    with (
+        explain_report_tables(file),
+        replace_flags_in_errors(hints) if hints else contextlib.nullcontext(),
+    ):
         table = read_scores(
             file,
             score_column=options.score_column,

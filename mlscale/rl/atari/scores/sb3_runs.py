@@ -59,7 +59,7 @@ def drop_repeated_logs(
     """Keep one log of each run below `root`, and name it after the run's directory."""
     runs = _group_logs(sources, root)
     skipped: list[ScoreSource] = []
-    replacements: dict[Path, ScoreSource] = {}
+    chosen: list[tuple[ScoreSource, list[ScoreSource]]] = []
     for logs in runs:
         best = min(logs, key=lambda log: _rank_log(log, score_column))
         kept = [log for log in logs if _get_kind(log) == _get_kind(best)]
@@ -67,9 +67,10 @@ def drop_repeated_logs(
             kept = _select_monitors(kept)
         skipped += [log for log in logs if log not in kept]
         if len(kept) == 1:
-            replacements[kept[0].files[0]] = _describe_run(kept[0], logs, root)
+            chosen.append((kept[0], logs))
     if not skipped:
         return list(sources)
+    replacements = {log.files[0]: _describe_run(log, logs, root) for log, logs in chosen}
     files = [file for source in skipped for file in source.files]
     notes.append(f"{format_truncated_list(files, 1)}: skipped, the run is read from another log")
     dropped = set(files)

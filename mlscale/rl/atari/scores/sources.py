@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
 import re
@@ -44,6 +45,7 @@ SB3_EVALUATIONS_FILE = "evaluations.npz"
 """Written by Stable-Baselines3's `EvalCallback`."""
 VEGA_CHART_SUFFIXES = (".vg.json", ".vl.json")
 """Vega chart specifications, which Dopamine publishes next to its results."""
+_REPORT_TABLES = ("aggregates.csv", "games.md", "games.tex")
 _WORKER_MONITOR = re.compile(r"\d+\.monitor\.csv")
 _ENV_KEYS = ("env_id", "env", "task")
 _CONVENTIONS = ("records", "references", "saber_clip", "ties", "interval_method")
@@ -261,11 +263,13 @@ def _find_nested_evaluations(entries: list[Path]) -> list[Path]:
         and not any(char.isdigit() for char in entry.name)
         and (entry / SB3_EVALUATIONS_FILE).is_file()
     ]
-    if nested or formats != {"monitor"} or importlib.util.find_spec("tensorboard") is None:
+    if nested or formats != {"monitor"}:
         return nested if len(nested) == 1 else []
-    logs = sorted(file for entry in entries for file in entry.rglob("*") if _get_log_format(file))
+    files = (file for entry in entries if entry.is_dir() for file in entry.rglob("*"))
+    logs = sorted(filter(_get_log_format, files))
     is_one_run = all(map(is_event_file, logs)) and len({file.parent for file in logs}) == 1
-    return logs if is_one_run and has_sb3_evaluations(logs) else []
+    is_readable = is_one_run and importlib.util.find_spec("tensorboard") is not None
+    return logs if is_readable and has_sb3_evaluations(logs) else []
 
 
 def _select_rllib_log(entries: list[Path], skipped: dict[str, list[Path]]) -> list[Path]:
@@ -378,6 +382,24 @@ def find_stored_run(path: Path) -> StoredRun | None:
     stored = read_run(path)
     has_own_table = stored.study != "atari.eval" and (path / EPISODES_FILE).is_file()
     return None if has_own_table else stored
+
+
+@contextlib.contextmanager
+def explain_report_tables(path: Path) -> Iterator[None]:
+    """If reading fails because a path is a table of an Atari report, name what to pass instead."""
+    try:
+        yield
+    except UserError:
+        exports = [parent for parent in (path, path.parent) if parent.name == "tables"]
+        directory = exports[0].parent if exports else path.parent
+        is_report_table = bool(exports) or path.name in _REPORT_TABLES
+        scores = directory / "games.csv"
+        if not (is_report_table and scores.is_file() and _is_mlscale_run(directory)):
+            raise
+        raise UserError(
+            f"{path} is part of a report, and is not a score table",
+            f"pass the run directory {directory}, or {scores} for only each game's mean score",
+        ) from None
 
 
 def _is_mlscale_run(directory: Path) -> bool:

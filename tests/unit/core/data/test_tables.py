@@ -255,3 +255,22 @@ def test_open_table_round_trips_csv_module_output(
         return  # Quotes around tabs are treated as literal text.
     with open_table(path, known=KNOWN) as table:
         assert [list(cells) for _, cells in table.rows()] == expected
+
+
+@pytest.mark.parametrize(
+    ("delimiter", "cell", "num_rows_before", "decimal"),
+    [
+        (",", '"1,5"', 999, ","),
+        (",", '"1,5"', 1_000, "."),
+        (",", "1.000.000", 999, ","),
+        ("\t", "1,5", 999, ","),
+        ("\t", "1\uff0c5", 999, ","),
+    ],
+)
+def test_decimal_separator_follows_the_first_thousand_rows(
+    tmp_path, delimiter, cell, num_rows_before, decimal
+):
+    rows = ['#{"t_start": 1}', "step|score", *["1|2\r\r"] * num_rows_before, f"1|{cell}"]
+    (tmp_path / "log.txt").write_bytes("\n".join(rows).replace("|", delimiter).encode())
+    with open_table(tmp_path / "log.txt", known=("step", "score")) as table:
+        assert (table.decimal, table.first_line) == (decimal, 3)

@@ -199,6 +199,14 @@ def test_exported_tables_keep_their_conditions(engine, name):
     assert "hns_mean" not in run_score(concatenate(export(run_env_eval, "d", "pong"))).metrics
 
 
+def test_score_names_the_file_to_pass_instead_of_a_table_of_the_report(engine):
+    run_eval("run", "pong", report=True)
+    for name in ("tables/games.csv", "tables", "aggregates.csv"):
+        with pytest.raises(UserError, match="is part of a report") as raised:
+            run_score(f"run/{name}")
+        assert f"directory run, or {Path('run/games.csv')}" in raised.value.hint
+
+
 def test_table_pools_the_default_modes_of_different_games():
     Path("mine.csv").write_text("game,score,Mode\npong,3,0\nberzerk,500,1\n")
     assert run_score("mine.csv").metrics["hns_mean"].n == 2
