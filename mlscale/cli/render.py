@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from numbers import Integral
 from typing import TYPE_CHECKING, Any, Self
 
 from rich.console import Console, ConsoleOptions, RenderableType
@@ -185,7 +186,7 @@ class TerminalReporter:
         print_prose(self._console, prefix + to_single_line(text))
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Report that `done` of `total` units of work are complete."""
+        """Show e.g. "40% done (8 of 20), about 17 s left: TEXT". See `Reporter.progress`."""
         if self._quiet:
             return
         text = to_single_line(text)
@@ -195,8 +196,10 @@ class TerminalReporter:
             self._update_bar(done, total, text, _format_countdown(remaining_s) if total else "")
         elif now_s - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
             self._last_line_s = now_s
-            count = _format_count(done, total) if total else f"{math.floor(done):,}"
-            print_prose(self._console, f"{count} {text}{_describe_remaining_time(remaining_s)}")
+            if total:
+                remaining = _describe_remaining_time(remaining_s)
+                text = f"{_describe_done(done, total)}{remaining}: {text}"
+            print_prose(self._console, text)
 
     def _update_phase(self, done: float, total: float | None, now_s: float) -> _Phase:
         if self._phase is None or total != self._phase.total or done < self._phase.done:
@@ -207,7 +210,10 @@ class TerminalReporter:
         return self._phase
 
     def _update_bar(self, done: float, total: float | None, text: str, countdown: str) -> None:
-        count = _format_count(done, total)
+        count = ""
+        if total:
+            is_count = isinstance(done, Integral)
+            count = _format_count(done, total, "/") if is_count else _format_percent(done, total)
         if self._bar is None:
             # If a hangup or Ctrl-C interrupts the start, Rich can neither stop nor restart the bar.
             self._use_bar = False
@@ -241,11 +247,19 @@ class TerminalReporter:
         return bar
 
 
-def _format_count(done: float, total: float | None) -> str:
-    """Format progress as e.g. 3/7 or 100M/737M. Partly completed units do not count."""
-    done = math.floor(done)
-    if total is None:
-        return f"{done:,.0f}/?"
+def _describe_done(done: float, total: float) -> str:
+    """Return e.g. "40% done (8 of 20)", without the count if units are completed gradually."""
+    count = f" ({_format_count(done, total, ' of ')})" if isinstance(done, Integral) else ""
+    return f"{_format_percent(done, total)} done{count}"
+
+
+def _format_count(done: float, total: float, separator: str) -> str:
+    """Format progress as e.g. 3/7 or 100M/737M."""
     if total < MIN_ABBREVIATED_COUNT:
-        return f"{done:,.0f}/{total:,.0f}"
-    return f"{format_compact(done)}/{format_compact(total)}"
+        return f"{done:,.0f}{separator}{total:,.0f}"
+    return f"{format_compact(done)}{separator}{format_compact(total)}"
+
+
+def _format_percent(done: float, total: float) -> str:
+    """Format progress in whole percent, which is 100% only at the end."""
+    return f"{math.floor(100 * done / total)}%"

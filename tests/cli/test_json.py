@@ -168,7 +168,7 @@ def test_progress_bar_handles_unknown_total_and_brackets(
         reporter.progress(0, None, "scoring [/x]")
         reporter.note("left out [b] :smile:")
         reporter.progress(3, 7, "playing [red]")
-    assert "0/?" in terminal.text
+    assert "0/" not in terminal.text
     assert "scoring [/x]" in terminal.text
     assert "3/7" in terminal.text
     assert "playing [red]" in terminal.text
@@ -196,7 +196,7 @@ def test_progress_bar_abbreviates_large_counts(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(sys, "stderr", terminal)
     monkeypatch.setenv("TERM", "xterm")
     with render.TerminalReporter(quiet=False, plain=False) as reporter:
-        reporter.progress(2e8, 737_261_173, "chars")
+        reporter.progress(200_000_000, 737_261_173, "chars")
     assert "200M/737M chars" in terminal.text
 
 
@@ -223,16 +223,33 @@ def test_reporter_prints_periodic_lines_when_piped(
             reporter.progress(done + 0.75, 200, "playing [x]")
         reporter.progress(40, None, "late")
     assert capsys.readouterr().err == (
-        "14/200 playing [x], about 3 min left\n29/200 playing [x], about 3 min left\n"
+        "7% done, about 3 min left: playing [x]\n14% done, about 3 min left: playing [x]\n"
     )
+
+
+@pytest.mark.parametrize(
+    ("done", "total", "line"),
+    [
+        (0, None, "running block 1 of 6"),
+        (3, 0, "running block 1 of 6"),
+        (0.999, 1, "99% done: running block 1 of 6"),
+        (1_200, 5_000, "24% done (1,200 of 5,000): running block 1 of 6"),
+        (10**8, 737 * 10**6, "13% done (100M of 737M): running block 1 of 6"),
+    ],
+)
+def test_reporter_separates_the_count_from_the_text(monkeypatch, capsys, done, total, line):
+    monkeypatch.setattr(render, "PROGRESS_LINE_INTERVAL_S", 0)
+    with render.TerminalReporter(quiet=False, plain=False) as reporter:
+        reporter.progress(done, total, "running block 1 of 6")
+    assert capsys.readouterr().err == f"{line}\n"
 
 
 @pytest.mark.parametrize(
     ("plain", "now_s", "ending"),
     [
-        (True, 860, "8/10 playing, about 4 min left"),
+        (True, 860, "80% done (8 of 10), about 4 min left: playing"),
         (False, 860, "0:03:35"),
-        (True, 1001, "8/10 playing"),
+        (True, 1001, "80% done (8 of 10): playing"),
         (False, 1001, "-:--:--"),
     ],
 )

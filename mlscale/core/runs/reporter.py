@@ -62,7 +62,13 @@ class Reporter(Protocol):
         """Report a one-sentence note about something that was skipped, defaulted or lost."""
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Report progress: `done` of `total` units (None if unknown), with a status text."""
+        """Report that `done` of `total` units of work are complete.
+
+        Args:
+            done: An integer is shown as a count, and a float only as a percentage.
+            total: None if it is unknown, in which case only the text is shown.
+            text: A phrase that can stand alone, e.g. "reading the test set".
+        """
 
 
 class RecordListener(Protocol):

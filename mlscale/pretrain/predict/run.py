@@ -62,7 +62,9 @@ def run(config: PredictConfig, run: Run) -> Result:
             elif len(shown) < MAX_RESULT_PREDICTIONS:
                 shown.append({**dict(zip(("text", "pair"), row.texts, strict=False)), **prediction})
             if num_predicted % config.batch_size == 0:
-                run.reporter.progress(num_predicted, texts.total, "texts")
+                run.reporter.progress(
+                    num_predicted, texts.total, f"predicted {num_predicted:,} texts"
+                )
     _note_truncation(run, model, texts.total, tuned.max_length, has_output_file=write is not None)
     return Result(
         study=run.study,

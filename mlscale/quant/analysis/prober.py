@@ -291,7 +291,7 @@ class Prober:
         with self.memory.cache_weights(batches):
             for output in self.iter_outputs(batches, cache, observe=observe):
                 cache.add_output(output, is_reusable=self.has_compact_outputs)
-                self._on_progress("input statistics")
+                self._on_progress("collecting input statistics")
                 del output  # before the next batch runs
         _check_finite(inputs, self._dtype)
         weight_maxima = compute_weight_maxima(self.linears, self.wiring)
@@ -366,7 +366,7 @@ class Prober:
         trim_heap = functools.partial(self.memory.trim_heap, self._saved_conv_bytes)
 
         def run_next(name: str) -> ForwardOutput:
-            self._on_progress(f"end-to-end error: {name}")
+            self._on_progress(f"measuring the end-to-end error of {name}")
             return next(quantized[name])
 
         with self.memory.cache_weights(batches):
@@ -456,7 +456,7 @@ class Prober:
         for inputs, num_examples in self._iter_gradient_batches(batch_bytes):
             sensitivity.add(inputs, num_examples)
             for _ in range(num_examples):
-                self._on_progress("gradients")
+                self._on_progress("computing gradients")
         return sensitivity
 
     @property

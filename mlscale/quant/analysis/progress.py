@@ -30,11 +30,11 @@ class ProgressCounter:
         """Report one completed step, with a description of it."""
         self._done = self._done + 1
         self._fraction = 0.0
-        self._reporter.progress(min(self._done, self.total), self.total, description)
+        self.report_status(description)
 
     def report_status(self, description: str) -> None:
         """Report what the current step is doing."""
-        done = min(self._done + self._fraction, self.total)
+        done = float(min(self._done + self._fraction, self.total))
         self._reporter.progress(done, self.total or None, description)
 
     @contextlib.contextmanager
@@ -43,7 +43,7 @@ class ProgressCounter:
 
         def report(index: int, *_: object) -> None:
             self._fraction = max(self._fraction, index / len(blocks))
-            self.report_status(f"block {index + 1} of {len(blocks)}")
+            self.report_status(f"running block {index + 1} of {len(blocks)}")
 
         with contextlib.ExitStack() as hooks:
             for index, name in enumerate(blocks):

@@ -48,7 +48,7 @@ def probe_weights(checkpoint: Checkpoint, run: Run, device: str = "cpu") -> Resu
         UserError: The checkpoint has no quantizable weight.
     """
     tables = build_weight_tables(
-        checkpoint, lambda name: run.reporter.progress(0, None, name), device
+        checkpoint, lambda name: run.reporter.progress(0, None, f"analyzing {name}"), device
     )
     rows = tables["weights"]
     if not rows:

@@ -60,4 +60,4 @@ class EvaluationProgress:
             return f"{longest.game}, {score} points at frame {format_compact(longest.frames)}"
         frames = (self._recorded_frames | self._seen_frames).total()
         frames_per_s = frames / max(time.monotonic() - self._start_s, 1e-3)
-        return f"{game}, {frames:,} frames, {frames_per_s:,.0f}/s"
+        return f"{game}, {frames:,} frames at {frames_per_s:,.0f} per second"

@@ -182,5 +182,5 @@ def _caption_frames(
                     "end": step.end,
                 }
             )
-            run.reporter.progress(step.episode + 1, config.episodes, "episodes")
+            run.reporter.progress(step.episode + 1, config.episodes, "recording episodes")
             yield from itertools.repeat(frame, round(fps))

@@ -90,7 +90,7 @@ class RecordDataset:
         indices = {role: names.index(name) for role, name in by_role.items()}
         for number, (location, cells) in enumerate(rows, 1):
             if number % PROGRESS_INTERVAL_ROWS == 0:
-                get_active_reporter().progress(number, None, f"rows of {source} are read")
+                get_active_reporter().progress(number, None, f"read {number:,} rows of {source}")
             row = {role: cells[index] for role, index in indices.items()}
             if self.selection is not None:
                 row = assign_message_roles(row)

@@ -127,7 +127,7 @@ class TokenizerPairTrainer:
 
         def on_progress(num_finished: int, seconds: float) -> None:
             self._run.reporter.progress(
-                num_finished, len(missing), f"vocabularies trained in {seconds:.0f} s"
+                num_finished, len(missing), f"training vocabularies for {seconds:.0f} s"
             )
 
         tasks = [partial(_run_multi_size_job, job, words, alphabet) for job in missing]

@@ -55,4 +55,6 @@ class ProgressTracker:
             return
         done_mb = sum(self._read.values()) / 1e6
         rate = done_mb / max(time.monotonic() - self._start_s, 1e-3)
-        self._run.reporter.progress(done_mb, self._total_mb, f"MB read, {rate:.0f} MB/s")
+        self._run.reporter.progress(
+            done_mb, self._total_mb, f"read {done_mb:,.0f} MB at {rate:.0f} MB/s"
+        )

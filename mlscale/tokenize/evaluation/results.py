@@ -67,7 +67,7 @@ def evaluate_tokenizer(
     """Compute a tokenizer's metrics with whitespace tokens (also scoring gold sets) and without."""
 
     def on_progress(num_encoded: int, total: int) -> None:
-        run.reporter.progress(num_encoded, total, f"distinct words, {tokenizer.name}")
+        run.reporter.progress(num_encoded, total, f"encoding distinct words with {tokenizer.name}")
 
     tokens = count_tokens(tokenizer, text, on_progress)
     if tokens.by_line:

@@ -108,7 +108,7 @@ def run(config: EvalConfig, run: Run) -> Result:
 
     # Optional text classification and cross-lingual parity.
     for index, texts in enumerate(labeled):
-        run.reporter.progress(index, len(labeled), f"labeled datasets, {texts.name}")
+        run.reporter.progress(index, len(labeled), f"classifying {texts.name}")
         scores = compare_classification_f1(
             tokenizers, texts, num_resamples=config.resamples, seed=config.seed
         )
@@ -117,7 +117,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     if parallel is not None:
         for index, tokenizer in enumerate(tokenizers):
             run.reporter.progress(
-                index, len(tokenizers), f"tokenizers on parallel text, {tokenizer.name}"
+                index, len(tokenizers), f"encoding parallel text with {tokenizer.name}"
             )
             rows[index]["languages"] = _evaluate_parallel_text(tokenizer, parallel, config)
 

@@ -71,7 +71,7 @@ def run(config: TrainConfig, run: Run) -> Result:
 
     def on_progress(num_finished: int, seconds: float) -> None:
         run.reporter.progress(
-            num_finished, len(missing), f"vocabularies trained in {seconds:.0f} s"
+            num_finished, len(missing), f"training vocabularies for {seconds:.0f} s"
         )
 
     # Save each vocabulary as soon as it is trained.

@@ -250,7 +250,7 @@ def open_configured_corpus(
         preferred_column=preferred_column,
         split=split,
         on_progress=lambda num_read, total: run.reporter.progress(
-            num_read, total, "source files read"
+            num_read, total, f"read {num_read:,} source files"
         ),
     )
     corpus.on_note = run.note

@@ -151,7 +151,7 @@ def compute_gradient_statistics(
                 sums[embedding.name] += ids_T.bincount(minlength=len(embedding.values))
             num_tokens += len(ids_T)
             return_freed_memory()
-            on_progress("gradients")
+            on_progress("computing gradients")
     _check_finite(sums)
     # The error of a backbone's hidden states is relative to their power, and has no factor 1/2.
     divisor = num_tokens if heads else gradients.scale / 2

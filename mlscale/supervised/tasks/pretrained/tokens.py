@@ -107,7 +107,7 @@ def iter_token_ids(
     num_tokens = 0
     while batch := list(itertools.islice(segments, SEGMENTS_PER_CALL)):
         if num_tokens:
-            get_active_reporter().progress(num_tokens, None, "tokens of the text are encoded")
+            get_active_reporter().progress(num_tokens, None, f"encoded {num_tokens:,} tokens")
         texts, end_ids = map(list, zip(*batch, strict=True))
         encoded = tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"]
         for token_ids, end_id in zip(encoded, end_ids, strict=True):
