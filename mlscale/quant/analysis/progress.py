@@ -34,8 +34,9 @@ class ProgressCounter:
 
     def report_status(self, description: str) -> None:
         """Report what the current step is doing."""
-        done = float(min(self._done + self._fraction, self.total))
-        self._reporter.progress(done, self.total or None, description)
+        done = self._done + self._fraction
+        # The total is an estimate. Steps beyond it have no percentage.
+        self._reporter.progress(done, self.total if done < self.total else None, description)
 
     @contextlib.contextmanager
     def track_blocks(self, model: nn.Module, blocks: Sequence[str]) -> Iterator[None]:

@@ -175,7 +175,7 @@ def probe_model(
     schemes, end_to_end_schemes = _select_schemes(config, prober)
     steps.total = _count_steps(prober, len(end_to_end_schemes))
     weights = build_weight_tables(checkpoint, steps.report_status, prober.device)
-    steps("weight statistics")
+    steps("analyzed the weights")
 
     # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
     caches = _plan_caches(prober, placement, cache_bytes)

@@ -48,7 +48,7 @@ def probe_weights(checkpoint: Checkpoint, run: Run, device: str = "cpu") -> Resu
         UserError: The checkpoint has no quantizable weight.
     """
     tables = build_weight_tables(
-        checkpoint, lambda name: run.reporter.progress(0, None, f"analyzing {name}"), device
+        checkpoint, lambda status: run.reporter.progress(0, None, status), device
     )
     rows = tables["weights"]
     if not rows:
@@ -121,7 +121,7 @@ def build_weight_rows(
 
     Args:
         state: State dict. GPT-2 weights may be stored as (I, O); all others are (O, I).
-        on_layer: Progress callback, called with the name of each finished weight.
+        on_layer: Progress callback, called with a status after each weight.
         device: Device to compute on.
     """
     rows: list[WeightStatsRow] = []
@@ -137,7 +137,7 @@ def build_weight_rows(
                 "max_abs": float(absmax(w_OI, dim=1).max()),
             }
         )
-        on_layer(name)
+        on_layer(f"analyzed {name}")
     return rows
 
 

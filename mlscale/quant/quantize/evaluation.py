@@ -54,7 +54,7 @@ class ReferenceOutputs(Sequence[ForwardOutput]):
         self._outputs: list[ForwardOutput] = []
         with prober.memory.cache_weights(batches):
             for output in prober.iter_outputs(batches):
-                prober.report_status(f"original model: batch {len(self) + 1} of {len(batches)}")
+                prober.report_status(f"original model, batch {len(self) + 1} of {len(batches)}")
                 saved = _map_tensors(output, store.save)
                 if isinstance(saved, LazyLogitsOutput):
                     saved = replace(saved, head=copy_head(saved.head))
@@ -147,7 +147,7 @@ class Evaluator:
             outputs = (exported.forward(batch.inputs) for batch in batches)
         with torch.inference_mode(), self._prober.memory.cache_weights(batches):
             for index, batch in enumerate(batches):
-                self._prober.report_status(f"quantized model: batch {index + 1} of {len(batches)}")
+                self._prober.report_status(f"quantized model, batch {index + 1} of {len(batches)}")
                 before, after = self.compared_outputs[index], next(outputs)
                 comparison.add(batch, before, after)
                 if index == 0:

@@ -125,4 +125,4 @@ def test_probe_weights_rejects_checkpoint_without_matrices(tmp_path) -> None:
 def test_weight_rows_report_progress_per_layer() -> None:
     reported: list[str] = []
     build_weight_rows({"a.weight": torch.ones(2, 2), "b.weight": torch.ones(2, 2)}, reported.append)
-    assert reported == ["a.weight", "b.weight"]
+    assert reported == ["analyzed a.weight", "analyzed b.weight"]
