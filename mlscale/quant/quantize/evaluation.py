@@ -96,7 +96,7 @@ class Evaluator:
     Args:
         prober: Holds the model and the calibration data.
         held_out: The examples that are held out from calibration, possibly none.
-        compared: The examples of the result's metrics: `held_out`, more than those, or None if the
+        compared: The examples of the result's metrics: `held_out`, others, or None if the
             outputs cannot be compared.
         batch_tokens: Maximum number of tokens per batch.
 
@@ -126,7 +126,8 @@ class Evaluator:
         self.compared_outputs = self.reference_outputs
         if compared is not None and compared is not held_out:
             self.compared_batches = list(compared.batches(batch_tokens))
-            self.compared_outputs = ReferenceOutputs(prober, self.compared_batches)
+            if self.compared_batches:
+                self.compared_outputs = ReferenceOutputs(prober, self.compared_batches)
 
     def compare(self, exported: ExportedModel | None = None) -> Comparison:
         """Evaluate the quantized model, and free the outputs of the unquantized one.

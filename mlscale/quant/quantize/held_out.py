@@ -75,6 +75,30 @@ def load_compared_examples(
     return held_out
 
 
+def select_held_out_examples(
+    export_format: ExportFormat, prober: Prober, loaded: CalibrationData, held_out: CalibrationData
+) -> tuple[CalibrationData, CalibrationData | None]:
+    """Return the examples on which `--target-kl` is searched, and those of the result's metrics.
+
+    They differ, because on the former the error meets the target by construction. The arguments are
+    those of `load_compared_examples`.
+    """
+    compared = load_compared_examples(export_format, prober, loaded, held_out)
+    if not export_format.config.target_kl or compared is not held_out:
+        return held_out, compared
+    used = {id(inputs) for inputs in (*prober.examples.inputs, *held_out.inputs)}
+    unused = [index for index, inputs in enumerate(loaded.inputs) if id(inputs) not in used]
+    if len(unused) >= len(held_out.inputs):
+        return loaded.select(unused[-len(held_out.inputs) :]), held_out
+    compared, searched = held_out.split_in_half()
+    outcome = f"the error is measured on {describe_sequences(compared.inputs)}"
+    export_format.run.note(
+        f"the data is short, so --target-kl is searched on {describe_sequences(searched.inputs)}, "
+        f"and {outcome if compared.inputs else 'no error is measured'}"
+    )
+    return searched, compared
+
+
 def describe_stage(stage: str, examples: CalibrationData, num_requested: int) -> str:
     """Return a note on how many examples calibration or evaluation uses."""
     note = f"{stage} uses {describe_sequences(examples.inputs)}"

@@ -41,7 +41,7 @@ from mlscale.quant.quantize.export import export_model
 from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationJob
 from mlscale.quant.quantize.formats.module import ModuleFormat
 from mlscale.quant.quantize.formats.registry import get_format_class
-from mlscale.quant.quantize.held_out import describe_stage, load_compared_examples
+from mlscale.quant.quantize.held_out import describe_stage, select_held_out_examples
 from mlscale.quant.quantize.publish import recover_model
 from mlscale.quant.quantize.resources import (
     check_disk_space,
@@ -121,7 +121,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
 
     # Evaluate, quantize and evaluate again
     task_run = task and TaskRun(task, prober, export_format)
-    compared = load_compared_examples(export_format, prober, loaded, held_out)
+    held_out, compared = select_held_out_examples(export_format, prober, loaded, held_out)
     with progress.track_blocks(model, prober.wiring.blocks):
         evaluator = Evaluator(prober, held_out, compared, config.batch_tokens)
     timer = _start_timer(config, prober, evaluator.sample, placement, run)
@@ -204,9 +204,8 @@ def _load_model(
 
 def _count_examples(config: QuantizeConfig) -> int:
     """Return the number of examples to load for calibration and evaluation together."""
-    return (
-        max(config.num_sequences or DEFAULT_NUM_SEQUENCES, config.eval_offset) + config.num_held_out
-    )
+    num_held_out = 2 * config.num_held_out if config.target_kl else config.num_held_out
+    return max(config.num_sequences or DEFAULT_NUM_SEQUENCES, config.eval_offset) + num_held_out
 
 
 def _start_timer(

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import pytest
 from torch import nn
 
 from mlscale.core.errors import UserError
+from mlscale.quant.quantize import run as quantize_run
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.mixed_precision import (
     INT4_SCHEME,
@@ -80,6 +82,29 @@ def test_target_kl_trades_size_for_kl_divergence(run_quantize: RunQuantize) -> N
     for target, (result, run) in zip((0.003, 0.03), runs, strict=True):
         is_above = result.metrics["kl"].value > target  # GPTQ may be worse than its search proxy
         assert is_above == any("exceeds --target-kl" in note for note in run.notes)
+
+
+@pytest.mark.parametrize(("num_rows", "counts"), [(6, (2, 2)), (4, (1, 1)), (2, (1, 0))])
+def test_target_kl_is_searched_and_reported_on_different_sequences(
+    run_quantize: RunQuantize, ids_file, monkeypatch, num_rows, counts
+) -> None:
+    rows = np.random.default_rng(0).integers(0, 40, (num_rows, 24))
+    np.save(ids_file, rows)
+    jobs = []
+    make_job = quantize_run.QuantizationJob
+    monkeypatch.setattr(
+        quantize_run, "QuantizationJob", lambda **job: jobs.append(job) or make_job(**job)
+    )
+    result, _ = run_quantize("gpt2", target_kl=0.03, num_sequences=2)
+    (job,) = jobs
+    searched, compared, calibration = (
+        {tuple(ids) for batch in batches for ids in batch.inputs["input_ids"].tolist()}
+        for batches in (job["batches"], job["compared"][0], job["prober"].list_batches())
+    )
+    assert (len(searched), len(compared)) == counts
+    assert len(searched | compared | calibration) == num_rows == sum(counts) + len(calibration)
+    assert compared == set(map(tuple, rows[: len(compared)].tolist()))  # as without a target
+    assert (result.tables["model"] is None) == (not compared)
 
 
 def test_unreachable_target_error_suggests_nearest_value(run_quantize: RunQuantize) -> None:

@@ -22,6 +22,7 @@ from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize import sequential
 from mlscale.quant.quantize.config import GgufTypeName, QuantizeConfig
 from mlscale.quant.quantize.gguf import calibration, encoder, llama_cpp
+from mlscale.quant.quantize.gguf.selection import search_for_kl
 from mlscale.quant.quantize.sequential import SequentialCalibrator
 
 pytestmark = pytest.mark.slow
@@ -150,9 +151,18 @@ def test_target_beats_gptq_which_beats_round_to_nearest(make_config, tmp_path) -
 
 
 @pytest.mark.usefixtures("without_verification")
-def test_kl_target_is_met_or_rejected(make_config, tmp_path) -> None:
+def test_kl_target_is_met_or_rejected(make_config, tmp_path, monkeypatch) -> None:
+    errors = []
+
+    def record_search(frontier, target, measure_kl):
+        return search_for_kl(frontier, target, lambda x: errors.append(measure_kl(x)) or errors[-1])
+
+    monkeypatch.setattr("mlscale.quant.quantize.gguf.quantize.search_for_kl", record_search)
     result, _ = run_config(make_config(target_kl=5e-4), tmp_path)
-    assert 2.5e-4 < result.metrics["kl"].value <= 5e-4
+    searched = max(error for error in errors if error <= 5e-4)
+    assert searched > 2.5e-4
+    assert searched != pytest.approx(result.metrics["kl"].value, rel=1e-3)  # on other sequences
+    assert searched == pytest.approx(result.metrics["kl"].value, rel=0.3)
     with pytest.raises(UserError, match="--target-kl 1e-15 cannot be reached"):
         run_config(make_config(target_kl=1e-15), tmp_path)
     assert read_types(tmp_path)  # the earlier file is still there
