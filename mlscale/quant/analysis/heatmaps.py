@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from mlscale.quant.analysis.block_replay import StopForward
 from mlscale.quant.analysis.intercept import MatmulCall
 from mlscale.quant.analysis.layer_inputs import LayerInput
 from mlscale.quant.analysis.rows import ActivationHeatmap
@@ -33,10 +34,16 @@ class HeatmapRecorder:
         self.by_name: dict[str, ActivationHeatmap] = {}
 
     def __call__(self, product: MatmulCall) -> Tensor:
-        """Record the input heatmap if needed and return the unquantized output."""
+        """Record the input heatmap if needed and return the unquantized output.
+
+        Raises:
+            StopForward: All heatmaps have been recorded.
+        """
         name = product.linear.name
         if name in self._names and name not in self.by_name and len(product.inputs):
             self.by_name[name] = pool_activation_heatmap(product.inputs)
+        if len(self.by_name) == len(self._names):
+            raise StopForward
         return product.exact()
 
 
@@ -49,15 +56,8 @@ def pool_activation_heatmap(x_NI: Tensor | LayerInput) -> ActivationHeatmap:
     inputs = LayerInput(x_NI) if isinstance(x_NI, Tensor) else x_NI
     tokens = math.ceil(len(inputs) / MAX_HEATMAP_TOKEN_CELLS)
     channels = math.ceil(inputs.shape[-1] / MAX_HEATMAP_CHANNEL_CELLS)
-    maxima: dict[int, Tensor] = {}
-    start = 0
-    for tile in inputs.iter_tiles():
-        for cell in range(start // tokens, math.ceil((start + len(tile)) / tokens)):
-            part = tile[max(0, cell * tokens - start) : (cell + 1) * tokens - start]
-            maxima_I = part.abs().amax(dim=0)
-            maxima[cell] = torch.maximum(maxima.get(cell, maxima_I), maxima_I)
-        start += len(tile)
-    pooled_TI = torch.stack(list(maxima.values()))
+    starts = range(0, len(inputs), tokens)
+    pooled_TI = torch.stack([inputs.compute_maxima(start, start + tokens) for start in starts])
     pooled_TC = F.max_pool2d(pooled_TI[None], (1, channels), ceil_mode=True)[0]
     values = [
         [float(f"{value:.{HEATMAP_SIGNIFICANT_DIGITS}g}") for value in row]

@@ -10,6 +10,7 @@ input channels.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -69,7 +70,11 @@ class LayerInput:
     @functools.cached_property
     def maxima(self) -> Tensor:
         """The maximum magnitude (I,) of each feature. There must be at least one row."""
-        return absmax(self.rows, dim=0)
+        return self.compute_maxima(0, len(self))
+
+    def compute_maxima(self, start: int, stop: int) -> Tensor:
+        """Return the maximum magnitude (I,) of each feature in `rows[start:stop]`."""
+        return absmax(self.rows[start:stop], dim=0)
 
     def compute_row_norms(self) -> Tensor:
         """Return the L2 norm (R,) of each row."""
@@ -98,6 +103,21 @@ class _Axis:
     def unfold(self, x: Tensor, dim: int) -> Tensor:
         """Return a view in which `dim` counts output positions, with the kernel's taps last."""
         return x.unfold(dim, self.span, self.stride)[..., :: self.dilation]
+
+
+def _split_into_boxes(start: int, stop: int, shape: Sequence[int]) -> Iterator[tuple[slice, ...]]:
+    """Cover a range of flat indices with boxes: part of a line, whole lines, and part of a line."""
+    line_size = math.prod(shape[1:])
+    while start < stop:
+        line, offset = divmod(start, line_size)
+        if not offset and (num_lines := (stop - start) // line_size):
+            yield slice(line, line + num_lines), *(slice(0, size) for size in shape[1:])
+            start += num_lines * line_size
+        else:
+            length = min(line_size - offset, stop - start)
+            for box in _split_into_boxes(offset, offset + length, shape[1:]):
+                yield slice(line, line + 1), *box
+            start += length
 
 
 class ConvPatches(LayerInput):
@@ -189,13 +209,24 @@ class ConvPatches(LayerInput):
         position = np.unravel_index(index_S.numpy(), (len(self.source), *self.output_size))
         return self._unfold(self._padded)[tuple(map(torch.tensor, position))].flatten(1)
 
-    @functools.cached_property
-    def maxima(self) -> Tensor:
-        """The maximum magnitude (I,) of each feature. There must be at least one row."""
-        x = self._padded[0].abs() if len(self.source) == 1 else absmax(self._padded, dim=0)
-        for axis in self._axes:  # each replaces a spatial dimension with the kernel's taps
-            taps = axis.unfold(x, 1).unbind(-1)
-            x = torch.stack([tap.amax(dim=1) for tap in taps], dim=-1)
+    def compute_maxima(self, start: int, stop: int) -> Tensor:
+        """Return the maximum magnitude (I,) of each feature in some patches, without unfolding."""
+        shape = (len(self.source), *self.output_size)
+        boxes = _split_into_boxes(start, min(stop, len(self)), shape)
+        return functools.reduce(torch.maximum, map(self._compute_box_maxima, boxes))
+
+    def _compute_box_maxima(self, box: Sequence[slice]) -> Tensor:
+        """Return the maxima (I,) over a range of examples and of positions on each axis."""
+        examples, *positions = box
+        covered = (
+            slice(part.start * axis.stride, (part.stop - 1) * axis.stride + axis.span)
+            for part, axis in zip(positions, self._axes, strict=True)
+        )
+        x = self._padded[examples, :, *covered]
+        x = x[0].abs() if len(x) == 1 else absmax(x, dim=0)
+        # Each step replaces a spatial dimension with the kernel's taps.
+        for dim, axis in enumerate(self._axes, start=1):
+            x = torch.stack([tap.amax(dim) for tap in axis.unfold(x, dim).unbind(-1)], dim)
         return x.flatten()
 
     def compute_row_norms(self) -> Tensor:

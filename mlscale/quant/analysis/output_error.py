@@ -266,6 +266,22 @@ class HiddenStateComparison:
         return float(torch.cat(cosines).double().mean())
 
 
+class UnknownOutputComparison(HiddenStateComparison):
+    """Compares outputs as hidden states, and also as the logits that `to_logits` returns."""
+
+    def __init__(self, to_logits: Callable[[ForwardOutput], ForwardOutput]) -> None:
+        super().__init__()
+        self._to_logits = to_logits
+        self.as_logits = LogitsComparison()
+
+    def add(
+        self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
+    ) -> None:
+        """Accumulate the metrics of both readings of one batch."""
+        super().add(batch, reference, quantized)
+        self.as_logits.add(batch, self._to_logits(reference), self._to_logits(quantized))
+
+
 class ScoreComparison:
     """Compares regression or ranking scores by mean squared error."""
 

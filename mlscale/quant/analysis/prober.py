@@ -17,7 +17,7 @@ import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -27,7 +27,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.core.training.logit_transform import IDENTITY_TRANSFORM
-from mlscale.quant.analysis.block_replay import ReplayableStack, find_replayable_stacks
+from mlscale.quant.analysis.block_replay import ReplayableStack, StopForward, find_replayable_stacks
 from mlscale.quant.analysis.blockwise import BlockRunner, find_standalone_blocks
 from mlscale.quant.analysis.forward import (
     ForwardOutput,
@@ -109,6 +109,14 @@ class CalibrationStats:
     halves: tuple[CalibrationStats, ...] = ()
 
 
+class Candidate(NamedTuple):
+    """A quantized model, its output on each batch, and the comparison that receives its error."""
+
+    name: str
+    outputs: Iterator[ForwardOutput]
+    comparison: OutputComparison
+
+
 class Prober:
     """Runs a model on calibration data and measures the quantization error of its layers.
 
@@ -178,11 +186,11 @@ class Prober:
             if self.kind == "words":
                 self._enable_lazy_logits(trace_inputs)
 
-    def read_as_logits(self, forward: Callable[[ModelInputs], ForwardOutput]) -> Prober:
-        """Return a prober of the same model for a `forward` that returns class logits."""
+    def read_as_logits(self, to_logits: Callable[[ForwardOutput], ForwardOutput]) -> Prober:
+        """Return a prober of the same model that converts its outputs to class logits."""
         other = copy.copy(self)
         other.kind = "classes"
-        other.forward = other.lazy_logits_forward = run_on_device(forward, self.device, self._dtype)
+        other.forward = other.lazy_logits_forward = lambda inputs: to_logits(self.forward(inputs))
         return other
 
     def with_examples(self, examples: CalibrationData) -> Prober:
@@ -350,37 +358,49 @@ class Prober:
     def compare(
         self,
         batches: Sequence[CalibrationBatch],
-        handlers: Mapping[str, Handler | None],
+        handlers: Mapping[str, Handler],
         references: Iterable[ForwardOutput] | None = None,
     ) -> dict[str, OutputComparison]:
         """Measure the end-to-end error under each handler, in one progress step per batch of each.
 
         Args:
             batches: The batches.
-            handlers: Quantizing handlers by name. None runs the model as it is.
+            handlers: Quantizing handlers by name.
             references: The unquantized model's outputs on the batches. Default: compute them.
         """
-        comparisons = {name: make_output_comparison(self.kind) for name in handlers}
-        unquantized = iter(self.iter_outputs(batches) if references is None else references)
-        quantized = {name: self.iter_outputs(batches, item) for name, item in handlers.items()}
+        candidates = [
+            Candidate(name, self.iter_outputs(batches, handler), make_output_comparison(self.kind))
+            for name, handler in handlers.items()
+        ]
+        unquantized = self.iter_outputs(batches) if references is None else references
+        self.compare_candidates(batches, candidates, unquantized)
+        return {candidate.name: candidate.comparison for candidate in candidates}
+
+    def compare_candidates(
+        self,
+        batches: Sequence[CalibrationBatch],
+        candidates: Sequence[Candidate],
+        references: Iterable[ForwardOutput],
+    ) -> None:
+        """Add each candidate's error to its comparison, given the unquantized model's outputs."""
+        unquantized = iter(references)
         trim_heap = functools.partial(self.memory.trim_heap, self._saved_conv_bytes)
 
-        def run_next(name: str) -> ForwardOutput:
-            self._on_progress(f"measuring the end-to-end error of {name}")
-            return next(quantized[name])
+        def run_next(candidate: Candidate) -> ForwardOutput:
+            self._on_progress(f"measuring the end-to-end error of {candidate.name}")
+            return next(candidate.outputs)
 
         with self.memory.cache_weights(batches):
             for batch in batches:
                 add_to_comparisons(
-                    list(comparisons.values()),
+                    [candidate.comparison for candidate in candidates],
                     batch,
                     next(unquantized),
-                    map(run_next, handlers),
+                    map(run_next, candidates),
                     trim_heap,
                 )
                 if not isinstance(references, Sequence):
                     trim_heap()
-        return comparisons
 
     def compare_outputs(self, calibration: CalibrationStats, scheme: str) -> OutputComparison:
         """Measure the end-to-end error of one scheme, without the per-layer SQNR of `measure`."""
@@ -490,7 +510,11 @@ class Prober:
     def record_heatmaps(self, names: Collection[str]) -> dict[str, ActivationHeatmap]:
         """Return heatmaps of the given layers' input magnitudes on the first example."""
         recorder = HeatmapRecorder(names)
-        with torch.inference_mode(), intercept_matmuls(self.model, self.coverage.linears, recorder):
+        with (
+            contextlib.suppress(StopForward),
+            torch.inference_mode(),
+            intercept_matmuls(self.model, self.coverage.linears, recorder),
+        ):
             self.lazy_logits_forward(
                 to_truncated_batch(self.examples.inputs[0], UNLIMITED_CONTEXT_LENGTH)
             )

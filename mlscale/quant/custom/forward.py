@@ -9,7 +9,7 @@ import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import is_dataclass
+from dataclasses import is_dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -49,13 +49,13 @@ class ModuleForward(NamedTuple):
 
     Attributes:
         bind: Returns the function that runs an instance on one of the user's batches, or on images.
-        bind_as_logits: The same with the output read as logits, if its kind is unknown.
+        to_logits: Reads such an output as logits instead, if its kind is unknown.
         is_comparable: False if the outputs of two models cannot be paired value by value. `bind`
             then returns all values in one row, which only tells whether two models are equal.
     """
 
     bind: ForwardBinder
-    bind_as_logits: ForwardBinder | None = None
+    to_logits: Callable[[ForwardOutput], ForwardOutput] | None = None
     is_comparable: bool = True
 
 
@@ -119,8 +119,7 @@ def inspect_module_output(
         )
     reader = _OutputReader(examples, output, _is_distribution(_flatten(first)), allows_detections)
     may_be_logits = is_unknown and width > 1
-    as_logits = reader._replace(reading="logits").bind if may_be_logits else None
-    return ModuleForward(reader.bind, as_logits)
+    return ModuleForward(reader.bind, reader.to_logits if may_be_logits else None)
 
 
 class _OutputReader(NamedTuple):
@@ -144,14 +143,19 @@ class _OutputReader(NamedTuple):
         output = _select_tensor(result, name)[1]
         values = _flatten(output).float()
         has_token_vectors = output.dim() < 4 and values.shape[-1] > MAX_PREDICTION_WIDTH
-        if self.reading == "logits" and values.shape[-1] == 1:
-            # The sigmoid of z is the softmax of (0, z), so a decision changes with the sign of z.
-            values = torch.cat([torch.zeros_like(values), values], dim=-1)
-        elif self.are_probabilities and self.reading == "logits":
-            values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
-        return ForwardOutput(
+        read = ForwardOutput(
             OUTPUT_KINDS[self.reading], values, has_token_vectors=has_token_vectors
         )
+        return self.to_logits(read) if self.reading == "logits" else read
+
+    def to_logits(self, output: ForwardOutput) -> ForwardOutput:
+        values = output.values
+        if values.shape[-1] == 1:
+            # The sigmoid of z is the softmax of (0, z), so a decision changes with the sign of z.
+            values = torch.cat([torch.zeros_like(values), values], dim=-1)
+        elif self.are_probabilities:
+            values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
+        return replace(output, kind="classes", values=values)
 
 
 def _has_detections(result: Any, batch_size: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from numbers import Integral
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import reuse_large_allocations
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.quant.in_memory.batches import build_calibration_data, take_batches
@@ -97,13 +99,14 @@ def probe_model(
             run.note(note)
         # The free memory of a GPU may be needed by the caller's next training step.
         can_cache = has_spare_memory() and all(param.is_cpu for param in module.parameters())
-        result = probe_run.probe_model(
-            config,
-            run,
-            _wrap_as_checkpoint(module),
-            examples,
-            cache_bytes=probe_run.REFERENCE_CACHE_BYTES if can_cache else 0,
-        )
+        with reuse_large_allocations() if can_cache else contextlib.nullcontext():
+            result = probe_run.probe_model(
+                config,
+                run,
+                _wrap_as_checkpoint(module),
+                examples,
+                cache_bytes=probe_run.REFERENCE_CACHE_BYTES if can_cache else 0,
+            )
     return replace(result, notes=(*run.notes, *result.notes))
 
 

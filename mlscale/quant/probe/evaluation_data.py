@@ -83,7 +83,9 @@ def _select_unused(
         except UserError:  # e.g. an invalid record after the requested ones
             longer = examples
         added = longer.inputs[len(indices) :]
-        if added and not any(_are_equal(new, old) for new in added for old in examples.inputs):
+        if added and not any(
+            are_inputs_equal(new, old) for new in added for old in examples.inputs
+        ):
             return EvaluationData(longer, range(len(indices), len(longer.inputs)))
     first_half, _ = examples.split_in_half()
     second_half = indices[len(first_half.inputs) :]
@@ -93,10 +95,11 @@ def _select_unused(
 def have_same_inputs(first: CalibrationData, second: CalibrationData) -> bool:
     """Return whether two selections from one source consist of the same examples."""
     is_same_size = len(first.inputs) == len(second.inputs)
-    return is_same_size and all(map(_are_equal, first.inputs, second.inputs))
+    return is_same_size and all(map(are_inputs_equal, first.inputs, second.inputs))
 
 
-def _are_equal(first: ModelInputs, second: ModelInputs) -> bool:
+def are_inputs_equal(first: ModelInputs, second: ModelInputs) -> bool:
+    """Return whether two examples or batches from one source have the same values."""
     return all(name in second and torch.equal(first[name], second[name]) for name in first)
 
 

@@ -7,16 +7,21 @@ import dataclasses
 import functools
 import math
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from mlscale.core.config.fields import get_display_name
 from mlscale.core.report.numbers import format_percent
 from mlscale.core.runs.run import Run
 from mlscale.core.system.shell import format_shell_command
-from mlscale.quant.analysis.output_error import OutputComparison
-from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.output_error import (
+    OutputComparison,
+    UnknownOutputComparison,
+    make_output_comparison,
+)
+from mlscale.quant.analysis.prober import CalibrationStats, Candidate, Prober
 from mlscale.quant.analysis.rows import MeasuredModelRow, RecommendationTable, VerdictRow
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.evidence import is_default_data
@@ -24,12 +29,12 @@ from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.options import CalibrationOptions, CheckpointConfig, ModuleOptions
 from mlscale.quant.probe.advice import KEEP_FILE
 from mlscale.quant.probe.budget import Int8Layout
+from mlscale.quant.probe.comparison import KnownOutputs, SimulatedExport, compare_exports
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.evaluation_data import EvaluationData, have_same_inputs
 from mlscale.quant.probe.simulation import simulate_export, unfuse_layers
 from mlscale.quant.probe.verdict import judge_plain_int8
 from mlscale.quant.quantize.config import DEFAULT_NUM_EVAL_SEQUENCES
-from mlscale.quant.quantize.evaluation import ReferenceOutputs
 from mlscale.quant.quantize.layer_schemes import assign_schemes
 from mlscale.quant.quantize.module_plan import WeightOnlyParameter
 from mlscale.quant.schemes.declarations import (
@@ -94,6 +99,8 @@ class RecommendationEvaluator:
         layout: The layers that the export quantizes.
         probed: The end-to-end error of w8a8 on the calibration data.
         weight_bytes: Memory for the quantized layers of a Transformers model.
+        references: Provides the outputs of the unquantized model.
+        to_logits: Reads an output of an unknown kind as logits.
     """
 
     prober: Prober
@@ -101,6 +108,11 @@ class RecommendationEvaluator:
     layout: Int8Layout
     probed: OutputComparison
     weight_bytes: int
+    references: KnownOutputs
+    to_logits: Callable[[ForwardOutput], ForwardOutput] | None
+    _plain_results: list[tuple[CalibrationData, OutputComparison]] = dataclasses.field(
+        default_factory=list
+    )
 
     def evaluate(
         self, config: ProbeConfig, checkpoint: Checkpoint, kept: Sequence[str], data: EvaluationData
@@ -144,6 +156,9 @@ class RecommendationEvaluator:
                 self._compare_plain, known=self.probed if is_known else None
             )
             verdict = judge_plain_int8(config, checkpoint, self.prober, self.probed, compare)
+        if self.to_logits is not None:
+            as_logits = self.prober.read_as_logits(self.to_logits)
+            verdict = self._reconcile_readings(config, checkpoint, data, verdict, as_logits)
         weight_only = layout.module_plan.weight_only if layout.module_plan else ()
         is_transformers_export = layout.is_exportable and layout.module_plan is None
         return {
@@ -179,7 +194,7 @@ class RecommendationEvaluator:
             },
         }
 
-    def reconcile_readings(
+    def _reconcile_readings(
         self,
         config: ProbeConfig,
         checkpoint: Checkpoint,
@@ -192,9 +207,11 @@ class RecommendationEvaluator:
         Returns:
             The verdict on it as features, or "undecided" if that differs.
         """
-        evaluator = dataclasses.replace(self, prober=prober)
-        probed = evaluator._compare_plain(prober.examples)
-        compare = functools.partial(evaluator._compare_plain, known=probed)
+
+        def compare(examples: CalibrationData) -> OutputComparison:
+            return cast("UnknownOutputComparison", self._compare_plain(examples)).as_logits
+
+        probed = compare(prober.examples)
         if data.examples is prober.examples:
             error = probed.estimate_error(data.list_numbers()).value
         else:
@@ -254,6 +271,9 @@ class RecommendationEvaluator:
         """Measure the plain int8 export. `known` is its result on the calibration data, if any."""
         if examples is self.prober.examples and known is not None:
             return known
+        for measured, comparison in self._plain_results:
+            if have_same_inputs(examples, measured):
+                return comparison
         plain = Export(PRIMARY_SCHEME)
         return self._compare(examples, [plain], self.calibration)[plain]
 
@@ -263,17 +283,26 @@ class RecommendationEvaluator:
         """Measure each export once, in the batches that `quant quantize` forms."""
         prober = self.prober
         batches = prober.list_batches(examples)
-        references = ReferenceOutputs(prober, batches, shares_weight=True)
-        comparisons = {}
-        for export in dict.fromkeys(exports):
-            scheme = export.scheme
-            if self.layout.is_exportable:
-                with self._simulate(export, calibration):
-                    measured = prober.compare(batches, {scheme: None}, references)
-            else:  # the model may be the caller's, and its layers may not be replaceable
-                handler = prober.make_quantizing_handler(calibration, scheme, export.kept)
-                measured = prober.compare(batches, {scheme: handler}, references)
-            comparisons[export] = measured[scheme]
+        references = self.references.find_or_compute(batches)
+        comparisons = {export: make_output_comparison(prober.kind) for export in exports}
+        plain = Export(PRIMARY_SCHEME)
+        if self.to_logits is not None and plain in comparisons:
+            comparisons[plain] = UnknownOutputComparison(self.to_logits)
+        if self.layout.is_exportable:
+            simulated = [
+                SimulatedExport(x.scheme, functools.partial(self._simulate, x, calibration), result)
+                for x, result in comparisons.items()
+            ]
+            compare_exports(prober, batches, references, simulated)
+        else:  # the model may be the caller's, and its layers may not be replaceable
+            candidates = []
+            for export, result in comparisons.items():
+                handler = prober.make_quantizing_handler(calibration, export.scheme, export.kept)
+                outputs = prober.iter_outputs(batches, handler)
+                candidates.append(Candidate(export.scheme, outputs, result))
+            prober.compare_candidates(batches, candidates, references)
+        if plain in comparisons:
+            self._plain_results.append((examples, comparisons[plain]))
         return comparisons
 
     @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
+from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.output_error import OutputComparison
 from mlscale.quant.analysis.prober import CalibrationStats, Prober
 from mlscale.quant.analysis.progress import ProgressCounter
@@ -29,6 +31,7 @@ from mlscale.quant.planning.placement import Placement
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.probe.advice import write_quantization_advice
 from mlscale.quant.probe.budget import Int8Layout
+from mlscale.quant.probe.comparison import KnownOutputs
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.evaluation_data import EvaluationData, select_evaluation_data
 from mlscale.quant.probe.ranking import Ranking, rank_by_gradients, rank_by_sqnr
@@ -168,7 +171,7 @@ def probe_model(
         WorkFailed: The unquantized model produces non-finite values.
     """
     steps = ProgressCounter(run)
-    prober, as_logits = _make_probers(config, run, checkpoint, examples, steps, placement)
+    prober, to_logits = _make_prober(config, run, checkpoint, examples, steps, placement)
     if placement is not None:
         placement.reserve_logits(is_compact=prober.has_compact_outputs)
     _check_layers_called(prober)
@@ -186,13 +189,15 @@ def probe_model(
         outputs, comparisons = prober.measure(
             calibration, schemes=(*schemes, BITSANDBYTES.name), end_to_end=end_to_end_schemes
         )
+    references = KnownOutputs(prober, calibration.cache.outputs if calibration.cache else ())
     calibration = replace(calibration, cache=None)  # the backward pass reuses its memory
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
     probed = comparisons[PRIMARY_SCHEME]
     with steps.track_blocks(prober.model, prober.wiring.blocks):
+        gradient_bytes = max(0, caches.gradients - references.num_bytes)
         ranking, selector, held_out = _rank_and_split(
-            config, checkpoint, prober, calibration, probed, run, caches.gradients
+            config, checkpoint, prober, calibration, probed, run, gradient_bytes
         )
         # An SQNR that selects the layers must leave out a second half that measures them.
         if selector is not prober and (ranking is None or config.min_sqnr_db is not None):
@@ -223,13 +228,11 @@ def probe_model(
     )
     if layout.is_exportable:  # the layers of the export take the memory of the simulated ones
         calibration.weights.release()
-    evaluator = RecommendationEvaluator(prober, calibration, layout, probed, caches.weights)
+    evaluator = RecommendationEvaluator(
+        prober, calibration, layout, probed, caches.weights, references, to_logits
+    )
     with steps.track_blocks(prober.model, prober.wiring.blocks):
         recommendation = evaluator.evaluate(config, checkpoint, kept, held_out)
-        if as_logits is not None:
-            recommendation["verdict"] = evaluator.reconcile_readings(
-                config, checkpoint, held_out, recommendation["verdict"], as_logits
-            )
 
     # Record the input activations of the lowest-SQNR layers.
     worst = select_heatmap_rows(rows, prober.wiring.groups(), PRIMARY_SCHEME, examples.num_examples)
@@ -307,15 +310,15 @@ def _split_examples(
     return prober.with_examples(first_half), data._replace(is_held_out=True)
 
 
-def _make_probers(
+def _make_prober(
     config: ProbeConfig,
     run: Run,
     checkpoint: Checkpoint,
     examples: CalibrationData,
     steps: ProgressCounter,
     placement: Placement | None,
-) -> tuple[Prober, Prober | None]:
-    """Return the prober, and one that reads an output of an unknown kind as logits."""
+) -> tuple[Prober, Callable[[ForwardOutput], ForwardOutput] | None]:
+    """Return the prober, and the function that reads an output of an unknown kind as logits."""
     model = checkpoint.model
     assert model is not None  # noqa: S101 - checked by the caller
     module = None
@@ -330,9 +333,7 @@ def _make_probers(
         dtype=config.dtype,
         memory=placement.memory if placement else None,
     )
-    if module is None or module.bind_as_logits is None:
-        return prober, None
-    return prober, prober.read_as_logits(module.bind_as_logits(model))
+    return prober, module.to_logits if module else None
 
 
 def _is_exportable(config: ProbeConfig, checkpoint: Checkpoint) -> bool:
@@ -379,7 +380,7 @@ def _plan_caches(prober: Prober, placement: Placement | None, cache_bytes: int) 
     # Each weight has plain codes and those of SmoothQuant for each half of the examples.
     num_codes = 3 * sum(linear.weight.numel() for linear in prober.coverage.linears)
     weight_bytes = placement.reserve_cache(num_codes)
-    # The outputs are freed before the backward pass.
+    # The sampled rows are freed before the backward pass.
     shared_bytes = placement.reserve_cache(GRADIENT_BATCH_BYTES)
     return _CacheSizes(shared_bytes, weight_bytes, shared_bytes)
 

@@ -91,24 +91,25 @@ def compute_weight_metrics(
 ) -> dict[str, Metric]:
     """Return the lowest int8 SQNR among a model's weights, ignoring tensors it does not use.
 
-    A streamed weight that `rows`, the `weights` table of `state`, covers is not read again.
+    A weight that `rows`, the `weights` table of `state`, covers is not read again.
     """
+    # The list keeps any copies alive, so that no other weight can get their address.
+    matrices = [w_OI for _, w_OI in _iter_weight_matrices(state)]
     known = {
-        _identify_streamed(w_OI): row["weight_sqnr_db"]
-        for (_, w_OI), row in zip(_iter_weight_matrices(state), rows, strict=True)
-        if isinstance(w_OI, LazyTensor)
+        _identify(w_OI): row["weight_sqnr_db"] for w_OI, row in zip(matrices, rows, strict=True)
     }
     ratios = []
     for linear in coverage.linears:
-        sqnr = known.get(_identify_streamed(linear.weight))
+        sqnr = known.get(_identify(linear.weight))
         sqnr = sqnr or _compute_weight_sqnr(linear.weight, [PRIMARY_WEIGHT_SCHEME])
         ratios.append(sqnr[PRIMARY_WEIGHT_SCHEME])
     return {"worst_weight_sqnr": Metric(none_if_lossless(min(ratios)), "dB", len(ratios))}
 
 
-def _identify_streamed(w_OI: Tensor) -> Hashable:
+def _identify(w_OI: Tensor) -> Hashable:
+    """Return a key that only weights with the same values share."""
     if not isinstance(w_OI, LazyTensor):
-        return None
+        return w_OI.device, w_OI.data_ptr(), w_OI.dtype, w_OI.shape, w_OI.stride()
     return to_lazy(w_OI.float()).identify_values()
 
 

@@ -50,7 +50,7 @@ class ReferenceOutputs(Sequence[ForwardOutput]):
         self, prober: Prober, batches: Sequence[CalibrationBatch], *, shares_weight: bool = False
     ) -> None:
         store = ActivationStore(prober.memory)
-        copy_head = functools.cache(_copy_without_weight if shares_weight else _copy_off_device)
+        copy_head = functools.cache(copy_without_weight if shares_weight else _copy_off_device)
         self._outputs: list[ForwardOutput] = []
         with prober.memory.cache_weights(batches):
             for output in prober.iter_outputs(batches):
@@ -76,7 +76,8 @@ def _map_tensors(output: ForwardOutput, function: Callable[[Any], Any]) -> Forwa
     return replace(output, values=function(output.values), boxes_BQ4=function(output.boxes_BQ4))
 
 
-def _copy_without_weight(head: nn.Linear) -> nn.Linear:
+def copy_without_weight(head: nn.Linear) -> nn.Linear:
+    """Return a layer that shares the current values of a weight, even if its `data` is replaced."""
     weight = nn.Parameter(head.weight.detach(), requires_grad=False)
     return copy.deepcopy(head, {id(head.weight): weight})
 

@@ -12,8 +12,13 @@ import torch
 from torch import nn
 
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.quantize.replacement import can_replace_together, find_irreplaceable_layers
+from mlscale.quant.quantize.replacement import (
+    are_all_replaceable,
+    can_replace_together,
+    find_irreplaceable_layers,
+)
 from mlscale.quant.quantize.transforms import ReferenceOutput
+from mlscale.quant.runtime.convert import is_layer_replaceable
 from mlscale.quant.runtime.module_files import Int8Tensor
 from mlscale.quant.schemes.quantizers import quantize_rows
 from mlscale.quant.structure.linears import LinearRef
@@ -88,15 +93,19 @@ class ModulePlan:
     def __init__(self, prober: Prober) -> None:
         self._model = prober.model
         reference = ReferenceOutput(prober)
-        skipped = find_irreplaceable_layers(prober, reference)
-        # A layer that is the whole model has no parent in which it could be replaced.
-        irreplaceable = {"", *(layer.name for layer in skipped)}
         linears = prober.coverage.linears
-        self.replaceable = [linear for linear in linears if linear.name not in irreplaceable]
-        # Layers that are replaceable one by one may not be so together: a forward pass that calls
-        # `next(self.parameters())` needs one layer with parameters.
-        while self.replaceable and not can_replace_together(prober, reference, self.replaceable):
-            irreplaceable.add(self.replaceable.pop().name)
+        # A layer that is the whole model has no parent in which it could be replaced.
+        self.replaceable = [x for x in linears if x.name and is_layer_replaceable(x)]
+        if not are_all_replaceable(prober, reference, self.replaceable):
+            skipped = {layer.name for layer in find_irreplaceable_layers(prober, reference)}
+            self.replaceable = [x for x in self.replaceable if x.name not in skipped]
+            # Layers that are replaceable one by one may not be so together: a forward pass that
+            # calls `next(self.parameters())` needs one layer with parameters.
+            while self.replaceable and not can_replace_together(
+                prober, reference, self.replaceable
+            ):
+                self.replaceable.pop()
+        irreplaceable = {x.name for x in linears} - {x.name for x in self.replaceable}
         self.weight_only = _list_weight_only_parameters(prober, irreplaceable)
 
     @property

@@ -65,7 +65,7 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
     }
 
     candidates = [linear for linear in linears if linear.name not in reasons]
-    if not _are_all_replaceable(prober, reference, candidates):
+    if not are_all_replaceable(prober, reference, candidates):
         reasons |= _explain_failed_replacement(prober, reference, candidates)
     return [
         SkippedLayer(linear.name, "replacement", reasons[linear.name])
@@ -74,7 +74,7 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
     ]
 
 
-def _are_all_replaceable(
+def are_all_replaceable(
     prober: Prober, reference: ReferenceOutput, linears: Sequence[LinearRef]
 ) -> bool:
     """Return whether the model calls all stand-ins and keeps its output, in one forward pass."""

@@ -64,7 +64,7 @@ def absmax(x: Tensor, dim: int, *, keepdim: bool = False) -> Tensor:
         return x.abs().amax(dim, keepdim)
     if x.dim() == 2 and x.is_cpu and x.numel() > MIN_BLOCKED_NUMEL:
         x_RC = x.movedim(dim, 0)
-        if x_RC.is_contiguous() and not len(x_RC) % COLUMN_BLOCK_ROWS:
+        if x_RC.shape[1] > 1 and x_RC.is_contiguous() and not len(x_RC) % COLUMN_BLOCK_ROWS:
             blocks = x_RC.view(-1, COLUMN_BLOCK_ROWS, x_RC.shape[1])
             return absmax(blocks, dim=1).movedim(0, dim).amax(dim, keepdim)
     # Two vectorized reductions: torch.aminmax is 20 times slower, and abs() allocates a tensor.

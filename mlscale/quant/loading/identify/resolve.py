@@ -23,6 +23,7 @@ from mlscale.quant.loading.configs import (
     find_config,
     find_embedded_config,
     parse_architecture_hints,
+    read_adjacent_settings,
     read_config,
 )
 from mlscale.quant.loading.contents import CheckpointContents, build_checkpoint
@@ -166,6 +167,10 @@ class _Resolver:
 
     def match_base_model(self, stated: ModelConfigInfo) -> Checkpoint | None:
         """Build the model as the best-matching catalog entry; return None if none matches."""
+        path = self._contents.path
+        if path.is_dir() and "pretrained_cfg" in read_adjacent_settings(path):
+            # A timm repository names its model, and building the candidates would take seconds.
+            return None
         candidates = [
             base
             for base in find_base_models_by_shapes(self._contents.tensors.weights)

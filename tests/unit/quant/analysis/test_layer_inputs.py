@@ -63,6 +63,8 @@ def test_conv_patches_match_unfolded_input(geometry: tuple[Any, ...]) -> None:
     torch.testing.assert_close(torch.cat(tiles), x_RI)
     torch.testing.assert_close(patches.select_rows(index), x_RI[index])
     torch.testing.assert_close(patches.maxima, x_RI.abs().amax(dim=0))
+    for start, stop in ((0, 1), (1, len(x_RI) - 2), (5, 12), (len(x_RI) // 2 - 3, len(x_RI) + 4)):
+        assert torch.equal(patches.compute_maxima(start, stop), x_RI[start:stop].abs().amax(dim=0))
     torch.testing.assert_close(patches.compute_row_norms(), x_RI.norm(dim=1))
     torch.testing.assert_close(patches.map_rows(lambda tile: tile @ w_OI.T), x_RI @ w_OI.T)
     torch.testing.assert_close(patches.convolve(x, w_OI), x_RI @ w_OI.T)
