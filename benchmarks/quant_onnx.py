@@ -1,13 +1,15 @@
-"""Compare `quant quantize --format onnx` with ONNX Runtime's own quantizer.
+"""Compare `quant quantize --format onnx` with ONNX Runtime's `quantize_dynamic`, on Transformers.
 
     python benchmarks/quant_onnx.py accuracy DIR --data DATA
     python benchmarks/quant_onnx.py timing DIR
     python benchmarks/quant_onnx.py table DIR
 
-`accuracy` writes each model's files and errors to DIR, and skips the models that are done. All
-variants start from the float32 graph and the calibration batches of the command. `timing` needs
-only those files: it runs the variants in turn on one thread, and replaces the earlier timings.
-The ResNets need the `vision` extra.
+`accuracy` writes each model's files, timed batches and errors to DIR. All variants start from the
+same float32 graph. `timing` needs only those files, and runs the variants in turn on one thread.
+Both skip the models that are done: delete a model's `timing.json` to time it again.
+
+Each batch is padded to its longest text. The timed texts are the first of SST-2's test split, in
+the order of the file or sorted by length, and paragraphs or question-paragraph pairs of XQuAD.
 
 DATA has these files, from the GitHub repositories in parentheses:
 
@@ -41,7 +43,9 @@ import onnx
 import onnx_ir as ir
 import torch
 from helpers.tiny_mode import IS_TINY, parse_arguments
+from huggingface_hub import snapshot_download
 from PIL import Image
+from transformers import AutoTokenizer
 
 from mlscale.cli.main import run_command
 from mlscale.quant.quantize.onnx import convert
@@ -55,38 +59,70 @@ if TYPE_CHECKING:
     Feeds = Mapping[str, Tensor]
 
 
+class Workload(NamedTuple):
+    """The examples that one round of a variant takes."""
+
+    kind: str
+    batch_size: int
+    count: int
+
+
 class Model(NamedTuple):
-    """A checkpoint, its kind of data, and the output that is compared."""
+    """A checkpoint, its data for errors and for timings, and the output that is compared.
+
+    ONNX Runtime's optimizer finds no attention in a graph from `torch.export`. `older_export` is a
+    repository with `OLDER_EXPORT_FILE`, in which it does. That file is quantized if both are equal.
+    """
 
     ckpt: str
     data: str
+    workloads: Sequence[Workload]
     output: str = "logits"
-    is_static: bool = False
+    older_export: str | None = None
 
 
+OLDER_EXPORT_FILE = "onnx/model.onnx"
+XENOVA = "Xenova/all-MiniLM-L6-v2"
+SENTENCES = [Workload("sentences", 32, 128), Workload("sentences", 1, 32)]
+TEXTS = [*SENTENCES, Workload("sorted sentences", 32, 128), Workload("paragraphs", 16, 16)]
 MODELS = {
-    "MiniLM": Model("sentence-transformers/all-MiniLM-L6-v2", "sentences", "last_hidden_state"),
-    "MiniLM reranker": Model("cross-encoder/ms-marco-MiniLM-L6-v2", "pairs"),
-    "ResNet-18": Model("timm/resnet18.a1_in1k", "images", "output", is_static=True),
-    "ResNet-50": Model("timm/resnet50.a1_in1k", "images", "output", is_static=True),
     "DistilBERT SST-2": Model(
-        "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "reviews"
+        "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "reviews", TEXTS
     ),
-    "BERT NER": Model("dslim/bert-base-NER", "sentences"),
-    "ViT-base": Model("google/vit-base-patch16-224", "images"),
+    "MiniLM": Model(
+        "sentence-transformers/all-MiniLM-L6-v2", "sentences", TEXTS, "last_hidden_state", XENOVA
+    ),
+    "MiniLM from model.onnx": Model(XENOVA, "sentences", SENTENCES, "last_hidden_state", XENOVA),
+    "MiniLM reranker": Model(
+        "cross-encoder/ms-marco-MiniLM-L6-v2",
+        "pairs",
+        [Workload("pairs", 16, 32), Workload("pairs", 1, 8)],
+    ),
+    "BERT NER": Model(
+        "dslim/bert-base-NER",
+        "sentences",
+        [Workload("sentences", 32, 64), Workload("sentences", 1, 16)],
+    ),
+    "ViT-base": Model(
+        "google/vit-base-patch16-224",
+        "images",
+        [Workload("images", 8, 8), Workload("images", 1, 2)],
+    ),
 }
 if IS_TINY:
     MODELS = {
-        "BERT": Model("bert", "sentences"),
-        "ResNet": Model("resnet", "images", is_static=True),
+        "BERT": Model("bert", "sentences", TEXTS),
+        "ViT": Model("vit", "images", MODELS["ViT-base"].workloads),
     }
 NUM_EXAMPLES = 16 if IS_TINY else 208
 BATCH_SIZES = (1, 16)
-TIMED_TOKENS = 128
-CALLS_PER_ROUND = {1: 5, 16: 1}
+MAX_EVALUATED_TOKENS = 128
+MAX_TIMED_TOKENS = 256
 PEER = "per-channel"
-UNFUSED_PEER = "per-channel, with Sum"
-"""The peer with mlscale's rewrite of the additions before layer norms, to show what that saves."""
+FUSED_PEER = "fused attention"
+"""The same peer, after `onnxruntime.transformers.optimizer`."""
+PLAIN = "all tokens"
+"""mlscale's graph before the passes that skip tokens."""
 MAX_PAIR_SUM = 2**15 - 1
 
 
@@ -132,68 +168,86 @@ def list_pairs(paragraphs: Sequence[Any]) -> list[tuple[str, ...]]:
     ]
 
 
-def preprocess(examples: Sequence[Any], export: Path, batch_size: int) -> list[Feeds]:
-    """Make batches with the export's own `usage.py`. Texts are padded."""
-    usage = runpy.run_path(str(export / "usage.py"))
-    parts = [examples[start : start + batch_size] for start in range(0, len(examples), batch_size)]
-    if "preprocess" in usage:
-        settings = json.loads((export / "preprocessing.json").read_bytes())
-        arrays = ([usage["preprocess"](Image.open(x), settings) for x in part] for part in parts)
-        pixels = (torch.from_numpy(np.stack(batch)) for batch in arrays)
-        return [{"pixel_values": batch, "x": batch} for batch in pixels]
-    model = usage["Model"](export)
-    model.tokenizer.enable_truncation(TIMED_TOKENS)
-    keys = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
-    return [
-        {name: torch.tensor([getattr(x, key) for x in encodings]) for name, key in keys.items()}
-        for encodings in map(model.encode, parts)
-    ]
+def list_timed_examples(workload: Workload, data: Path, held_out: Sequence[Any]) -> Sequence[Any]:
+    """Return the texts, pairs or photographs of a workload, which may still have to be sorted."""
+    if workload.kind in ("images", "pairs"):
+        return held_out[: workload.count]
+    if workload.kind == "paragraphs":
+        articles = json.loads((data / "xquad.en.json").read_bytes())["data"][16:]
+        return [x["context"] for article in articles for x in article["paragraphs"]][
+            : workload.count
+        ]
+    lines = (data / "sst2-test.tsv").read_text(encoding="utf-8").splitlines()
+    return [line.split("\t")[0] for line in lines[: workload.count]]
 
 
-def quantize_with_mlscale(ckpt: str, options: Sequence[str], directory: Path) -> Sequence[Feeds]:
-    """Run the command, save its float32 graph, and return its calibration batches."""
+class Preprocessor:
+    """Makes padded batches with a checkpoint's tokenizer, or images with an export's `usage.py`."""
+
+    def __init__(self, ckpt: str, export: Path, *, takes_images: bool) -> None:
+        self.export = export
+        self.tokenizer = None if takes_images else AutoTokenizer.from_pretrained(ckpt)
+
+    def make_batches(self, examples: Sequence[Any], size: int, max_length: int) -> list[Feeds]:
+        """Split the examples in their order."""
+        parts = [list(examples[start : start + size]) for start in range(0, len(examples), size)]
+        if self.tokenizer is None:
+            preprocess = runpy.run_path(str(self.export / "usage.py"))["preprocess"]
+            settings = json.loads((self.export / "preprocessing.json").read_bytes())
+            arrays = ([preprocess(Image.open(x), settings) for x in part] for part in parts)
+            return [{"pixel_values": torch.from_numpy(np.stack(batch))} for batch in arrays]
+        options = {"padding": True, "truncation": True, "max_length": max_length}
+        options |= {"return_token_type_ids": True, "return_tensors": "pt"}
+        return [dict(self.tokenizer(part, **options)) for part in parts]
+
+    def make_timed_batches(self, examples: Sequence[Any], workload: Workload) -> list[Feeds]:
+        """Return the batches of one round."""
+        if workload.kind.startswith("sorted"):
+            examples = sorted(examples, key=lambda text: len(self.tokenizer.tokenize(text)))
+        return self.make_batches(examples, workload.batch_size, MAX_TIMED_TOKENS)
+
+
+def quantize_with_mlscale(ckpt: str, options: Sequence[str], directory: Path) -> None:
+    """Run the command, and save its float32 graph, and its result with and without all tokens."""
     arguments = ["quant", "quantize", "--ckpt", ckpt, "--format", "onnx", *options]
     arguments += ["--num-eval-sequences", "0", "--out", str(directory / "run"), "--overwrite"]
     with (
-        mock.patch.object(convert, "quantize_graph", wraps=convert.quantize_graph) as spy,
+        mock.patch.object(convert, "quantize_graph", wraps=convert.quantize_graph) as quantize,
+        mock.patch.object(convert, "skip_unused_tokens", wraps=convert.skip_unused_tokens) as skip,
         contextlib.redirect_stdout(sys.stderr),
     ):
         if run_command(arguments):
             raise SystemExit(f"cannot quantize {ckpt}")
-    graph, batches = spy.call_args.args
-    ir.save(graph.model, directory / "float32.onnx")
+    if ckpt.endswith(".onnx"):
+        shutil.copyfile(ckpt, directory / "float32.onnx")
+    else:
+        ir.save(quantize.call_args.args[0].model, directory / "float32.onnx")
+    ir.save(skip.call_args.args[0], directory / f"{PLAIN}.onnx")
     shutil.copy(directory / "run" / "model" / "model.onnx", directory / "mlscale.onnx")
-    return batches
 
 
-def quantize_with_peer(model: Model, batches: Sequence[Feeds], directory: Path) -> None:
+def quantize_with_peer(directory: Path, older_export: Path | None) -> None:
     """Write the files of ONNX Runtime's quantizer, with its defaults and its best settings."""
-    from onnxruntime import quantization
+    from onnxruntime.quantization import quantize_dynamic
+    from onnxruntime.transformers.optimizer import optimize_model
 
-    class Reader(quantization.CalibrationDataReader):
-        def __init__(self) -> None:
-            self.batches = iter(batches)
-
-        def get_next(self) -> Any:
-            feeds = next(self.batches, None)
-            return feeds and {name: tensor.numpy() for name, tensor in feeds.items()}
-
-    best: dict[str, Any] = {"op_types_to_quantize": ["MatMul", "Gather"]}  # ConvInteger is slow
-    if model.is_static:
-        best = {"activation_type": quantization.QuantType.QUInt8}
-    logging.disable(logging.WARNING)
-    for name, options in (("defaults", {}), (PEER, {"per_channel": True, **best})):
-        graph = onnx.load(directory / "float32.onnx")
+    def quantize(graph: onnx.ModelProto, name: str, **options: Any) -> None:
         del graph.graph.value_info[:]
-        if model.is_static:
-            quantization.quantize_static(graph, directory / f"{name}.onnx", Reader(), **options)
-        else:
-            quantization.quantize_dynamic(graph, directory / f"{name}.onnx", **options)
+        options["extra_options"] = {"DefaultTensorType": onnx.TensorProto.FLOAT}
+        quantize_dynamic(graph, directory / f"{name}.onnx", **options)
+
+    source = directory / "float32.onnx"
+    # ConvInteger is slow.
+    best = {"per_channel": True, "op_types_to_quantize": ["MatMul", "Gather", "Attention"]}
+    logging.disable(logging.WARNING)
+    quantize(onnx.load(source), "defaults")
+    quantize(onnx.load(source), PEER, **best)
+    if older_export:
+        fused = optimize_model(str(older_export), opt_level=0)
+        if not fused.get_fused_operator_statistics()["Attention"]:
+            raise SystemExit(f"ONNX Runtime finds no attention in {older_export}")
+        quantize(fused.model, FUSED_PEER, **best)
     logging.disable(logging.NOTSET)
-    if not model.is_static:
-        unfused = ir.load(directory / f"{PEER}.onnx")
-        convert.prevent_layer_norm_fusion(unfused.graph)
-        ir.save(unfused, directory / f"{UNFUSED_PEER}.onnx")
 
 
 def compute_outputs(path: Path, batches: Sequence[Feeds], name: str) -> torch.Tensor:
@@ -206,14 +260,6 @@ def compute_outputs(path: Path, batches: Sequence[Feeds], name: str) -> torch.Te
     return torch.cat(rows).double()
 
 
-def measure_error(actual: torch.Tensor, expected: torch.Tensor, model: Model) -> float:
-    """Return the mean KL divergence of a ResNet, or else the relative error of the output."""
-    if not model.is_static:
-        return float((actual - expected).norm() / expected.norm())
-    log_p, log_q = expected.log_softmax(1), actual.log_softmax(1)
-    return float((log_p.exp() * (log_p - log_q)).sum(1).mean())
-
-
 def find_largest_pair_sum(path: Path) -> int:
     """Return the bound on a sum of two products, over the weights of all integer kernels."""
     graph = ir.load(path).graph
@@ -224,52 +270,62 @@ def find_largest_pair_sum(path: Path) -> int:
 
 
 def measure_accuracy(model: Model, data: Path, directory: Path) -> dict[str, Any]:
-    """Quantize a model in every way, and return the errors and sizes."""
+    """Quantize a model in every way, save the timed batches, and return the errors and sizes."""
     options, examples = load_examples(model.data, data, directory)
+    source = ckpt = str(data / model.ckpt) if IS_TINY else model.ckpt
+    older_export = None
+    if model.older_export:
+        files = snapshot_download(model.older_export, allow_patterns=[OLDER_EXPORT_FILE, "*.json"])
+        older_export = Path(files, OLDER_EXPORT_FILE)
+        if model.older_export == model.ckpt:
+            source, ckpt = files, str(older_export)
     start = time.process_time()
-    ckpt = str(data / model.ckpt) if IS_TINY else model.ckpt
-    calibration = quantize_with_mlscale(ckpt, options, directory)
+    quantize_with_mlscale(ckpt, options, directory)
     result: dict[str, Any] = {"cpu_s": time.process_time() - start, "examples": len(examples)}
-    quantize_with_peer(model, calibration, directory)
-    batches = {size: preprocess(examples, directory / "run/model", size) for size in BATCH_SIZES}
-    torch.save(batches[16][0], directory / "batch.pt")
-    expected = compute_outputs(directory / "float32.onnx", batches[1], model.output)
-    for name in ("defaults", PEER, "mlscale"):
+    quantize_with_peer(directory, older_export)
+    inputs = Preprocessor(source, directory / "run/model", takes_images=model.data == "images")
+    timed = [
+        inputs.make_timed_batches(list_timed_examples(workload, data, examples), workload)
+        for workload in model.workloads
+    ]
+    torch.save(timed, directory / "batches.pt")
+    batches = [inputs.make_batches(examples, size, MAX_EVALUATED_TOKENS) for size in BATCH_SIZES]
+    expected = compute_outputs(directory / "float32.onnx", batches[0], model.output)
+    for name in ("defaults", PEER, PLAIN, "mlscale"):
         path = directory / f"{name}.onnx"
-        # Only dynamic scales for a whole tensor, and padding, can make the batch size matter.
-        is_invariant = model.data == "images" and (model.is_static or name == "mlscale")
         with contextlib.suppress(SessionError):  # the defaults can need a missing kernel
-            errors = [
-                measure_error(compute_outputs(path, batches[size], model.output), expected, model)
-                for size in BATCH_SIZES[: 1 if is_invariant else None]
-            ]
+            outputs = (compute_outputs(path, feeds, model.output) for feeds in batches)
             result[name] = {
-                "errors": errors * 2 if is_invariant else errors,
+                "errors": [float((x - expected).norm() / expected.norm()) for x in outputs],
                 "bytes": path.stat().st_size,
                 "pair_sum": find_largest_pair_sum(path),
             }
     return result
 
 
-def measure_times(directory: Path, names: Sequence[str], num_rounds: int) -> dict[str, Any]:
-    """Return each round's CPU milliseconds per call, by batch size and variant."""
-    sessions = {name: Session(directory / f"{name}.onnx") for name in names}
-    batch = torch.load(directory / "batch.pt")
-    if "input_ids" in batch:  # the first text, repeated to the timed length
-        positions = torch.arange(TIMED_TOKENS) % batch["attention_mask"][0].sum()
-        batch = {name: x[:1, positions].repeat(len(x), 1) for name, x in batch.items()}
-    times: dict[str, Any] = {}
-    for size in BATCH_SIZES:
-        feeds = {name: x[:size] for name, x in batch.items()}
+def measure_times(model: Model, directory: Path, num_rounds: int) -> list[dict[str, Any]]:
+    """Return each round's CPU milliseconds per batch, by workload and variant."""
+    paths = {x: directory / f"{x}.onnx" for x in ("float32", PLAIN, PEER, FUSED_PEER, "mlscale")}
+    sessions = {name: Session(path) for name, path in paths.items() if path.exists()}
+    rows = []
+    for workload, batches in zip(
+        model.workloads, torch.load(directory / "batches.pt"), strict=True
+    ):
+        # The two slowest variants would double the duration of the large batches.
+        names = [x for x in sessions if workload.batch_size == 1 or x not in ("float32", PLAIN)]
+        for name in names:  # the largest batch makes a session allocate its memory
+            sessions[name].run(max(batches, key=lambda feeds: next(iter(feeds.values())).numel()))
         rounds: dict[str, list[float]] = {name: [] for name in names}
-        for index in range(num_rounds + 1):
-            for name in names if index % 2 else reversed(names):
+        for index in range(num_rounds):
+            for name in reversed(names) if index % 2 else names:
                 start = time.process_time()
-                for _ in range(CALLS_PER_ROUND[size]):
+                for feeds in batches:
                     sessions[name].run(feeds)
-                rounds[name].append(1000 * (time.process_time() - start) / CALLS_PER_ROUND[size])
-        times[str(size)] = {name: values[1:] for name, values in rounds.items()}  # one warms up
-    return times
+                rounds[name].append(1000 * (time.process_time() - start) / len(batches))
+        masks = [feeds.get("attention_mask", torch.ones(1)).flatten() for feeds in batches]
+        real_fraction = float(torch.cat(masks).float().mean())
+        rows.append({**workload._asdict(), "real_fraction": real_fraction, "ms": rounds})
+    return rows
 
 
 def format_ratios(values: Sequence[float], others: Sequence[float]) -> str:
@@ -280,17 +336,20 @@ def format_ratios(values: Sequence[float], others: Sequence[float]) -> str:
 
 def print_accuracy(results: dict[str, Any]) -> None:
     """Print the errors at batch size 1 / 16, and the ratios of mlscale to the best peer."""
-    print("| Model | Defaults | Per-channel | mlscale | Error ratio | Size ratio | Export, CPU s |")
-    print("| --- |" + " ---: |" * 6)
+    print(
+        "| Model | Defaults | Per-channel | mlscale, all tokens | mlscale | Error ratio "
+        "| Size ratio | Export, CPU s |"
+    )
+    print("| --- |" + " ---: |" * 7)
     text_ratios = []
     for name, result in results.items():
         ours, peer = result["mlscale"], result[PEER]
         ratios = np.divide(ours["errors"], peer["errors"])
-        if MODELS[name].data != "images":
+        if MODELS[name].data != "images" and MODELS[name].ckpt != XENOVA:  # MiniLM counts once
             text_ratios.append(ratios)
         cells = [
             " / ".join(f"{x:#.2g}" for x in result[key]["errors"]) if key in result else "fails"
-            for key in ("defaults", PEER, "mlscale")
+            for key in ("defaults", PEER, PLAIN, "mlscale")
         ]
         cells += [" / ".join(f"{x:.2f}" for x in ratios), f"{ours['bytes'] / peer['bytes']:.2f}"]
         print(f"| {name} | {' | '.join(cells)} | {result['cpu_s']:.0f} |")
@@ -303,20 +362,22 @@ def print_accuracy(results: dict[str, Any]) -> None:
 
 
 def print_times(results: dict[str, Any]) -> None:
-    """Print the median milliseconds, and the ratios of mlscale to the peers."""
-    print("\n| Model | Batch | Float32 | Defaults | Per-channel | mlscale | Ratio | With `Sum` |")
-    print("| --- |" + " ---: |" * 7)
-    for name, result in results.items():
-        for size, times in result.items():
-            cells = [
-                f"{statistics.median(times[key]):,.1f}" if key in times else "fails"
-                for key in ("float32", "defaults", PEER, "mlscale")
-            ]
+    """Print the median milliseconds, and the ratios of mlscale's time to that of each variant."""
+    print(
+        "\n| Model | Examples | Batch | Real tokens | Per-channel, ms | mlscale, ms | Ratio "
+        "| To fused attention | To all tokens | To float32 |"
+    )
+    print("| --- | --- |" + " ---: |" * 8)
+    for name, rows in results.items():
+        for row in rows:
+            times = row["ms"]
+            cells = [name, row["kind"], str(row["batch_size"]), f"{row['real_fraction']:.0%}"]
+            cells += [f"{statistics.median(times[key]):,.1f}" for key in (PEER, "mlscale")]
             cells += [
                 format_ratios(times["mlscale"], times[key]) if key in times else ""
-                for key in (PEER, UNFUSED_PEER)
+                for key in (PEER, FUSED_PEER, PLAIN, "float32")
             ]
-            print(f"| {name} | {size} | {' | '.join(cells)} |")
+            print(f"| {' | '.join(cells)} |")
 
 
 def make_tiny_data() -> Path:
@@ -325,11 +386,13 @@ def make_tiny_data() -> Path:
     data = Path("tiny-data")
     shutil.rmtree(data, ignore_errors=True)
     cases["save_bert"](data / "bert", "BertForTokenClassification")
-    cases["save_image_model"](data / "resnet", "resnet")
+    cases["save_image_model"](data / "vit", "vit")
     cases["save_images"](data / "imagenet", 80)
     paragraphs = ([{"context": x} for x in cases["make_texts"](10, seed)] for seed in range(18))
     articles = [{"paragraphs": items} for items in paragraphs]
     (data / "xquad.en.json").write_text(json.dumps({"data": articles}), encoding="utf-8")
+    rows = "".join(f"{text}\t0\n" for text in cases["make_texts"](64))
+    (data / "sst2-test.tsv").write_text(rows, encoding="utf-8")
     return data
 
 
@@ -346,7 +409,7 @@ def main() -> None:
     parser.add_argument("directory", type=Path, help="Holds the models and the results.")
     parser.add_argument("--data", type=Path, help="The texts and photographs.")
     parser.add_argument("--models", type=lambda text: text.split(","), default=list(MODELS))
-    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--rounds", type=int, default=5)
     args = parse_arguments(parser, data=make_tiny_data, rounds=2)
     if args.phase in ("accuracy", "all") and args.data is None:
         parser.error("the accuracy phase needs --data")
@@ -357,11 +420,11 @@ def main() -> None:
             directory.mkdir(parents=True, exist_ok=True)
             result = measure_accuracy(MODELS[name], args.data, directory)
             (directory / "accuracy.json").write_text(json.dumps(result), encoding="utf-8")
-        result = read_results(args.directory, "accuracy.json").get(name)
-        if args.phase in ("timing", "all") and result:
-            names = ["float32", *(key for key in ("defaults", PEER, "mlscale") if key in result)]
-            names += [] if MODELS[name].is_static else [UNFUSED_PEER]
-            times = measure_times(directory, names, args.rounds)
+        is_pending = (directory / "accuracy.json").exists() and not (
+            directory / "timing.json"
+        ).exists()
+        if args.phase in ("timing", "all") and is_pending:
+            times = measure_times(MODELS[name], directory, args.rounds)
             (directory / "timing.json").write_text(json.dumps(times), encoding="utf-8")
     if not (results := read_results(args.directory, "accuracy.json")):
         parser.error(f"{args.directory} has no results; run the accuracy phase first")

@@ -294,8 +294,9 @@ CASES = [
     Case(
         "quant_onnx.py all models",
         [
-            "| BERT | # / # | # / # | # / # |",
-            "| ResNet | 16 | # | # | # | # | ~ |",
+            "| BERT | # / # | # / # | # / # | # / # |",
+            "| BERT | sorted sentences | 32 | # | # | # | ~ |",
+            "| ViT | images | 1 | # | # | # | ~ |",
             "mlscale: 32,640",
         ],
         modules=["onnxscript"],

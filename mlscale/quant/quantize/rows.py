@@ -95,12 +95,14 @@ class OnnxTable(TypedDict):
     """The "onnx" table. `inputs` has their shapes, with names for the dynamic axes.
 
     `float_layers` has the layers with float32 weights, by the reason. `float32_error` is the
-    largest relative error of the unquantized graph, on `checked_shapes` batches.
+    largest relative error of the unquantized graph, on `checked_shapes` batches. `token_passes`
+    has "applied" for `first_token` and for `skip_padding`, or the reason why that pass was not.
     """
 
     inputs: dict[str, list[int | str]]
     outputs: list[str]
     float_layers: dict[str, list[str]]
+    token_passes: dict[str, str]
     float32_error: float
     checked_shapes: int
     onnxruntime: str

@@ -6,5 +6,6 @@
 - `graph.py` finds its layers, and `convert.py` quantizes them.
 - `choice.py` chooses their schemes, from `cost.py` and `accuracy.py`.
 - `rewrite.py` rounds and writes them, with `linear.py`, `convolution.py` and `weight_only.py`.
+- `tokens/` makes the quantized graph skip padding, and other tokens that no output needs.
 - `session.py` runs graphs, and `usage.py` writes the files next to the model.
 """

@@ -14,6 +14,7 @@ from mlscale.quant.quantize.onnx.choice import choose_integer_layers
 from mlscale.quant.quantize.onnx.graph import FloatGraph, GraphLayer, get_constant, get_input
 from mlscale.quant.quantize.onnx.rewrite import GraphRewriter
 from mlscale.quant.quantize.onnx.session import SessionError, list_dequantized_weights
+from mlscale.quant.quantize.onnx.tokens.passes import TokenPasses, skip_unused_tokens
 from mlscale.quant.quantize.onnx.weight_only import is_embedding
 from mlscale.quant.quantize.rows import SchemeChoiceTable
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
@@ -42,6 +43,7 @@ class QuantizedGraph(NamedTuple):
         unfused: Layers with integer activations for which this ONNX Runtime has no integer kernel.
         num_weight_bytes: The size of all initializers.
         has_static_scales: Whether any convolution has integer activations.
+        token_passes: Whether the graph skips padding, and all but the first token, or why not.
     """
 
     content: bytes
@@ -52,6 +54,7 @@ class QuantizedGraph(NamedTuple):
     unfused: list[str]
     num_weight_bytes: int
     has_static_scales: bool
+    token_passes: TokenPasses
 
 
 def quantize_graph(
@@ -63,6 +66,7 @@ def quantize_graph(
     logits: Collection[str] = (),
     kept: Collection[str] = (),
     routers: Collection[str] = (),
+    num_read_positions: int | None = None,
     on_progress: Callable[[int, int, str], None] = lambda done, total, description: None,
 ) -> QuantizedGraph:
     """Quantize a copy of a graph.
@@ -76,6 +80,7 @@ def quantize_graph(
         logits: The outputs whose last axis has the logits of mutually exclusive classes.
         kept: The layers that the user keeps in floating point.
         routers: The MoE routers, which stay in floating point too.
+        num_read_positions: See `skip_unused_tokens`.
         on_progress: Receives the numbers of finished and of all layers, and the current step.
 
     Raises:
@@ -126,6 +131,8 @@ def quantize_graph(
 
     model, layer_names = rewriter.write(integer, weight_only)
     prevent_layer_norm_fusion(model.graph)
+    report("verifying the graph")
+    model, token_passes = skip_unused_tokens(model, batches, num_read_positions)
     content, num_bytes, dequantized = _serialize(model)
     return QuantizedGraph(
         content=content,
@@ -139,6 +146,7 @@ def quantize_graph(
         unfused=[name for codes, name in layer_names.items() if codes in dequantized],
         num_weight_bytes=num_bytes,
         has_static_scales=any(layer.op_type == "Conv" for layer in integer),
+        token_passes=token_passes,
     )
 
 

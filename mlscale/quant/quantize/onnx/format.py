@@ -41,7 +41,7 @@ from mlscale.quant.quantize.formats.base import (
     QuantizationJob,
     QuantizationSummary,
 )
-from mlscale.quant.quantize.onnx.heads import MeanPooling, SentenceHead
+from mlscale.quant.quantize.onnx.heads import MeanPooling, SentenceHead, count_read_positions
 from mlscale.quant.quantize.onnx.support import ONNX_FILE, check_model, resolve_kept_names
 from mlscale.quant.quantize.resources import DiskSpace
 from mlscale.quant.quantize.rows import VerificationTable
@@ -163,8 +163,11 @@ class OnnxFormat(ExportFormat):
             logits=self._list_logits(job.prober.kind),
             kept=self._kept,
             routers=job.prober.coverage.routers,
+            num_read_positions=count_read_positions(self.checkpoint.sentence_model),
             on_progress=self.run.reporter.progress,
         )
+        for note in quantized.token_passes.iter_notes():
+            self.run.note(note)
         if quantized.has_static_scales and is_default_data(self.config):
             self.run.note(
                 WarningNote(
@@ -190,6 +193,7 @@ class OnnxFormat(ExportFormat):
                 "inputs": self._session.input_shapes,
                 "outputs": self._session.output_names,
                 "float_layers": quantized.float_layers,
+                "token_passes": quantized.token_passes._asdict(),
                 "float32_error": self._traced.error,
                 "checked_shapes": len(self._traced.checked),
                 "onnxruntime": Session.version,

@@ -7,7 +7,7 @@ before the graph is optimized, while the parameters still have their names.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -97,6 +97,7 @@ class GraphEditor:
         self._names = set(ir.convenience.create_value_mapping(self.graph))
         self._names.update(str(node.name) for node in self.graph.all_nodes())
         self._counter = itertools.count()
+        self._shared: dict[tuple[object, ...], ir.Value] = {}
 
     def constant(self, values: Any, name: str = "constant") -> ir.Value:
         """Add an initializer from an array, a tensor or a NumPy scalar."""
@@ -106,6 +107,13 @@ class GraphEditor:
         self.graph.register_initializer(value)
         return value
 
+    def shared_constant(self, values: NDArray[Any] | np.generic) -> ir.Value:
+        """Return the same initializer for all equal small arrays."""
+        key = (values.dtype, values.shape, values.tobytes())
+        if key not in self._shared:
+            self._shared[key] = self.constant(values)
+        return self._shared[key]
+
     def op(self, op_type: str, *inputs: ir.Value, **attributes: Any) -> ir.Value:
         """Add a node, and return its output."""
         name = self._make_name(op_type)
@@ -113,6 +121,18 @@ class GraphEditor:
         node.outputs[0].name = name
         self.graph.append(node)
         return node.outputs[0]
+
+    def copy(self, node: ir.Node, inputs: Sequence[ir.Value | None]) -> Sequence[ir.Value]:
+        """Add a node like another one but with other inputs, and return its outputs."""
+        name = self._make_name(str(node.name or node.op_type))
+        attributes = list(node.attributes.values())
+        copy = ir.Node(
+            node.domain, node.op_type, inputs, attributes, num_outputs=len(node.outputs), name=name
+        )
+        for output in copy.outputs:
+            output.name = self._make_name(node.op_type)
+        self.graph.append(copy)
+        return copy.outputs
 
     def replace(self, old: ir.Value, new: ir.Value) -> None:
         """Make all users of a value read another one, which takes its name, type and shape."""

@@ -100,6 +100,14 @@ class SentenceHead(nn.Module):
         return [x_ND[mask_N] for x_ND, mask_N in zip(values, mask_BN, strict=True)]
 
 
+def count_read_positions(model: SentenceModel | None) -> int | None:
+    """Return how many of a row's first positions the library reads even if they are masked."""
+    if model is None:
+        return None
+    expansions = filter(None, map(model.get_query_expansion, model.modes))
+    return max((int(x["length"]) for x in expansions if not x["attend"]), default=0)
+
+
 class _FinishedBackbone(nn.Module):
     """Returns the backbone's result, so that the graph computes it once for all modes."""
 

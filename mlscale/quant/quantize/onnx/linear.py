@@ -251,7 +251,8 @@ def _quantize_tokens(
     )
     below = op("Mul", op("ReduceMin", x, last_axis), constant(np.float32(-1 / zero)))
     scales = op("Max", above, below, constant(np.float32(MIN_SCALE)))
-    zero_point = constant(np.uint8(zero))
+    # ONNX Runtime expands a shared zero point once for all layers whose tokens share a `Shape`.
+    zero_point = editor.shared_constant(np.uint8(zero))
     zero_points = op("Expand", zero_point, op("Shape", scales))
     codes = op("QuantizeLinear", x, scales, zero_points, **blocks)
     return op("DequantizeLinear", codes, constant(np.float32(1)), zero_point), scales
