@@ -125,6 +125,7 @@ def test_embedding_model_is_served_with_its_pooling(tmp_path, run_usage, capsys)
     assert {"latency_ms", "latency_ms_before", "latency_ms_onnx_float32"} <= metrics.keys()
     table = result["tables"]["onnx"]
     assert table["float_layers"] == {"kept": [kept]}
+    assert table["token_passes"]["skip_padding"] == "applied"
     assert table["inputs"]["input_ids"] == ["batch", "sequence"]
     assert result["tables"]["float_compute"] == []
     assert f"in float32 (kept): {kept}" in " ".join(capsys.readouterr().out.split())

@@ -140,6 +140,8 @@ def check_export(export_format, model_class, ckpt, texts, tolerance, **options):
         assert table["before"] == pytest.approx(np.corrcoef(join(expected), labels)[0, 1], abs=1e-4)
     elif labels:
         assert table["before"] == pytest.approx(np.mean(np.argmax(expected, axis=1) == labels))
+    if export_format == "onnx":
+        assert result.tables["onnx"]["token_passes"]["skip_padding"] == "applied"
     if export_format == "onnx" and labels is None:  # the held-out error is that of the embeddings
         reported = 10 ** (-result.tables["model"]["hidden_sqnr_db"] / 20)
         assert compute_error(actual, expected) < 3 * reported

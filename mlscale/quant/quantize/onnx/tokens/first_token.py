@@ -1,7 +1,7 @@
 """Compute only the first token where nothing reads the others.
 
 A classifier that takes `hidden_states[:, 0]` needs the other tokens only as the keys and values of
-its last attention. The operators after it treat each token alone, so the selection can precede them.
+its last attention. The operators after it treat each token alone, so the selection can go first.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def prune_to_first_token(model: ir.Model, measured: Sequence[Shapes]) -> bool:
     graph = model.graph
     is_changed = False
     for reader in find_first_token_readers(graph):
-        source = get_input(reader, 0)
-        if str(source.name) not in measured[0]:  # it was pruned for another reader
+        source = reader.inputs[0]
+        if source is None or str(source.name) not in measured[0]:  # pruned for another reader
             continue
         layout = TokenLayout(graph, measured, source, allows_flat=False)
         readers = [x for x in find_first_token_readers(graph) if x.inputs[0] in layout.forms]

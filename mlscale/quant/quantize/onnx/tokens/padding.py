@@ -4,7 +4,8 @@ They get the computed tokens of all rows as one sequence (1, T, *F). All other o
 those of attention, still get (B, N, *F), in which a skipped position repeats the token before it.
 That is harmless only if the model masks these positions, which `passes.py` verifies.
 
-For the mask [[1, 1, 0], [1, 0, 0]], `positions` is [[0, 1, 3]] and `sources` [[0, 1, 1], [2, 2, 2]].
+The mask [[1, 1, 0], [1, 0, 0]] gives the positions [[0, 1, 3]], and the sources
+[[0, 1, 1], [2, 2, 2]].
 
 Shape letters: B examples; N positions; T computed tokens; H heads; F any number of feature axes.
 """
@@ -137,7 +138,7 @@ class PaddingPlan:
         self._rewrite(editor, op("NonZero", is_computed), sources)
 
     def make_trial(self) -> None:
-        """Rewrite the graph in place so that it computes all tokens, and takes `sources` as an input.
+        """Rewrite the graph in place to compute all tokens, and to take the sources as an input.
 
         Its operators have the same shapes whichever positions are overwritten, and so they round
         in the same way. Any difference in an output then proves that padding has reached it.
@@ -224,13 +225,14 @@ class _PackingRewriter(RegionRewriter):
         return self._gather(value, form.features, self._positions)
 
     def restore(self, value: ir.Value) -> None:
-        """Make the users of a value read it from the packed tokens. `finish` drops unused copies."""
+        """Make the users of a value read it from the packed tokens."""
         editor = self.editor
         form = self.layout.forms[value]
         packed = self.get_selected(value)
         for user in value.consumers():
             permutation = _get_permutation(user)
-            if not form.is_flat and permutation in (SWAPPED_HEADS, TRANSPOSED_KEYS):
+            is_split = not form.is_flat and permutation in (SWAPPED_HEADS, TRANSPOSED_KEYS)
+            if is_split and user.graph is editor.graph:
                 num_heads, size = form.features
                 heads = self._gather(packed, [size], self._get_head_sources(num_heads))
                 if permutation == TRANSPOSED_KEYS:  # ONNX Runtime fuses this one into `MatMul`

@@ -183,7 +183,7 @@ class _Verifier:
     def _measure_error(
         self, feeds: Feeds, actual: Outputs, expected: Outputs, token_outputs: Collection[str]
     ) -> float:
-        """Return the largest relative error of an output, without the positions that nobody reads."""
+        """Return the largest relative error of an output, at the positions that are read."""
         # Without a library, the caller may pool by taking the first position.
         reads_first = self._num_read_positions != 0
         errors = [0.0]

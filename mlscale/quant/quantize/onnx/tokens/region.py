@@ -71,8 +71,9 @@ class RegionRewriter(ABC):
             copies = self.editor.copy(node, self._list_inputs(node))
             self._selected.update(zip(node.outputs, copies, strict=True))
         for value in outputs:
-            for user in filter(_is_shape, value.consumers()):
-                self.editor.replace(user.outputs[0], self._rebuild_shape(user, value))
+            for user in value.consumers():
+                if _is_shape(user) and user.graph is self.editor.graph:
+                    self.editor.replace(user.outputs[0], self._rebuild_shape(user, value))
 
     def _list_inputs(self, node: ir.Node) -> list[ir.Value | None]:
         operands = self.layout.operands[node]
