@@ -246,6 +246,7 @@ def quantize_with_peer(directory: Path, older_export: Path | None) -> None:
         fused = optimize_model(str(older_export), opt_level=0)
         if not fused.get_fused_operator_statistics()["Attention"]:
             raise SystemExit(f"ONNX Runtime finds no attention in {older_export}")
+        fused.model.opset_import.append(onnx.helper.make_opsetid("com.microsoft", 1))
         quantize(fused.model, FUSED_PEER, **best)
     logging.disable(logging.NOTSET)
 
