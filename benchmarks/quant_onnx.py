@@ -119,10 +119,13 @@ BATCH_SIZES = (1, 16)
 MAX_EVALUATED_TOKENS = 128
 MAX_TIMED_TOKENS = 256
 PEER = "per-channel"
+REDUCED_PEER = "reduce_range"
+"""The same peer with 7-bit weights, whose products do not saturate on processors without VNNI."""
 FUSED_PEER = "fused attention"
 """The same peer, after `onnxruntime.transformers.optimizer`."""
 PLAIN = "all tokens"
 """mlscale's graph before the passes that skip tokens."""
+EVALUATED = ("defaults", PEER, REDUCED_PEER, PLAIN, "mlscale")
 MAX_PAIR_SUM = 2**15 - 1
 
 
@@ -242,6 +245,7 @@ def quantize_with_peer(directory: Path, older_export: Path | None) -> None:
     logging.disable(logging.WARNING)
     quantize(onnx.load(source), "defaults")
     quantize(onnx.load(source), PEER, **best)
+    quantize(onnx.load(source), REDUCED_PEER, reduce_range=True, **best)
     if older_export:
         fused = optimize_model(str(older_export), opt_level=0)
         if not fused.get_fused_operator_statistics()["Attention"]:
@@ -292,7 +296,7 @@ def measure_accuracy(model: Model, data: Path, directory: Path) -> dict[str, Any
     torch.save(timed, directory / "batches.pt")
     batches = [inputs.make_batches(examples, size, MAX_EVALUATED_TOKENS) for size in BATCH_SIZES]
     expected = compute_outputs(directory / "float32.onnx", batches[0], model.output)
-    for name in ("defaults", PEER, PLAIN, "mlscale"):
+    for name in EVALUATED:
         path = directory / f"{name}.onnx"
         with contextlib.suppress(SessionError):  # the defaults can need a missing kernel
             outputs = (compute_outputs(path, feeds, model.output) for feeds in batches)
@@ -338,19 +342,19 @@ def format_ratios(values: Sequence[float], others: Sequence[float]) -> str:
 def print_accuracy(results: dict[str, Any]) -> None:
     """Print the errors at batch size 1 / 16, and the ratios of mlscale to the best peer."""
     print(
-        "| Model | Defaults | Per-channel | mlscale, all tokens | mlscale | Error ratio "
-        "| Size ratio | Export, CPU s |"
+        "| Model | Defaults | Per-channel | With `reduce_range` | mlscale, all tokens | mlscale "
+        "| Error ratio | Size ratio | Export, CPU s |"
     )
-    print("| --- |" + " ---: |" * 7)
+    print("| --- |" + " ---: |" * 8)
     text_ratios = []
     for name, result in results.items():
         ours, peer = result["mlscale"], result[PEER]
-        ratios = np.divide(ours["errors"], peer["errors"])
+        ratios = ours["errors"] / np.minimum(peer["errors"], result[REDUCED_PEER]["errors"])
         if MODELS[name].data != "images" and MODELS[name].ckpt != XENOVA:  # MiniLM counts once
             text_ratios.append(ratios)
         cells = [
             " / ".join(f"{x:#.2g}" for x in result[key]["errors"]) if key in result else "fails"
-            for key in ("defaults", PEER, PLAIN, "mlscale")
+            for key in EVALUATED
         ]
         cells += [" / ".join(f"{x:.2f}" for x in ratios), f"{ours['bytes'] / peer['bytes']:.2f}"]
         print(f"| {name} | {' | '.join(cells)} | {result['cpu_s']:.0f} |")

@@ -294,7 +294,7 @@ CASES = [
     Case(
         "quant_onnx.py all models",
         [
-            "| BERT | # / # | # / # | # / # | # / # |",
+            "| BERT | # / # | # / # | # / # | # / # | # / # |",
             "| BERT | sorted sentences | 32 | # | # | # | ~ |",
             "| ViT | images | 1 | # | # | # | ~ |",
             "mlscale: 32,640",
