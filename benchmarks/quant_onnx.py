@@ -214,6 +214,8 @@ def quantize_with_mlscale(ckpt: str, options: Sequence[str], directory: Path) ->
     """Run the command, and save its float32 graph, and its result with and without all tokens."""
     arguments = ["quant", "quantize", "--ckpt", ckpt, "--format", "onnx", *options]
     arguments += ["--num-eval-sequences", "0", "--out", str(directory / "run"), "--overwrite"]
+    if IS_TINY:  # by default, such small layers would compute in floating point
+        arguments += ["--scheme", "w8a8"]
     with (
         mock.patch.object(convert, "quantize_graph", wraps=convert.quantize_graph) as quantize,
         mock.patch.object(convert, "skip_unused_tokens", wraps=convert.skip_unused_tokens) as skip,
