@@ -9,11 +9,12 @@ Shape letters: B examples; N positions.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import onnx_ir as ir
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 if TYPE_CHECKING:
@@ -142,6 +143,7 @@ def _make_random_input(value: ir.Value) -> Tensor:
     ]
     rng = np.random.default_rng(0)
     dtype = value.dtype or ir.DataType.FLOAT
+    array: NDArray[Any]
     if dtype.is_floating_point() and value.name != MASK_INPUT:
         array = rng.standard_normal(shape)
     else:
