@@ -6,6 +6,7 @@ neighbors; T vectors of a text.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
@@ -192,7 +193,9 @@ class EmbeddingTask(EvalTask[Embeddings]):
             if library is None:
                 similarities_RN = queries_RD @ F.normalize(embeddings_ND).T
             else:
-                similarities_RN = library.modules.similarity(queries_RD, embeddings_ND)
+                with warnings.catch_warnings():  # PyTorch multiplies sparse vectors in this layout
+                    warnings.filterwarnings("ignore", "Sparse CSR tensor support is in beta")
+                    similarities_RN = library.modules.similarity(queries_RD, embeddings_ND)
             neighbors.append(self._select_neighbors(similarities_RN, positions))
         return torch.cat(neighbors)
 
