@@ -13,6 +13,7 @@ exclude_docs: |
   !/CHANGELOG.md
   !/CONTRIBUTING.md
   !/benchmarks/RESULTS.md
+  !/benchmarks/results/*.csv
   !/docs/**/*.md
   !/docs/images/*
   !/examples/**/*.py

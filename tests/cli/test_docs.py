@@ -18,7 +18,7 @@ PAGES = sorted(
     for page in ROOT.glob(pattern)
     if "cli" not in (page.stem, page.parent.name)  # the generated command reference
 )
-MAX_PAGE_WORDS = {"README.md": 1_600, "docs/guides/*.md": 1_000, "docs/reference/*.md": 2_500}
+MAX_PAGE_WORDS = {"README.md": 1_000, "docs/guides/*.md": 1_000, "docs/reference/*.md": 2_500}
 CODE_BLOCK = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 COMMAND_LINE = re.compile(r"\bmlscale ([a-z]+) ([a-z]+)\b([^`\n#|&]*)")
 
