@@ -2,7 +2,7 @@
 
 A sample shows the standard output in a terminal of 80 columns, starting with its first line. A
 line `...` stands for any number of lines. Paragraphs are compared word by word, because their line
-breaks move with the length of a number.
+breaks move with the length of a number. Each number must be within a tolerance of the real one.
 """
 
 import contextlib
@@ -10,6 +10,7 @@ import io
 import os
 import re
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
@@ -19,10 +20,38 @@ from mlscale.cli.main import run_command
 GUIDES = Path(__file__).parents[2] / "docs" / "guides"
 TERMINAL_WIDTH = 80
 ELLIPSIS = "..."
-RELATIVE_TOLERANCE = 0.02
+NUMBER = r"[-+]?\d+(?:,\d{3})*(?:\.\d+)?(?:e-?\d+)?"
+
+
+@dataclass(frozen=True)
+class Tolerance:
+    """The allowed difference for the words of a sample that lie within a match of a regex.
+
+    A number may differ by the sum of both parts, and by one unit of its last decimal place.
+    """
+
+    pattern: str
+    relative: float = 0.0
+    absolute: float = 0.0
+
+
+@dataclass(frozen=True)
+class NotAResult:
+    """A regex for words that may differ freely, because they are a measured time or a hash."""
+
+    pattern: str
+
+
+Rule = Tolerance | NotAResult
+DEFAULT_TOLERANCE = Tolerance(".+", relative=0.02)
 """Training rounds differently on each processor."""
-NUMBER = r"-?\d+(?:,\d{3})*(?:\.\d+)?(?:e-?\d+)?"
-VALUE = r"[\d\x80-\U0010ffff]"
+
+
+@dataclass(frozen=True)
+class _Word:
+    text: str
+    line: str
+    rule: Rule
 
 
 @dataclass(frozen=True)
@@ -63,23 +92,17 @@ def run_in_terminal(arguments: list[str]) -> tuple[int, str]:
         return run_command(arguments), out.getvalue()
 
 
-def find_mismatch(sample: str, output: str, variable_lines: str = "") -> str | None:
+def find_mismatch(sample: str, output: str, rules: Sequence[Rule] = ()) -> str | None:
     """Return the first line of a sample that the output does not have in its place, if any.
 
     Args:
         sample: The output that a guide shows.
         output: The real output.
-        variable_lines: A regex for the sample's lines whose values may differ, e.g. measured
-            times. A value is a word with a digit or a non-ASCII character, such as a bar.
+        rules: Exceptions to the default tolerance. The first one that covers a word applies.
     """
     words = output.split()
     position = 0
-    for index, passage in enumerate(_split_passages(sample)):
-        expected = [
-            (word, line, bool(variable_lines and re.search(variable_lines, line)))
-            for line in passage
-            for word in line.split()
-        ]
+    for index, expected in enumerate(_split_passages(sample, rules)):
         # Only a passage that follows an ellipsis may start later.
         starts = range(position, len(words) + 1) if index else [position]
         num_matches, start = max(
@@ -87,42 +110,53 @@ def find_mismatch(sample: str, output: str, variable_lines: str = "") -> str | N
             key=lambda match: match[0],
         )
         if num_matches < len(expected):
-            return expected[num_matches][1]
+            return expected[num_matches].line
         position = start + num_matches
     is_complete = position == len(words) or sample.rstrip().endswith(ELLIPSIS)
     return None if is_complete else f"{ELLIPSIS} is missing at the end"
 
 
-def _split_passages(sample: str) -> list[list[str]]:
+def _split_passages(sample: str, rules: Sequence[Rule]) -> list[list[_Word]]:
+    """Return the words between the ellipses, each with its rule."""
     passages = [[]]
     for line in sample.splitlines():
         if line == ELLIPSIS:
             passages.append([])
-        else:
-            passages[-1].append(line)
+            continue
+        for word in re.finditer(r"\S+", line):
+            passages[-1].append(_Word(word[0], line, _select_rule(word, rules)))
     return passages
 
 
-def _count_matches(expected: list[tuple[str, str, bool]], words: list[str]) -> int:
+def _select_rule(word: re.Match[str], rules: Sequence[Rule]) -> Rule:
+    for rule in rules:
+        for match in re.finditer(rule.pattern, word.string):
+            if match.start() <= word.start() and word.end() <= match.end():
+                return rule
+    return DEFAULT_TOLERANCE
+
+
+def _count_matches(expected: list[_Word], words: list[str]) -> int:
     """Return the number of leading words that match."""
-    for count, (word, _, is_variable) in enumerate(expected):
-        if count == len(words) or not _is_same_word(word, words[count], is_variable):
+    for count, word in enumerate(expected):
+        if count == len(words) or not _is_same_word(word.text, words[count], word.rule):
             return count
     return len(expected)
 
 
-def _is_same_word(shown: str, printed: str, is_variable: bool) -> bool:
-    if is_variable and all(re.search(VALUE, word) for word in (shown, printed)):
+def _is_same_word(shown: str, printed: str, rule: Rule) -> bool:
+    if isinstance(rule, NotAResult):
         return True
     if re.sub(NUMBER, "0", shown) != re.sub(NUMBER, "0", printed):
         return False
     pairs = zip(re.findall(NUMBER, shown), re.findall(NUMBER, printed), strict=True)
-    return all(_is_same_number(*pair) for pair in pairs)
+    return all(_is_same_number(*pair, rule) for pair in pairs)
 
 
-def _is_same_number(shown: str, printed: str) -> bool:
+def _is_same_number(shown: str, printed: str, tolerance: Tolerance) -> bool:
     expected, actual = (float(text.replace(",", "")) for text in (shown, printed))
     # A value near zero, such as a bound of an interval, may round to the next digit.
     decimals = re.fullmatch(r".*\.(\d+)", shown)
     last_digit = 10.0 ** -len(decimals[1]) if decimals else 0
-    return abs(actual - expected) <= RELATIVE_TOLERANCE * abs(expected) + last_digit
+    allowed = tolerance.relative * abs(expected) + tolerance.absolute + last_digit
+    return abs(actual - expected) <= allowed
