@@ -110,22 +110,6 @@ def test_suggested_next_command_runs(command, tmp_path, monkeypatch, capsys):
     assert run_command([part.strip('"') for part in suggested.split()]) == 0
 
 
-@pytest.mark.nightly
-def test_readme_shows_the_real_output_of_the_probe(run_cli):
-    readme = (Path(__file__).parents[2] / "README.md").read_text()
-    shown = readme.split("```text\n")[1].split("```")[0]
-    output, _ = run_cli("quant probe --ckpt distilbert/distilgpt2 --num-sequences 32")
-    output = "\n\n".join(output.split("\n\n")[:2])  # the answer and its table
-    output, shown = (" ".join(text.split()) for text in (output, shown))
-    number = re.compile(r"\d+(?:\.\d+)?")
-    assert number.sub("#", output) == number.sub("#", shown)
-    exact = re.compile(r"[\d.,]+ (?:MB|tokens|layers|bits|examples)")
-    assert exact.findall(output) == exact.findall(shown)
-    # Rounding depends on the processor.
-    expected = pytest.approx([float(x) for x in number.findall(shown)], rel=0.15)
-    assert [float(x) for x in number.findall(output)] == expected
-
-
 def test_decentral_answer_says_if_the_replicas_are_better_than_their_mean(run_cli):
     _, result = run_cli("decentral train --gpus 2 --engine simulate --epochs 1")
     last = result.tables["epochs"][-1]

@@ -47,7 +47,10 @@ def summarize_gates(gates: Sequence[GateOutcome]) -> Iterator[SummaryBlock]:
     if passed:
         yield from _summarize_passed(passed)
     if any("detectable_drop" in gate for gate in gates):
-        yield f"An unchanged model fails about {FALSE_ALARM_RATE:.0%} of such checks, or fewer."
+        yield (
+            f"An unchanged model fails up to about {FALSE_ALARM_RATE:.0%} of such checks, or more "
+            "if a metric is skewed."
+        )
         yield f"A drop of the detectable size fails about {POWER:.0%} of them, or more."
     elif any(gate["ci95"] or gate.get("baseline_ci95") for gate in listed):
         yield "95% confidence intervals are in brackets; gates compare the values."
