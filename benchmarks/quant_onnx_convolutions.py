@@ -38,11 +38,11 @@ from mlscale.quant.quantize.onnx import convert
 from mlscale.quant.quantize.onnx.session import Session
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from torch import Tensor
 
-    from mlscale.quant.quantize.onnx.session import Feeds
+    Feeds = Mapping[str, Tensor]
 
 NETWORKS = {
     "MobileNetV2": "timm/mobilenetv2_100.ra_in1k",
