@@ -86,6 +86,7 @@ INPUT_CHECKS = (
         "--text takes a file, hf:NAME or ids.npy",
         suggests_names=True,
     ),
+    InputCheck(CHECKPOINT_COMMANDS, "inputs", str, "{}: no such file", suggests_names=True),
     InputCheck(
         CHECKPOINT_COMMANDS, "task", _get_data_file, "{}: no such file", suggests_names=True
     ),

@@ -193,6 +193,7 @@ QUANT_QUANTIZE_COMMAND = Command(
         "mlscale quant quantize --ckpt model.pt --scheme gptq --text calibration.txt",
         "mlscale quant quantize --ckpt model.pt --format gguf --target-bpw 5",
         "mlscale quant quantize --ckpt dslim/bert-base-NER --format onnx",
+        "mlscale quant quantize --ckpt model.onnx --inputs examples.npz",
     ),
     config_type=QuantizeConfig,
     run="mlscale.quant.quantize.run:run",

@@ -33,6 +33,10 @@ class DataOptions(Protocol):
         """The directory of audio."""
 
     @property
+    def inputs(self) -> Path | None:
+        """The file with the inputs of an ONNX graph."""
+
+    @property
     def model_factory(self) -> str:
         """The function that returns a module with its batches."""
 
@@ -47,8 +51,7 @@ def predicts_per_token(examples: CalibrationData, variation: OutputVariation) ->
 
 def is_default_data(config: DataOptions) -> bool:
     """Return whether mlscale supplied the examples."""
-    has_source = config.text or config.images or config.audio or config.model_factory
-    return not has_source
+    return not any((config.text, config.images, config.audio, config.inputs, config.model_factory))
 
 
 def find_weak_evidence(

@@ -87,7 +87,7 @@ class CheckpointConfig(ModelExecutionConfig):
     """Options that select a checkpoint and identify its model."""
 
     ckpt: Path = opt(
-        help="Checkpoint file, model directory, LoRA adapter or Hugging Face Hub model ID.",
+        help="Checkpoint file, model directory, LoRA adapter, ONNX file or Hugging Face Hub ID.",
         metavar="PATH",
         section=MODEL_HELP_SECTION,
     )
@@ -198,6 +198,15 @@ class CalibrationOptions(TextCalibrationOptions):
         None,
         help="Directory of calibration WAV files for audio models. Default: synthetic tones.",
         metavar="DIR",
+        section=DATA_HELP_SECTION,
+    )
+    inputs: Path | None = opt(
+        None,
+        help=(
+            "Examples for an ONNX file in --ckpt: an array for each input of the graph, under its "
+            "name, with the examples along the batch axis."
+        ),
+        metavar="FILE.npz",
         section=DATA_HELP_SECTION,
     )
     pack_rows: bool = opt(

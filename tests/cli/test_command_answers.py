@@ -312,7 +312,7 @@ def test_decentral_plan_and_graphs_describe_the_largest_size():
 @pytest.mark.parametrize(
     ("task", "expected"),
     [
-        (None, "Its outputs were not compared with those of the original."),
+        (None, "Its error was not measured."),
         (
             ("accuracy", 0.9, 0.88, -0.02, [-0.05, 0.01], 50),
             "by -2.0 points (95% CI -5.0 to +1.0), from 90.0% to 88.0%, which is not significant.",

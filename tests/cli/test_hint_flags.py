@@ -38,6 +38,7 @@ OTHER_SUBJECTS = {
     "pretrain.study.run": ["pretrain.finetune"],
     "quant.loading.gguf_defaults": ["quant.quantize"],
     "quant.loading.load": ["quant.probe"],
+    "quant.probe.onnx_file": ["quant.quantize"],
     "quant.probe.recommendation": ["quant.quantize"],
     "quant.probe.report.recommendation": ["quant.quantize"],
     "quant.probe.run": ["quant.quantize"],

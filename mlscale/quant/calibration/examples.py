@@ -15,6 +15,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -127,7 +128,7 @@ class CalibrationData:
         """Split the data in the middle. The second half gets an odd example."""
         return self.split(len(self.inputs) // 2)
 
-    def select(self, indices: Sequence[int]) -> CalibrationData:
+    def select(self, indices: Sequence[int]) -> Self:
         """Return the examples with the given indices."""
         targets = tuple(self.targets[index] for index in indices) if self.targets else ()
         return replace(self, inputs=tuple(self.inputs[index] for index in indices), targets=targets)

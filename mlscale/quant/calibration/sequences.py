@@ -122,7 +122,9 @@ def load_text_calibration_data(
 
 def is_sequence_classifier(checkpoint: Checkpoint) -> bool:
     """Return whether a checkpoint's model makes one prediction for a whole text."""
-    return type(checkpoint.model).__name__.endswith("ForSequenceClassification")
+    model = checkpoint.model
+    is_graph_classifier = getattr(model, "is_sequence_classifier", False)  # of an ONNX file
+    return is_graph_classifier or type(model).__name__.endswith("ForSequenceClassification")
 
 
 def _estimate_generated_tokens(config: CalibrationSettings, *, max_length: int) -> list[Allocation]:

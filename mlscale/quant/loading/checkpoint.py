@@ -100,7 +100,7 @@ class Checkpoint:
     Args:
         path: The file or directory that the user named.
         kind: "huggingface folder", "safetensors", "sharded safetensors", "state dict", "lightning",
-            "training dict", "lora adapter" or "gguf".
+            "training dict", "lora adapter", "gguf" or "onnx".
         family: Transformers model type, e.g. "llama"; None if unknown.
         model: The model in float32 and evaluation mode on the CPU; None if only the weights are
             available. If the file stores float32, the parameters share memory with `state`:

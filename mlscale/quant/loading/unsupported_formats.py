@@ -56,7 +56,10 @@ EXPORTED_PROGRAM = UnsupportedFormat(
     "is an exported program (torch.export.save), whose layers cannot be instrumented",
     USE_MODEL_FACTORY_HINT,
 )
-ONNX_MODEL = UnsupportedFormat("is an ONNX graph, not a PyTorch checkpoint", SAVE_STATE_DICT_HINT)
+ONNX_MODEL = UnsupportedFormat(
+    "is an ONNX graph, not a PyTorch checkpoint",
+    "quant probe and quant quantize take the path of a local .onnx file as --ckpt",
+)
 JSON_FILE = UnsupportedFormat(
     "is JSON, not weights", "pass the model directory or the weights file"
 )

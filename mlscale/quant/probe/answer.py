@@ -17,6 +17,7 @@ from mlscale.core.report.summary import (
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.analysis.rows import RecommendationTable, SchemeErrorRow
 from mlscale.quant.probe.outliers import describe_outliers
+from mlscale.quant.probe.report.onnx_file import answer_onnx_probe, ranks_onnx_layers
 from mlscale.quant.probe.report.recommendation import (
     build_recommendation_table,
     describe_recommendation,
@@ -31,6 +32,8 @@ from mlscale.quant.terminal import describe_examples, summarize_identification
 def answer_probe(document: Document) -> str:
     """Say how much int8 changes the model, and what to do about it."""
     tables = document["tables"]
+    if ranks_onnx_layers(tables, document["protocol"]):
+        return join_sentences(*answer_onnx_probe(tables, document["protocol"]))
     if "recommendation" not in tables:
         return "Only the weights were measured, so there is no verdict on int8."
     verdict = describe_recommendation(tables, document["protocol"])["recommendation"]

@@ -339,12 +339,7 @@ class RecommendationEvaluator:
         self, config: ProbeConfig, data: EvaluationData, export: Export, run_dir: Path | None
     ) -> str:
         """Return the command that writes an export and evaluates it on `data`."""
-        arguments = ["mlscale", "quant", "quantize"]
-        shared = (CheckpointConfig, ModuleOptions, CalibrationOptions)
-        for field in (field for options in shared for field in dataclasses.fields(options)):
-            value = getattr(config, field.name)
-            if value != field.default and field.metadata["flag"]:
-                arguments += [get_display_name(field), *([] if value is True else [str(value)])]
+        arguments = list_quantize_arguments(config)
         # By default, convolutions would get w8.
         quantized = self.prober.linears.keys() - set(self.layout.unsupported)
         has_convolutions = any(self.prober.linears[name].is_convolution for name in quantized)
@@ -368,3 +363,14 @@ class RecommendationEvaluator:
         if data.indices.start:
             arguments += ["--eval-offset", str(data.indices.start)]
         return format_shell_command(arguments)
+
+
+def list_quantize_arguments(config: ProbeConfig) -> list[str]:
+    """Return the start of a `quant quantize` command for the probe's model and data."""
+    arguments = ["mlscale", "quant", "quantize"]
+    shared = (CheckpointConfig, ModuleOptions, CalibrationOptions)
+    for field in (field for options in shared for field in dataclasses.fields(options)):
+        value = getattr(config, field.name)
+        if value != field.default and field.metadata["flag"]:
+            arguments += [get_display_name(field), *([] if value is True else [str(value)])]
+    return arguments

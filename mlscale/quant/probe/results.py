@@ -235,7 +235,7 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
     metrics = {}
     for row in tables["model"]:
         if row["scheme"] == PRIMARY_SCHEME:
-            metrics = _build_output_metrics(row, num_sequences)
+            metrics = build_output_metrics(row, num_sequences)
     ratios = [
         row["sqnr_db"][PRIMARY_SCHEME]
         for row in tables["layers"]
@@ -253,7 +253,8 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
     return metrics
 
 
-def _build_output_metrics(row: Mapping[str, Any], num_sequences: int) -> dict[str, Metric]:
+def build_output_metrics(row: Mapping[str, Any], num_sequences: int) -> dict[str, Metric]:
+    """Convert a row of the `model` table to metrics."""
     metrics = {}
     if row["kl"] is not None:
         metrics["kl"] = Metric(row["kl"], "nats per position", num_sequences, row["kl_ci95"])

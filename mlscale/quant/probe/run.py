@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
@@ -48,6 +49,7 @@ from mlscale.quant.probe.results import (
 from mlscale.quant.probe.verdict import note_few_predictions
 from mlscale.quant.probe.weights import build_weight_tables, compute_weight_metrics, probe_weights
 from mlscale.quant.quantize.module_plan import ModulePlan
+from mlscale.quant.quantize.onnx.source.options import find_onnx_file
 from mlscale.quant.schemes.declarations import (
     BITSANDBYTES,
     DEFAULT_SCHEMES,
@@ -72,9 +74,16 @@ def run(config: ProbeConfig, run: Run) -> Result:
         UserError: The checkpoint or calibration data is invalid, or no layer can be analyzed.
         WorkFailed: The unquantized model produces non-finite values.
     """
-    track_inputs([config.text, config.images, config.audio, config.model_config])
-    with Placement(config, run) as placement, allow_small_chunks():
-        result = _probe_checkpoint(config, run, placement)
+    track_inputs([config.text, config.images, config.audio, config.inputs, config.model_config])
+    with contextlib.ExitStack() as stack:
+        if path := find_onnx_file(config, run):
+            from mlscale.quant.probe.onnx_file import probe_onnx_file
+
+            result = probe_onnx_file(config, path, run)
+        else:
+            placement = stack.enter_context(Placement(config, run))
+            stack.enter_context(allow_small_chunks())
+            result = _probe_checkpoint(config, run, placement)
         if config.report and run.path is not None:
             from mlscale.quant.probe.report.page import write_report
 

@@ -22,6 +22,7 @@ from mlscale.core.report.summary import (
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.layers import build_sensitive_layers_table
+from mlscale.quant.probe.report.onnx_file import ranks_onnx_layers, summarize_onnx_probe
 from mlscale.quant.probe.report.recommendation import (
     build_recommendation_table,
     describe_export_command,
@@ -49,7 +50,9 @@ UNNAMED_DATA_KINDS = ("random", "sampled", "tones", "batches")
 def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
     """Summarize a probe result: coverage, quantization error, sensitive layers and remedies."""
     tables = document["tables"]
-    if "layers" in tables:
+    if ranks_onnx_layers(tables, document["protocol"]):
+        yield from summarize_onnx_probe(tables, document["protocol"])
+    elif "layers" in tables:
         yield from _summarize_coverage(document)
         yield from _summarize_end_to_end_error(document)
         yield from _summarize_sensitive_layers(document)

@@ -59,6 +59,18 @@ def probe_weights(checkpoint: Checkpoint, run: Run, device: str = "cpu") -> Resu
     template = None
     if checkpoint.why_no_model != WEIGHTS_ONLY_REASON:
         template = format_factory_template(checkpoint.likely_architecture)
+    return build_weights_result(run, tables, checkpoint, checkpoint.why_no_model, template)
+
+
+def build_weights_result(
+    run: Run,
+    tables: dict[str, Any],
+    checkpoint: Checkpoint,
+    reason: str,
+    template: str | None = None,
+) -> Result:
+    """Build the result that has only the weight tables, given why the model did not run."""
+    rows = tables["weights"]
     worst = min(row["weight_sqnr_db"][PRIMARY_WEIGHT_SCHEME] for row in rows)
     return Result(
         study=run.study,
@@ -66,7 +78,7 @@ def probe_weights(checkpoint: Checkpoint, run: Run, device: str = "cpu") -> Resu
         protocol={
             "checkpoint": checkpoint.kind,
             "family": checkpoint.family,
-            "weights_only": checkpoint.why_no_model,
+            "weights_only": reason,
             "factory_template": template,
             "sqnr": "10 log10(sum w^2 / sum (w - w')^2) of the weights",
         },
@@ -127,19 +139,21 @@ def build_weight_rows(
     """
     rows: list[WeightStatsRow] = []
     for name, stored_OI in _iter_weight_matrices(state):
-        w_OI = materialize(stored_OI.to(device, torch.float32))
-        rows.append(
-            {
-                "name": name,
-                "features_out": w_OI.shape[0],
-                "features_in": w_OI.shape[1],
-                "weight_sqnr_db": _compute_weight_sqnr(w_OI),
-                "spectral_norm": spectral_norm(w_OI, tolerance=SPECTRAL_NORM_TOLERANCE),
-                "max_abs": float(absmax(w_OI, dim=1).max()),
-            }
-        )
+        rows.append(build_weight_row(name, materialize(stored_OI.to(device, torch.float32))))
         on_layer(f"analyzed {name}")
     return rows
+
+
+def build_weight_row(name: str, w_OI: Tensor) -> WeightStatsRow:
+    """Measure one float32 matrix."""
+    return {
+        "name": name,
+        "features_out": w_OI.shape[0],
+        "features_in": w_OI.shape[1],
+        "weight_sqnr_db": _compute_weight_sqnr(w_OI),
+        "spectral_norm": spectral_norm(w_OI, tolerance=SPECTRAL_NORM_TOLERANCE),
+        "max_abs": float(absmax(w_OI, dim=1).max()),
+    }
 
 
 def build_gain_rows(state: Mapping[str, Tensor]) -> list[NormGainRow]:

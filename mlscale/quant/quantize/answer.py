@@ -16,7 +16,7 @@ from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.choice_wording import describe_scheme_choice
 from mlscale.quant.quantize.rows import SpeedTable, UnusedTensorsTable
 from mlscale.quant.quantize.tasks.wording import describe_task
-from mlscale.quant.quantize.terminal import is_within_noise
+from mlscale.quant.quantize.terminal import describe_runtime, is_within_noise
 from mlscale.quant.terminal import MIN_PREDICTIONS, describe_compared_examples
 
 
@@ -53,7 +53,7 @@ def _describe_unused_tensors(table: UnusedTensorsTable | None) -> str:
 def _describe_speed(table: SpeedTable | None) -> str:
     if table is None:
         return ""
-    runtime = "in ONNX Runtime" if "onnx_float32" in table else "with load_quantized"
+    runtime = describe_runtime(table)
     baseline = " as the original in PyTorch" if "onnx_float32" in table else ""
     if is_within_noise(table):
         return f", and {runtime} its speed does not differ measurably"
@@ -66,7 +66,7 @@ def _describe_speed(table: SpeedTable | None) -> str:
 def _describe_outputs(document: Document) -> str:
     row = document["tables"]["model"]
     if row is None:
-        return "Its outputs were not compared with those of the original"
+        return "Its error was not measured"
     data = document["protocol"]["compared_on"]
     effects = []
     if row["top1"] is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from mlscale.core.report.numbers import format_count, format_magnitude
@@ -37,7 +38,9 @@ def summarize_scheme_choice(table: SchemeChoiceTable) -> Iterator[str]:
         layers = format_count(len(names), "layer")
         yield f"w8 for {layers} ({reason}): {format_name_list(names, MAX_LISTED_NAMES)}"
     error = table["calibration_error"]
-    if error and "too inaccurate" in table["weight_only"]:
+    if error and error["value"] in (None, math.inf):
+        yield "with w8a8, the outputs were not finite or could not be compared"
+    elif error and "too inaccurate" in table["weight_only"]:
         value, limit = (format_magnitude(x, 2) for x in (error["value"], error["limit"]))
         yield (
             f"with w8a8 for these layers, the {error['metric']} on the calibration data was "

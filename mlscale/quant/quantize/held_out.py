@@ -19,6 +19,7 @@ import torch
 
 from mlscale.core.data.source import hash_arrays
 from mlscale.core.errors import UserError
+from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.dataset_reader import mark_sampling
@@ -32,13 +33,14 @@ from mlscale.quant.calibration.examples import (
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.spread_batches import read_spread_batches
-from mlscale.quant.evidence import is_default_data
+from mlscale.quant.evidence import find_weak_evidence, get_data_flag, is_default_data
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.quantize.config import (
     DEFAULT_NUM_EVAL_SEQUENCES,
     MAX_EVAL_EXAMPLES,
     QuantizeConfig,
 )
+from mlscale.quant.quantize.evaluation import Comparison
 from mlscale.quant.terminal import MIN_PREDICTIONS
 
 if TYPE_CHECKING:
@@ -105,6 +107,27 @@ def describe_stage(stage: str, examples: CalibrationData, num_requested: int) ->
     if len(examples.inputs) < num_requested:
         note += f" instead of {num_requested:,}, because the data is too short"
     return note
+
+
+def note_weak_evidence(
+    config: QuantizeConfig, examples: CalibrationData, comparison: Comparison, run: Run
+) -> str:
+    """Return why a small held-out error says little, or "", and note how to measure it better."""
+    if comparison.model_row is None:
+        return ""
+    if comparison.variation is None:  # a language model, which predicts every token
+        count = format_count(examples.num_positions, "token")
+        is_weak = examples.num_positions < MIN_PREDICTIONS
+        return f"it was measured on only {count}" if is_weak else ""
+    reason = find_weak_evidence(config, examples, comparison.variation)
+    if reason and not comparison.degradation and not config.task:
+        source = "--model-factory" if config.model_factory else get_data_flag(examples)
+        source = "--inputs" if config.inputs else source
+        run.note(
+            "for a held-out error that you can rely on, measure it on at least "
+            f"{MIN_PREDICTIONS} typical inputs with {source} and --num-eval-sequences"
+        )
+    return reason
 
 
 def _load_more(

@@ -58,7 +58,8 @@ class LatencyRow(TypedDict):
 class SpeedTable(TypedDict):
     """The "speed" table: latencies on one batch of `examples` examples.
 
-    For an ONNX model, `quantized` and `onnx_float32` are those of ONNX Runtime.
+    For an ONNX model, `quantized` and `onnx_float32` are those of ONNX Runtime. `runtime` is set
+    if both models ran in another one than PyTorch.
     """
 
     original: LatencyRow
@@ -66,6 +67,7 @@ class SpeedTable(TypedDict):
     quantized: LatencyRow
     examples: int
     setup: str
+    runtime: NotRequired[str]
 
 
 WeightOnlyReason = Literal["not faster", "too inaccurate", "needs own data", "no integer kernel"]

@@ -8,7 +8,6 @@ from typing import Any
 
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.report.numbers import format_count
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.core.runs.reporter import InfoNote
@@ -29,7 +28,7 @@ from mlscale.quant.calibration.examples import (
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.load import load_model
-from mlscale.quant.evidence import find_weak_evidence, get_data_flag, is_default_data
+from mlscale.quant.evidence import is_default_data
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.planning.placement import Placement, move_model
@@ -41,7 +40,12 @@ from mlscale.quant.quantize.export import export_model
 from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationJob
 from mlscale.quant.quantize.formats.module import ModuleFormat
 from mlscale.quant.quantize.formats.registry import get_format_class
-from mlscale.quant.quantize.held_out import describe_stage, select_held_out_examples
+from mlscale.quant.quantize.held_out import (
+    describe_stage,
+    note_weak_evidence,
+    select_held_out_examples,
+)
+from mlscale.quant.quantize.onnx.source.options import find_onnx_file
 from mlscale.quant.quantize.publish import recover_model
 from mlscale.quant.quantize.resources import (
     check_disk_space,
@@ -55,7 +59,6 @@ from mlscale.quant.quantize.speed import SpeedComparison
 from mlscale.quant.quantize.task_run import TaskRun, limit_kernel_cache
 from mlscale.quant.quantize.tasks.load import load_task
 from mlscale.quant.schemes.declarations import MAXIMA_SCHEMES
-from mlscale.quant.terminal import MIN_PREDICTIONS
 
 
 def run(config: QuantizeConfig, run: Run) -> Result:
@@ -68,14 +71,8 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     """
     if run.path is not None:
         recover_model(run.path)
-    if config.format == "onnx":  # ONNX Runtime computes on the CPU, and so must the reference
-        config = dataclasses.replace(config, device="cpu")
     try:
-        # Rounding a sum differently would change a few weights of a calibrated export.
-        is_exact = config.is_calibrated or config.format == "gguf"
-        chunking = contextlib.nullcontext() if is_exact else allow_small_chunks()
-        with Placement(config, run) as placement, chunking, limit_kernel_cache(config):
-            result = _quantize_checkpoint(config, run, placement)
+        result = _quantize(config, run)
     except WorkFailed as error:
         # Repeating a command that has --overwrite would discard the finished blocks
         if run.path is not None and getattr(error.__cause__, "errno", None) in DISK_FULL_ERRNOS:
@@ -90,6 +87,20 @@ def run(config: QuantizeConfig, run: Run) -> Result:
 
         write_report(run, result)
     return result
+
+
+def _quantize(config: QuantizeConfig, run: Run) -> Result:
+    if path := find_onnx_file(config, run):
+        from mlscale.quant.quantize.onnx.source.run import quantize_onnx_file
+
+        return quantize_onnx_file(config, path, run)
+    if config.format == "onnx":  # ONNX Runtime computes on the CPU, and so must the reference
+        config = dataclasses.replace(config, device="cpu")
+    # Rounding a sum differently would change a few weights of a calibrated export.
+    is_exact = config.is_calibrated or config.format == "gguf"
+    chunking = contextlib.nullcontext() if is_exact else allow_small_chunks()
+    with Placement(config, run) as placement, chunking, limit_kernel_cache(config):
+        return _quantize_checkpoint(config, run, placement)
 
 
 def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement) -> Result:
@@ -120,7 +131,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     placement.reserve_logits(is_compact=prober.has_compact_outputs)
 
     # Evaluate, quantize and evaluate again
-    task_run = task and TaskRun(task, prober, export_format)
+    task_run = task and TaskRun(task, export_format, prober.forward, str(prober.device))
     held_out, compared = select_held_out_examples(export_format, prober, loaded, held_out)
     with progress.track_blocks(model, prober.wiring.blocks):
         evaluator = Evaluator(prober, held_out, compared, config.batch_tokens)
@@ -141,7 +152,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
         comparison = _compare_outputs(evaluator, export_format, has_task=task is not None)
     _note_missed_target(config, comparison, run)
     eval_examples = compared or held_out.select([])
-    weak_evidence = _note_weak_evidence(config, eval_examples, comparison, run)
+    weak_evidence = note_weak_evidence(config, eval_examples, comparison, run)
     speed = timer.finish(export_format.exported) if timer else None
 
     # Save the model, reload it as its consumers will, and compare
@@ -310,23 +321,3 @@ def _note_missed_target(config: QuantizeConfig, comparison: Comparison, run: Run
         run.note(
             f"the quantized model's error, {error:.2g}, exceeds --target-kl {config.target_kl:g}"
         )
-
-
-def _note_weak_evidence(
-    config: QuantizeConfig, examples: CalibrationData, comparison: Comparison, run: Run
-) -> str:
-    """Return why a small held-out error says little, or "", and note how to measure it better."""
-    if comparison.model_row is None:
-        return ""
-    if comparison.variation is None:  # a language model, which predicts every token
-        count = format_count(examples.num_positions, "token")
-        is_weak = examples.num_positions < MIN_PREDICTIONS
-        return f"it was measured on only {count}" if is_weak else ""
-    reason = find_weak_evidence(config, examples, comparison.variation)
-    if reason and not comparison.degradation and not config.task:
-        source = "--model-factory" if config.model_factory else get_data_flag(examples)
-        run.note(
-            "for a held-out error that you can rely on, measure it on at least "
-            f"{MIN_PREDICTIONS} typical inputs with {source} and --num-eval-sequences"
-        )
-    return reason

@@ -57,7 +57,7 @@ class SpeedComparison:
             "examples": len(self._batch.numbers),
             "setup": self._setup,
         }
-        if exported is not None:
+        if exported is not None and exported.load_float32 is not None:
             table["onnx_float32"] = measure_latency(exported.load_float32(), self._batch)
         return table
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -17,8 +17,8 @@ from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.runs.results import Result
 from mlscale.core.system.environment import override_environment
 from mlscale.core.user_code.trust import format_resume_command
-from mlscale.quant.analysis.forward import run_on_device
-from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.analysis.forward import ForwardOutput, run_on_device
+from mlscale.quant.calibration.examples import ModelInputs
 from mlscale.quant.planning.placement import move_model
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.config import QuantizeConfig
@@ -52,13 +52,30 @@ def limit_kernel_cache(config: QuantizeConfig) -> contextlib.AbstractContextMana
 class TaskRun:
     """Evaluates the model on construction, and again in `finish`.
 
+    Args:
+        task: The task.
+        export_format: Holds the model.
+        forward: Runs that model on a batch.
+        device: The device on which it runs.
+
     Raises:
         UserError: The task fails on the unquantized model.
     """
 
-    def __init__(self, task: EvalTask[Any], prober: Prober, export_format: ExportFormat) -> None:
+    def __init__(
+        self,
+        task: EvalTask[Any],
+        export_format: ExportFormat,
+        forward: Callable[[ModelInputs], ForwardOutput],
+        device: str = "cpu",
+    ) -> None:
         self._task = task
-        self._prober = prober
+        self._original = TaskModel(
+            module=export_format.model,
+            forward=forward,
+            device=device,
+            dtype=export_format.config.dtype,
+        )
         self._export_format = export_format
         self._checkpoint = export_format.checkpoint
         self._config = export_format.config
@@ -80,7 +97,7 @@ class TaskRun:
             UserError: The task fails. The error carries the result, which keeps the export.
         """
         run = self._run
-        move_model(self._prober.model, str(self._prober.device))
+        move_model(self._export_format.model, self._original.device)
         try:
             with self._use_generation_config():
                 table = self._task.compare(self._before, self._describe_model("quantized"))
@@ -101,7 +118,7 @@ class TaskRun:
     @contextlib.contextmanager
     def _use_generation_config(self) -> Iterator[None]:
         """Give the model the checkpoint's generation settings, which calibration does not use."""
-        model: Any = self._prober.model
+        model = self._export_format.model
         file = None
         if self._checkpoint.module is None and model.can_generate():
             file = find_auxiliary_files(self._checkpoint).get(GENERATION_CONFIG_FILE)
@@ -132,13 +149,7 @@ class TaskRun:
             count = f"{done:,} of {total:,}" if total else f"{done:,}"
             self._run.reporter.progress(done, total, f"task, {state} model: {count} {unit}")
 
-        model = TaskModel(
-            module=self._prober.model,
-            forward=self._prober.forward,
-            device=str(self._prober.device),
-            dtype=self._config.dtype,
-            on_progress=report,
-        )
+        model = replace(self._original, on_progress=report)
         if (exported := self._export_format.exported) is not None:
             model = TaskModel(module=exported.module, forward=exported.forward, on_progress=report)
         library = self._checkpoint.sentence_model

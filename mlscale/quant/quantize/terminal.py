@@ -138,6 +138,12 @@ def is_within_noise(
     return bool(max(lows) <= min(highs))
 
 
+def describe_runtime(table: SpeedTable) -> str:
+    """Say what computed the quantized model."""
+    is_onnx = "onnx_float32" in table or "runtime" in table
+    return "in ONNX Runtime" if is_onnx else "with load_quantized"
+
+
 def summarize_speed(table: SpeedTable | None, *, is_answered: bool = False) -> Iterator[str]:
     """Yield the latencies of `--measure-speed`, and the ratios that no answer states."""
     if table is None:
@@ -161,7 +167,8 @@ def summarize_speed(table: SpeedTable | None, *, is_answered: bool = False) -> I
     if not is_answered and float32:
         yield f"  int8 takes {ratio:.2f} times as long as PyTorch{caveat}"
     elif not is_answered:
-        yield f"  with load_quantized, the quantized model takes {ratio:.2f} times as long{caveat}"
+        runtime = describe_runtime(table)
+        yield f"  {runtime}, the quantized model takes {ratio:.2f} times as long{caveat}"
     if not float32:
         return
     caveat = ", which is within the noise" if is_within_noise(table, "onnx_float32") else ""
@@ -169,15 +176,22 @@ def summarize_speed(table: SpeedTable | None, *, is_answered: bool = False) -> I
     yield f"  int8 takes {ratio:.2f} times as long as ONNX Runtime in float32{caveat}"
 
 
-def _describe_onnx_export(table: OnnxTable) -> list[str]:
+def _describe_onnx_export(table: OnnxTable, *, is_from_file: bool) -> list[str]:
     inputs = (f"{name} ({', '.join(map(str, shape))})" for name, shape in table["inputs"].items())
-    return [
-        "saved to model/model.onnx in the run directory; model/usage.py runs it",
-        f"  inputs: {', '.join(inputs)}",
-        f"  outputs: {', '.join(table['outputs'])}",
+    usage = "" if is_from_file else "; model/usage.py runs it"
+    verified = (
         f"verified with onnxruntime {table['onnxruntime']} on "
         f"{format_count(table['checked_shapes'], 'batch', 'batches')}: before quantization, the "
-        f"graph differs from PyTorch by at most {table['float32_error']:.1g}",
+        f"graph differs from {'the original' if is_from_file else 'PyTorch'} by at most "
+        f"{table['float32_error']:.1g}"
+    )
+    if not table["checked_shapes"]:
+        verified = f"onnxruntime {table['onnxruntime']} loads it, but it was NOT run on any input"
+    return [
+        f"saved to model/model.onnx in the run directory{usage}",
+        f"  inputs: {', '.join(inputs)}",
+        f"  outputs: {', '.join(table['outputs'])}",
+        verified,
     ]
 
 
@@ -188,7 +202,7 @@ def _describe_loaders(protocol: Mapping[str, Any], tables: Mapping[str, Any]) ->
             "saved to model/model.gguf in the run directory, for llama.cpp and compatible runtimes"
         ]
     if onnx := tables.get("onnx"):
-        return _describe_onnx_export(onnx)
+        return _describe_onnx_export(onnx, is_from_file=protocol["checkpoint"] == "onnx")
     module = protocol.get("module")
     arguments = "DIRECTORY, YourModule()" if module == "custom" else "DIRECTORY"
     floats = set(tables.get("float_compute", ()))

@@ -37,6 +37,7 @@ from mlscale.quant.probe.report.maps import (
     collect_sqnr_values,
     render_heatmap,
 )
+from mlscale.quant.probe.report.onnx_file import build_onnx_sections, ranks_onnx_layers
 from mlscale.quant.probe.report.recommendation import build_recommendation_section
 from mlscale.quant.probe.report.schemes import (
     build_end_to_end_section,
@@ -67,14 +68,18 @@ def write_report(run: Run, result: Result) -> None:
         return
     protocol: Mapping[str, Any] = to_jsonable(result.protocol)
     has_model = bool(tables.get("layers"))
-    sections = (
-        _build_model_sections(run, tables, protocol)
-        if has_model
-        else [
+    if ranks_onnx_layers(tables, protocol):
+        sections = [
+            *build_onnx_sections(tables, protocol),
+            *weights.build_weight_table_sections(tables),
+        ]
+    elif has_model:
+        sections = _build_model_sections(run, tables, protocol)
+    else:
+        sections = [
             weights.build_not_measured_section(protocol),
             *weights.build_weight_sections(run, tables),
         ]
-    )
     if has_model and str(protocol.get("family")).startswith(("torchvision/", "timm/")):
         # Without its library, this checkpoint gets a weights-only report with these tables.
         sections += weights.build_weight_table_sections(tables)

@@ -159,12 +159,13 @@ class ExportedModel(NamedTuple):
     Attributes:
         module: Has the inputs and outputs of the original module.
         forward: Runs it on a batch.
-        load_float32: Returns `forward` for the unquantized model in that runtime.
+        load_float32: Returns `forward` for the unquantized model in that runtime; None if the
+            original ran there.
     """
 
     module: Callable[..., Any]
     forward: Callable[[ModelInputs], ForwardOutput]
-    load_float32: Callable[[], Callable[[ModelInputs], ForwardOutput]]
+    load_float32: Callable[[], Callable[[ModelInputs], ForwardOutput]] | None = None
 
 
 class ExportFormat(ABC):

@@ -8,4 +8,5 @@
 - `rewrite.py` rounds and writes them, with `linear.py`, `convolution.py` and `weight_only.py`.
 - `tokens/` makes the quantized graph skip padding, and other tokens that no output needs.
 - `session.py` runs graphs, and `usage.py` writes the files next to the model.
+- `source/` starts from an ONNX file instead of a module.
 """

@@ -77,7 +77,7 @@ class ErrorMeter:
         self._logits = () if takes_tokens else logits
         self._limit = MAX_TOKEN_MODEL_ERROR if takes_tokens else MAX_RELATIVE_ERROR
         self._expected = [
-            {name: values[name] for name in outputs if values[name].is_floating_point()}
+            {name: x for name, x in values.items() if name in outputs and x.is_floating_point()}
             for values in calibrator.iter_values()
         ]
 
@@ -91,7 +91,8 @@ class ErrorMeter:
             for name, expected in references.items():
                 if outputs[name].shape == expected.shape:  # the number of detections may differ
                     sums[name] = sums.get(name, 0) + self._compare(name, outputs[name], expected)
-        errors = [OutputError("relative error", 0.0, self._limit)]
+        # If the shapes always differ, as those of generated speech do, nothing shows the accuracy.
+        errors = [OutputError("relative error", 0.0 if sums else math.inf, self._limit)]
         for name, (error, total) in sums.items():
             mean = float(error / total) if total else 0.0
             if name in self._logits:

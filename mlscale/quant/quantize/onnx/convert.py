@@ -38,6 +38,7 @@ class QuantizedGraph(NamedTuple):
         content: The serialized model.
         records: The layers with int8 weights.
         schemes: The scheme of each of them, by the name of its record.
+        isolate: Returns the graph in which only the layer with a name is quantized, as it is here.
         choice: Why layers have no integer activations; None if a scheme was requested.
         float_layers: The names of the layers with float32 weights, by the reason.
         unfused: Layers with integer activations for which this ONNX Runtime has no integer kernel.
@@ -49,6 +50,7 @@ class QuantizedGraph(NamedTuple):
     content: bytes
     records: list[QuantizedLayerInfo]
     schemes: dict[str, str]
+    isolate: Callable[[str], ir.Model]
     choice: SchemeChoiceTable | None
     float_layers: dict[str, list[str]]
     unfused: list[str]
@@ -129,6 +131,12 @@ def quantize_graph(
     weight_only = [layer for layer in quantized if layer not in integer]
     rewriter.round_weights(weight_only, calibrated=supported)
 
+    def isolate(name: str) -> ir.Model:
+        return rewriter.write(
+            [layer for layer in integer if name in layer.names],
+            [layer for layer in weight_only if name in layer.names],
+        ).model
+
     model, layer_names = rewriter.write(integer, weight_only)
     prevent_layer_norm_fusion(model.graph)
     report("verifying the graph")
@@ -141,6 +149,7 @@ def quantize_graph(
             rewriter.records[layer].name: W8A8.name if layer in integer else W8.name
             for layer in quantized
         },
+        isolate=isolate,
         choice=choice.describe(others) if choice else None,
         float_layers=_group_float_layers(reasons, graph.used_layers),
         unfused=[name for codes, name in layer_names.items() if codes in dequantized],

@@ -67,11 +67,11 @@ class OnnxFormat(ExportFormat):
     stores_blocks = False
 
     @classmethod
-    def check_installed(cls) -> None:
+    def check_installed(cls, subject: str = "--format onnx") -> None:
         """Require the `onnx` extra."""
         if missing := [name for name in REQUIRED_PACKAGES if not importlib.util.find_spec(name)]:
             raise UserError(
-                f"--format onnx requires the 'onnx' extra, but {missing[0]} is not installed",
+                f"{subject} requires the 'onnx' extra, but {missing[0]} is not installed",
                 format_install_command("onnx"),
             )
 
@@ -149,7 +149,7 @@ class OnnxFormat(ExportFormat):
 
     def quantize(self, job: QuantizationJob) -> QuantizationSummary:
         """Quantize the graph, and open the very bytes that will be written."""
-        from mlscale.quant.quantize.onnx.convert import REASON_KEPT, quantize_graph
+        from mlscale.quant.quantize.onnx.convert import quantize_graph
         from mlscale.quant.quantize.onnx.session import Session
         from mlscale.quant.quantize.onnx.usage import build_usage_files
 
@@ -166,8 +166,6 @@ class OnnxFormat(ExportFormat):
             num_read_positions=count_read_positions(self.checkpoint.sentence_model),
             on_progress=self.run.reporter.progress,
         )
-        for note in quantized.token_passes.iter_notes():
-            self.run.note(note)
         if quantized.has_static_scales and is_default_data(self.config):
             self.run.note(
                 WarningNote(
@@ -178,6 +176,15 @@ class OnnxFormat(ExportFormat):
         self._session = Session(quantized.content)
         self._files = build_usage_files(self.checkpoint, examples.kind, self._head, self.run)
         self.exported = self._describe_exported(self._session)
+        return self._summarize(examples)
+
+    def _summarize(self, examples: CalibrationData | None) -> QuantizationSummary:
+        from mlscale.quant.quantize.onnx.convert import REASON_KEPT
+        from mlscale.quant.quantize.onnx.session import Session
+
+        quantized = self._quantized
+        for note in quantized.token_passes.iter_notes():
+            self.run.note(note)
         return QuantizationSummary(
             export_format=self,
             schemes=quantized.schemes,
@@ -207,6 +214,9 @@ class OnnxFormat(ExportFormat):
             write_atomic(directory / "config.json", self.model.config.to_json_string())
             if self.checkpoint.sentence_model is None:
                 align_auto_tokenizer(directory)
+        self._write_files(directory)
+
+    def _write_files(self, directory: Path) -> None:
         with translate_write_errors(directory):
             directory.mkdir(parents=True, exist_ok=True)
             (directory / ONNX_FILE).write_bytes(self._quantized.content)

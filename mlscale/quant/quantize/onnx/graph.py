@@ -7,7 +7,7 @@ before the graph is optimized, while the parameters still have their names.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -35,6 +35,9 @@ WEIGHT_INPUTS = {
     "RNN": (1, 2),
 }
 """The inputs of each operator that can be a layer's weight."""
+MAX_EPSILON = 1e-6
+type LayerNamer = Callable[[Iterable[str], ir.Node], tuple[str, ...]]
+"""Names a node's layer, given the initializers behind its weight; () if it is not a layer."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -188,27 +191,60 @@ def get_only_consumer(value: ir.Value) -> ir.Node | None:
 
 
 def simplify_graph(model: ir.Model, interface: ModuleInterface) -> FloatGraph:
-    """Give each layer a constant weight, fold batch norms and constants, and split each `Gemm`."""
+    """Simplify an exported graph, and name its layers as the module does."""
     optimizer.inline(model)
+    names = _ModuleNames(interface)
+    used_layers = names.list_used_layers(model.graph)
+    layer_names = isolate_weights(
+        model, lambda sources, node: names.find(sources, is_table=node.op_type == "Gather")
+    )
+    # The exporter's stack traces have the paths of the user's files.
+    ClearMetadataAndDocStringPass()(model)
+    for value in ir.convenience.create_value_mapping(model.graph).values():
+        value.metadata_props.clear()
+    return FloatGraph(model, layer_names, used_layers)
+
+
+def isolate_weights(model: ir.Model, name_layer: LayerNamer) -> dict[str, tuple[str, ...]]:
+    """Give each layer a constant weight, fold batch norms and constants, and split each `Gemm`.
+
+    Returns:
+        The `layer_names` of a `FloatGraph`.
+    """
     editor = GraphEditor(model)
-    folder = _WeightFolder(editor, interface)
-    used_layers = folder.list_used_layers()
+    folder = _WeightFolder(editor, name_layer)
     for node in list(model.graph.all_nodes()):
         for index, value in _list_weight_inputs(node).items():
-            node.replace_input_with(index, folder.fold(value, is_table=node.op_type == "Gather"))
+            node.replace_input_with(index, folder.fold(value, node))
     editor.finish()
-    optimizer.optimize(model)
+    _optimize(model)
     editor = GraphEditor(model)
     layer_names = folder.layer_names
     for node in list(model.graph):
         if node.op_type == "Gemm" and get_input(node, 1).name in layer_names:
             _split_gemm(editor, node, layer_names)
     editor.finish()
-    # The exporter's stack traces have the paths of the user's files.
-    ClearMetadataAndDocStringPass()(model)
-    for value in ir.convenience.create_value_mapping(model.graph).values():
-        value.metadata_props.clear()
-    return FloatGraph(model, layer_names, used_layers)
+    return layer_names
+
+
+def _optimize(model: ir.Model) -> None:
+    """Run onnxscript's optimizer, which must not take the epsilon of log(x + 1e-10) for a zero."""
+    optimizer.fold_constants(model)
+    additions = [
+        node
+        for node in model.graph.all_nodes()
+        if node.op_type == "Add" and any(map(_is_epsilon, node.inputs))
+    ]
+    for node in additions:
+        node.op_type = "Sum"
+    optimizer.optimize(model)
+    for node in additions:  # ONNX Runtime's fusions look for Add
+        node.op_type = "Add"
+
+
+def _is_epsilon(value: ir.Value | None) -> bool:
+    tensor = None if value is None else ir.convenience.get_const_tensor(value)
+    return tensor is not None and tensor.size == 1 and 0 < abs(tensor.numpy().item()) < MAX_EPSILON
 
 
 def _list_weight_inputs(node: ir.Node) -> dict[int, ir.Value]:
@@ -241,11 +277,10 @@ def _split_gemm(editor: GraphEditor, node: ir.Node, names: dict[str, tuple[str, 
     editor.replace(node.outputs[0], y)
 
 
-class _WeightFolder:
-    """Replaces the values that depend only on parameters and constants with initializers."""
+class _ModuleNames:
+    """Finds the layers of a module to which some initializers of its graph belong."""
 
-    def __init__(self, editor: GraphEditor, interface: ModuleInterface) -> None:
-        self._editor = editor
+    def __init__(self, interface: ModuleInterface) -> None:
         self._parameters = dict(interface.named_parameters(remove_duplicate=False))
         self._names = name_layers(interface.model)
         self._tables = {
@@ -253,6 +288,29 @@ class _WeightFolder:
             for name, module in interface.model.named_modules(remove_duplicate=False)
             if isinstance(module, nn.Embedding | nn.EmbeddingBag)
         }
+
+    def list_used_layers(self, graph: ir.Graph) -> tuple[str, ...]:
+        """Return a name for each weight that the graph reads, except e.g. a ViT's class token."""
+        sources = (name for name, value in graph.initializers.items() if value.uses())
+        names = (name for source in sources for name in self.find([source], is_table=False)[:1])
+        return tuple(
+            name for name in names if f"model.{name}" not in self._parameters or "weight" in name
+        )
+
+    def find(self, sources: Iterable[str], *, is_table: bool) -> tuple[str, ...]:
+        parameters = map(self._parameters.get, sources)
+        names = [name for param in parameters for name in self._names.get(id(param), ())]
+        # An output head can be tied to an embedding, and `Gather` also indexes other tensors.
+        matching = [name for name in names if (name in self._tables) == is_table]
+        return tuple(dict.fromkeys(matching if is_table else matching or names))
+
+
+class _WeightFolder:
+    """Replaces the values that depend only on parameters and constants with initializers."""
+
+    def __init__(self, editor: GraphEditor, name_layer: LayerNamer) -> None:
+        self._editor = editor
+        self._name_layer = name_layer
         self._folded: dict[tuple[Any, bool], ir.Value] = {}
         self._keys: dict[ir.Value, Any] = {}
         self._sources: dict[ir.Value, list[str]] = {}
@@ -260,18 +318,11 @@ class _WeightFolder:
         for node in editor.graph.all_nodes():
             self._record(node)
 
-    def list_used_layers(self) -> tuple[str, ...]:
-        """Return a name for each weight that the graph reads, except e.g. a ViT's class token."""
-        values = (value for value in self._editor.graph.initializers.values() if value.uses())
-        names = (name for value in values for name in self._find_names(value, is_table=False)[:1])
-        return tuple(
-            name for name in names if f"model.{name}" not in self._parameters or "weight" in name
-        )
-
-    def fold(self, value: ir.Value, *, is_table: bool) -> ir.Value:
-        """Return the initializer for a layer's weight, or any other value unchanged."""
+    def fold(self, value: ir.Value, node: ir.Node) -> ir.Value:
+        """Return the initializer for the weight of a node, or any other value unchanged."""
         key = self._get_key(value)
-        if key is None or not (names := self._find_names(value, is_table=is_table)):
+        is_table = node.op_type == "Gather"
+        if key is None or not (names := self._name_layer(self._get_sources(value), node)):
             return value
         if (key, is_table) not in self._folded:
             array = np.ascontiguousarray(self._evaluate(value))
@@ -281,13 +332,6 @@ class _WeightFolder:
             self._folded[key, is_table] = folded
             self.layer_names[str(folded.name)] = names
         return self._folded[key, is_table]
-
-    def _find_names(self, value: ir.Value, *, is_table: bool) -> tuple[str, ...]:
-        parameters = map(self._parameters.get, self._get_sources(value))
-        names = [name for param in parameters for name in self._names.get(id(param), ())]
-        # An output head can be tied to an embedding, and `Gather` also indexes other tensors.
-        matching = [name for name in names if (name in self._tables) == is_table]
-        return tuple(dict.fromkeys(matching if is_table else matching or names))
 
     def _get_key(self, value: ir.Value) -> Any:
         """Return a key that is equal for equal computations; None if an input affects the value."""

@@ -43,6 +43,9 @@ class Session:
         weights: The initializers that the model marks as external.
         optimized_path: Where to save the graph after ONNX Runtime has fused its operators.
 
+    Attributes:
+        runtime: The `InferenceSession`.
+
     Raises:
         SessionError: The model is invalid, or has an operator that the CPU provider lacks.
     """
@@ -67,12 +70,12 @@ class Session:
         if weights:
             options.add_external_initializers(list(weights), self._weights)
         try:
-            self._session = onnxruntime.InferenceSession(model, options, ["CPUExecutionProvider"])
+            self.runtime = onnxruntime.InferenceSession(model, options, ["CPUExecutionProvider"])
         except Exception as error:
             raise SessionError(str(error)) from error
-        inputs = self._session.get_inputs()
+        inputs = self.runtime.get_inputs()
         self.input_shapes: dict[str, list[int | str]] = {item.name: item.shape for item in inputs}
-        self.output_names: list[str] = [item.name for item in self._session.get_outputs()]
+        self.output_names: list[str] = [item.name for item in self.runtime.get_outputs()]
 
     @classmethod
     def from_graph(cls, model: ir.Model, extra_outputs: Sequence[str] = ()) -> Session:
@@ -86,7 +89,9 @@ class Session:
         weights = {}
         for name, value in model.graph.initializers.items():
             tensor = value.const_value
-            if tensor is not None and tensor.nbytes > MAX_INLINE_BYTES and value.uses():
+            if tensor is None or tensor.dtype.numpy().kind not in "biuf":  # e.g. a vocabulary
+                continue
+            if tensor.nbytes > MAX_INLINE_BYTES and value.uses():
                 weights[name] = np.ascontiguousarray(tensor.numpy())
                 value.const_value = ir.ExternalTensor(
                     "weights",
@@ -99,17 +104,27 @@ class Session:
         return cls(ir.to_proto(model).SerializeToString(), weights)
 
     def run(self, feeds: Feeds) -> dict[str, Tensor]:
-        """Return all outputs by name. Feeds that the graph does not need are ignored.
+        """Return the numeric outputs by name. Feeds that the graph does not need are ignored.
 
         Raises:
             SessionError: The graph fails on these inputs.
         """
         arrays = {name: feeds[name].detach().cpu().numpy() for name in self.input_shapes}
         try:
-            outputs = self._session.run(None, arrays)
+            outputs = self.runtime.run(None, arrays)
         except Exception as error:
             raise SessionError(str(error)) from error
-        return dict(zip(self.output_names, map(torch.from_numpy, outputs), strict=True))
+        tensors = zip(self.output_names, map(_to_tensor, outputs), strict=True)
+        return {name: tensor for name, tensor in tensors if tensor is not None}
+
+
+def _to_tensor(output: Any) -> Tensor | None:
+    """Convert an output; None for strings and for sequences of tensors."""
+    if isinstance(output, list) and output and isinstance(output[0], dict):
+        # scikit-learn's classifiers return a dict of probabilities for each example.
+        return torch.tensor([list(row.values()) for row in output])
+    is_numeric = isinstance(output, np.ndarray) and output.dtype.kind in "biuf"
+    return torch.from_numpy(output) if is_numeric else None
 
 
 def list_dequantized_weights(model: bytes) -> set[str]:

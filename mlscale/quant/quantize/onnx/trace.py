@@ -61,8 +61,8 @@ class TracedModel(NamedTuple):
     error: float
 
 
-class _GraphMismatchError(Exception):
-    """The graph fails on some inputs, or computes something else than PyTorch."""
+class GraphMismatchError(Exception):
+    """The graph fails on some inputs, or computes something else than the original."""
 
 
 def trace_model(
@@ -95,12 +95,12 @@ def trace_model(
     problem = ""
     hint = f"change that part of forward(), or {alternative}"
     for axes in (candidates, varying) if candidates != varying else (varying,):
-        with _silence_exporter():
+        with silence_exporter():
             graph = simplify_graph(_export(interface, example, axes, hint), interface)
         _name_axes(graph.model.graph, interface.takes_text)
         try:
             return _check_graph(graph, interface, example, batches)
-        except _GraphMismatchError as error:
+        except GraphMismatchError as error:
             problem = str(error)
     raise UserError(f"the float32 ONNX graph of {name} is incorrect: {problem}", hint)
 
@@ -123,8 +123,8 @@ def check_sentence_outputs(
         try:
             actual = head.select_rows(session.run(feeds), mode)
             joined = [{name: torch.cat([x.flatten() for x in rows])} for rows in (actual, expected)]
-            errors.append(_compare_outputs(*joined))
-        except (SessionError, _GraphMismatchError) as error:
+            errors.append(compare_outputs(*joined))
+        except (SessionError, GraphMismatchError) as error:
             reason = sanitize_for_display(summarize_error(error), MAX_CAUSE_LENGTH)
             raise UserError(
                 f"the float32 ONNX graph does not reproduce the {head.model.description} in the "
@@ -185,7 +185,7 @@ def _try_module(interface: ModuleInterface, feeds: Feeds) -> dict[str, Tensor] |
 
 
 @contextlib.contextmanager
-def _silence_exporter() -> Iterator[None]:
+def silence_exporter() -> Iterator[None]:
     """Hide its warnings about optional libraries, and the partial graphs that it prints."""
     level = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
@@ -280,7 +280,7 @@ def _vary_shapes(graph: ir.Graph, example: Feeds) -> Iterator[Feeds]:
 def _check_graph(
     graph: FloatGraph, interface: ModuleInterface, example: Feeds, batches: Sequence[Feeds]
 ) -> TracedModel:
-    by_shape = {_format_shapes(feeds): feeds for feeds in batches}
+    by_shape = {format_shapes(feeds): feeds for feeds in batches}
     real = sorted(by_shape.values(), key=lambda feeds: sum(x.numel() for x in feeds.values()))
     if len(real) > MAX_CHECKED_BATCHES:
         real = [real[0], real[len(real) // 2], real[-1]]
@@ -291,29 +291,30 @@ def _check_graph(
         session = Session.from_graph(graph.model)
         for feeds in (example, *real, *_vary_shapes(graph.model.graph, example)):
             if (expected := _try_module(interface, feeds)) is not None:
-                errors.append(_compare_outputs(session.run(feeds), expected))
+                errors.append(compare_outputs(session.run(feeds), expected))
                 checked.append((feeds, {n: bool(x.isfinite().all()) for n, x in expected.items()}))
-    except (SessionError, _GraphMismatchError) as error:
+    except (SessionError, GraphMismatchError) as error:
         reason = sanitize_for_display(summarize_error(error), MAX_CAUSE_LENGTH)
-        raise _GraphMismatchError(f"for {_format_shapes(feeds)}, {reason}") from None
+        raise GraphMismatchError(f"for {format_shapes(feeds)}, {reason}") from None
     return TracedModel(graph, checked, max(errors))
 
 
-def _format_shapes(feeds: Feeds) -> str:
+def format_shapes(feeds: Feeds) -> str:
+    """Describe a batch, e.g. "x [2, 8], mask [2]"."""
     return ", ".join(f"{name} {list(tensor.shape)}" for name, tensor in feeds.items())
 
 
-def _compare_outputs(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> float:
-    """Return the largest relative error of an output."""
+def compare_outputs(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> float:
+    """Return the largest relative error of an output, or raise a `GraphMismatchError`."""
     errors = [0.0]
     for name, tensor in expected.items():
         if actual[name].shape != tensor.shape:
-            raise _GraphMismatchError(
+            raise GraphMismatchError(
                 f"{name} has the shape {list(actual[name].shape)} instead of {list(tensor.shape)}"
             )
         # Outputs for padding can be NaN, and masked logits infinite.
         is_finite = tensor.isfinite()
         errors.append(relative_error(actual[name][is_finite].float(), tensor[is_finite].float()))
         if not errors[-1] <= FLOAT_TOLERANCE:
-            raise _GraphMismatchError(f"{name} differs from PyTorch's by {errors[-1]:.2g}")
+            raise GraphMismatchError(f"{name} differs from the original's by {errors[-1]:.2g}")
     return max(errors)

@@ -181,7 +181,7 @@ def test_graph_that_is_wrong_for_other_shapes_is_rejected():
         def forward(self, x):
             return super().forward(x) * (2 if x.shape[0] > 4 else 1)
 
-    with pytest.raises(UserError, match=r"for x \[1, 6\].* differs from PyTorch"):
+    with pytest.raises(UserError, match=r"for x \[1, 6\].* differs from the original"):
         trace(Branching(6, 3), [torch.randn(8, 6)])
 
 

@@ -1,0 +1,106 @@
+"""The ONNX format for a model that is an ONNX file already."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from mlscale.core.runs.run import Run
+from mlscale.quant.formatting import format_name_list
+from mlscale.quant.loading.checkpoint import Checkpoint
+from mlscale.quant.quantize.config import QuantizeConfig
+from mlscale.quant.quantize.formats.base import ExportedModel, ExportFormat, QuantizationSummary
+from mlscale.quant.quantize.keep import resolve_kept_layers
+from mlscale.quant.quantize.onnx.convert import QuantizedGraph, quantize_graph
+from mlscale.quant.quantize.onnx.format import OnnxFormat
+from mlscale.quant.quantize.onnx.session import Session
+from mlscale.quant.quantize.onnx.source.examples import list_feeds, load_examples
+from mlscale.quant.quantize.onnx.source.options import ONNX_CHECKPOINT_KIND
+from mlscale.quant.quantize.onnx.source.read import OnnxFile
+from mlscale.quant.quantize.onnx.source.reference import OnnxGraph, Reference, check_conversion
+from mlscale.quant.quantize.resources import DiskSpace
+
+
+class OnnxFileFormat(OnnxFormat):
+    """Quantizes the graph of a file, and writes only `model.onnx`.
+
+    Args:
+        config: Quantization config.
+        file: The original.
+        run: Receives notes.
+        num_extra: The number of held-out batches to load in addition to those of the config.
+
+    Attributes:
+        examples: The calibration data and the held-out data, both of which may be empty.
+        reference: Measures the error of a graph.
+
+    Raises:
+        UserError: `--keep` or the data does not fit the file, or its conversion is incorrect.
+    """
+
+    verification_hint = "exclude layers with --keep"
+
+    def __init__(
+        self, config: QuantizeConfig, file: OnnxFile, run: Run, num_extra: int = 0
+    ) -> None:
+        model = OnnxGraph(file.session)
+        model.is_sequence_classifier = file.is_per_example
+        checkpoint = Checkpoint(
+            path=file.path,
+            kind=ONNX_CHECKPOINT_KIND,
+            family=None,
+            model=model,
+            state={},
+            config=None,
+            tokenizer=None,
+            why_no_model="",
+            weights_note="",
+            notes=(),
+        )
+        ExportFormat.__init__(self, config, checkpoint, run)
+        self.file = file
+        # ONNX Runtime's `nodes_to_exclude` may also list nodes without weights.
+        aliases = [name for name, layers in file.aliases.items() if layers]
+        names = resolve_kept_layers(config.keep, aliases, file.aliases)
+        self._kept = {layer for name in names for layer in file.aliases[name]}
+        if unused := [name for name in config.keep if file.aliases.get(name) == []]:
+            run.note(
+                f"--keep has no effect on {format_name_list(unused)}: only layers are quantized"
+            )
+        self.examples = load_examples(config, checkpoint, file, run, num_extra)
+        calibration, _ = self.examples
+        self._batches = list_feeds(calibration)
+        self._traced = check_conversion(file, self._batches, run)
+        self.reference = Reference(file, calibration, config.model_output, run)
+        self._files = {}
+
+    def estimate_disk_space(self) -> DiskSpace:
+        """Return one byte for each weight."""
+        return DiskSpace(0, self.file.size.num_weights)
+
+    def quantize_file(self, kept: set[str]) -> QuantizedGraph:
+        """Quantize the graph, except for some layers in addition to those of `--keep`."""
+        logits = [] if self.reference.obstacle else self._list_logits(self.reference.kind)
+        if logits:  # probabilities are compared as logits too, but need no softmax
+            outputs = self.file.session.run(self._batches[0])
+            logits = [name for name in logits if name in outputs and (outputs[name] < 0).any()]
+        quantized = quantize_graph(
+            self.file.graph,
+            self._batches,
+            scheme=self.config.scheme,
+            has_own_data=bool(self._batches),
+            logits=logits,
+            kept=self._kept | kept,
+            on_progress=self.run.reporter.progress,
+        )
+        return quantized._replace(content=self.file.restore_types(quantized.content))
+
+    def select(self, quantized: QuantizedGraph) -> tuple[QuantizationSummary, Session]:
+        """Make a quantized graph the one that is evaluated and written."""
+        self._quantized = quantized
+        self._session = session = Session(quantized.content)
+        self.exported = ExportedModel(OnnxGraph(session), self.reference.bind(session))
+        return self._summarize(self.examples.calibration if self._batches else None), session
+
+    def write(self, directory: Path, summary: QuantizationSummary) -> None:
+        """Write the model alone, since its users have the code that runs the original."""
+        self._write_files(directory)
