@@ -33,7 +33,9 @@ def answer_quantize(document: Document) -> str:
     if tables["severe_degradation"]:
         size += ", but it is severely degraded"
     if choice := tables.get("scheme_choice"):
-        size += f"; {describe_scheme_choice(choice)}"
+        is_onnx_file = document["protocol"]["checkpoint"] == "onnx"
+        flag = "--images or --inputs" if is_onnx_file else "--images"
+        size += f"; {describe_scheme_choice(choice, flag)}"
     task = tables["task"]
     first, second = (describe_task(task), size) if task else (size, _describe_outputs(document))
     if document["protocol"]["ignores_custom_code"]:

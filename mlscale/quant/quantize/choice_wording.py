@@ -14,12 +14,12 @@ REASONS: dict[WeightOnlyReason, str] = {
     "not faster": "not be faster",
     "too inaccurate": "be too inaccurate",
     "no integer kernel": "have no integer kernel",
-    "needs own data": "need your own examples, so --images may make the model faster",
+    "needs own data": "need your own examples, so {flag} may make the model faster",
 }
 
 
-def describe_scheme_choice(table: SchemeChoiceTable) -> str:
-    """Return a clause for the answer."""
+def describe_scheme_choice(table: SchemeChoiceTable, flag: str = "--images") -> str:
+    """Return a clause for the answer, given the flag that supplies examples."""
     groups = table["weight_only"]
     count = sum(map(len, groups.values()))
     total = count + table["num_integer_layers"]
@@ -29,7 +29,7 @@ def describe_scheme_choice(table: SchemeChoiceTable) -> str:
     if count < total:
         layers = f"{count:,} of its {total:,} layers {'computes' if count == 1 else 'compute'}"
     reasons = " or ".join(phrase for reason, phrase in REASONS.items() if reason in groups)
-    return f"{layers} in floating point (w8), because int8 activations would {reasons}"
+    return f"{layers} in floating point (w8), because int8 activations would {reasons.format(flag=flag)}"
 
 
 def summarize_scheme_choice(table: SchemeChoiceTable) -> Iterator[str]:
