@@ -143,8 +143,10 @@ def _probe_export(
     ]
     return Result(
         study=run.study,
-        metrics=build_output_metrics(models[0], measured.num_examples)
-        | build_weights_result(run, tables, source.checkpoint, "").metrics,
+        metrics={
+            **build_output_metrics(models[0], measured.num_examples),
+            **build_weights_result(run, tables, source.checkpoint, "").metrics,
+        },
         protocol={
             "checkpoint": ONNX_CHECKPOINT_KIND,
             "model": source.file.path.name,

@@ -64,7 +64,7 @@ def probe_weights(checkpoint: Checkpoint, run: Run, device: str = "cpu") -> Resu
 
 def build_weights_result(
     run: Run,
-    tables: dict[str, Any],
+    tables: Mapping[str, Any],
     checkpoint: Checkpoint,
     reason: str,
     template: str | None = None,

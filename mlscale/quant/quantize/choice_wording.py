@@ -28,8 +28,9 @@ def describe_scheme_choice(table: SchemeChoiceTable, flag: str = "--images") -> 
     layers = "it computes"
     if count < total:
         layers = f"{count:,} of its {total:,} layers {'computes' if count == 1 else 'compute'}"
-    reasons = " or ".join(phrase for reason, phrase in REASONS.items() if reason in groups)
-    return f"{layers} in floating point (w8), because int8 activations would {reasons.format(flag=flag)}"
+    phrases = (phrase for reason, phrase in REASONS.items() if reason in groups)
+    reasons = " or ".join(phrases).format(flag=flag)
+    return f"{layers} in floating point (w8), because int8 activations would {reasons}"
 
 
 def summarize_scheme_choice(table: SchemeChoiceTable) -> Iterator[str]:

@@ -61,7 +61,8 @@ class WeightOnlyParameter:
     @property
     def is_depthwise(self) -> bool:
         """Whether it holds the kernels of a convolution with one channel in each group."""
-        return self.is_convolution and self.module.groups != 1 and self.parameter.shape[1] == 1
+        is_grouped = isinstance(self.module, CONVOLUTION_CLASSES) and self.module.groups > 1
+        return is_grouped and self.parameter.shape[1] == 1
 
     def quantize(self) -> Int8Tensor:
         """Round the parameter's current values to nearest."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -144,7 +144,7 @@ class OnnxFormat(ExportFormat):
         if isinstance(self._head, SentenceHead):
             texts = make_test_inputs(self._head.model, first)
             self._traced = check_sentence_outputs(self._traced, self._interface, self._head, texts)
-        self._batches = feeds[1:]
+        self._batches: Sequence[Feeds] = feeds[1:]
         return {}
 
     def quantize(self, job: QuantizationJob) -> QuantizationSummary:

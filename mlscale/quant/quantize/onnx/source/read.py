@@ -147,8 +147,9 @@ def _iter_tensors(model: ir.Model) -> Iterator[ir.TensorProtocol]:
 
 
 def _iter_nodes(model: ir.Model) -> Iterator[ir.Node]:
-    for graph in (model.graph, *model.functions.values()):
-        yield from graph.all_nodes()
+    yield from model.graph.all_nodes()
+    for function in model.functions.values():
+        yield from function.all_nodes()
 
 
 def _check_contents(path: Path, model: ir.Model, tensors: list[ir.TensorProtocol]) -> None:

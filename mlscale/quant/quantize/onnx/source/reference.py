@@ -170,7 +170,10 @@ def list_unstable_outputs(graph: ir.Graph) -> list[str]:
     """Return the outputs that depend on one of `UNSTABLE_OPERATORS`."""
     unstable: set[ir.Value] = set()
     for node in graph:
-        parts = list(ir.traversal.RecursiveGraphIterator([node]))  # with those of its subgraphs
+        bodies = (
+            x.as_graph() for x in node.attributes.values() if x.type == ir.AttributeType.GRAPH
+        )
+        parts = [node, *(part for body in bodies for part in body.all_nodes())]
         if any(
             part.op_type.startswith(UNSTABLE_OPERATORS) or not unstable.isdisjoint(part.inputs)
             for part in parts
