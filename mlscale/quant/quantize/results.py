@@ -25,7 +25,7 @@ from mlscale.quant.quantize.rows import SpeedTable, TaskTable, VerificationTable
 from mlscale.quant.quantize.speed import build_speed_metrics
 from mlscale.quant.quantize.tasks.metrics import get_metric_name, list_styled_rows
 from mlscale.quant.runtime.convert import get_half_precision_params
-from mlscale.quant.schemes.declarations import W8
+from mlscale.quant.schemes.declarations import W8, W8A8
 
 METRIC_DEFINITIONS = {
     "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
@@ -217,8 +217,10 @@ def get_scheme_name(config: QuantizeConfig, summary: QuantizationSummary) -> str
         return f"gptq {config.gguf_type}" if config.uses_gptq else config.gguf_type
     if config.has_target:
         return MIXED_PRECISION_SCHEME
-    choice = summary.scheme_choice
-    return W8.name if choice and not choice["num_integer_layers"] else config.main_scheme
+    if choice := summary.scheme_choice:  # the scheme of most layers
+        num_weight_only = sum(map(len, choice["weight_only"].values()))
+        return W8A8.name if choice["num_integer_layers"] > num_weight_only else W8.name
+    return config.main_scheme
 
 
 def measure_input_bytes(checkpoint: Checkpoint) -> int:
