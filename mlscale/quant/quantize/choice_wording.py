@@ -23,8 +23,10 @@ def describe_scheme_choice(table: SchemeChoiceTable, flag: str = "--images") -> 
     groups = table["weight_only"]
     count = sum(map(len, groups.values()))
     total = count + table["num_integer_layers"]
+    if not total:  # only embeddings are quantized
+        return "it has only int8 weights (w8)"
     if not count:
-        return "it has int8 activations (w8a8)" if total else "it has only int8 weights (w8)"
+        return "it has int8 activations (w8a8), because its layers are large enough to gain speed"
     layers = "it computes"
     if count < total:
         layers = f"{count:,} of its {total:,} layers {'computes' if count == 1 else 'compute'}"

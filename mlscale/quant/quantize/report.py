@@ -75,7 +75,7 @@ def _describe_model(result: Result) -> dict[str, str]:
     ):
         facts["Choice of scheme"] = "; ".join(lines)
     if tables["onnx"]:
-        facts["Floating point"] = "; ".join(summarize_float_layers(tables["onnx"])) or "no layer"
+        facts["Float32 weights"] = "; ".join(summarize_float_layers(tables["onnx"])) or "no layer"
     elif kept := [*tables["kept"], *tables["heads"]]:
         facts["Kept in 16 bits"] = format_name_list(kept, 20)
     if tables["model"] is not None:
