@@ -29,7 +29,7 @@ from mlscale.quant.quantize.onnx.tokens.region import RegionRewriter, grow_backw
 if TYPE_CHECKING:
     from mlscale.quant.quantize.onnx.session import Feeds
 
-SOURCES_INPUT = "mlscale.sources"
+SOURCES_INPUT = "mlscale_sources"
 SWAPPED_HEADS = [0, 2, 1, 3]
 """The permutation between (B, N, H, F) and (B, H, N, F)."""
 TRANSPOSED_KEYS = [0, 2, 3, 1]
