@@ -64,7 +64,12 @@ EARLIER_DEFAULTS: StudyTable[Any] = {
     (*CALIBRATED_STUDIES, "quant.diff"): {"device": "cpu"},
     ("quant.probe", "quant.quantize"): {"pack_rows": True},
     ("quant.probe",): {"floor_db": 25.0, "keep_budget": 10.0},
-    ("quant.quantize",): {"gptq_scales": "absmax", "sequences": 16, "check_sequences": 4},
+    ("quant.quantize",): {
+        "gptq_scales": "absmax",
+        "sequences": 16,
+        "check_sequences": 4,
+        "scheme": "w8a8",
+    },
     CORPUS_STUDIES: {"column": "text"},
     ("tokenize.encode",): {"documents": "blank-lines", "line_ends": "space", "trim_records": True},
     ("pretrain.run", "pretrain.study", "pretrain.study_plan"): {"documents": "joined"},
