@@ -23,7 +23,7 @@ def test_progress_shows_the_longest_episode_until_it_ends():
     assert shown == [(3, "Atlantis, 534k points at frame 1.2M")] * 3
     progress.update(JobRecorded(Job("atlantis/0", {}), {"frames": 1_300_000}))
     assert shown[-1][0] == 4
-    assert shown[-1][1].startswith("Atlantis, 1,305,000 frames, ")
+    assert shown[-1][1].startswith("Atlantis, 1,305,000 frames at ")
 
 
 def test_heartbeat_has_the_frames_and_score_of_the_running_episode(monkeypatch):
