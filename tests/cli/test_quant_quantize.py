@@ -219,7 +219,7 @@ def test_quantize_and_diff_report_bad_input(capsys: Capture, work_dir: Path) -> 
     error, hint = quant_error(capsys, *QUANTIZE_ARGS, "--scheme", "w8a9")
     assert "--scheme" in error
     assert "'w8a9'" in error
-    assert "choices: w8a8, llm-int8, smoothquant, w4-group" in hint
+    assert "choices: w8a8, w8, llm-int8, smoothquant, w4-group" in hint
     torch.save({"a.weight": torch.ones(4, 4)}, "unknown.pt")
     error, _ = quant_error(capsys, "quantize", "--ckpt", "unknown.pt")
     assert error.startswith("cannot quantize unknown.pt")
