@@ -78,7 +78,7 @@ def test_model_may_change_the_training_split_of_its_data(kind):
 def test_image_classifier_may_change_its_training_images():
     save_vit(["cat", "dog"])
     write_images("base_data/train", ["cat", "dog"], 12)
-    first, second, *_ = write_images("base_data/test", ["cat", "dog"], 6)
+    first, second, *_ = write_images("base_data/test", ["cat", "dog"], 6, size=20)
     for name in ("grown", "other"):
         shutil.copytree("base_data", f"{name}_data")
     next(Path("grown_data/train/cat").iterdir()).unlink()

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import sys
 from pathlib import Path
 
@@ -116,13 +117,13 @@ def sweep(run_cli, tmp_path, monkeypatch, workers):
     if workers == "inline":
         monkeypatch.setattr(LocalEngine, "run", run_jobs)
     monkeypatch.setattr(sys, "path", list(sys.path))
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     for name in THREAD_ENV_VARS:  # jobs set them, so they must be restored
         monkeypatch.setenv(name, "1")
 
     def run(*parts, out="run", codes=(0,)):
         forget_user_modules()
+        # Python's bytecode is stale if a file is edited within a second and keeps its size.
+        shutil.rmtree("__pycache__", ignore_errors=True)
         completed = run_cli(*shlex.split(" ".join(parts)), "--out", out)
         assert completed.returncode in codes, completed.stderr
         return completed.stderr
