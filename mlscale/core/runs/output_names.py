@@ -18,6 +18,7 @@ COMMON_OUTPUTS = (
     "tables",
 )
 _SAVED_MODEL = ("model", "model.safetensors")
+_TRAINING_OUTPUTS = (*_SAVED_MODEL, "initial_test_loss.json")
 _VIDEOS = ("episode.gif", "episode.mp4")
 _ATARI_TABLES = ("aggregates.csv", "games.csv", "games.md", "games.tex")
 OUTPUTS_BY_STUDY = {
@@ -28,11 +29,11 @@ OUTPUTS_BY_STUDY = {
     "atari.train": ("emulator.json",),
     "batch.probe": _SAVED_MODEL,
     "batch.study": ("models", "recommended.json"),
-    "batch.train": _SAVED_MODEL,
+    "batch.train": _TRAINING_OUTPUTS,
     "decentral.bench": ("models",),
-    "decentral.train": _SAVED_MODEL,
+    "decentral.train": _TRAINING_OUTPUTS,
     "interlock.bench": ("models",),
-    "interlock.train": (*_SAVED_MODEL, "stages.json"),
+    "interlock.train": (*_TRAINING_OUTPUTS, "stages.json"),
     "pretrain.finetune": ("model",),
     "pretrain.run": ("model",),
     "qd.run": ("archive.csv",),
