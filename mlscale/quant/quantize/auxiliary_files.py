@@ -19,7 +19,7 @@ from mlscale.core.data.model_files import (
     list_module_directories,
 )
 from mlscale.core.system.files import translate_write_errors
-from mlscale.quant.loading.checkpoint import Checkpoint, takes_text
+from mlscale.quant.loading.checkpoint import Checkpoint, is_backbone, takes_text
 from mlscale.quant.loading.sentence_modules import read_module_list
 
 
@@ -58,8 +58,7 @@ def find_auxiliary_files(checkpoint: Checkpoint) -> dict[str, Path]:
     files |= _find_first(directories, (GENERATION_CONFIG_FILE,))
     files |= find_license_files(checkpoint)
     # A task head that was trained on top of an embedding model replaces its pooling.
-    is_backbone = getattr(checkpoint.model, "base_model", None) is checkpoint.model
-    for directory in directories if is_backbone else filter(None, folders[:1]):
+    for directory in directories if is_backbone(checkpoint.model) else filter(None, folders[:1]):
         if modules := find_files(directory, SENTENCE_TRANSFORMERS_PATTERNS):
             for name in list_module_directories(directory):
                 found = find_files(directory / name, ("**/*",))

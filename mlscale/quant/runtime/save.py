@@ -26,7 +26,7 @@ from mlscale.core.streaming.shards import write_shards
 from mlscale.core.streaming.tensor import defer_operations, to_lazy
 from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.core.system.signatures import read_signature
-from mlscale.quant.loading.checkpoint import takes_text
+from mlscale.quant.loading.checkpoint import is_backbone, takes_text
 from mlscale.quant.runtime import standalone
 from mlscale.quant.runtime.base import FP8_FORMAT, QuantizedLinear
 from mlscale.quant.runtime.compressed import (
@@ -258,7 +258,7 @@ def is_sentence_model(model: Any) -> bool:
     """Return whether a model could be a sentence-transformers embedding model or reranker."""
     is_reranker = type(model).__name__.endswith("ForSequenceClassification")
     has_modules = getattr(model, SENTENCE_MODULES_ATTRIBUTE, False)
-    return takes_text(model) and (model.base_model is model or is_reranker or has_modules)
+    return takes_text(model) and (is_backbone(model) or is_reranker or has_modules)
 
 
 def _list_float_moe_layers(

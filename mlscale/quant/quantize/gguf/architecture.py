@@ -16,6 +16,7 @@ from torch import Tensor
 
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.sampling import is_causal_lm
+from mlscale.quant.loading.checkpoint import is_backbone
 from mlscale.quant.loading.gguf_config import compute_yarn_attention_factor
 
 GGUF_ARCHITECTURES = {
@@ -48,8 +49,7 @@ MIN_CONTEXT_LENGTH = 1024
 
 def is_decoder_backbone(model: Any) -> bool:
     """Return whether a model is a causal language model without its head, such as `Qwen3Model`."""
-    is_base_model: bool = getattr(model, "base_model", None) is model
-    if not is_base_model or model.config.is_encoder_decoder:
+    if not is_backbone(model) or model.config.is_encoder_decoder:
         return False
     import transformers
 

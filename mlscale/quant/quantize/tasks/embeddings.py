@@ -23,7 +23,7 @@ from mlscale.core.training.precision import autocast
 from mlscale.quant.calibration.dataset_reader import DatasetReader
 from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
-from mlscale.quant.loading.checkpoint import Checkpoint, takes_text
+from mlscale.quant.loading.checkpoint import Checkpoint, is_backbone, takes_text
 from mlscale.quant.loading.sentence_model import TextMode
 from mlscale.quant.quantize.rows import TaskKind, TaskTable
 from mlscale.quant.quantize.tasks.base import EvalTask, TaskModel
@@ -64,7 +64,7 @@ def is_embedding_model(checkpoint: Checkpoint) -> bool:
         return not checkpoint.sentence_model.is_reranker
     if checkpoint.module is not None or not takes_text(model) or is_encoder_decoder(model):
         return False
-    return model.base_model is model or type(model).__name__.endswith("EncoderModel")
+    return is_backbone(model) or type(model).__name__.endswith("EncoderModel")
 
 
 class EmbeddingTask(EvalTask[Embeddings]):

@@ -3,11 +3,16 @@
 from typing import Any
 
 import pytest
+import torch
 import transformers
 from gguf_sources import make_model
 
 from mlscale.core.errors import UserError
-from mlscale.quant.quantize.gguf.architecture import check_architecture, get_context_length
+from mlscale.quant.quantize.gguf.architecture import (
+    check_architecture,
+    get_context_length,
+    is_decoder_backbone,
+)
 
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 128}
 LLAMA3 = YARN | {"rope_type": "llama3", "low_freq_factor": 1.0, "high_freq_factor": 4.0}
@@ -74,3 +79,12 @@ def test_check_architecture_limits_context_to_large_sliding_window() -> None:
     (note,) = check_architecture(model)
     assert "4,096" in note
     assert get_context_length(model.config) == 4096
+
+
+@pytest.mark.parametrize("config_class", ["LlamaConfig", "Llama4TextConfig"])
+def test_only_a_model_without_its_head_is_a_decoder_backbone(config_class: str) -> None:
+    config = getattr(transformers, config_class)(num_hidden_layers=1)
+    with torch.device("meta"):
+        model = transformers.AutoModelForCausalLM.from_config(config)
+    assert not is_decoder_backbone(model)
+    assert is_decoder_backbone(model.model)
