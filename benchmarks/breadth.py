@@ -24,13 +24,24 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from breadth_rows import atari, control, encoders, loops, quant, robots, runs, text, training
+from breadth_rows import (
+    atari,
+    control,
+    encoders,
+    loops,
+    onnx_exports,
+    quant,
+    robots,
+    runs,
+    text,
+    training,
+)
 from breadth_rows.row import Row, import_libraries, measure_row, repeat_row
 from helpers.measure import call_in_fork, format_median_and_range, format_ratios
 from helpers.tiny_inputs import make_scratch_dir
 from helpers.tiny_mode import parse_arguments
 
-ROW_MODULES = (atari, control, robots, text, encoders, runs, quant, training, loops)
+ROW_MODULES = (atari, control, robots, text, encoders, runs, quant, onnx_exports, training, loops)
 ROWS = {row.name: row for module in ROW_MODULES for row in module.ROWS}
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",

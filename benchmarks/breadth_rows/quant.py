@@ -20,13 +20,6 @@ DIFF_LAYER_WIDTH = 128
 """Wider layers would need over 10 GB for the usual input to take a second."""
 MONITOR_INTERVAL = 10
 NO_REPORT_FILE = "no_report.json"
-ONNX_LIBRARIES = (
-    *TRANSFORMERS_LIBRARIES,
-    "onnxruntime",
-    "onnxscript.function_libs.torch_lib.ops",
-    "onnxscript.optimizer",
-    "torch.onnx._internal.exporter._compat",
-)
 
 
 def build(factory: str, size: int) -> tuple[Any, list[Any]]:
@@ -205,29 +198,6 @@ def score_both_models(size: int) -> None:
         print(sum(score_examples(variant)["accuracy"]) / size)
 
 
-def export_onnx(size: int) -> None:
-    """Export with PyTorch, quantize with ONNX Runtime, and print the error."""
-    import onnxruntime
-    import torch
-    from onnxruntime.quantization import quantize_dynamic
-
-    model, batches = load("build_deep_mlp", size)
-    torch.onnx.export(
-        model, (batches[0],), "out/float.onnx", input_names=["x"], dynamic_shapes=({0: "batch"},)
-    )
-    quantize_dynamic("out/float.onnx", "out/int8.onnx", per_channel=True)
-    options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads = 1
-    session = onnxruntime.InferenceSession("out/int8.onnx", options, ["CPUExecutionProvider"])
-    with torch.inference_mode():
-        for batch in batches:
-            print(
-                compare_outputs(
-                    model(batch), torch.tensor(session.run(None, {"x": batch.numpy()})[0])
-                )
-            )
-
-
 def diff_checkpoints(size: int) -> None:
     """Print the relative change of each tensor."""
     from safetensors.torch import load_file
@@ -347,14 +317,13 @@ ROWS = [
         plain_job="The metric twice, without an interval",
     ),
     make_module_row(
-        "quant-quantize-onnx",
-        "quantize --format onnx",
+        "quant-quantize-w8",
+        "quantize --scheme w8",
         "build_deep_mlp",
         unit="layers",
-        usual=14,
-        libraries=ONNX_LIBRARIES,
-        plain=export_onnx,
-        plain_job="`torch.onnx.export` and `quantize_dynamic`",
+        usual=33,
+        plain=lambda size: save_int8(*load("build_deep_mlp", size)),
+        plain_job=SAVE,
     ),
     Row(
         name="quant-quantize-gguf",

@@ -87,6 +87,15 @@ def build_cnn(size: int | None = None) -> tuple[nn.Module, list[Tensor]]:
     return model, [torch.randn(1, 3, side, side)]
 
 
+def build_deep_cnn(size: int | None = None) -> tuple[nn.Module, list[Tensor]]:
+    """Return a network with as many convolutions as the size, and its example batches."""
+    torch.manual_seed(0)
+    layers: list[nn.Module] = []
+    for _ in range(size or read_size()):
+        layers += [nn.Conv2d(64, 64, 3, padding=1), nn.ReLU()]
+    return nn.Sequential(*layers), list(torch.randn(24, 2, 64, 16, 16))
+
+
 def build_classifier(size: int | None = None) -> tuple[nn.Module, list[Tensor]]:
     """Return a classifier with as many classes as the size, and its example batches."""
     torch.manual_seed(0)
