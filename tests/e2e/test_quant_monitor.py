@@ -90,7 +90,8 @@ def test_callback_matches_probe_on_first_micro_batch_or_fixed_batches(tmp_path, 
     trainer = make_trainer(tmp_path, [callback], max_steps=2, train_sampling_strategy="sequential")
     trainer.train()
     rows = probe_model(trainer.model, batch).tables["layers"]
-    expected = max(row["kurtosis"] for row in rows)
+    # The probe sums over two halves of the batch, which rounds differently in float32.
+    expected = pytest.approx(max(row["kurtosis"] for row in rows), rel=1e-6)
     assert get_curve(trainer.state.log_history, "outliers/kurtosis_max") == [(2, expected)]
 
 
