@@ -63,6 +63,7 @@ def main(num_ranks: int) -> None:
         for rank in range(1, num_ranks):
             child = os.fork()
             if not child:
+                torch.set_num_threads(1)  # again after the fork; see fsdp_ranks.py
                 run_rank(rank, num_ranks, directory)
                 os._exit(0)
             children.append(child)

@@ -54,6 +54,9 @@ def main(num_replicas: int, num_shards: int, name_filter: str = "") -> None:
         directory = Path(name)
         for rank in range(world_size):
             if os.fork() == 0:
+                # PyTorch rebuilds its thread pool after a fork, and aborts if two of autograd's
+                # threads do so at once.
+                torch.set_num_threads(1)
                 try:
                     store, timeout = (directory / "store").as_uri(), datetime.timedelta(seconds=120)
                     with discard_native_stdout():

@@ -297,6 +297,7 @@ def main() -> None:
         directory = Path(name)
         for rank in range(NUM_RANKS):
             if os.fork() == 0:
+                torch.set_num_threads(1)  # again after the fork; see fsdp_ranks.py
                 rendezvous = f"file://{directory / 'rendezvous'}"
                 with discard_native_stdout():
                     dist.init_process_group("gloo", rendezvous, rank=rank, world_size=NUM_RANKS)

@@ -415,6 +415,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         for rank in range(NUM_RANKS):
             if os.fork() == 0:
+                torch.set_num_threads(1)  # again after the fork; see fsdp_ranks.py
                 try:
                     run_rank(rank, Path(name))
                 except BaseException:  # noqa: BLE001 - a forked rank must not return
