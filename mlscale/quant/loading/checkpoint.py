@@ -183,7 +183,8 @@ def takes_text(model: Any) -> bool:
 def is_backbone(model: Any) -> bool:
     """Return whether a model is a Transformers model without a head, such as `BertModel`."""
     # `Llama4ForCausalLM` names a base model that it lacks, so `base_model` is the model itself.
-    return getattr(model, "base_model", None) is model and model.get_output_embeddings() is None
+    is_base_model: bool = getattr(model, "base_model", None) is model
+    return is_base_model and model.get_output_embeddings() is None
 
 
 def get_text_settings(settings: Mapping[str, Any] | None) -> Mapping[str, Any]:
