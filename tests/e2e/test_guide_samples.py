@@ -28,7 +28,10 @@ FAST_GUIDES = ("decentralized.md", "quality_diversity.md")
 RULES = {
     # Processors that have bfloat16 train in it.
     "adapt_encoder.md": [Tolerance(".+", relative=0.05)],
-    "batch_size.md": [Tolerance(r"\S+ +\S+  (inconclusive|degradation)", absolute=0.3)],
+    "batch_size.md": [
+        Tolerance(r"\S+ +\S+  (inconclusive|degradation)", absolute=0.3),
+        Tolerance(r"\S*0\.00\d\d\S*", absolute=0.001),  # small differences between two losses
+    ],
     "custom_method.md": [Tolerance(r"-?[01]\.\d+ +-\S+ to \S+|\(-.*\)", absolute=0.2)],
     "custom_model.md": [Tolerance(r"\S+e-5|mae.*", relative=0.1)],
     "decentralized.md": [Tolerance(r"\S+e-\d", relative=0.25)],
