@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -21,6 +19,7 @@ from mlscale.core.config.serialization import to_dict
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.gates.thresholds import parse_gates
 from mlscale.core.resources.float32_kernels import use_float32_kernels
+from mlscale.core.resources.library_settings import use_library_settings
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.stored import read_run
 
@@ -119,7 +118,7 @@ def run(
     try:
         with (
             TerminalReporter(quiet=quiet, plain=False) as reporter,
-            _preserve_torch_threads(),
+            use_library_settings(),
             use_float32_kernels(),
         ):
             finished = execute(invocation, reporter, partial_runs.append)
@@ -191,17 +190,3 @@ def _to_run_result(document: Mapping[str, Any], path: Path | None) -> RunResult:
         elapsed_s=document["elapsed_s"],
         answer=document.get("answer", ""),
     )
-
-
-@contextlib.contextmanager
-def _preserve_torch_threads() -> Iterator[None]:
-    """Restore the caller's PyTorch thread count, which several commands change."""
-    torch = sys.modules.get("torch")
-    if torch is None:
-        yield
-        return
-    num_threads = torch.get_num_threads()
-    try:
-        yield
-    finally:
-        torch.set_num_threads(num_threads)

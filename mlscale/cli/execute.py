@@ -22,6 +22,7 @@ from mlscale.core.gates.report import summarize_gates
 from mlscale.core.gates.thresholds import parse_gates
 from mlscale.core.report.summary import StyledText, SummaryBlock
 from mlscale.core.resources.float32_kernels import use_float32_kernels
+from mlscale.core.resources.library_settings import use_library_settings
 from mlscale.core.runs.manifest import RUN_MANIFEST_FILE
 from mlscale.core.runs.shared_result import to_shared_result
 from mlscale.core.runs.stored import read_run
@@ -113,7 +114,12 @@ def run_and_print(
 
     try:
         # Stdout is reserved for the result, so what a user's model or agent prints goes to stderr.
-        with contextlib.redirect_stdout(sys.stderr), reporter, use_float32_kernels():
+        with (
+            contextlib.redirect_stdout(sys.stderr),
+            reporter,
+            use_library_settings(),
+            use_float32_kernels(),
+        ):
             finished = execute(invocation, reporter, print_partial_result)
     except AlreadyReportedError as error:
         if get_torchrun_rank():

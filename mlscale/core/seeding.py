@@ -51,21 +51,49 @@ def restore_rng_state(rng: torch.Generator, state: torch.Tensor) -> None:
 
 
 @contextlib.contextmanager
+def seed_torch_rngs(seed: int, *devices: str | torch.device) -> Iterator[None]:
+    """Seed torch's global generators of the CPU and of some devices, and restore them afterward.
+
+    `torch.manual_seed` would also seed every other GPU, which `fork_rng` does not restore.
+    """
+    import torch
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(torch.set_rng_state, torch.get_rng_state())
+        torch.default_generator.manual_seed(seed)
+        for device in map(torch.device, devices):
+            if device.type not in ("cpu", "meta"):
+                backend = getattr(torch, device.type)
+                stack.callback(backend.set_rng_state, backend.get_rng_state(device), device)
+                backend.set_rng_state(torch.Generator(device).manual_seed(seed).get_state(), device)
+        yield
+
+
+def list_accelerators() -> list[torch.device]:
+    """List the visible GPUs, for seeding a user's code that may sample on any of them."""
+    import torch
+
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is None:
+        return []
+    indices = range(torch.accelerator.device_count())
+    return [torch.device(accelerator.type, index) for index in indices]
+
+
+@contextlib.contextmanager
 def seed_global_rngs(seed: int) -> Iterator[None]:
     """Seed the global CPU generators of Python, NumPy and torch, and restore them afterward."""
     import numpy as np
-    import torch
 
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002
+    states = random.getstate(), np.random.get_state()  # noqa: NPY002
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002
-    torch.default_generator.manual_seed(seed)  # torch.manual_seed would also seed the GPUs
     try:
-        yield
+        with seed_torch_rngs(seed):
+            yield
     finally:
         random.setstate(states[0])
         np.random.set_state(states[1])  # noqa: NPY002
-        torch.set_rng_state(states[2])
 
 
 def get_rng_states(device: str = "cpu") -> dict[str, torch.Tensor]:

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import gossip_on_gpu
 import pytest
 import strict_device
 from runner import run_python
@@ -80,3 +81,13 @@ def test_steps_on_emulated_gpus_match_cpu_with_few_synchronizations(tmp_path: Pa
             assert result["syncs"] == 3
         else:
             assert (result["syncs"], result["copies"]) == (0, 0), name
+
+
+def test_gossip_on_emulated_gpu_over_gloo_matches_cpu_and_ddp(tmp_path: Path) -> None:
+    names = ["atc", "choco", "overlapped", "allreduce", "ddp"]
+    env = strict_device.make_env("cuda:1")
+    completed = run_python(gossip_on_gpu.__file__, "gloo", 2, tmp_path, *names, env=env)
+    assert completed.returncode == 0, completed.stderr
+    for errors in json.loads(completed.stdout.splitlines()[-1]):
+        assert errors.keys() == {*names, "allreduce against ddp"}
+        assert max(errors.values()) < 1e-5, errors

@@ -101,6 +101,16 @@ def check_mixed_precision(device: str) -> None:
     assert model.weight.isfinite().all()
 
 
+def check_fused_optimizers(device: str) -> None:
+    columns = torch.ones(2, 4, device=device)[:, :2]
+    transposed = torch.ones(2, 2, device=device).T
+    for param in (columns, transposed):
+        param.grad = torch.ones(2, 2, device=device)
+        for optimizer_type in (torch.optim.SGD, torch.optim.AdamW):
+            with pytest.raises(RuntimeError, match="dense tensors with the same layout"):
+                optimizer_type([param], fused=True).step()
+
+
 def check_mps() -> None:
     x = torch.eye(2, device="mps")
     with pytest.raises(TypeError, match="float64"):
@@ -164,3 +174,4 @@ if __name__ == "__main__":
         check_transfers(device_type)
         check_loader_workers(device_type)
         check_mixed_precision(device_type)
+        check_fused_optimizers(device_type)

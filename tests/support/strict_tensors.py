@@ -25,6 +25,7 @@ SYNCHRONIZING_OPS = {
     "unique_consecutive", "bincount", "item", "is_nonzero",
 }  # fmt: skip
 MATMUL_OPS = {"mm", "addmm", "bmm", "baddbmm", "convolution", "matmul", "linear", "conv2d"}
+FUSED_OPTIMIZER_OPS = {"_fused_sgd_", "_fused_adam_", "_fused_adamw_"}
 CROSS_DEVICE_OPS = {"_foreach_copy_", "set_", "_has_compatible_shallow_copy_type"}
 DATA_CONSTRUCTORS = {"tensor", "as_tensor", "asarray", "new_tensor"}
 PEAK_BENCHMARK_SHAPE = (8192, 8192)
@@ -94,7 +95,23 @@ def _find_common_label(func, name: str, args, inputs: list[torch.Tensor]) -> str
     return devices.pop() if devices else None
 
 
+def _check_fused_step(name: str, args) -> None:
+    """A fused optimizer reads each parameter, gradient and state as one block of equal layout."""
+    lists = [arg for arg in args if isinstance(arg, list | tuple) and arg]
+    for param, *others in zip(*lists, strict=True):
+        is_dense = torch.ops.aten.is_non_overlapping_and_dense(param)
+        layouts = {
+            tuple(stride for size, stride in zip(x.shape, x.stride(), strict=True) if size > 1)
+            for x in (param, *others)
+            if x.shape == param.shape
+        }
+        if not is_dense or len(layouts) > 1:
+            raise RuntimeError(f"{name} needs dense tensors with the same layout")
+
+
 def _check_kernel(func, name: str, args, inputs: list[torch.Tensor]) -> None:
+    if name in FUSED_OPTIMIZER_OPS:
+        _check_fused_step(name, args)
     if DEVICE_TYPE == "mps":
         is_sparse = "sparse" in name or any(tensor.is_sparse for tensor in inputs)
         if _lacks_mps_kernel(name.rstrip("_")) and not is_sparse:

@@ -108,9 +108,8 @@ def run_training(device: str, dtype: str = "float32") -> Iterator[Quantity]:
     ):
         initial = _copy_parameters(model, name)
         params = model.to(device).parameters()
-        fused = device.startswith("cuda") or None
         optimizer = ManagedOptimizer(
-            build_optimizer(optimizer_name, params, lr=LR, fused=fused, **options), [model], dtype
+            build_optimizer(optimizer_name, params, lr=LR, **options), [model], dtype
         )
         for step in range(NUM_STEPS):
             with autocast(dtype, device):

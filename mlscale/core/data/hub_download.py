@@ -185,12 +185,17 @@ class HubDownload:
     @contextlib.contextmanager
     def _request(self) -> Iterator[None]:
         from huggingface_hub.utils import logging
-        from huggingface_hub.utils.tqdm import disable_progress_bars
+        from huggingface_hub.utils.tqdm import (
+            are_progress_bars_disabled,
+            disable_progress_bars,
+            enable_progress_bars,
+        )
 
         hint = (
             f"check the model ID, or run `hf download {self._model.repository}` with network "
             "access, or pass a local directory"
         )
+        had_progress_bars = not are_progress_bars_disabled()
         disable_progress_bars()
         verbosity = logging.get_verbosity()
         logging.set_verbosity(max(verbosity, ERROR))  # most patterns are optional
@@ -199,6 +204,8 @@ class HubDownload:
                 yield
         finally:
             logging.set_verbosity(verbosity)
+            if had_progress_bars:
+                enable_progress_bars()
 
 
 def list_files_from_cache(model: HubModel, commit: str) -> list[str] | None:

@@ -19,6 +19,7 @@ from mlscale.core.engine.attempts import JobAttempts
 from mlscale.core.engine.jobs import Record
 from mlscale.core.engine.work import WorkerMessage, get_thread_env_vars, run_job
 from mlscale.core.resources.float32_kernels import get_float32_kernels, use_float32_kernels
+from mlscale.core.resources.library_settings import use_library_settings
 from mlscale.core.system.environment import override_environment
 from mlscale.core.system.interrupts import (
     INTERRUPT_SIGNALS,
@@ -233,7 +234,7 @@ def _main(
     os.environ.update(environment)
     # A `DataLoader` in the job starts its workers as it would in a script, not by a fork server.
     multiprocessing.set_start_method(None, force=True)
-    with protect_user_files(scope), use_float32_kernels(float32_kernels):
+    with protect_user_files(scope), use_library_settings(), use_float32_kernels(float32_kernels):
         target(*args)
 
 

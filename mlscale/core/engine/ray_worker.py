@@ -21,6 +21,7 @@ from mlscale.core.resources.float32_kernels import (
     get_float32_kernels,
     use_float32_kernels,
 )
+from mlscale.core.resources.library_settings import use_library_settings
 from mlscale.core.system.encodings import get_encoding, use_encoding
 from mlscale.core.system.installation import describe_installation, find_installation_mismatch
 from mlscale.core.system.shared_directory import is_token_file_visible, shared_directory_token
@@ -128,6 +129,7 @@ def run_job_in_context(
         cwd = context.cwd if has_cwd else stack.enter_context(tempfile.TemporaryDirectory())
         stack.enter_context(contextlib.chdir(cwd))
         stack.enter_context(use_encoding(context.encoding))
+        stack.enter_context(use_library_settings())
         stack.enter_context(use_float32_kernels(context.float32_kernels))
         stack.enter_context(protect_user_files(context.protection if has_cwd else None))
         worker_paths = sys.path[:]

@@ -12,6 +12,7 @@ from mlscale.core.resources.gpu_support import (
     find_unsupported_gpus,
     note_unsupported_gpus,
 )
+from mlscale.core.resources.library_settings import restore_after_command
 from mlscale.core.resources.limits import count_usable_cpus, get_available_memory
 from mlscale.core.system.torchrun import TorchrunWorld
 
@@ -204,6 +205,8 @@ def set_torch_threads(num_threads: int = 1) -> None:
     """
     import torch
 
+    previous = torch.get_num_threads()
+    restore_after_command("torch threads", lambda: torch.set_num_threads(previous))
     torch.set_num_threads(num_threads)
 
 

@@ -94,6 +94,9 @@ def load_training_state(
             parameter.copy_(state.pop(PARAMETER_KEY_PREFIX))
             if state:
                 optimizer.state[parameter] = _restore_state(state, parameter, optimizer)
+            elif optimizer.defaults.get("fused") and optimizer.defaults.get("momentum"):
+                # Fused SGD needs a buffer for all parameters or none. Zeros equal no buffer.
+                optimizer.state[parameter] = {"momentum_buffer": torch.zeros_like(parameter)}
             else:
                 optimizer.state.pop(parameter, None)
     if GROUPS_KEY in tensors:
@@ -105,12 +108,17 @@ def load_training_state(
 def _restore_state(
     saved: Mapping[str, Tensor], parameter: Tensor, optimizer: Optimizer
 ) -> dict[str, Any]:
+    import torch
+
     # As in `Optimizer.load_state_dict`, step counts stay on the CPU unless kernels read them.
     keeps_step_on_host = not any(optimizer.defaults.get(key) for key in ("fused", "capturable"))
     state: dict[str, Any] = {}
     for key, value in saved.items():
         if key.endswith(JSON_KEY_SUFFIX):
             state[key.removesuffix(JSON_KEY_SUFFIX)] = _decode_json(value)
+        elif optimizer.defaults.get("fused") and key != "step" and value.shape == parameter.shape:
+            # Fused kernels need the parameter's memory format, which a checkpoint does not keep.
+            state[key] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)
         else:
             device = "cpu" if key == "step" and keeps_step_on_host else parameter.device
             state[key] = value.to(device, copy=True)

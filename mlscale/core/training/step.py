@@ -32,7 +32,10 @@ MIN_LOSS_SCALE = 2.0**-10
 def build_optimizer(
     name: str, params: Iterable[Any], *, momentum: float = 0.0, **options: Any
 ) -> Optimizer:
-    """Build a built-in optimizer.
+    """Build a built-in optimizer. By default, it is fused if the parameters are dense and on CUDA.
+
+    A fused optimizer takes one pass over the parameters, and skips an overflowed float16 step
+    without synchronizing with the host.
 
     Args:
         name: "sgd", "adam" or "adamw".
@@ -40,6 +43,9 @@ def build_optimizer(
         momentum: Applies only to SGD.
         **options: Other arguments of the optimizer, such as `lr`.
     """
+    params = list(params)
+    if "fused" not in options and _can_fuse_on_cuda(params):
+        options["fused"] = True
     if name != "sgd":
         classes: dict[str, type[Optimizer]] = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
         return classes[name](params, **options)
@@ -48,6 +54,22 @@ def build_optimizer(
         for param in list_optimized_parameters(optimizer):
             optimizer.state[param]["momentum_buffer"] = torch.zeros_like(param)
     return optimizer
+
+
+def _can_fuse_on_cuda(params: list[Any]) -> bool:
+    """Fused kernels read each tensor as one block, which a view of stacked replicas is not."""
+    groups = (item["params"] if isinstance(item, dict) else [item] for item in params)
+    return all(
+        param.is_cuda and param.is_floating_point() and _is_dense(param)
+        for group in groups
+        for param in group
+    )
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    """Return whether a tensor fills a block of memory, with its dimensions in any order."""
+    order = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
+    return tensor.detach().permute(order).is_contiguous()
 
 
 def list_optimized_parameters(optimizer: Optimizer) -> list[Tensor]:

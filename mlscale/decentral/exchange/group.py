@@ -15,6 +15,7 @@ from torch import Tensor
 from mlscale.core.distributed.monitor import RankMonitor
 from mlscale.core.errors import UserError
 from mlscale.decentral.exchange.flat import upcast_half
+from mlscale.decentral.exchange.private_groups import uses_gloo
 from mlscale.decentral.exchange.processes import DoublingMixer, _Bucket, _Message
 from mlscale.decentral.graphs.mixing import MixingMatrix
 from mlscale.supervised.distributed.tensor_specs import gather_integers
@@ -40,11 +41,13 @@ def make_mixer(
         group: The process group. Default: the default group.
 
     Raises:
-        UserError: The parameters are not on the CPU, and the backend is not NCCL.
+        UserError: The parameters are on a device that the backend does not support.
     """
     check_backend(device, group)
     if device.type == "cpu":
         mixer = DoublingMixer(rank, num_ranks, get_mixing, seed, group=group)
+    elif uses_gloo(group, device):
+        mixer = HostStagedMixer(rank, num_ranks, get_mixing, seed, device=device, group=group)
     else:
         mixer = NcclMixer(rank, num_ranks, get_mixing, seed, device=device, group=group)
     if num_ranks > 1 and mixer.has_all_ranks:
@@ -57,11 +60,47 @@ def check_backend(device: torch.device, group: dist.ProcessGroup | None) -> None
     if device.type == "cpu":
         return
     has_nccl = dist.is_nccl_available() and "nccl" in str(dist.get_backend_config(group))
-    if device.type != "cuda" or not has_nccl:
+    if device.type != "cuda" or not (has_nccl or uses_gloo(group, device)):
         raise UserError(
             f"the process group's backend does not support parameters on {device}",
-            "call init_process_group with nccl for CUDA devices, or train on the CPU over gloo",
+            "call init_process_group with nccl or gloo for CUDA devices, or train on the CPU",
         )
+
+
+class HostStagedMixer(DoublingMixer):
+    """A mixer for GPUs over gloo, which accepts CUDA tensors in collectives but not in messages.
+
+    Each bucket is therefore copied through host memory. Unlike NCCL, gloo exists on Windows, and
+    lets ranks share a GPU.
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        num_ranks: int,
+        get_mixing: Callable[[int], MixingMatrix],
+        seed: int = 0,
+        *,
+        device: torch.device,
+        group: dist.ProcessGroup | None = None,
+    ) -> None:
+        super().__init__(rank, num_ranks, get_mixing, seed, group=group)
+        self._device = device
+
+    def _post(self, x_P: Tensor, part: slice, sources: list[int], targets: list[int]) -> _Bucket:
+        bucket = super()._post(x_P[part].cpu(), slice(None), sources, targets)
+        bucket.part = part
+        return bucket
+
+    def _finish(self, bucket: _Bucket) -> None:
+        super()._finish(bucket)
+        on_device = [message.values.to(self._device) for message in bucket.received]
+        super()._release_buffers(bucket)
+        for message, values in zip(bucket.received, on_device, strict=True):
+            message.values = values
+
+    def _release_buffers(self, bucket: _Bucket) -> None:
+        """Do nothing, because `_finish` has released the buffers in host memory."""
 
 
 class NcclMixer(DoublingMixer):

@@ -24,7 +24,7 @@ UNUSED_TAG = 0x6D6C73
 def uses_gloo(group: dist.ProcessGroup, device: torch.device) -> bool:
     """Return whether a group sends the tensors of a device over gloo."""
     backends = dict(item.split(":") for item in dist.get_backend_config(group).split(","))
-    return device.type == "cpu" and backends.get("cpu") == "gloo"
+    return backends.get(device.type) == "gloo"
 
 
 def get_timeout(group: dist.ProcessGroup, device: torch.device) -> timedelta:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.exchange.graph_coordinator import GraphCoordinator
-from mlscale.decentral.exchange.group import is_equal_on_all_ranks
+from mlscale.decentral.exchange.group import NcclMixer, is_equal_on_all_ranks
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.graphs.function_schedule import FunctionSchedule
 from mlscale.decentral.training.checkpoints import ReplicaCheckpoints, ResumePoint
@@ -37,7 +37,8 @@ class ReplicaEpochReport:
         score: Test accuracy as a fraction, or the test loss if the task has no accuracy. None if
             the replica was not evaluated.
         sent_bytes: Bytes sent during the epoch.
-        waited_s: Seconds spent waiting for other ranks.
+        waited_s: Seconds spent waiting for other ranks. None over NCCL, which does not block the
+            process.
         seconds: Duration of the epoch, excluding evaluation.
     """
 
@@ -45,7 +46,7 @@ class ReplicaEpochReport:
     loss: float
     score: float | None
     sent_bytes: float
-    waited_s: float
+    waited_s: float | None
     seconds: float
 
 
@@ -161,8 +162,9 @@ class EpochLoop:
                 is_final=False,  # the mean model decides whether the run has failed
             )
         scores = {k: values[setup.score_key] for k, values in zip(indices, metrics, strict=True)}
-        traffic = self.trainer.algorithm.mixer.traffic
-        totals = traffic.sent_bytes, traffic.waited_s, trained.seconds
+        mixer = self.trainer.algorithm.mixer
+        waited_s = None if isinstance(mixer, NcclMixer) else mixer.traffic.waited_s
+        totals = mixer.traffic.sent_bytes, waited_s, trained.seconds
         return [
             ReplicaEpochReport(rank, trained.losses[index], scores.get(index), *totals)
             for index, rank in enumerate(self._ranks)

@@ -156,6 +156,7 @@ class EpochEvaluator:
             f"local_{key}_min": min(scores, default=None),
             f"local_{key}_max": max(scores, default=None),
         }
+        waits_s = [report.waited_s for report in reports if report.waited_s is not None]
         record = {
             "epoch": epoch + 1,
             "step": (epoch + 1) * steps,
@@ -167,7 +168,7 @@ class EpochEvaluator:
             **self._describe_graphs(epoch),
             "replicas": len(reports),
             "sent_bytes_per_step": float(np.mean([r.sent_bytes for r in reports])) / steps,
-            "waited_s": float(np.mean([report.waited_s for report in reports])),
+            "waited_s": float(np.mean(waits_s)) if waits_s else None,
             "seconds": max(report.seconds for report in reports),
         }
         if setup.task.reports_test_scores:

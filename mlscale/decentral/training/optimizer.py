@@ -28,8 +28,6 @@ def make_optimizer(
     `parameters` has one tensor, possibly stacked, for each trainable parameter of the model.
     """
     options: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}
-    if config.dtype == "float16":  # fused kernels skip an overflowed step without a host sync
-        options["fused"] = True
     momentum = 0.0 if find_algorithm(config.algorithm).has_builtin_momentum else config.momentum
     if config.nesterov and config.optimizer == "sgd" and momentum:
         options["nesterov"] = True

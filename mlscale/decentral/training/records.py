@@ -27,7 +27,15 @@ def list_task_metrics(record: Mapping[str, object]) -> list[str]:
     return [key for key in record if is_task_metric(key)]
 
 
+def has_waiting_times(records: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the wait for peers was measured in every epoch. Over NCCL, it is not."""
+    return all(record["waited_s"] is not None for record in records)
+
+
 def describe_waiting(records: Sequence[Mapping[str, Any]]) -> str:
     """Describe the training time, and the fraction of it that the replicas waited for peers."""
-    seconds, waited_s = (sum(record[key] for record in records) for key in ("seconds", "waited_s"))
+    seconds = sum(record["seconds"] for record in records)
+    if not has_waiting_times(records):
+        return f"{seconds:,.1f} s of training"
+    waited_s = sum(record["waited_s"] for record in records)
     return f"{seconds:,.1f} s of training, {waited_s / (seconds or 1):.0%} of it waiting for peers"

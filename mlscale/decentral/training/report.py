@@ -32,7 +32,7 @@ from mlscale.decentral.training.graph_function import (
     build_function_schedule,
     list_logged_stages,
 )
-from mlscale.decentral.training.records import describe_waiting
+from mlscale.decentral.training.records import describe_waiting, has_waiting_times
 from mlscale.decentral.training.setup import build_topology_schedule
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def _build_time_section(run: Run) -> Section:
         "loss_and_waiting_vs_time",
         lambda figure: plot_time(figure, run.records),
         caption=f"{describe_waiting(run.records)}. The time excludes evaluation and checkpoints.",
-        alt="Loss against wall time, and the fraction of each epoch spent waiting",
+        alt="Loss against wall time, and the fraction of each epoch spent waiting, if measured",
         height_in=2.8,
     )
     return Section("Wall time", [figure])
@@ -70,7 +70,8 @@ def _build_time_section(run: Run) -> Section:
 
 def plot_time(figure: Figure, records: Sequence[Mapping[str, Any]]) -> None:
     """Plot the losses and the fraction of time spent waiting against the training time."""
-    left, right = figure.subplots(1, 2, sharex=True)
+    axes = figure.subplots(1, 2 if has_waiting_times(records) else 1, sharex=True, squeeze=False)
+    left = axes[0, 0]
     times_s = list(itertools.accumulate(record["seconds"] for record in records))
     handles = []
     # A run of `--continue-from` may have no test scores.
@@ -79,10 +80,12 @@ def plot_time(figure: Figure, records: Sequence[Mapping[str, Any]]) -> None:
         losses = [record[key] for record in records]
         label = key.replace("_", " ")
         handles += left.plot(times_s, losses, color=style.color, marker=style.marker, label=label)
-    waiting = [100 * record["waited_s"] / (record["seconds"] or 1) for record in records]
-    right.stairs(waiting, [0, *times_s], fill=True, color=get_series_style(2).color)
     left.set(xlabel="wall time (s)", ylabel="loss")
-    right.set(xlabel="wall time (s)", ylabel="waiting for peers (%)", ylim=(0, 100))
+    if has_waiting_times(records):
+        right = axes[0, 1]
+        waiting = [100 * record["waited_s"] / (record["seconds"] or 1) for record in records]
+        right.stairs(waiting, [0, *times_s], fill=True, color=get_series_style(2).color)
+        right.set(xlabel="wall time (s)", ylabel="waiting for peers (%)", ylim=(0, 100))
     add_legend(figure, handles)
 
 

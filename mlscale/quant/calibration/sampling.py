@@ -19,6 +19,7 @@ from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.runs.reporter import Reporter, SilentReporter
+from mlscale.core.seeding import seed_torch_rngs
 from mlscale.quant.calibration.examples import (
     INPUT_IDS_KEY,
     SCORED_MASK_KEY,
@@ -145,8 +146,7 @@ def _seeded_sampling(model: Any, seed: int) -> Iterator[None]:
     original = model.generation_config
     model.generation_config = GenerationConfig()  # type: ignore[no-untyped-call]
     try:
-        with torch.random.fork_rng(devices=[]), quiet_transformers():
-            torch.manual_seed(seed)
+        with seed_torch_rngs(seed, model.device), quiet_transformers():
             yield
     finally:
         model.generation_config = original

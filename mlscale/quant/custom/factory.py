@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
+from mlscale.core.seeding import list_accelerators, seed_torch_rngs
 from mlscale.core.user_code.loading import load_user_function, translate_user_errors
 from mlscale.quant.custom.batches import UserBatches, read_batches
 from mlscale.quant.formatting import format_name_list
@@ -69,8 +70,7 @@ def load_custom_model(
     label = f"{MODEL_FACTORY_FLAG} {reference}"
 
     def call_factory(max_batches: int) -> tuple[nn.Module, UserBatches]:
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(config.seed)  # random or shuffled batches follow --seed
+        with seed_torch_rngs(config.seed, *list_accelerators()):  # random batches follow --seed
             with translate_user_errors(label):
                 returned = factory()
             module, batches = _unpack(returned, label)

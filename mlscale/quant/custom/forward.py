@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.run import Run
+from mlscale.core.seeding import seed_torch_rngs
 from mlscale.core.trees import list_tensors, map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.analysis.block_replay import StopForward
@@ -219,27 +220,32 @@ def _get_arguments(examples: CalibrationData, inputs: ModelInputs) -> ForwardArg
 
 def _call_module(model: nn.Module, examples: CalibrationData, inputs: ModelInputs) -> Any:
     batch = _get_arguments(examples, inputs)
+    weight = _find_weight(model)
     # The module may modify its inputs in place, or sample noise even in evaluation mode.
     args, kwargs = map_tensors(make_input_copier(model), (batch.args, batch.kwargs), as_dicts=True)
     with (
-        torch.random.fork_rng(devices=[]),
+        seed_torch_rngs(0, "cpu" if weight is None else weight.device),
         translate_user_errors(f"the forward pass of {type(model).__name__}"),
+        contextlib.suppress(StopForward),
     ):
-        torch.default_generator.manual_seed(0)
-        with contextlib.suppress(StopForward):
-            return model(*args, **kwargs)
+        return model(*args, **kwargs)
     raise StopForward  # Calibration ended the pass early, which is no error in the user's code.
 
 
 def make_input_copier(model: nn.Module) -> Callable[[Tensor], Tensor]:
     """Return a function that copies an input to the device and floating-point dtype of a model."""
-    tensors = itertools.chain(model.parameters(), model.buffers())  # int8 layers have only buffers
-    weight = next((tensor for tensor in tensors if tensor.is_floating_point()), None)
+    weight = _find_weight(model)
     if weight is None:
         return Tensor.clone
     device = weight.device
     dtype = weight.dtype
     return lambda x: x.to(device, dtype if x.is_floating_point() else x.dtype, copy=True)
+
+
+def _find_weight(model: nn.Module) -> Tensor | None:
+    """Return a tensor that has the model's device and floating-point dtype."""
+    tensors = itertools.chain(model.parameters(), model.buffers())  # int8 layers have only buffers
+    return next((tensor for tensor in tensors if tensor.is_floating_point()), None)
 
 
 def _select_tensor(result: Any, name: str) -> tuple[str, Tensor]:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from mlscale.core.config.serialization import from_dict
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.engine.job_files import read_directory
 from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
 from mlscale.core.errors import DivergenceError
@@ -145,10 +146,7 @@ def _summarize_steps(losses: Sequence[float], norms: Sequence[float | None]) -> 
 
 def _serialize_model(model: Any) -> dict[str, bytes]:
     """Return the files of a model in the Transformers format."""
-    from transformers.utils import logging
-
-    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    with tempfile.TemporaryDirectory() as directory:
+    with quiet_transformers(), tempfile.TemporaryDirectory() as directory:
         model.save_pretrained(directory)
         return read_directory(Path(directory))
 

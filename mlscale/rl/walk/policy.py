@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from mlscale.core.seeding import seed_torch_rngs
 from mlscale.rl.walk.hyperparameters import PpoConfig
 
 if TYPE_CHECKING:
@@ -43,8 +44,7 @@ def make_actor_critic(
     learn: PpoConfig, layout: ObservationLayout, seed: int, device: str = "cpu"
 ) -> ActorCritic:
     """Initialize the actor and critic; a seed gives the same weights on every device."""
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+    with seed_torch_rngs(seed):
         actor = build_mlp(layout.num_actor_observations, learn.hidden, NUM_ACTIONS)
         critic = build_mlp(layout.num_observations, learn.hidden, 1)
     with torch.no_grad():

@@ -13,6 +13,7 @@ from torch import nn
 from mlscale.core.data.model_files import ADAPTER_CONFIG_FILE
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
+from mlscale.core.resources.library_settings import use_library_settings
 from mlscale.core.runs.migration.settings import TASK_STUDIES
 from mlscale.core.runs.stored import StoredRun, read_run
 from mlscale.core.seeding import seed_global_rngs
@@ -28,6 +29,7 @@ from mlscale.supervised.tasks.saving import WEIGHTS_FILE
 MAX_LISTED_NAMES = 3
 
 
+@use_library_settings()
 def load_model(path: str | os.PathLike[str], model: nn.Module | Task | None = None) -> nn.Module:
     """Load the trained model of a `decentral`, `batch` or `interlock` run, in eval mode.
 

@@ -18,16 +18,18 @@ from torch import Tensor, nn
 from transformers import AttentionInterface
 
 from mlscale.core.resources.devices import is_bfloat16_emulated
+from mlscale.core.resources.library_settings import restore_after_command
 
 
 def enable_fused_attention() -> None:
-    """Wrap the "sdpa" attention of Transformers, for all models of this process.
+    """Wrap the "sdpa" attention of Transformers, for all models, until the command ends.
 
     An implementation with a new name would not do, because models compare the name with "sdpa".
     """
     interface_type: Any = AttentionInterface
     attend = interface_type()["sdpa"]
     if not isinstance(attend, FusedAttention):
+        restore_after_command("sdpa", lambda: AttentionInterface.register("sdpa", attend))
         AttentionInterface.register("sdpa", FusedAttention(attend))
 
 

@@ -124,7 +124,8 @@ def select_accurate_layers(
         costs: Predicts their gain.
         measure: Returns the error of the graph in which only the given layers are quantized.
     """
-    parts = list(itertools.batched(layers, math.ceil(len(layers) / NUM_PARTS), strict=False))
+    size = math.ceil(len(layers) / NUM_PARTS)
+    parts = [tuple(layers[start : start + size]) for start in range(0, len(layers), size)]
     usages = {part: measure(part).usage for part in parts}
     parts.sort(key=lambda part: usages[part] / max(1, sum(costs.multiplications[x] for x in part)))
     for count in reversed(range(1, len(parts))):

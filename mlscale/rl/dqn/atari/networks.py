@@ -18,6 +18,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from mlscale.core.seeding import seed_torch_rngs
 from mlscale.rl.atari.agents.architectures import ScaledInputNetwork
 from mlscale.rl.atari.agents.incremental import LayerNormWeights, SplitNetwork, wrap_torch_head
 from mlscale.rl.atari.agents.split_network import read_conv_block, split_network
@@ -331,8 +332,7 @@ def make_atari_q_network(
         bfloat16: Whether to run the encoder in bfloat16.
     """
     spec = ENCODER_SPECS[kind]
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+    with seed_torch_rngs(seed):
         encoder = spec.encoder(spec.channels, spec.num_features)
         head_module: nn.Module = nn.Linear(spec.num_features, num_actions)
         if head == "dueling":

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 GRAPH = make_graph("ring", 1)
 
 
-def test_make_mixer_requires_nccl_for_cuda(tmp_path: Path) -> None:
-    dist.init_process_group("gloo", f"file://{tmp_path / 'rendezvous'}", rank=0, world_size=1)
+def test_make_mixer_rejects_device_that_backend_lacks(tmp_path: Path) -> None:
+    dist.init_process_group("cpu:gloo", f"file://{tmp_path / 'rendezvous'}", rank=0, world_size=1)
     try:
         assert type(make_mixer(torch.device("cpu"), 0, 1, GRAPH.at)) is DoublingMixer
         with pytest.raises(UserError, match="parameters on cuda:0"):
