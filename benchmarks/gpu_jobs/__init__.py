@@ -1,0 +1,1 @@
+"""The inputs and the programs that gpu.py times."""
