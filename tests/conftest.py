@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import runner
 import shortcuts
+import strict_device
 from hypothesis import HealthCheck, settings
 from platforms import IS_WINDOWS, SYMLINK_PRIVILEGE_WINERROR, use_posix_text_defaults
 
@@ -54,12 +55,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="Start a fresh interpreter for every command and worker process.",
     )
+    parser.addoption(
+        "--gpu", action="store_true", help="Do not hide the machine's GPUs, for tests/gpu."
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # By default pytest-xdist starts with the files that have the most tests, which leaves the
     # long end-to-end files for last and one worker idle. Collection order runs them early.
     config.option.loadscopereorder = False
+    # Other tests expect `--device auto` to give the CPU's results.
+    if not config.getoption("--gpu"):
+        os.environ["CUDA_VISIBLE_DEVICES"] = strict_device.HIDDEN_GPUS
     shortcuts.cache_command_setup()
     os.fsync = lambda fd: None  # No test can cut the power, and a flush takes milliseconds.
     # Ray's default directory is shared with other users and with the user's own clusters. This
@@ -74,8 +81,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """Use the fork server for slow tests. The others start too few processes to repay its start."""
     config = session.config
     markers = {marker.name for item in session.items for marker in item.iter_markers()}
-    is_wanted = markers & {"slow", "nightly"} and not config.getoption("--no-fork-server")
-    if runner.HAS_FORK_SERVER and is_wanted:
+    is_wanted = markers & {"slow", "nightly"} or config.getoption("--gpu")
+    if runner.HAS_FORK_SERVER and is_wanted and not config.getoption("--no-fork-server"):
         client = runner.fork_server.Client(config.stash[STARTUP_ENVIRONMENT])
         runner.fork_server.install(client)
         config.add_cleanup(client.close)

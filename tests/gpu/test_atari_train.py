@@ -4,14 +4,11 @@ import dataclasses
 from pathlib import Path
 
 import pytest
-import torch
 
 from mlscale.core.runs.checkpoints import load_checkpoint
 from mlscale.core.runs.opening import open_run
 from mlscale.rl.dqn.atari.presets import make_tiny_preset
 from mlscale.rl.dqn.atari.train import run as train
-
-pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
 
 @pytest.mark.parametrize("agent", ["dqn", "dqn_mbe", "dqn_rnd"])

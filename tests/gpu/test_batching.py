@@ -7,8 +7,6 @@ from torch import nn
 from mlscale.batching.controllers.schedules import FixedBatchSize
 from mlscale.batching.loop import Batching
 
-pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-
 
 def measure_cosines(dtype: torch.dtype | None) -> list[float]:
     """Return the half-batch cosine similarities of 20 steps with four micro-batches each."""

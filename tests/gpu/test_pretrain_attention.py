@@ -5,8 +5,6 @@ import torch
 
 from mlscale.pretrain.model.attention import can_use_varlen_kernel, packed_attention
 
-pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-
 GROUPS = ((2, 30), (1, 77), (1, 300))
 
 

@@ -8,8 +8,6 @@ from mlscale.rl.qd.cells import make_cell_partition
 from mlscale.rl.qd.driver import make_search_loop
 from mlscale.rl.qd.run_config import RunConfig
 
-pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-
 
 @pytest.mark.parametrize("cells", ["16,16", "cvt:200"])
 def test_cuda_archive_matches_cpu_archive(cells: str) -> None:

@@ -15,8 +15,6 @@ from mlscale.rl.walk.train import EVAL_VELOCITY_COMMAND
 from mlscale.rl.walk.train import run as train
 from mlscale.rl.walk.trained import load_trained_policy
 
-pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-
 
 def test_cuda_physics_matches_cpu_physics():
     pytest.importorskip("mujoco_warp")

@@ -1,4 +1,4 @@
-"""The command lines that tests/e2e/test_emulated_*.py run on emulated devices, and their inputs."""
+"""The command lines that run on emulated devices and on real GPUs, and their inputs."""
 
 from __future__ import annotations
 
@@ -368,6 +368,37 @@ STUDY_CASES = (
     ),
 )
 
+CHAT = "--model ./chat --data text.txt --seq-len 8 --max-train-samples 32 --batch-size 4 --epochs 2"
+HALF_DTYPES = {"bfloat16": BFLOAT16, "float16": FLOAT16}
+DTYPE_CASES = (
+    *(
+        Case(f"{name}-{dtype}", f"{arguments} --dtype {dtype}", **options, **settings)
+        for dtype, settings in HALF_DTYPES.items()
+        for name, arguments, options in (
+            ("model", f"batch train {CHAT} --micro-batch-size 2", {}),
+            ("model-replicas", f"decentral train {CHAT} --gpus 2 --engine simulate {OFTEN}", {}),
+            ("probe", PROBE, {"interrupt": None}),
+        )
+    ),
+    Case("pretrain-bfloat16", f"{PRETRAIN} --config encoder.json --dtype bfloat16", **BFLOAT16),
+    Case("recipe-bfloat16", f"{RECIPE} --dtypes bfloat16", interrupt="checkpoint", **BFLOAT16),
+    Case(
+        "atari-bfloat16",
+        f"atari train --game breakout --learner parallel --frames 512 {ATARI} --dtype bfloat16"
+        " --config rollout.json",
+        interrupt="checkpoint",
+        matches_cpu=False,
+        **BFLOAT16,
+    ),
+    Case(
+        "lora-4bit",
+        f"batch train {CHAT} --micro-batch-size 2 --lora-rank 2 --lr 0.01 --load-in-4bit"
+        " --dtype bfloat16",
+        **BFLOAT16,
+    ),
+)
+"""Only for real GPUs, since the emulation has neither their 16-bit nor their 4-bit kernels."""
+
 SPHERE_TASK = """\
 import torch
 
@@ -456,3 +487,8 @@ def write_language_model(folder: Path) -> None:
     gpt2 = GPT2LMHeadModel(GPT2Config(vocab_size=len(VERBS), n_embd=8, n_layer=1, n_head=1))
     for component in (gpt2, PreTrainedTokenizerFast(tokenizer_object=backend)):
         component.save_pretrained(folder / "gpt2")
+    # Large enough for 4-bit groups, with grouped-query attention.
+    sizes = {"hidden_size": 128, "intermediate_size": 128, "num_hidden_layers": 2, "vocab_size": 16}
+    chat = LlamaForCausalLM(LlamaConfig(**sizes, num_attention_heads=4, num_key_value_heads=2))
+    for component in (chat, PreTrainedTokenizerFast(tokenizer_object=backend)):
+        component.save_pretrained(folder / "chat")

@@ -24,13 +24,14 @@ import numpy as np
 import safetensors
 import shortcuts
 import strict_device
-from emulated_runs import Outcome, Step
+from emulated_runs import REAL_GPU_VARIABLE, Outcome, Step
 
 from mlscale.core.runs import checkpoints
 
 LOADED_MARKER_VARIABLE = "EMULATED_LOADED_MARKER"
 INTERRUPT_PID_VARIABLE = "EMULATED_INTERRUPT_PID"
 PHYSICS_VARIABLE = "EMULATED_PHYSICS"
+USES_REAL_GPU = REAL_GPU_VARIABLE in os.environ
 WORKER_KILL_TIMEOUT_S = 60
 JOB_MODULES = {
     "atari": ("ale_py", "mlscale.rl.atari.play.jobs", "mlscale.rl.dqn.atari.study.job"),
@@ -58,6 +59,24 @@ def load_checkpoint_and_mark(*args, **kwargs):
     return _load_checkpoint(*args, **kwargs)
 
 
+def flush_usage() -> None:
+    """Log the usage of this process. For a real GPU, its allocations stand for its operators."""
+    torch = sys.modules.get("torch")
+    if USES_REAL_GPU and torch and torch.cuda.is_initialized():
+        for index in range(torch.cuda.device_count()):
+            if count := torch.cuda.memory_stats(index).get("allocation.all.allocated"):
+                strict_device.usage.ops[f"cuda:{index}"] += count
+                torch.cuda.reset_accumulated_memory_stats(index)
+    strict_device.flush_usage()
+
+
+def flush_usage_and_exit(code: int, exit_process=os._exit) -> None:
+    flush_usage()
+    exit_process(code)
+
+
+if USES_REAL_GPU:
+    os._exit = flush_usage_and_exit  # for worker processes
 checkpoints.iter_save_checkpoint = iter_save_checkpoint_and_interrupt
 checkpoints.load_checkpoint = load_checkpoint_and_mark
 shortcuts.set_figure_rendering(False)
@@ -126,7 +145,7 @@ def run_step(step: Step, scratch: Path) -> Outcome:
         contextlib.redirect_stderr(io.StringIO()) as stderr,
     ):
         exit_code = run_command([*step.arguments, "--json", "--debug"])
-        strict_device.flush_usage()
+        flush_usage()
     if step.copy_to and Path(step.out).exists():
         shutil.copytree(step.out, step.copy_to, symlinks=True)
     return Outcome(
@@ -148,7 +167,7 @@ def main(exchange: Path) -> None:
     groups = {step.arguments[0] for step in steps.values()}
     if "quant" in groups:
         treat_blocks_as_checkpoints()
-    if groups & {"qd", "walk"}:
+    if groups & {"qd", "walk"} and not USES_REAL_GPU:
         os.environ[PHYSICS_VARIABLE] = "1"
         importlib.import_module("emulated_physics").install()
     modules = [module for group in sorted(groups) for module in JOB_MODULES.get(group, ())]

@@ -7,6 +7,7 @@
 3. Copies of the interrupted runs are resumed on another device: MPS on CUDA, and CUDA on the CPU.
 
 The nightly tests run all of this. CI runs the cases that `select_pairwise` returns.
+tests/gpu/test_commands.py runs the same cases on real GPUs.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 EMULATED_MACHINES = {"mps": "mps", "cuda": "cuda:2"}
+REAL_GPU_VARIABLE = "USES_REAL_GPU"
 OTHER_DEVICE = {"mps": "cuda", "cuda": "cpu"}
 """The device on which a copy of each device's interrupted run is resumed."""
 TIMING = re.compile(r"(seconds|_s|time_\d+|flops\w*|speedup|memory\w*|costs|busy)(/|$)")
@@ -143,19 +145,32 @@ class Outcome(NamedTuple):
 
 
 def run_steps(steps: dict[Any, Step], device: str, folder: Path) -> dict[Any, Outcome]:
-    """Run commands in one process, on the CPU or on the emulated machine that has `device`."""
+    """Run commands in one process: on the CPU, on an emulated `device`, or on "real" GPUs."""
     if not steps:
         return {}
-    exchange = folder / "steps.pickle"
+    exchange = folder / f"steps-{device}.pickle"
     exchange.write_bytes(pickle.dumps(steps))
-    env = {} if device == "cpu" else strict_device.make_env(EMULATED_MACHINES[device])
+    env = {}
+    if device == "real":
+        # Convolutions would otherwise round their inputs to TF32, which hides small faults.
+        env = {REAL_GPU_VARIABLE: "1", "NVIDIA_TF32_OVERRIDE": "0"}
+    elif device != "cpu":
+        env = strict_device.make_env(EMULATED_MACHINES[device])
     driver = strict_device.STARTUP_DIRECTORY.with_name("emulated_driver.py")
     result = run_python(driver, exchange, cwd=folder, env=env)
     assert result.returncode == 0, result.stderr
     return pickle.loads(exchange.read_bytes())
 
 
-def _list_device_steps(case: Case, device: str, reference: Outcome) -> dict[Any, Step]:
+def list_reference_steps(cases: Sequence[Case]) -> dict[Any, Step]:
+    return {
+        (case.name, "cpu", "reference"): Step(case.make_arguments("cpu", out), out)
+        for case in cases
+        if (out := f"cpu/{case.name}")
+    }
+
+
+def list_device_steps(case: Case, device: str, reference: Outcome) -> dict[Any, Step]:
     out, steps = f"{device}/{case.name}", {}
     if not case.matches_cpu:
         whole = f"{out}-uninterrupted"
@@ -173,7 +188,7 @@ def _list_device_steps(case: Case, device: str, reference: Outcome) -> dict[Any,
     }
 
 
-def _list_moved_steps(cases: Sequence[Case], source: str) -> dict[Any, Step]:
+def list_moved_steps(cases: Sequence[Case], source: str) -> dict[Any, Step]:
     return {
         (case.name, source, "moved"): Step(case.make_arguments(OTHER_DEVICE[source], out), out)
         for case in cases
@@ -200,19 +215,14 @@ def list_checks(cases: Sequence[Case]) -> list[Any]:
 
 def run_cases(cases: Sequence[Case], folder: Path) -> dict[Any, Outcome]:
     """Run all stages of the cases. The outcomes are keyed by case name, device and stage."""
-    steps = {
-        (case.name, "cpu", "reference"): Step(case.make_arguments("cpu", out), out)
-        for case in cases
-        if (out := f"cpu/{case.name}")
-    }
-    outcomes = run_steps(steps, "cpu", folder)
+    outcomes = run_steps(list_reference_steps(cases), "cpu", folder)
     steps = {}
     for device in EMULATED_MACHINES:
         for case in cases:
             if device in case.devices:
-                steps |= _list_device_steps(case, device, outcomes[case.name, "cpu", "reference"])
+                steps |= list_device_steps(case, device, outcomes[case.name, "cpu", "reference"])
         outcomes |= run_steps(steps, device, folder)
-        steps = _list_moved_steps(cases, device)
+        steps = list_moved_steps(cases, device)
     return outcomes | run_steps(steps, "cpu", folder)
 
 

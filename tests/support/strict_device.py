@@ -35,6 +35,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 STARTUP_DIRECTORY = Path(__file__).resolve().parent / "strict_startup"
+HIDDEN_GPUS = "-1"
+"""A value of CUDA_VISIBLE_DEVICES that hides all real GPUs, and no emulated one."""
 
 
 @dataclass
@@ -108,4 +110,5 @@ def read_usage(log: Path) -> Usage:
 
 
 if __name__ == "__main__":
-    sys.exit(subprocess.call(sys.argv[2:], env=os.environ | make_env(sys.argv[1])))
+    env = {"CUDA_VISIBLE_DEVICES": HIDDEN_GPUS} | os.environ | make_env(sys.argv[1])
+    sys.exit(subprocess.call(sys.argv[2:], env=env))

@@ -13,7 +13,7 @@ import sys
 import threading
 
 import torch
-from strict_device import reset_usage, usage
+from strict_device import HIDDEN_GPUS, reset_usage, usage
 
 DEVICE_TYPE, _, _count = os.environ["STRICT_DEVICE"].partition(":")
 NUM_PHYSICAL_DEVICES = int(_count or 1)
@@ -46,7 +46,7 @@ def list_visible_devices() -> list[int]:
     if process.physical_indices is not None:
         return process.physical_indices
     names = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if names is None or DEVICE_TYPE != "cuda":
+    if names in (None, HIDDEN_GPUS) or DEVICE_TYPE != "cuda":
         return list(range(NUM_PHYSICAL_DEVICES))
     valid_names = itertools.takewhile(  # CUDA ignores everything after an invalid entry.
         lambda name: name.strip().isdigit() and int(name) < NUM_PHYSICAL_DEVICES, names.split(",")
