@@ -184,10 +184,7 @@ class TrainConfig(TrainingRecipe, SeededConfig):
         section="Pipeline",
     )
     device: str = device_option(
-        help=(
-            "Compute device: auto, cpu, cuda, cuda:N or mps. auto uses GPUs if each process can "
-            "have one."
-        ),
+        help="Compute device: auto, cpu, cuda, cuda:N or mps. Stages share GPUs if they must.",
         section="Execution",
     )
     checkpoint_every_s: float = checkpoint_interval_option(

@@ -62,5 +62,6 @@ def install() -> None:
     rollouts.SETTLING_TIME_S = 0.0
     train.EVAL_VELOCITY_COMMAND = dataclasses.replace(train.EVAL_VELOCITY_COMMAND, length_s=0.1)
     backends.WarpPhysics = DevicePhysics
+    backends.find_warp_problem = lambda device: None
     sys.modules["mujoco_warp"] = module = types.ModuleType("mujoco_warp")
     module.__spec__ = importlib.machinery.ModuleSpec("mujoco_warp", None)

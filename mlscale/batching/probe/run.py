@@ -12,10 +12,11 @@ from mlscale.batching.training.batch_sizes import fit_batch_sizes
 from mlscale.batching.training.metrics import TaskMetrics
 from mlscale.batching.training.run import prepare_task, train_and_save
 from mlscale.batching.training.trainer import AdaptiveBatchTrainer
-from mlscale.core.resources.devices import resolve_device, set_torch_threads
+from mlscale.core.resources.devices import set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
+from mlscale.supervised.tasks.devices import start_on_device
 
 
 def run(config: ProbeConfig, run: Run) -> Result:
@@ -26,7 +27,8 @@ def run(config: ProbeConfig, run: Run) -> Result:
         WorkFailed: The loss is not finite.
     """
     set_torch_threads()
-    run.device = device = resolve_device(config.device)
+    config = start_on_device(config, config.device, run)
+    device = run.device
     config, task = prepare_task(config, run)
     check_sizes(config, make_training_estimator(config, task, device))
     controller = FixedBatchSize(measures=True)

@@ -47,6 +47,7 @@ from mlscale.core.system.shell import format_shell_command
 from mlscale.supervised.sweeps.lr_tuning import run_tuned_sweep
 from mlscale.supervised.tasks.base import TrainingTask
 from mlscale.supervised.tasks.baselines import compute_trivial_baseline, describe_accuracy
+from mlscale.supervised.tasks.devices import get_task_support, start_on_engine
 from mlscale.supervised.tasks.registry import load_task
 from mlscale.supervised.tasks.saving import serialize_model
 
@@ -66,7 +67,8 @@ def run(config: StudyConfig, run: Run) -> Result:
     """
     for name in config.controllers:
         resolve_controller(name, 1)  # fail before the task is loaded
-    engine = make_job_engine(config, preload=("torch",))
+    engine = make_job_engine(config, preload=("torch",), support=get_task_support(config))
+    config = start_on_engine(config, engine, run)
     config, task = prepare_task(config, run)
     config = _drop_oversized_defaults(config, task, run)
     sweep = make_batch_size_sweep(config)

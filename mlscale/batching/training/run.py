@@ -16,12 +16,13 @@ from mlscale.batching.training.trainer import (
     resolve_controller,
 )
 from mlscale.core.errors import WorkFailed
-from mlscale.core.resources.devices import describe_compute_setup, resolve_device, set_torch_threads
+from mlscale.core.resources.devices import set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.results import Metric, Result, RunStatus
 from mlscale.core.runs.run import Run
 from mlscale.core.training.loop import run_training_loop
 from mlscale.supervised.tasks.base import TrainingTask
+from mlscale.supervised.tasks.devices import start_on_device
 from mlscale.supervised.tasks.fingerprint import report_task
 from mlscale.supervised.tasks.reference_scores import InitialLoss, add_reference_scores
 from mlscale.supervised.tasks.registry import apply_task_lr, load_task
@@ -36,7 +37,8 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: The loss is not finite. Earlier checkpoints are kept.
     """
     set_torch_threads()
-    run.device = device = resolve_device(config.device)
+    config = start_on_device(config, config.device, run)
+    device = run.device
     resolve_controller(config.controller_spec, 1)  # fail before the task is loaded
     config, task = prepare_task(config, run)
     check_sizes(config, make_training_estimator(config, task, device))
@@ -85,7 +87,6 @@ def train_and_save(
         run.reporter.progress(trainer.step, trainer.last_step, ", ".join(parts))
 
     trainer.on_progress = report_progress
-    run.reporter.note(describe_compute_setup(config.dtype, run.device))
     run_training_loop(
         trainer, run, trainer.last_step, every_s=config.checkpoint_every_s, unit="sample"
     )

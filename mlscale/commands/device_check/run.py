@@ -14,7 +14,7 @@ from mlscale.commands.device_check.comparison import DeviceCheck
 from mlscale.core.engine.jobs import Job, JobFailed, JobRecorded
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import UserError
-from mlscale.core.resources.devices import list_job_devices, resolve_device
+from mlscale.core.resources.devices import choose_device, describe_device, list_job_devices
 from mlscale.core.runs.run import Run
 
 SINGLE_DEVICE_WORKLOADS = ("probe", "GGUF", "training", "LoRA")
@@ -27,10 +27,11 @@ def check_devices(name: str, run: Run, *, seed: int, timeout_s: float) -> list[D
     Raises:
         UserError: The device is not available, or "auto" finds no GPU.
     """
-    run.device = resolve_device(name)
+    run.device = choose_device(name).device
+    if run.device == "cpu" and name == "auto":
+        raise UserError("--check-device found no GPU", "run `mlscale doctor` to find the cause")
+    run.reporter.note(describe_device("each dtype", run.device))
     if run.device == "cpu":
-        if name == "auto":
-            raise UserError("--check-device found no GPU", "run `mlscale doctor` to find the cause")
         run.note("--device cpu compares the CPU with itself, and checks no GPU")
     devices = list_job_devices(run.device)
     stages: list[tuple[str, Sequence[str]]] = [

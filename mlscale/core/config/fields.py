@@ -24,7 +24,7 @@ def opt(
     unprefixed: bool = False,
     section: str | None = None,
     may_change: bool = False,
-    inherit: bool = False,
+    inherit: tuple[Any, ...] = (),
     flag: bool = True,
     detect: Callable[[], Any] | None = None,
 ) -> Any:
@@ -42,7 +42,7 @@ def opt(
             shows it: `--lr` for `learn.lr`.
         section: Heading under which `--help` lists the flag.
         may_change: Whether the value may differ when a run is resumed, e.g. a budget or a device.
-        inherit: Whether None means the stored value when a run is resumed, e.g. an earlier default.
+        inherit: The values that stand for the stored one when a run is resumed, e.g. "auto".
         flag: Whether the field has a flag. If not, only presets and `--config` can set it.
         detect: Detects the value in the environment, or returns None. A detected value overrides
             presets, but not explicit options.

@@ -1,7 +1,7 @@
 """Options that the commands of several studies share.
 
 Each is `opt` with some of its arguments filled in. A command passes the others and overrides those
-that differ, e.g. `device: str = device_option(default="cpu", section="Execution")`.
+that differ, e.g. `device: str = device_option(section="Execution")`.
 """
 
 from __future__ import annotations

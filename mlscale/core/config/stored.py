@@ -27,12 +27,12 @@ def fill_missing_defaults(config_type: type, values: typing.Mapping[str, Any]) -
 
 
 def inherit_stored_values[T: DataclassInstance](config: T, stored: typing.Mapping[str, Any]) -> T:
-    """Return `config` with the stored value of each `inherit` field that is None, recursively."""
+    """Return `config` with the stored value of each field that has an `inherit` value."""
     changes = {}
     for field in dataclasses.fields(config):
         value = getattr(config, field.name)
         stored_value = stored.get(field.name)
-        if field.metadata.get("inherit") and value is None and stored_value is not None:
+        if value in field.metadata.get("inherit", ()) and stored_value is not None:
             changes[field.name] = stored_value
         elif dataclasses.is_dataclass(value) and isinstance(stored_value, dict):
             nested: Any = inherit_stored_values(typing.cast("Any", value), stored_value)

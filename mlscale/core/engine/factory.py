@@ -5,8 +5,16 @@ from __future__ import annotations
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.engine.jobs import JobEngine
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.resources.devices import check_device_name, list_job_devices, resolve_device
+from mlscale.core.resources.devices import (
+    ANY_DEVICE,
+    DeviceSupport,
+    check_device_name,
+    choose_device,
+    describe_obstacle,
+    list_job_devices,
+)
 from mlscale.core.resources.limits import get_default_num_workers
+from mlscale.core.runs.reporter import get_active_reporter
 
 ENGINE_NAMES = ("local", "ray")
 
@@ -18,6 +26,7 @@ def make_job_engine(
     threads_per_worker: int = 1,
     processes_per_job: int = 1,
     gpus_per_job: int = 1,
+    support: DeviceSupport = ANY_DEVICE,
 ) -> JobEngine:
     """Create the engine that a command's settings request. See `make_engine` for the arguments."""
     return make_engine(
@@ -27,6 +36,7 @@ def make_job_engine(
         threads_per_worker=threads_per_worker,
         processes_per_job=processes_per_job,
         gpus_per_job=gpus_per_job,
+        support=support,
         heartbeat_timeout_s=settings.timeout,
         preload=preload,
     )
@@ -40,6 +50,7 @@ def make_engine(
     threads_per_worker: int = 1,
     processes_per_job: int = 1,
     gpus_per_job: int = 1,
+    support: DeviceSupport = ANY_DEVICE,
     max_attempts: int = 3,
     heartbeat_timeout_s: float = 600.0,
     preload: tuple[str, ...] = (),
@@ -57,6 +68,7 @@ def make_engine(
         threads_per_worker: Number of threads, and of Ray CPUs, that each job may use.
         processes_per_job: Number of compute processes that each job starts.
         gpus_per_job: Number of GPUs that each job gets if the device is CUDA.
+        support: What the jobs can do with a GPU.
         max_attempts: Number of worker deaths after which a job fails.
         heartbeat_timeout_s: Heartbeat timeout in seconds, after which a job is killed.
         preload: Modules that the local engine imports once for all jobs.
@@ -72,14 +84,19 @@ def make_engine(
     if device is not None:
         check_device_name(device)
     is_remote = False
+    num_cluster_gpus = None
     if name == "ray":
         from mlscale.core.engine import ray, ray_cluster
 
         is_remote = ray_cluster.uses_existing_cluster(address)
-        if is_remote and device not in (None, "cpu"):
-            device = ray_cluster.resolve_cluster_device(device, address, heartbeat_timeout_s)
+        if is_remote and device != "cpu" and device is not None:
+            num_cluster_gpus = ray_cluster.count_cluster_gpus(address, heartbeat_timeout_s)
+    if device is not None:
+        choice = choose_device(device, support=support, num_cluster_gpus=num_cluster_gpus)
+        device = choice.device
+        if choice.obstacle:
+            get_active_reporter().note(describe_obstacle(choice.obstacle))
     if not is_remote:
-        device = device if device in (None, "cpu") else resolve_device(device)
         cpus_per_job = threads_per_worker * processes_per_job
         capacity = _count_local_slots(device or "cpu", cpus_per_job, gpus_per_job)
         num_workers = num_workers or capacity

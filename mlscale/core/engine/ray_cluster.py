@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import signal
 import socket
@@ -13,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from mlscale.core.engine.ray_isolation import find_attribute, isolate_ray, override_attribute
-from mlscale.core.engine.ray_resources import Resources, list_node_resources, select_cluster_device
+from mlscale.core.engine.ray_resources import Resources, list_node_resources
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.system.environment import override_environment
 from mlscale.core.system.shell import format_install_command
@@ -37,14 +38,14 @@ def uses_existing_cluster(address: str | None) -> bool:
     return is_connected or _get_cluster_address(address) is not None
 
 
-def resolve_cluster_device(name: str, address: str | None, timeout_s: float) -> str:
-    """Resolve a device name against the resources of a running cluster.
+def count_cluster_gpus(address: str | None, timeout_s: float) -> int:
+    """Count the GPUs of a running cluster's live nodes.
 
     Raises:
-        UserError: The cluster cannot be reached, or does not have the device.
+        UserError: The cluster cannot be reached.
     """
     with open_cluster(address, timeout_s) as ray:
-        return select_cluster_device(name, list_node_resources(ray))
+        return math.ceil(sum(node.num_gpus for node in list_node_resources(ray)))
 
 
 @contextlib.contextmanager

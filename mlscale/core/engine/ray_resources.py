@@ -1,4 +1,4 @@
-"""The device and the resources that jobs request from a Ray cluster."""
+"""The resources that jobs request from a Ray cluster."""
 
 from __future__ import annotations
 
@@ -26,28 +26,6 @@ def list_node_resources(ray: Any) -> list[Resources]:
         for node in ray.nodes()
         if node["Alive"]
     ]
-
-
-def select_cluster_device(name: str, nodes: Sequence[Resources]) -> str:
-    """Resolve a device name for jobs on a cluster. "auto" selects GPUs if any node has one.
-
-    Raises:
-        UserError: The name selects a specific GPU, or is "cuda" and the cluster has no GPU.
-    """
-    if name.startswith("cuda:"):
-        raise UserError(
-            f"--device {name} is not supported on a Ray cluster, which assigns the GPUs to jobs",
-            "use --device cuda",
-        )
-    has_gpus = any(node.num_gpus for node in nodes)
-    if name == "cuda" and not has_gpus:
-        raise UserError(
-            "no node of the Ray cluster has a GPU",
-            "add a node with `ray start --num-gpus N`, or use --device cpu",
-        )
-    if name == "auto":
-        return "cuda" if has_gpus else "cpu"
-    return name
 
 
 def plan_job_resources(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Callable
+from typing import Literal, NamedTuple
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.resources.gpu_support import (
@@ -13,7 +15,7 @@ from mlscale.core.resources.gpu_support import (
     note_unsupported_gpus,
 )
 from mlscale.core.resources.limits import count_usable_cpus, get_available_memory
-from mlscale.core.system.torchrun import TorchrunWorld
+from mlscale.core.system.torchrun import TorchrunWorld, torchrun_world
 
 DEVICE_NAMES = ("auto", "cpu", "cuda", "mps")
 CPU_FEATURES_BY_DTYPE = {
@@ -23,6 +25,32 @@ CPU_FEATURES_BY_DTYPE = {
     "int8": ("avx_vnni", "avx512_vnni", "amx_int8"),
 }
 """CPU instruction sets that accelerate matrix multiplication in each dtype, as torch names them."""
+
+
+class DeviceSupport(NamedTuple):
+    """What a command can do with a GPU.
+
+    Attributes:
+        mps: Whether it can use MPS. If not, it uses the CPU on a Mac.
+        prefers_cpu: Whether it uses a GPU only if the request names one.
+        check_gpu: Raises `UserError` if it cannot use a CUDA device of this machine that torch can.
+        cpu_fallback: For which requests the CPU replaces CUDA devices that it cannot use.
+    """
+
+    mps: bool = True
+    prefers_cpu: bool = False
+    check_gpu: Callable[[str], None] | None = None
+    cpu_fallback: Literal["auto", "always", "never"] = "auto"
+
+
+ANY_DEVICE = DeviceSupport()
+
+
+class DeviceChoice(NamedTuple):
+    """A torch device, and the obstacle for which it is the CPU although there is a CUDA device."""
+
+    device: str
+    obstacle: UserError | None = None
 
 
 def check_device_name(name: str) -> None:
@@ -36,19 +64,56 @@ def check_device_name(name: str) -> None:
         raise make_unknown_name_error("device", name, DEVICE_NAMES, listing=listing)
 
 
-def resolve_device(name: str) -> str:
-    """Resolve a device name to a torch device. "auto" selects a GPU if one is usable.
+def choose_device(
+    request: str,
+    num_processes: int | None = None,
+    support: DeviceSupport = ANY_DEVICE,
+    *,
+    num_cluster_gpus: int | None = None,
+) -> DeviceChoice:
+    """Choose the device of a command. "auto" prefers CUDA, then MPS, then the CPU.
+
+    If the command cannot use the CUDA devices, "auto" selects the CPU, and naming them is an error.
+    For example, with one GPU, "auto" selects "cuda" for one process and "cpu" for two.
+
+    Args:
+        request: A value of `--device`.
+        num_processes: The number of processes on this machine that each need their own GPU. "cuda"
+            then stands for the first GPUs. Default: one device, or jobs that can share GPUs.
+        support: What the command can use.
+        num_cluster_gpus: The GPUs of the Ray cluster that computes instead of this machine.
 
     Raises:
-        UserError: The device is not available on this machine, or torch has no kernels for it.
+        UserError: The requested device does not exist, or the command cannot use it.
     """
+    check_device_name(request)
+    if request == "cpu" or (request == "auto" and support.prefers_cpu):
+        return DeviceChoice("cpu")
+    if num_cluster_gpus is not None:
+        return DeviceChoice(_find_cluster_device(request, num_cluster_gpus))
+    device = _find_local_device(request)
+    if not device.startswith("cuda"):
+        return DeviceChoice(device if support.mps else "cpu")
+    try:
+        if num_processes is not None:
+            _check_gpu_per_process(request, num_processes)
+        if support.check_gpu is not None:
+            support.check_gpu(device)
+    except UserError as obstacle:
+        if support.cpu_fallback in ("always", request):
+            return DeviceChoice("cpu", obstacle)
+        raise
+    return DeviceChoice(device)
+
+
+def _find_local_device(request: str) -> str:
+    """Return the requested device if torch can use it, or the best one for "auto"."""
     import torch
 
-    check_device_name(name)
     has_mps = torch.backends.mps.is_available()
-    if name == "auto":
+    if request == "auto":
         return _select_cuda_device() or ("mps" if has_mps else "cpu")
-    kind, _, index = name.partition(":")
+    kind, _, index = request.partition(":")
     if kind == "cuda" and not torch.cuda.is_available():
         raise UserError(
             "no CUDA device is available",
@@ -56,18 +121,54 @@ def resolve_device(name: str) -> str:
         )
     if kind == "cuda" and index and int(index) >= torch.cuda.device_count():
         raise UserError(
-            f"device {name} not found: this machine has {torch.cuda.device_count()} CUDA device(s)"
+            f"device {request} not found: this machine has {torch.cuda.device_count()} CUDA "
+            "device(s)"
         )
     if kind == "cuda":
         check_gpus_supported([int(index or 0)])
-    if name == "cuda":
+    if request == "cuda":
         note_unsupported_gpus()
     if kind == "mps" and not has_mps:
         raise UserError(
             "no MPS device is available",
             "use --device cpu, or run `mlscale doctor` to find the cause",
         )
-    return name
+    return request
+
+
+def _find_cluster_device(request: str, num_gpus: int) -> str:
+    """Return the device type of a Ray cluster's jobs, whose workers check it again."""
+    if request.startswith("cuda:"):
+        raise UserError(
+            f"--device {request} is not supported on a Ray cluster, which assigns the GPUs to jobs",
+            "use --device cuda",
+        )
+    if request == "cuda" and not num_gpus:
+        raise UserError(
+            "no node of the Ray cluster has a GPU",
+            "add a node with `ray start --num-gpus N`, or use --device cpu",
+        )
+    if request == "auto":
+        return "cuda" if num_gpus else "cpu"
+    return request
+
+
+def _check_gpu_per_process(request: str, num_processes: int) -> None:
+    import torch
+
+    if ":" in request:
+        raise UserError(
+            f"--device {request} selects one GPU, but each process needs its own",
+            "use --device cuda, and select the GPUs with CUDA_VISIBLE_DEVICES",
+        )
+    num_gpus = torch.cuda.device_count()
+    check_gpus_supported(range(min(num_processes, num_gpus)))
+    if num_gpus < num_processes:
+        flag = "--nproc-per-node" if torchrun_world() else "--gpus"
+        raise UserError(
+            f"{num_processes:,} processes need a GPU each, but this machine has {num_gpus}",
+            f"use {flag} {num_gpus}, or --device cpu",
+        )
 
 
 def _select_cuda_device() -> str | None:
@@ -99,43 +200,20 @@ def activate_device(device: str) -> None:
     Raises:
         UserError: The device is not available on this machine.
     """
-    if device != "cpu" and resolve_device(device).startswith("cuda:"):
+    if device != "cpu" and choose_device(device).device.startswith("cuda:"):
         import torch
 
         torch.cuda.set_device(device)
 
 
-def select_rank_device(name: str, world: TorchrunWorld | None) -> str:
-    """Select this process's device. Under torchrun, each local rank gets its own GPU.
-
-    Args:
-        name: Device name, as for `resolve_device`.
-        world: This process's torchrun ranks, or None outside torchrun.
-
-    Raises:
-        UserError: The device is unavailable, a specific GPU is requested under torchrun, or there
-            are fewer GPUs than local processes.
-    """
+def activate_rank_device(device: str, local_rank: int) -> str:
+    """Make a rank's own GPU the current one and return it, or return any other device unchanged."""
+    if not device.startswith("cuda"):
+        return device
     import torch
 
-    device = resolve_device(name)
-    if world is None or not device.startswith("cuda"):
-        return device
-    if ":" in name:
-        raise UserError(
-            f"--device {device} is not supported under torchrun, where each process uses its own "
-            "GPU",
-            "use --device cuda, and select the GPUs with CUDA_VISIBLE_DEVICES",
-        )
-    check_gpus_supported(range(world.local_size))
-    num_gpus = torch.cuda.device_count()
-    if num_gpus < world.local_size:
-        raise UserError(
-            f"torchrun started {world.local_size} processes on a machine with {num_gpus} GPUs",
-            f"use --nproc-per-node {num_gpus}, or --device cpu",
-        )
-    torch.cuda.set_device(world.local_rank)
-    return f"cuda:{world.local_rank}"
+    torch.cuda.set_device(local_rank)
+    return f"cuda:{local_rank}"
 
 
 def get_memory_bytes(device: str = "cpu") -> int:
@@ -170,7 +248,7 @@ def resolve_dtype(name: str, device: str) -> str:
 
     Args:
         name: "auto", "float32" or "bfloat16".
-        device: A device returned by `resolve_device`.
+        device: A device returned by `choose_device`.
     """
     if name != "auto":
         return name
@@ -184,7 +262,7 @@ def is_bfloat16_emulated(device: str) -> bool:
         device: A device name, which may be "auto".
     """
     if device == "auto":
-        device = resolve_device(device)
+        device = choose_device(device).device
     if not device.startswith("cuda"):
         return False
     import torch
@@ -212,15 +290,25 @@ def count_cores_per_rank(world: TorchrunWorld | None = None) -> int:
     return max(1, count_usable_cpus() // (world.local_size if world else 1))
 
 
+def describe_device(dtype: str, device: str) -> str:
+    """Describe a dtype and a device for the first line of progress, without importing torch."""
+    return f"using {dtype} on {'the CPU' if device == 'cpu' else device}"
+
+
+def describe_obstacle(obstacle: UserError) -> str:
+    """Say why a command uses the CPU although there is a GPU."""
+    return f"no GPU is used: {obstacle.message}" + (f"; {obstacle.hint}" if obstacle.hint else "")
+
+
 def describe_compute_setup(dtype: str, device: str) -> str:
-    """Describe the dtype, device and thread count for the note at the start of a run.
+    """Like `describe_device`, with the CPU's instructions and threads if this process computes.
 
     Call this after torch's thread count has been set.
     """
     import torch
 
     if device != "cpu":
-        return f"using {dtype} on {device}"
+        return describe_device(dtype, device)
     instructions = ", ".join(detect_cpu_features(dtype))
     processor = f"the CPU ({instructions})" if instructions else "the CPU"
     return f"using {dtype} on {processor}; torch threads: {torch.get_num_threads()}"
@@ -238,10 +326,6 @@ def detect_cpu_features(dtype: str) -> tuple[str, ...]:
 
 def _supports_bfloat16(device: str) -> bool:
     """Return whether a device is known to support bfloat16 natively (x86 CPUs and CUDA only)."""
-    import torch
-
     if device == "cpu":
         return bool(detect_cpu_features("bfloat16"))
-    return device.startswith("cuda") and bool(
-        torch.cuda.is_bf16_supported(including_emulation=False)
-    )
+    return device.startswith("cuda") and not is_bfloat16_emulated(device)

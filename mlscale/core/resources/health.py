@@ -13,9 +13,9 @@ from typing import Literal
 from mlscale.core.errors import summarize_error
 from mlscale.core.resources.devices import (
     CPU_FEATURES_BY_DTYPE,
+    choose_device,
     count_cores_per_rank,
     detect_cpu_features,
-    resolve_device,
     resolve_dtype,
 )
 from mlscale.core.resources.float32_kernels import describe_float32_kernels
@@ -195,7 +195,7 @@ def _check_cpu_features() -> HealthCheck:
 
 def _check_auto_settings() -> HealthCheck:
     """Report the device, dtype and thread counts that "auto" resolves to on this machine."""
-    device = resolve_device("auto")
+    device = choose_device("auto").device
     dtype = resolve_dtype("auto", device)
     threads = f"threads or parallel jobs: {count_cores_per_rank()}; threads for small networks: 1"
     return HealthCheck("chosen", "ok", f"{dtype} on {device}; {threads}")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config.serialization import to_dict
-from mlscale.core.config.stored import fill_missing_defaults
+from mlscale.core.config.stored import fill_missing_defaults, inherit_stored_values
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
 from mlscale.core.runs.checkpoints import CHECKPOINT_STATE_FILE
@@ -261,8 +261,12 @@ def _continue_failed_overwrite(run: Run, path: Path, policy: RunPolicy | None) -
         verify_inputs(progress, read_manifest(progress) or RunManifest(), allow_missing=False)
     except UserError:
         return set()
-    if earlier.study != run.study or earlier.config != to_dict(run.config):
+    if earlier.study != run.study:
         return set()
+    config = inherit_stored_values(run.config, earlier.config)
+    if earlier.config != to_dict(config):
+        return set()
+    run.config = config
     artifacts = to_names(progress, find_listed_files(progress, list_outputs(progress)))
     continue_from_progress(path)
     run.note("continuing from the work that was saved when the disk was full")

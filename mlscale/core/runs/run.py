@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.errors import MlscaleError
+from mlscale.core.inputs.file_filter import pause_file_tracking
 from mlscale.core.inputs.recorder import InputRecorder
 from mlscale.core.runs import environment
 from mlscale.core.runs.directory import RunDirectory
@@ -310,11 +311,29 @@ class Run:
                 self.earlier_config = result["config"]
                 self.earlier_metrics = result["metrics"] if self._was_complete else {}
         directory.open(has_records=bool(self.records))
-        config = {"schema": CONFIG_SCHEMA_ID, **to_dict(self.config)}
-        write_atomic(run_dir / "config.json", to_json(config) + "\n")
+        self._write_config(run_dir)
         unfinished = Result(study=self.study, status="unfinished")
         document = to_json(self._build_document(unfinished)) + "\n"
         write_atomic(run_dir / "result.json", document)
+
+    @pause_file_tracking()
+    def store_choices(self, **settings: str) -> None:
+        """Store `device`, and the settings that were left to the machine, e.g. `dtype="bfloat16"`.
+
+        Call this before any work is saved, so that a killed run also resumes with them.
+        """
+        self.config = dataclasses.replace(self.config, **settings)
+        if self.directory is None or not (file := self.directory.path / "result.json").is_file():
+            return
+        self._write_config(self.directory.path)
+        document = from_json(file.read_bytes())  # It may have pending gates.
+        document["config"] = to_dict(self.config)
+        document["environment"]["device"] = self.device
+        write_atomic(file, to_json(document) + "\n")
+
+    def _write_config(self, run_dir: Path) -> None:
+        config = {"schema": CONFIG_SCHEMA_ID, **to_dict(self.config)}
+        write_atomic(run_dir / "config.json", to_json(config) + "\n")
 
     def get_answer(self, result: Result) -> str:
         """Return the sentences that state a result, or "" if it is partial or there are none."""

@@ -51,13 +51,14 @@ from mlscale.decentral.bench.tuning import (
     collect_reported_runs,
     select_lrs,
 )
-from mlscale.decentral.training.config import DEFAULT_LR
+from mlscale.decentral.training.config import DEFAULT_LR, TrainConfig
+from mlscale.decentral.training.devices import place_replicas
 from mlscale.decentral.training.memory import make_replica_estimator
-from mlscale.decentral.training.run import choose_device
 from mlscale.decentral.training.setup import build_training_setup, describe_label_skew
 from mlscale.supervised.sweeps.lr_tuning import warn_if_lr_at_edge
 from mlscale.supervised.tasks.base import TrainingTask
 from mlscale.supervised.tasks.baselines import compute_trivial_baseline, describe_accuracy
+from mlscale.supervised.tasks.devices import get_task_support, start_on_engine
 from mlscale.supervised.tasks.fingerprint import report_task
 from mlscale.supervised.tasks.registry import apply_task_lr, load_task
 
@@ -79,6 +80,8 @@ def run(config: BenchConfig, run: Run) -> Result:
     """
     algorithms = (name for name in config.algorithms if name != BASELINE_ALGORITHM)
     names = name_methods([*algorithms, *config.graphs], config.names)
+    engine = make_bench_engine(config)
+    config = start_on_engine(config, engine, run)
     task = load_task(config)
     if config.lrs and config.lr != DEFAULT_LR and not config.use_task_lr:
         run.note(f"--lrs replaces the learning rate of {config.lr:g}")
@@ -93,7 +96,7 @@ def run(config: BenchConfig, run: Run) -> Result:
         make_comparison(cells, names, config.versus, run.note),
         accuracy_name=name_accuracy("accuracy", describe_accuracy(task)),
     )
-    engine = make_bench_engine(config, task, len(cells), run)
+    engine = fit_bench_engine(config, engine, task, len(cells), run)
     baseline = compute_trivial_baseline(task)
     partitioned = [
         config.training(BASELINE_ALGORITHM, None, n, seed=config.seed, epochs=1) for n in config.n
@@ -178,22 +181,38 @@ def _train_cells(
     return run_jobs(jobs, models, unreported_keys=covered_keys.difference(job.key for job in jobs))
 
 
-def make_bench_engine(
-    config: BenchConfig, task: TrainingTask, jobs_per_seed: int, run: Run
-) -> JobEngine:
-    """Create the engine, with no more parallel jobs than fit in this machine's memory.
+def make_bench_engine(config: BenchConfig) -> JobEngine:
+    """Create the engine on the device that the largest training run can use.
 
     Raises:
-        UserError: The device is not available, or the largest job does not fit in memory.
+        UserError: The device is not available.
     """
-    num_replicas = max(config.n)
-    largest = config.training(BASELINE_ALGORITHM, None, num_replicas, seed=config.seed, epochs=1)
-    num_processes = num_replicas if config.replica_engine == "processes" else 1
-    if config.engine == "local":  # the jobs of a Ray cluster check their own machines
-        config = replace(config, device=choose_device(largest))
-    engine = make_job_engine(
-        config, PRELOADED_MODULES, processes_per_job=num_processes, gpus_per_job=num_processes
+    num_processes = 1
+    if config.replica_engine == "processes":
+        num_processes = max(config.n)
+        config = replace(config, device=place_replicas(_make_largest_training(config)).device)
+    return make_job_engine(
+        config,
+        PRELOADED_MODULES,
+        processes_per_job=num_processes,
+        gpus_per_job=num_processes,
+        support=get_task_support(config),
     )
+
+
+def _make_largest_training(config: BenchConfig) -> TrainConfig:
+    return config.training(BASELINE_ALGORITHM, None, max(config.n), seed=config.seed, epochs=1)
+
+
+def fit_bench_engine(
+    config: BenchConfig, engine: JobEngine, task: TrainingTask, jobs_per_seed: int, run: Run
+) -> JobEngine:
+    """Return the engine with no more parallel jobs than fit in this machine's memory.
+
+    Raises:
+        UserError: The largest job does not fit in memory.
+    """
+    largest = _make_largest_training(config)
     setup = build_training_setup(largest, task)
     estimate_replicas = make_replica_estimator(setup, engine.device or "cpu")
 

@@ -52,8 +52,20 @@ def answer_train(document: Document) -> str:
     if accuracy is not None and own_accuracy and own_accuracy - accuracy > NOTABLE_ACCURACY_GAP:
         name = name_accuracy("a test accuracy", protocol)
         text += f", although the replicas themselves have {name} of {format_percent(own_accuracy)}"
+    if reason := protocol.get("engine_reason"):
+        device = document["environment"]["device"]
+        text = join_clauses(text, describe_engine(protocol["engine"], device, reason))
     details = join_clauses(describe_references(document), _describe_traffic(document))
     return join_sentences(text, details)
+
+
+def describe_engine(engine: str, device: str, reason: str) -> str:
+    """Say what `--engine auto` has chosen, and why."""
+    if engine == "simulate":
+        return f"the replicas are simulated on one GPU, because {reason}"
+    if device == "cpu":
+        return f"the replicas are CPU processes, because {reason}"
+    return f"each replica is a process with its own GPU, because {reason}"
 
 
 def suggest_baseline(document: Document, run_path: Path) -> tuple[str, list[str]]:

@@ -296,16 +296,20 @@ class TrainConfig(TrainingRecipe):
     gpus: int = opt(
         8,
         help=(
-            "Number of replicas: one per GPU, or CPU processes if there are too few GPUs. With "
+            "Number of replicas, which may exceed the number of GPUs (see --engine). With "
             "--elastic, the number at the start (default: 2). A graph file sets the default."
         ),
         ge=1,
         detect=get_torchrun_world_size,
         section="Gossip",
     )
-    engine: EngineName = opt(
-        "processes",
-        help="Run one process per replica, or simulate all replicas in a single process.",
+    engine: Literal["auto", "processes", "simulate"] = opt(
+        "auto",
+        help=(
+            "Run one process per replica, or simulate all replicas in a single process. auto "
+            "simulates them on one GPU if there are too few GPUs."
+        ),
+        inherit=("auto",),
         section="Execution",
     )
     on_failure: Literal["stop", "continue"] = opt(
@@ -337,6 +341,16 @@ class TrainConfig(TrainingRecipe):
             )
         self._check_sync_options()
         self._check_elastic_options()
+
+    @property
+    def option_needing_processes(self) -> str | None:
+        """An option that the simulation does not support, if there is one."""
+        used = {
+            "--elastic": self.elastic,
+            "--round-seconds": self.round_seconds,
+            "--on-failure continue": self.on_failure == "continue",
+        }
+        return next((flag for flag, value in used.items() if value), None)
 
     @property
     def sync_options(self) -> SyncOptions | None:

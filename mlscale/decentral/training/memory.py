@@ -29,7 +29,7 @@ def estimate_topology(config: TrainConfig) -> list[Allocation]:
     if config.graph == ADA_GRAPH_NAME:
         degree = min(config.gpus, config.k0 or get_default_ada_k0(config.gpus))
     num_bytes = config.gpus * (REPLICA_BYTES + degree * EDGE_BYTES)
-    has_workers = config.engine == "processes" and torchrun_world() is None and not config.elastic
+    has_workers = config.engine != "simulate" and torchrun_world() is None and not config.elastic
     return [
         Allocation("the replicas and their graph", num_bytes, ("gpus", "k0")),
         *in_workers([], config.gpus if has_workers else 0, "gpus"),
@@ -65,7 +65,7 @@ def make_replica_estimator(
         ]
         if world is not None:
             replicas = in_workers(replicas, 1 if device.startswith("cuda") else world.local_size)
-        elif config.engine == "processes" and not config.elastic:
+        elif config.engine != "simulate" and not config.elastic:
             replicas = in_workers(replicas, config.gpus, *REPLICA_SETTINGS)
         mean_bytes = footprint.count_model_bytes(config, 1)
         if footprint.causal is not None and setup.task.shares_frozen_weights:

@@ -68,7 +68,7 @@ class EpochEvaluator:
         if not self.initial_loss.is_pending:
             return
         config = self._setup.config
-        has_workers = config.engine == "processes" and not (config.elastic or torchrun_world())
+        has_workers = config.engine != "simulate" and not (config.elastic or torchrun_world())
         if has_workers and self._setup.task.shares_frozen_weights:
             self.delegates_initial_loss = True
             return

@@ -12,15 +12,16 @@ import torch.distributed as dist
 from torch import nn
 
 from mlscale.core.distributed.launch import MISSING_NCCL
+from mlscale.core.distributed.session import RankSession
 from mlscale.core.engine.standby import discard_standby_workers
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import InsufficientMemoryError, UserError, WorkFailed
 from mlscale.core.resources.devices import (
     activate_device,
+    choose_device,
     describe_compute_setup,
-    resolve_device,
     set_torch_threads,
 )
-from mlscale.core.resources.gpu_support import check_gpus_supported, count_usable_gpus
+from mlscale.core.resources.gpu_support import count_usable_gpus
 from mlscale.core.resources.size_checks import Estimator, check_sizes
 from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Metric, Result, RunStatus
@@ -31,8 +32,10 @@ from mlscale.decentral.elastic.engine import ElasticEngine
 from mlscale.decentral.elastic.membership import import_torchft
 from mlscale.decentral.exchange.costs import count_all_reduce_bytes
 from mlscale.decentral.graphs.function_schedule import FunctionSchedule
+from mlscale.decentral.training.answer import describe_engine
 from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.config import TrainConfig
+from mlscale.decentral.training.devices import ReplicaPlacement, place_replicas
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import train_simulated
 from mlscale.decentral.training.engines.torchrun import (
@@ -48,6 +51,7 @@ from mlscale.decentral.training.setup import (
     build_training_setup,
     describe_label_skew,
 )
+from mlscale.supervised.tasks.devices import get_task_support, resolve_task_dtype
 from mlscale.supervised.tasks.fingerprint import report_task
 from mlscale.supervised.tasks.reference_scores import add_reference_scores
 
@@ -75,35 +79,36 @@ def run(config: TrainConfig, run: Run) -> Result:
     set_torch_threads()
     with contextlib.ExitStack() as stack:
         stack.callback(discard_standby_workers)
-        _check_sizes(config, estimate_topology)
 
         # Replicas run either on this machine or in one torchrun process each.
         world = torchrun_world()
         session = None
         if config.elastic:
-            run.device = _prepare_elastic_replica(config)
+            placement = ReplicaPlacement("processes", _prepare_elastic_replica(config))
         elif world is None:
-            run.device = choose_device(config)
+            placement = place_replicas(config)
         else:
             session = stack.enter_context(join_replica_process_group(config, world))
-            run.device = session.device
+            placement = ReplicaPlacement("processes", session.device)
+        resolved = _apply_placement(config, placement, run, session)
 
         # Load the task, partition the data, and validate the topology, optimizer and memory.
         with session.heartbeat() if session else contextlib.nullcontext():
-            setup = build_training_setup(config)
+            setup = build_training_setup(resolved)
             observer = None
             if world is None or world.rank == 0:
-                _check_sizes(config, make_replica_estimator(setup, run.device))
+                setup, placement = _fit_replicas(config, setup, placement, run)
+                run.store_choices(engine=setup.config.engine, dtype=setup.config.dtype)
                 observer = EpochEvaluator(setup, run, build_checked_model(setup, run.device))
                 report_task(run, setup.task)
                 observer.measure_initial_loss()
         for note in (
             *setup.warnings,
             InfoNote(setup.task.source.format_summary()),
-            *_generate_notes(config, run.device),
+            *_generate_notes(setup.config, run.device, is_explained=bool(placement.reason)),
+            InfoNote(describe_compute_setup(setup.config.dtype, run.device)),
         ):
             run.note(note)
-        run.note(InfoNote(describe_compute_setup(config.dtype, run.device)))
 
         # Train from the last checkpoint, evaluating after each epoch.
         elastic = ElasticEngine(setup, run, observer) if config.elastic and observer else None
@@ -113,13 +118,56 @@ def run(config: TrainConfig, run: Run) -> Result:
             elif session is not None:
                 train_torchrun_replica(setup, run, observer, session=session)
             elif observer is not None:
-                train = train_simulated if config.engine == "simulate" else train_in_processes
+                train = train_simulated if placement.engine == "simulate" else train_in_processes
                 train(setup, run, observer)
         except WorkFailed as error:
             error.partial = _add_membership(build_result(setup, run, "failed"), elastic)
             raise
 
-    return _add_membership(_finish(setup, run, observer), elastic)
+    return _add_engine_reason(_add_membership(_finish(setup, run, observer), elastic), placement)
+
+
+def _apply_placement(
+    config: TrainConfig, placement: ReplicaPlacement, run: Run, session: RankSession | None = None
+) -> TrainConfig:
+    """Announce where the replicas run, and return the config with its engine and dtype."""
+    run.device = placement.device
+    config = resolve_task_dtype(replace(config, engine=placement.engine), run.device, session)
+    text = describe_compute_setup(config.dtype, run.device)
+    if placement.reason:
+        text += f"; {describe_engine(config.engine, run.device, placement.reason)}"
+    run.reporter.note(text)
+    if config.engine == "simulate":
+        discard_standby_workers()
+    _check_sizes(config, estimate_topology)
+    return config
+
+
+def _fit_replicas(
+    requested: TrainConfig, setup: TrainingSetup, placement: ReplicaPlacement, run: Run
+) -> tuple[TrainingSetup, ReplicaPlacement]:
+    """Check the memory. CPU processes replace a simulation that "auto" chose and that is too large.
+
+    Raises:
+        UserError: The replicas do not fit.
+    """
+    try:
+        _check_sizes(setup.config, make_replica_estimator(setup, run.device))
+    except InsufficientMemoryError:
+        is_left_open = requested.engine == requested.device == "auto"
+        if not is_left_open or placement.engine != "simulate":
+            raise
+    else:
+        return setup, placement
+    reason = f"{placement.reason}, and the replicas do not fit on one GPU"
+    placement = ReplicaPlacement("processes", "cpu", reason)
+    config = _apply_placement(requested, placement, run)
+    if config.dtype == setup.config.dtype:
+        setup = replace(setup, config=replace(setup.config, engine=config.engine))
+    else:  # The task holds its frozen weights in the dtype.
+        setup = build_training_setup(config)
+    _check_sizes(setup.config, make_replica_estimator(setup, run.device))
+    return setup, placement
 
 
 def _check_sizes(config: TrainConfig, estimate: Estimator[TrainConfig]) -> None:
@@ -166,9 +214,15 @@ def _prepare_elastic_replica(config: TrainConfig) -> str:
             "--elastic does not support torchrun", "start the command once per machine or GPU"
         )
     import_torchft()
-    device = resolve_device(config.device)
+    device = choose_device(config.device, support=get_task_support(config)).device
     activate_device(device)
     return device
+
+
+def _add_engine_reason(result: Result, placement: ReplicaPlacement) -> Result:
+    if not placement.reason:
+        return result
+    return replace(result, protocol={**result.protocol, "engine_reason": placement.reason})
 
 
 def _add_membership(result: Result, elastic: ElasticEngine | None) -> Result:
@@ -193,56 +247,21 @@ def build_checked_model(setup: TrainingSetup, device: str) -> nn.Module:
     return model
 
 
-def _generate_notes(config: TrainConfig, device: str) -> Iterator[str]:
+def _generate_notes(
+    config: TrainConfig, device: str, *, is_explained: bool = False
+) -> Iterator[str]:
     """Yield notes about unused GPUs and about which replicas are evaluated."""
     if config.engine == "processes" and device == "cpu" and not config.elastic:
         note = (
             f"no GPU is used: {config.gpus} replicas are CPU processes that communicate over gloo"
             + _describe_unused_gpus(config)
         )
-        yield InfoNote(note) if config.device == "cpu" else note
+        yield InfoNote(note) if config.device == "cpu" or is_explained else note
     if config.max_evaluated_replicas < config.gpus:
         yield (
             f"per-replica accuracy is evaluated on {config.max_evaluated_replicas} evenly spaced "
             f"replicas of {config.gpus:,}"
         )
-
-
-def choose_device(config: TrainConfig) -> str:
-    """Return "cuda" if each replica can have its own GPU, and "cpu" otherwise.
-
-    Raises:
-        UserError: CUDA was requested without NCCL, with too few GPUs, with a device index, or with
-            `--on-failure continue`.
-    """
-    device = resolve_device(config.device)
-    if config.engine == "simulate" or not device.startswith("cuda"):
-        return device if config.engine == "simulate" else "cpu"
-    num_gpus = count_usable_gpus()
-    if config.device == "auto" and (num_gpus < config.gpus or not dist.is_nccl_available()):
-        return "cpu"
-    if not dist.is_nccl_available():
-        raise UserError(
-            f"cannot run one process per GPU: {MISSING_NCCL}",
-            "use --engine simulate to train all replicas on one GPU, or --device cpu",
-        )
-    if config.on_failure == "continue":
-        raise UserError(
-            "--on-failure continue is not supported on GPUs: NCCL fails when any rank exits",
-            "use --on-failure stop, or --device cpu for CPU processes",
-        )
-    if ":" in device:
-        raise UserError(
-            f"--device {device} selects one GPU, but each replica needs its own",
-            "use --device cuda, and select the GPUs with CUDA_VISIBLE_DEVICES",
-        )
-    check_gpus_supported(range(config.gpus))
-    if num_gpus < config.gpus:
-        raise UserError(
-            f"--gpus {config.gpus} exceeds the number of available GPUs ({num_gpus})",
-            f"use --gpus {num_gpus}, or --device cpu for CPU processes",
-        )
-    return "cuda"
 
 
 def _describe_unused_gpus(config: TrainConfig) -> str:
@@ -255,6 +274,8 @@ def _describe_unused_gpus(config: TrainConfig) -> str:
     world = torchrun_world()
     if world and num_gpus >= world.local_size:
         return "; another machine has fewer GPUs than processes"
+    if num_gpus >= config.gpus:
+        return "; bitsandbytes cannot use the GPUs"
     flag = "--nproc-per-node" if world else "--gpus"
     return f"; {flag} {num_gpus} would use the available GPUs"
 

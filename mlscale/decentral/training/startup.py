@@ -9,5 +9,5 @@ from mlscale.decentral.training.config import TrainConfig, list_preloaded_module
 
 def prepare_replica_processes(config: TrainConfig) -> None:
     """Let local replicas import torch while this process does so and validates the run."""
-    if config.engine == "processes" and torchrun_world() is None and not config.elastic:
+    if config.engine != "simulate" and torchrun_world() is None and not config.elastic:
         prepare_workers(list_preloaded_modules(config), num_threads=1, num_workers=config.gpus)

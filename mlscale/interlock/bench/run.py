@@ -55,6 +55,7 @@ from mlscale.interlock.training.setup import (
 from mlscale.supervised.distributed.local import call_with_heartbeats
 from mlscale.supervised.sweeps.lr_tuning import run_tuned_sweep
 from mlscale.supervised.tasks.baselines import compute_trivial_baseline, describe_accuracy
+from mlscale.supervised.tasks.devices import get_task_support, start_on_engine
 from mlscale.supervised.tasks.evaluation import check_test_metrics
 from mlscale.supervised.tasks.fingerprint import report_task
 from mlscale.supervised.tasks.registry import apply_task_lr, load_task
@@ -73,11 +74,12 @@ def run(config: BenchConfig, run: Run) -> Result:
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
     check_sizes(config, estimate_stages)
+    engine = make_job_engine(config, list_preloaded_modules(), support=get_task_support(config))
+    config = start_on_engine(config, engine, run)
     task = load_task(config, lazy=True)
     config = apply_task_lr(config, task)
     if config.local_loss_weight is None:
         config = replace(config, local_loss_weight=choose_local_loss_weight(task))
-    engine = make_job_engine(config, preload=list_preloaded_modules())
     estimate = make_pipeline_estimator(config, task, engine.device or "cpu")
     jobs_per_seed = len(config.strategies) * len(config.lrs)
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)

@@ -79,6 +79,8 @@ class StageTrainer:
     ) -> None:
         config = pipeline.config
         self._pipeline = pipeline
+        if pipeline.task.causal_models is not None:
+            pipeline.task.causal_models.check_device(device)
         self.network_specs = network.describe()
         modes = TrainingModes([network.model])
         network = network.load_stage(stage_index, device)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.config.serialization import to_dict
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import InsufficientMemoryError, UserError, WorkFailed
 from mlscale.core.inputs.file_filter import pause_file_tracking
 from mlscale.core.resources.devices import (
     activate_device,
@@ -26,6 +26,7 @@ from mlscale.core.runs.run import Run
 from mlscale.core.seeding import derive_seed
 from mlscale.core.system.interrupts import defer_interrupts
 from mlscale.core.system.torchrun import torchrun_world
+from mlscale.core.training.precision import check_dtype_supported
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.interlock.config import TrainConfig
 from mlscale.interlock.strategies import BASELINE_STRATEGIES
@@ -62,6 +63,7 @@ from mlscale.supervised.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.supervised.distributed.collectives import exhaust
 from mlscale.supervised.distributed.training import CHECKPOINTS_DIR
 from mlscale.supervised.tasks.continuation import has_begun
+from mlscale.supervised.tasks.devices import resolve_task_dtype
 from mlscale.supervised.tasks.fingerprint import report_task
 from mlscale.supervised.tasks.reference_scores import add_reference_scores
 from mlscale.supervised.tasks.registry import load_task
@@ -91,24 +93,24 @@ def run(config: TrainConfig, run: Run) -> Result:
 
         # Stages run either on this machine or in one torchrun process each.
         if world is None:
-            engine, placement = _choose_local_engine(config, run)
-            devices = ", ".join(dict.fromkeys(placement.devices))
-            pipeline, start_step = prepare_pipeline(config, run, directory, placement.devices)
+            engine, (pipeline, start_step) = _prepare_local_pipeline(config, run, directory)
         else:
             session = process_group.enter_context(join_stage_process_group(config, world))
-            run.device = devices = session.device
-            check_stage_device(config, run.device)
+            run.device = device = session.device
+            config = resolve_task_dtype(config, device, session)
+            check_stage_device(config, device)
+            run.reporter.note(describe_compute_setup(config.dtype, device))
             engine = partial(train_torchrun_stage, run=run, session=session)
             with session.heartbeat():
-                start = None if world.rank else prepare_pipeline(config, run, directory, [devices])
+                start = None if world.rank else prepare_pipeline(config, run, directory, [device])
             pipeline, start_step = broadcast_pipeline(start, config, session)
 
         # Change the run directory only now that the settings and inputs are accepted.
+        run.store_choices(dtype=pipeline.config.dtype)
         run.write(SPLIT_POINTS_FILE, json.dumps(pipeline.split_points))
         run.rewind(start_step // pipeline.num_batches)
 
         # Train, and evaluate after each epoch.
-        run.reporter.note(describe_compute_setup(config.dtype, devices))
         checkpoints = StageCheckpoints(pipeline, directory / CHECKPOINTS_DIR)
         observer = PipelineEvaluator(pipeline, run, checkpoints, temporary)
         observer.repeat_warning()
@@ -143,16 +145,38 @@ def _train(
         raise
 
 
-def _choose_local_engine(config: TrainConfig, run: Run) -> tuple[Engine, StagePlacement]:
-    """Set the run's device, and return the engine with the devices of its stages."""
-    placement = place_stages(config)
-    run.device = placement.devices[0]
-    activate_device(run.device)
-    if placement.note:
-        run.note(placement.note)
-    if config.engine == "one":
-        return partial(train_in_single_process, device=run.device), placement
-    return partial(train_in_processes, placement=placement), placement
+def _prepare_local_pipeline(
+    config: TrainConfig, run: Run, directory: Path
+) -> tuple[Engine, tuple[PipelineSetup, int]]:
+    """Place the stages and prepare them. "auto" uses the CPU if they do not fit on shared GPUs."""
+
+    def prepare(placement: StagePlacement) -> tuple[Engine, tuple[PipelineSetup, int]]:
+        run.device = placement.devices[0]
+        activate_device(run.device)
+        resolved = resolve_task_dtype(config, run.device)
+        check_dtype_supported(resolved.dtype, run.device)
+        devices = ", ".join(dict.fromkeys(placement.devices))
+        run.reporter.note(describe_compute_setup(resolved.dtype, devices))
+        start = prepare_pipeline(resolved, run, directory, placement.devices)
+        if placement.note:
+            run.note(placement.note)
+        if config.engine == "one":
+            return partial(train_in_single_process, device=run.device), start
+        return partial(train_in_processes, placement=placement), start
+
+    if config.device != "auto" or config.engine == "one":
+        return prepare(place_stages(config))
+    obstacle = None
+    if run.device == "cpu" and has_begun(run):
+        obstacle = UserError("the run began on the CPU", "to move it, use --device cuda")
+    placement = place_stages(config, obstacle)
+    try:
+        return prepare(placement)
+    except InsufficientMemoryError as error:
+        if not placement.shares_gpus:
+            raise
+        obstacle = UserError(error.message, error.hint)  # without the traceback, which has the task
+    return prepare(place_stages(config, obstacle))
 
 
 def prepare_pipeline(

@@ -60,6 +60,7 @@ from mlscale.supervised.distributed.training import (
     find_shared_checkpoint_dir,
     join_training,
 )
+from mlscale.supervised.tasks.devices import get_task_support
 
 WEIGHTS_MESSAGE_TAG = 1 << 20
 """Message tag for gathering weights. It differs from the tags of the pipeline's messages."""
@@ -79,6 +80,7 @@ def join_stage_process_group(
         get_shared_settings(config),
         check_config=lambda: check_torchrun_config(config, world),
         device=config.device,
+        support=get_task_support(config),
         timeout_s=config.timeout,
     )
 

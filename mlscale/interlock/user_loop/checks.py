@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.resources.devices import resolve_device
+from mlscale.core.resources.devices import DeviceSupport, activate_device, choose_device
 from mlscale.interlock.routing import GradientRoute, compute_gradient_routes
 from mlscale.interlock.runtime.transport import Transport
 from mlscale.interlock.strategies import BASELINE_STRATEGIES, parse_strategy_reach
@@ -50,21 +50,21 @@ def check_process_group() -> None:
         )
 
 
-def choose_device(requested: str | torch.device | None) -> str:
+def activate_stage_device(requested: str | torch.device | None) -> str:
     """Return this rank's device: by default the local rank's GPU with NCCL, otherwise the CPU."""
-    if requested is None:
-        has_nccl = "nccl" in dist.get_backend_config() and torch.cuda.is_available()
-        requested = "cuda" if has_nccl else "cpu"
-    if str(requested) == "cuda":
-        requested = f"cuda:{os.environ.get('LOCAL_RANK', dist.get_rank())}"
+    request = "auto" if requested is None else str(requested)
+    own_gpu = f"cuda:{os.environ.get('LOCAL_RANK', dist.get_rank())}"
+    has_nccl = "nccl" in dist.get_backend_config()
+    support = DeviceSupport(mps=requested is not None, prefers_cpu=not has_nccl and not requested)
     try:
-        device = resolve_device(str(requested))
+        device = choose_device(own_gpu if request == "cuda" else request, support=support).device
+        if requested is None and device != "cpu":
+            device = own_gpu
+        activate_device(device)
     except UserError as error:
         raise UserError(
             reword(error.message), 'start one process per GPU, or pass device="cpu"'
         ) from None
-    if device.startswith("cuda"):
-        torch.cuda.set_device(device)
     return device
 
 

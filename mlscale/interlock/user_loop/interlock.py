@@ -30,9 +30,9 @@ from mlscale.interlock.user_loop.building import split_model
 from mlscale.interlock.user_loop.calls import SAME_CALLS_HINT, CallSequence, raise_on_all_ranks
 from mlscale.interlock.user_loop.checks import (
     HeadUpdateCheck,
+    activate_stage_device,
     check_no_unassigned_parameters,
     check_process_group,
-    choose_device,
     parse_routes,
 )
 from mlscale.interlock.user_loop.weights import gather_weights, guard_model
@@ -118,7 +118,7 @@ class Interlock:
         timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
         check_process_group()
-        self.device = choose_device(device)
+        self.device = activate_stage_device(device)
         self._transport = transport = Transport(self.device, timeout_s)
         transport.monitor.timeout_hint = f"{SAME_CALLS_HINT}; for slow ranks, increase the timeout"
         transport.renew_report_keys()

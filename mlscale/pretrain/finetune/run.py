@@ -15,6 +15,7 @@ from mlscale.core.data.labeled.base import LabeledDataset, hash_labeled_texts
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.resources.allocations import Allocation
+from mlscale.core.resources.devices import describe_device
 from mlscale.core.resources.size_checks import Estimator, fit_sweep
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -58,6 +59,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     # Load the model and the task.
     engine = make_job_engine(config, PRELOADED_MODULES)
     dtype: Any = resolve_run_dtype(config.dtype, run, engine)
+    run.reporter.note(describe_device(dtype, engine.device or "cpu"))
     config = replace(config, dtype=dtype)
     trained = load_trained(config.ckpt)
     task = load_configured_task(config)

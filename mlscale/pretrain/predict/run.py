@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from mlscale.core.resources.devices import resolve_device
+from mlscale.core.resources.devices import choose_device, describe_device
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.run import Run
 from mlscale.pretrain.finetune.model import FINETUNE_METADATA_KEY
@@ -38,7 +38,8 @@ def run(config: PredictConfig, run: Run) -> Result:
         UserError: The model or the input file was not found or cannot be read.
         WorkFailed: The disk is full.
     """
-    run.device = resolve_device(config.device)
+    run.device = choose_device(config.device).device
+    run.reporter.note(describe_device("float32", run.device))
     path = resolve_model_path(config.model, "pretrain.finetune", run, hint=FINETUNED_MODEL_HINT)
     tuned = load_tuned(path)
     training = getattr(tuned.model.config, FINETUNE_METADATA_KEY, None)

@@ -20,6 +20,7 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import Allocation
+from mlscale.core.resources.devices import describe_device
 from mlscale.core.resources.size_checks import fit_sweep, override
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -64,6 +65,8 @@ def run(config: StudyConfig, run: Run) -> Result:
         raise ValueError("pretrain study requires a run with an output directory")
     # Load all inputs first, so that invalid ones fail before any training.
     engine = make_job_engine(config, PRELOADED_MODULES)
+    dtype = resolve_run_dtype(config.dtype, run, engine)
+    run.reporter.note(describe_device(dtype, engine.device or "cpu"))
     tasks = load_study_tasks(config, run)
     cells = make_grid_cells(config)
     estimate = functools.partial(_estimate_job, device=engine.device or "cpu")
@@ -74,7 +77,6 @@ def run(config: StudyConfig, run: Run) -> Result:
             settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
             DocumentSampler(next(iter(texts.values())).chars_D, settings.step_chars, config.seed)
     # Create one job per cell and seed.
-    dtype = resolve_run_dtype(config.dtype, run, engine)
     setup = StudySetup(
         config=config,
         cells=cells,

@@ -9,7 +9,6 @@ state, and gathers a layer only while computing with it.
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,7 +24,7 @@ from mlscale.core.distributed.launch import explain_missing_rank, join_world
 from mlscale.core.distributed.monitor import RankMonitor, is_transport_error
 from mlscale.core.distributed.session import RankSession
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.resources.devices import resolve_device, select_rank_device
+from mlscale.core.resources.devices import DeviceSupport, activate_rank_device, choose_device
 from mlscale.core.system.torchrun import torchrun_world
 from mlscale.pretrain.training.config import RunConfig
 
@@ -231,7 +230,7 @@ def join_training_group(config: RunConfig) -> Iterator[TrainingGroup]:
                 "--sharded requires a launch with torchrun",
                 "torchrun --nproc-per-node N -m mlscale pretrain run --sharded ...",
             )
-        yield TrainingGroup(resolve_device(config.device))
+        yield TrainingGroup(choose_device(config.device).device)
         return
     settings = get_shared_settings(
         config,
@@ -240,11 +239,17 @@ def join_training_group(config: RunConfig) -> Iterator[TrainingGroup]:
         init_from=config.init_from and ANY_PATH,
         tokenizer=config.tokenizer and ANY_PATH,
     )
+
+    def select_device() -> str:
+        # Pretraining on the CPU instead of too few GPUs would take far too long.
+        choice = choose_device(config.device, world.local_size, DeviceSupport(cpu_fallback="never"))
+        return activate_rank_device(choice.device, world.local_rank)
+
     with join_world(
         world,
         "pretrain.run",
         settings,
-        choose_device=functools.partial(select_rank_device, config.device, world),
+        choose_device=select_device,
         timeout_s=config.timeout,
     ) as session:
         yield (FsdpGroup if config.sharded else DdpGroup)(session)

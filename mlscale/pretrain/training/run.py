@@ -107,6 +107,7 @@ def run(config: RunConfig, run: Run) -> Result:
     with join_training_group(config) as group, open_corpus_directory(run) as corpus_dir:
         run.device = group.device
         dtype = group.broadcast(resolve_run_dtype(config.dtype, run))
+        run.reporter.note(describe_compute_setup(dtype, run.device))
         # Load the initial model, tokenize the corpus and set up the batches.
         initial = None
         if config.init_from is not None:
@@ -161,7 +162,6 @@ def run(config: RunConfig, run: Run) -> Result:
         # Train and export the model.
         peak_flops = group.size * measure_peak_flops(group.device, DTYPES[dtype])
         record_dtype(dtype, run)
-        run.reporter.note(describe_compute_setup(dtype, run.device))
         try:
             with quiet_transformers():
                 PretrainingLoop(

@@ -16,7 +16,7 @@ from mlscale.core.resources.allocator import (
     get_resident_memory,
     keep_freed_memory,
 )
-from mlscale.core.resources.devices import resolve_device
+from mlscale.core.resources.devices import choose_device, describe_device
 from mlscale.core.resources.limits import get_available_memory
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result
@@ -60,7 +60,8 @@ def run(config: DiffConfig, run: Run) -> Result:
 
 
 def _diff_checkpoints(config: DiffConfig, run: Run) -> Result:
-    run.device = resolve_device(config.device)
+    run.device = choose_device(config.device).device
+    run.reporter.note(describe_device(config.dtype, run.device))
     peak_at_start = get_peak_resident_memory()
     _check_memory(config, RESERVED_BYTES)
     first, second = read_checkpoint_pair(

@@ -19,7 +19,12 @@ from mlscale.core.resources.allocator import (
     limit_freed_memory,
     reuse_large_allocations,
 )
-from mlscale.core.resources.devices import get_memory_bytes, resolve_device, set_torch_threads
+from mlscale.core.resources.devices import (
+    choose_device,
+    describe_compute_setup,
+    get_memory_bytes,
+    set_torch_threads,
+)
 from mlscale.core.resources.float32_kernels import prepare_float32_kernels
 from mlscale.core.resources.limits import count_usable_cpus, get_available_memory
 from mlscale.core.resources.size_checks import are_size_checks_enabled
@@ -69,10 +74,11 @@ class Placement:
         self._run = run
         self._mode = config.streaming
         self._flag_value = config.max_memory
-        self.device = run.device = resolve_device(config.device)
+        self.device = run.device = choose_device(config.device).device
         check_dtype_supported(config.dtype, self.device)
         if torch.get_num_threads() > count_usable_cpus():  # PyTorch ignores a cgroup's CPU quota
             set_torch_threads(count_usable_cpus())
+        run.reporter.note(describe_compute_setup(config.dtype, self.device))
         self.is_streaming = False
         self.memory = SpareMemory(scratch_dir=run.path)
         self._settings = contextlib.ExitStack()

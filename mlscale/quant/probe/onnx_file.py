@@ -15,6 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
+from mlscale.core.resources.devices import describe_device
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.system.files import to_json
@@ -60,6 +61,7 @@ def probe_onnx_file(config: ProbeConfig, path: Path, run: Run) -> Result:
         UserError: The file or its examples are invalid.
         WorkFailed: The model's values are not finite.
     """
+    run.reporter.note(describe_device("float32", "cpu"))
     file = read_onnx_file(path, run)
     weights = [build_weight_row(name, w_OI) for name, w_OI in _iter_matrices(file.graph)]
     tables = {"weights": weights, "gains": []}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.output_error import make_output_comparison
@@ -72,12 +71,10 @@ def plan_quantization(requested: ExportFormat, job: QuantizationJob) -> Quantiza
     if config.has_target:
         # Backward passes for 4 and 8 bits
         job.progress.total += 2 * len(select_gradient_inputs(prober.examples))
-    device_note = describe_compute_setup(config.dtype, run.device)
     if EXPORT_SCHEMES[config.main_scheme].is_float:
-        device_note += f"; {config.main_scheme} layers multiply in float32"
+        run.reporter.note(f"{config.main_scheme} layers multiply in float32")
     elif config.scheme != W8.name and run.device == "cpu" and not has_lazy_tensors(prober.model):
-        device_note += f"; int8 matmul: {describe_int8_backend()}"
-    run.reporter.note(device_note)
+        run.reporter.note(f"int8 matmul: {describe_int8_backend()}")
     if config.has_target:
         groups = requested.group_layers(layers, prober.wiring.fused)
         schemes = allocate_bits(

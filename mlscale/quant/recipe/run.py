@@ -17,6 +17,7 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, JobEngine, Record
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_compact
+from mlscale.core.resources.devices import describe_device
 from mlscale.core.resources.size_checks import fit_sweep, override
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -48,6 +49,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
         WorkFailed: A training run failed; `partial` holds the result of the others.
     """
     engine = _fit_to_machine(config, run, make_job_engine(config))
+    run.reporter.note(describe_device(" and ".join(config.dtypes), engine.device or "cpu"))
 
     # Tokenize the corpus once for all training runs
     tokens, vocab_size, source = load_tokens(config, run.note)

@@ -12,6 +12,7 @@ from pathlib import Path
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.recorder import track_inputs
 from mlscale.core.resources.allocator import return_freed_memory
+from mlscale.core.resources.devices import choose_device, describe_device
 from mlscale.core.runs.reporter import Reporter, WarningNote
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -37,6 +38,7 @@ def run(config: SurveyConfig, run: Run) -> Result:
         UserError: A checkpoint or the text is invalid, or a model cannot be run.
         WorkFailed: An unquantized model produces non-finite values.
     """
+    run.reporter.note(describe_device(config.dtype, choose_device(config.device).device))
     track_inputs([config.text])
     measured = {record.get("model") for record in run.records}
     pending = [ckpt for ckpt in config.ckpts if ckpt.as_posix() not in measured]

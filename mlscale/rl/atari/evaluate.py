@@ -17,6 +17,7 @@ from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import JobEngine
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
+from mlscale.core.resources.devices import DeviceSupport, describe_device
 from mlscale.core.resources.limits import get_default_num_workers
 from mlscale.core.resources.size_checks import check_sizes, fit_sweep
 from mlscale.core.runs.reporter import DetailNote
@@ -181,6 +182,7 @@ def _fit_engine(
     """Create the engine, with no more workers than fit in memory."""
     is_inline = bool(config.env) or supports_inline(observation)
     engine = _make_eval_engine(config, entry, is_inline=is_inline)
+    run.reporter.note(describe_device("float32", engine.device or "cpu"))
     check_sizes(config, lambda sizes: estimate_records(sizes, jobs_per_seed))
     estimate = functools.partial(estimate_eval_job, observation=observation)
     return fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
@@ -287,7 +289,8 @@ def _make_eval_engine(
     make = functools.partial(
         make_engine,
         config.engine,
-        device="cpu" if config.device == "auto" and not may_use_gpu else config.device,
+        device=config.device,
+        support=DeviceSupport(prefers_cpu=not may_use_gpu),
         threads_per_worker=THREADS_PER_WORKER,
         heartbeat_timeout_s=config.timeout,
         preload=get_worker_modules(uses_torch=entry.uses_torch),

@@ -268,7 +268,7 @@ class MbeConfig:
             "novelty depend on the units. A resumed run keeps its value."
         ),
         ge=0,
-        inherit=True,
+        inherit=(None,),
         flag=False,
     )
     dynamics: Literal["direct", "difference"] = opt(

@@ -13,7 +13,12 @@ from torch import Tensor
 
 from mlscale.core.errors import MlscaleError, UserError
 from mlscale.core.resources.allocator import keep_freed_memory
-from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
+from mlscale.core.resources.devices import (
+    choose_device,
+    describe_compute_setup,
+    describe_obstacle,
+    set_torch_threads,
+)
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.results import Metric, Result, RunStatus
 from mlscale.core.runs.run import Run
@@ -29,7 +34,7 @@ from mlscale.rl.qd.held_out import evaluate_best_elite
 from mlscale.rl.qd.memory import estimate_search
 from mlscale.rl.qd.results import build_search_result, describe_best_elite, generate_notes
 from mlscale.rl.qd.run_config import RunConfig
-from mlscale.rl.qd.tasks.devices import resolve_task_device
+from mlscale.rl.qd.tasks.devices import get_task_support
 from mlscale.rl.qd.tasks.registry import make_task
 
 NUM_LOG_RECORDS = 100
@@ -38,7 +43,11 @@ NUM_LOG_RECORDS = 100
 
 def run_search(config: RunConfig, run: Run) -> Result:
     """Run or resume the search, and write its archive and report."""
-    run.device = resolve_task_device(config.task, config.device, run.note)
+    set_torch_threads()
+    run.device, obstacle = choose_device(config.device, support=get_task_support(config.task))
+    run.reporter.note(describe_compute_setup("float32", run.device))
+    if obstacle:
+        run.note(describe_obstacle(obstacle))
     log_every = max(1, math.ceil(config.evaluations / config.batch_size) // NUM_LOG_RECORDS)
 
     status = ""
@@ -63,7 +72,6 @@ def run_search(config: RunConfig, run: Run) -> Result:
     with contextlib.closing(loop):
         loop.on_generation = log
         loop.on_evaluation_error = lambda error: _save_after_error(config, run, loop, error)
-        run.reporter.note(describe_compute_setup("float32", run.device))
         try:
             run_training_loop(
                 loop, run, config.evaluations, every_s=config.checkpoint_every_s, unit="evaluation"

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError
-from mlscale.core.resources.devices import resolve_device
+from mlscale.core.resources.devices import choose_device
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.seeding import derive_seed
 from mlscale.core.system.files import translate_write_errors, write_atomic
@@ -150,7 +150,7 @@ class QdSearch:
         )
         self.problem = problem
         self.config = config
-        self.device = resolve_device(str(device))
+        self.device = choose_device(str(device)).device
         self._array_type = array_type
         self._warn = warn
         self._warned: set[tuple[str, str]] = set()

@@ -4,34 +4,39 @@ from __future__ import annotations
 
 import importlib.util
 
-from mlscale.core.errors import UserError
-from mlscale.core.resources.devices import resolve_device
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.system.shell import format_install_command
 from mlscale.rl.robots.physics import CpuPhysics, PhysicsBackend
 from mlscale.rl.robots.robot import Robot
 from mlscale.rl.robots.warp_physics import WarpPhysics
 
 
-def resolve_sim_device(name: str) -> str:
-    """Resolve the simulation device; "auto" selects CUDA only if MuJoCo Warp is installed.
-
-    Raises:
-        UserError: The device is unavailable, or the `gpu` extra is not installed.
-    """
-    device = resolve_device(name)
-    if name == "auto":
-        return device if device.startswith("cuda") and is_warp_installed() else "cpu"
-    if device != "cpu":
-        check_warp_installed()
-    return device
-
-
-def check_warp_installed() -> None:
-    """Raise `UserError` if MuJoCo Warp is not installed."""
+def check_warp(device: str) -> None:
+    """Raise `UserError` if MuJoCo Warp is not installed, or cannot use a CUDA device."""
     if not is_warp_installed():
         raise UserError(
             "simulating robots on a GPU requires the 'gpu' extra", format_install_command("gpu")
         )
+    if problem := find_warp_problem(device):
+        raise UserError(
+            f"MuJoCo Warp cannot use {device}: {problem}",
+            "it needs a newer NVIDIA driver and GPU than some builds of torch",
+        )
+
+
+def find_warp_problem(device: str) -> str | None:
+    """Return why Warp, which has its own CUDA version, cannot use a device that torch can."""
+    try:
+        import warp
+
+        warp.config.log_level = warp.LOG_WARNING  # suppresses the startup banner
+        capability = warp.get_device("cuda:0" if device == "cuda" else device).arch
+        min_capability = min(warp.get_cuda_supported_archs())
+    except (ImportError, OSError, RuntimeError, ValueError) as error:
+        return summarize_error(error)
+    if capability < min_capability:
+        return f"its compute capability is {capability / 10}, below {min_capability / 10}"
+    return None
 
 
 def is_warp_installed() -> bool:

@@ -9,12 +9,18 @@ import numpy as np
 from torch import Tensor
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
+from mlscale.core.resources.devices import (
+    DeviceSupport,
+    choose_device,
+    describe_compute_setup,
+    describe_obstacle,
+    set_torch_threads,
+)
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.results import Metric, Result, RunStatus
 from mlscale.core.runs.run import Run
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
-from mlscale.rl.robots.backends import resolve_sim_device
+from mlscale.rl.robots.backends import check_warp
 from mlscale.rl.robots.robot import Robot, load_default_robot
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.evaluate import build_gait_metrics, finite_mean
@@ -53,7 +59,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: The simulation diverged or the loss became NaN; earlier checkpoints are kept.
     """
     set_torch_threads()
-    run.device = _select_device(config)
+    _select_device(config, run)
     robot = load_robot(config, run)
     config = _adapt_config(config, robot, run)
     source = None
@@ -81,7 +87,6 @@ def run(config: TrainConfig, run: Run) -> Result:
             "training without the left-right symmetry constraint, because the robot, the height "
             "scan grid or the --init-from policy is not symmetric"
         )
-    run.reporter.note(describe_compute_setup("float32", run.device))
     reporting = ProgressReportingTrainer(trainer, run, last_step)
     try:
         run_training_loop(
@@ -147,11 +152,14 @@ def _adapt_config(config: TrainConfig, robot: Robot, run: Run) -> TrainConfig:
     return config
 
 
-def _select_device(config: TrainConfig) -> str:
-    """Resolve the device, and check that the training run fits on it."""
-    device = resolve_sim_device(config.device)
-    check_sizes(config, lambda sizes: estimate_training(sizes, device, sizes.threads))
-    return device
+def _select_device(config: TrainConfig, run: Run) -> None:
+    """Choose and announce the device, and check that the training run fits on it."""
+    support = DeviceSupport(mps=False, check_gpu=check_warp)
+    run.device, obstacle = choose_device(config.device, support=support)
+    run.reporter.note(describe_compute_setup("float32", run.device))
+    if obstacle:
+        run.note(describe_obstacle(obstacle))
+    check_sizes(config, lambda sizes: estimate_training(sizes, run.device, sizes.threads))
 
 
 def load_robot(config: TrainConfig, run: Run) -> Robot:

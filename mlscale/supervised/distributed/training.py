@@ -11,16 +11,18 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.data.source import DataSource
 from mlscale.core.distributed.launch import explain_missing_rank, join_world, to_missing_rank_error
 from mlscale.core.distributed.session import RankSession, ReportedUserError
 from mlscale.core.errors import Interrupted, UserError, WorkFailed
 from mlscale.core.inputs.recorder import get_current_fingerprints
-from mlscale.core.resources.devices import select_rank_device
-from mlscale.core.resources.gpu_support import count_usable_gpus, note_unsupported_gpus
+from mlscale.core.resources.devices import (
+    ANY_DEVICE,
+    DeviceSupport,
+    activate_rank_device,
+    choose_device,
+)
 from mlscale.core.runs.checkpoints import list_checkpoint_steps
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -41,6 +43,7 @@ def join_training(
     *,
     check_config: Callable[[], None],
     device: str = "auto",
+    support: DeviceSupport = ANY_DEVICE,
     timeout_s: float,
 ) -> AbstractContextManager[RankSession]:
     """Return a context in which this process is one rank of a torchrun training run.
@@ -49,11 +52,14 @@ def join_training(
     the rendezvous, so that a `UserError` from it reaches all ranks.
     """
 
-    def choose_device() -> str:
+    def select_device() -> str:
         check_config()
-        return choose_rank_device(device, world)
+        choice = choose_device(device, world.local_size, support._replace(mps=False))
+        return activate_rank_device(choice.device, world.local_rank)
 
-    return join_world(world, study, settings, choose_device=choose_device, timeout_s=timeout_s)
+    # `resolve_task_dtype` compares the dtypes.
+    settings = {name: value for name, value in settings.items() if name != "dtype"}
+    return join_world(world, study, settings, choose_device=select_device, timeout_s=timeout_s)
 
 
 def check_world_size(flag: str, requested: int, world: TorchrunWorld, role: str) -> None:
@@ -63,20 +69,6 @@ def check_world_size(flag: str, requested: int, world: TorchrunWorld, role: str)
             f"{flag} {requested} does not match the torchrun world size of {world.size}",
             f"omit {flag}: each torchrun process is one {role}",
         )
-
-
-def choose_rank_device(requested: str, world: TorchrunWorld) -> str:
-    """Return this rank's device. "auto" selects the CPU unless each local rank can have a GPU.
-
-    Raises:
-        UserError: CUDA was requested with a device index, or with too few GPUs.
-    """
-    too_few_gpus = torch.cuda.is_available() and count_usable_gpus() < world.local_size
-    if requested == "auto" and too_few_gpus:
-        note_unsupported_gpus()
-        return "cpu"
-    device = select_rank_device(requested, world)
-    return device if device.startswith("cuda") else "cpu"
 
 
 def check_same_data(

@@ -24,7 +24,7 @@ from mlscale.core.training.options import gradient_checkpointing_option
 ObjectiveName = Literal[
     "auto", "causal-lm", "masked-lm", "text-classification", "image-classification"
 ]
-TrainingDtype = Literal["float32", "bfloat16", "float16"]
+TrainingDtype = Literal["auto", "float32", "bfloat16", "float16"]
 
 PRETRAINED_TASK_NAME = "transformers"
 """The value of `task` in the configuration of a `--model` run."""
@@ -168,12 +168,16 @@ class TaskOptions:
         help=f"Date that a chat template prints as today's. Default: {DEFAULT_TEMPLATE_DATE}.",
         metavar="YYYY-MM-DD",
         may_change=True,  # the digest of the examples detects a change that matters
-        inherit=True,
+        inherit=(None,),
         section=PRETRAINED_SECTION,
     )
     dtype: TrainingDtype = opt(
         "float32",
-        help="Autocast dtype, also of the frozen weights of --model. Trained weights are float32.",
+        help=(
+            "Autocast dtype, also of the frozen weights of --model. Trained weights are float32. "
+            "With --model, the default is auto: bfloat16 on a CUDA GPU that has it natively."
+        ),
+        inherit=("auto",),
         section="Execution",
     )
     loader_workers: int | None = opt(
@@ -268,7 +272,8 @@ def make_task_defaults(
         if options.get("model") is not None:
             if task not in (None, PRETRAINED_TASK_NAME):
                 raise _make_conflict_error(str(task))
-            return {**_scale_lora_lr(finetune, options), **task_lr, "task": PRETRAINED_TASK_NAME}
+            defaults = {"task": PRETRAINED_TASK_NAME, "dtype": "auto"}
+            return _scale_lora_lr(finetune, options) | task_lr | defaults
         if isinstance(task, str) and is_custom_task(task):
             return task_lr
         return {}

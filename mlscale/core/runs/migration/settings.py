@@ -40,7 +40,7 @@ TEXT_STUDIES = (
 
 EARLIER_DEFAULTS: StudyTable[Any] = {
     TEXT_STUDIES: {"encoding": "cp1252"},
-    ("atari.train", "atari.study"): {"rollout.discount": 0.99},
+    ("atari.train", "atari.study"): {"rollout.discount": 0.99, "device": "cpu"},
     ("rl.train",): {"restart_on_divergence": False},
     ("rl.train", "rl.study"): {"learn.scale_inputs": False},
     ("rl.train", "rl.study", "rl.explore"): {"mbe.density": "regularised"},

@@ -57,6 +57,7 @@ from mlscale.supervised.distributed.training import (
     find_shared_checkpoint_dir,
     join_training,
 )
+from mlscale.supervised.tasks.devices import get_task_support
 
 if TYPE_CHECKING:
     from mlscale.decentral.training.observer import EpochEvaluator
@@ -71,12 +72,14 @@ def join_replica_process_group(
         graph = f"file:{ANY_PATH}"
     elif is_file_reference(graph):
         graph = f"{ANY_PATH}:{shorten_class_reference(graph)}"
+    engine = "processes" if config.engine == "auto" else config.engine
     return join_training(
         world,
         "decentral.train",
-        get_shared_settings(config, graph=graph),
+        get_shared_settings(config, graph=graph, engine=engine),
         check_config=lambda: check_torchrun_config(config, world),
         device=config.device,
+        support=get_task_support(config),
         timeout_s=config.timeout,
     )
 

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from torch import Tensor
 
-from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.calibration.examples import CalibrationBatch
@@ -82,7 +81,6 @@ class GgufQuantizer:
         prober = self._prober
         run = self._run
         ReferenceOutput(prober)  # raises an error that names the layer if activations overflow
-        run.reporter.note(describe_compute_setup(config.dtype, run.device))
         if config.uses_gptq:
             run.note(prober.examples.source.format_summary())
         self._progress.total += count_pieces(self._layout.matrices)

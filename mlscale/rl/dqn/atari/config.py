@@ -126,12 +126,19 @@ class AtariAgentConfig(SeededConfig):
     checkpoint_every_frames: int = opt(
         100_000, help="Emulator frames between checkpoints.", ge=4, may_change=True, flag=False
     )
-    device: str = device_option(default="cpu")
+    device: str = device_option(
+        default="",
+        help=(
+            "Compute device: auto, cpu, cuda, cuda:N or mps. Default: that of a resumed run, or "
+            "else a CUDA GPU if there is one, or else the CPU."
+        ),
+        inherit=("",),
+    )
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
         validate_fields(self)
-        check_device_name(self.device)
+        check_device_name(self.device or "auto")
         if self.rollout.autofire and self.learner != "parallel":
             raise UserError(
                 "rollout.autofire needs --learner parallel", "omit --learner, or use another preset"

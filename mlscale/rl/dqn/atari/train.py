@@ -11,8 +11,9 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import (
+    DeviceSupport,
+    choose_device,
     describe_compute_setup,
-    resolve_device,
     resolve_dtype,
     set_torch_threads,
 )
@@ -53,11 +54,14 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
             f"choose one, e.g. --game {games[0].rom_id}, or train on all of them with: {study}",
         )
     config = dataclasses.replace(config, game=games[0].rom_id)  # normalizes Pong and ALE/Pong-v5
-    note_atari100k_deviation(config, run)
 
-    run.device = resolve_device(config.device)
+    support = DeviceSupport(mps=bool(config.device))
+    run.device = choose_device(config.device or "auto", support=support).device
     check_sizes(config, lambda sizes: estimate_training(sizes, [config.agent], run.device))
     set_torch_threads(config.threads)
+    run.reporter.note(describe_compute_setup(resolve_dtype(config.dtype, run.device), run.device))
+    run.store_choices(device=run.device)
+    note_atari100k_deviation(config, run)
     keep_freed_memory()
     fastest_dtype = resolve_dtype("auto", run.device)
     if config.dtype == "bfloat16" != fastest_dtype:
@@ -76,8 +80,6 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
         components = make_replay_components(config, run.device, report)
         trainer = DqnTrainer(config, config.agent, components)
 
-    dtype = resolve_dtype(config.dtype, run.device)
-    run.reporter.note(describe_compute_setup(dtype, run.device))
     budget = make_training_budget(config)
     record_build(run)
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.engine.factory import make_job_engine
-from mlscale.core.engine.jobs import Job, JobEngine, JobWorkspace
+from mlscale.core.engine.jobs import Job, JobWorkspace
 from mlscale.core.resources.allocations import Allocation
-from mlscale.core.resources.devices import list_job_devices
+from mlscale.core.resources.devices import describe_device, list_job_devices
 from mlscale.core.resources.size_checks import fit_sweep, override
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -22,7 +22,7 @@ from mlscale.rl.qd.study.config import StudyConfig
 from mlscale.rl.qd.study.report import write_report
 from mlscale.rl.qd.study.results import compare_batch_sizes, make_sweep
 from mlscale.rl.qd.tasks.base import QdTask
-from mlscale.rl.qd.tasks.devices import resolve_task_device
+from mlscale.rl.qd.tasks.devices import get_task_support
 from mlscale.rl.qd.tasks.quadruped import QuadrupedTask, check_same_physics, get_physics_name
 from mlscale.rl.qd.tasks.registry import make_task
 from mlscale.rl.qd.tasks.user_task import UserTask
@@ -41,10 +41,11 @@ def run(config: StudyConfig, run: Run) -> Result:
         WorkFailed: A search failed; `partial` holds the results of the others.
     """
     # Check the settings here, so that they do not fail in every job.
-    engine = _make_engine(config, run)
+    engine = make_job_engine(config, ("torch",), support=get_task_support(config.task))
+    device = engine.device or "cpu"
+    run.reporter.note(describe_device("float32", device))
     largest = config.make_run_config(max(config.batch_sizes), config.seed)
     task = make_task(largest)
-    device = engine.device or "cpu"
     if not engine.is_remote:
         task.set_device(device)
 
@@ -80,14 +81,6 @@ def run(config: StudyConfig, run: Run) -> Result:
     if config.report and run.path is not None and result.tables["batch_sizes"]:
         write_report(run, result)
     return outcome.raise_on_failure(result)
-
-
-def _make_engine(config: StudyConfig, run: Run) -> JobEngine:
-    """Create the engine, on the CPU if the task cannot use the GPU."""
-    engine = make_job_engine(config, ("torch",))
-    if engine.is_remote or resolve_task_device(config.task, config.device, run.note) != "cpu":
-        return engine
-    return make_job_engine(replace(config, device="cpu"), ("torch",))
 
 
 def _get_task_protocol(task: QdTask, device: str, run: Run) -> dict[str, Any]:

@@ -1,25 +1,13 @@
-"""Selection of the device on which a task is searched."""
+"""The devices on which a task can be searched."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from mlscale.core.resources.devices import resolve_device
-from mlscale.core.system.shell import format_install_command
-from mlscale.rl.robots import backends
+from mlscale.core.resources.devices import ANY_DEVICE, DeviceSupport
+from mlscale.rl.robots.backends import check_warp
 
 
-def resolve_task_device(task: str, name: str, on_note: Callable[[str], None]) -> str:
-    """Resolve `--device` for a task. Without MuJoCo Warp, the quadruped uses the CPU, not CUDA.
-
-    Raises:
-        UserError: The device is unavailable.
-    """
-    device = resolve_device(name)
-    if task == "quadruped" and device.startswith("cuda") and not backends.is_warp_installed():
-        on_note(
-            "using the CPU: simulating the quadruped on a GPU requires "
-            f"{format_install_command('gpu')}"
-        )
-        return "cpu"
-    return device
+def get_task_support(task: str) -> DeviceSupport:
+    """Return what a task can do with a GPU. Without MuJoCo Warp, the quadruped uses the CPU."""
+    if task == "quadruped":
+        return DeviceSupport(check_gpu=check_warp, cpu_fallback="always")
+    return ANY_DEVICE

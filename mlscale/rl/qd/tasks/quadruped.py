@@ -20,7 +20,7 @@ from mlscale.core.resources.allocations import FLOAT32_BYTES
 from mlscale.core.resources.limits import get_thread_limit
 from mlscale.rl.qd.archive import Elites
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, EliteVisualization, QdTask, TaskEvaluation
-from mlscale.rl.robots.backends import check_warp_installed, make_physics
+from mlscale.rl.robots.backends import check_warp, make_physics
 from mlscale.rl.robots.motion import MOTION_PLAYER_SCRIPT, MOTION_PLAYER_STYLE, pack_motion
 from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen
 from mlscale.rl.robots.physics import PhysicsBackend, RobotStates
@@ -113,11 +113,11 @@ class QuadrupedTask(QdTask):
         """Record the physics backend of a device, and estimate its memory.
 
         Raises:
-            UserError: The device is a CUDA device, and the `gpu` extra is not installed.
+            UserError: The device is a CUDA device that MuJoCo Warp cannot use.
         """
         physics = get_physics_name(device)
         if physics == MUJOCO_WARP:
-            check_warp_installed()
+            check_warp(device)
         self.protocol = {"physics": physics}
         # The controllers' layers are copies of the genomes.
         self.bytes_per_solution = PHYSICS_BYTES_PER_ROBOT[physics] + FLOAT32_BYTES * self.num_genes

@@ -23,6 +23,7 @@ from mlscale.core.training.precision import autocast
 from mlscale.supervised.tasks.base import TrainingTask
 from mlscale.supervised.tasks.batch import Batch
 from mlscale.supervised.tasks.datasets import CollatedDataset, InputFormat, collate_examples
+from mlscale.supervised.tasks.devices import check_bitsandbytes
 from mlscale.supervised.tasks.objective import IGNORE_INDEX, LabelWeight, Objective, ScoredTargets
 from mlscale.supervised.tasks.options import TaskOptions
 from mlscale.supervised.tasks.pretrained.base import PretrainedTask
@@ -133,6 +134,7 @@ class CausalModels:
         Raises:
             UserError: The weights are unreadable, or the model cannot be trained on token IDs.
         """
+        self.check_device(device)
         with quiet_transformers():
             if share and self.shares_weights:
                 model = self._prepare(_copy_structure(self.load_shared_base(device)))
@@ -148,6 +150,12 @@ class CausalModels:
                     self.notes.append(FULL_LOGITS_NOTE)
                     get_active_reporter().note(FULL_LOGITS_NOTE)
         return model
+
+    def check_device(self, device: str) -> None:
+        """Raise `UserError` if the model is quantized, and bitsandbytes cannot use the device."""
+        is_quantized = self.options.load_in_4bit or get_checkpoint_bits(self.checkpoint.config)
+        if is_quantized and device.startswith("cuda"):
+            check_bitsandbytes(device)
 
     def load_shared_base(self, device: str) -> Any:
         """Return the frozen model on a device, loading it on the first call."""

@@ -32,7 +32,7 @@ from mlscale.core.resources.allocations import (
     LOGIT_COPIES,
     Allocation,
 )
-from mlscale.core.resources.devices import resolve_device
+from mlscale.core.resources.devices import choose_device
 from mlscale.core.resources.size_checks import check_sizes, override
 from mlscale.core.seeding import make_rng
 from mlscale.core.training.task import Task
@@ -138,7 +138,7 @@ def build_language_modeling_task(
     if is_masked and tokenizer.mask_token_id is None:
         raise UserError(f"masked-lm needs a mask token, but the tokenizer of {model.name} has none")
     seq_len = model.choose_seq_len(options.seq_len, objective)
-    if is_masked and resolve_device(getattr(options, "device", "cpu")) == "cpu":
+    if is_masked and choose_device(getattr(options, "device", "cpu")).device == "cpu":
         check_trial_memory(model, override(options, seq_len=seq_len))
     prefix, suffix = _find_special_tokens(tokenizer)
     pack = functools.partial(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from mlscale.core.resources.devices import describe_compute_setup
+from mlscale.core.resources.devices import describe_compute_setup, describe_device
 from mlscale.core.runs.ownership import check_replaceable
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -39,6 +39,7 @@ def quantize_onnx_file(config: QuantizeConfig, path: Path, run: Run) -> Result:
         WorkFailed: The model's values are not finite, the disk is full, or verification fails.
     """
     config = replace(config, format="onnx")  # this checks the scheme
+    run.reporter.note(describe_device("float32", "cpu"))
     file = read_onnx_file(path, run)
     _check_destination(file, run)
     export_format = OnnxFileFormat(config, file, run)

@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from mlscale.core.config.serialization import to_dict
+from mlscale.core.engine.dtype_probe import resolve_job_dtype
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, JobEvent, JobProgressed, JobWorkspace
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import DeviceSupport, describe_device
 from mlscale.core.resources.size_checks import fit_sweep
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -57,9 +59,15 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
         if config.compare_with
         else []
     )
-    engine = make_job_engine(config, ("torch.optim",), threads_per_worker=config.threads)
-
+    engine = make_job_engine(
+        dataclasses.replace(config, device=config.device or "auto"),
+        ("torch.optim",),
+        threads_per_worker=config.threads,
+        support=DeviceSupport(mps=bool(config.device)),
+    )
     device = engine.device or "cpu"
+    run.reporter.note(describe_device(resolve_job_dtype(config.dtype, engine), device))
+    run.store_choices(device=device)
     engine = fit_sweep(
         config,
         run,
