@@ -18,6 +18,7 @@ PER_REPLICA_SETTINGS = (
     "coordinator",
     "min_replicas",
     "micro_batch_size",
+    "dtype",  # its default depends on the device, and the replicas exchange float32 weights
     "template_date",  # the digest of the examples covers it
     "continue_from",  # its checkpoints are compared as input
     "judged",

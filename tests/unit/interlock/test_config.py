@@ -48,7 +48,9 @@ def test_pipeline_split_points_and_initial_weights_are_deterministic() -> None:
     ("settings", "num_gpus", "devices", "uses_nccl"),
     [
         ({}, 4, "cuda:0 cuda:1 cuda:2 cuda:3", True),
-        ({}, 2, "cpu cpu cpu cpu", False),
+        ({}, 2, "cuda:0 cuda:0 cuda:1 cuda:1", False),
+        ({}, 1, "cuda:0 cuda:0 cuda:0 cuda:0", False),
+        ({"strategy": "gpipe"}, 2, "cpu cpu cpu cpu", False),
         ({"device": "cuda"}, 2, "cuda:0 cuda:0 cuda:1 cuda:1", False),
         ({"device": "cuda:1"}, 4, "cuda:1 cuda:1 cuda:1 cuda:1", False),
         ({"engine": "one"}, 2, "cuda:0 cuda:0 cuda:0 cuda:0", False),
@@ -68,6 +70,17 @@ def test_place_stages_uses_host_memory_without_nccl(monkeypatch) -> None:
     placement = place_stages(TrainConfig(stages=2))
     assert (placement.devices, placement.uses_nccl) == (("cuda:0", "cuda:1"), False)
     assert "NCCL" in placement.note
+    assert place_stages(TrainConfig(stages=2, strategy="gpipe")).devices == ("cpu", "cpu")
+
+
+def test_place_stages_uses_mps_only_on_request(monkeypatch) -> None:
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
+    mock_gpus(monkeypatch, 0)
+    placement = place_stages(TrainConfig(stages=2))
+    assert placement.devices == ("cpu", "cpu")
+    assert "--device mps" in placement.note
+    for settings in ({"engine": "one"}, {"device": "mps"}):
+        assert place_stages(TrainConfig(stages=2, **settings)).devices == ("mps", "mps")
 
 
 def test_place_stages_rejects_missing_gpus(monkeypatch) -> None:

@@ -16,8 +16,9 @@ from mlscale.interlock.training.torchrun import (
     broadcast_pipeline,
     check_stage_device,
     check_torchrun_config,
+    join_stage_process_group,
 )
-from mlscale.supervised.distributed.training import choose_rank_device
+from mlscale.supervised.distributed import training
 
 WORLD = TorchrunWorld(rank=3, size=4, local_rank=1, local_size=2)
 
@@ -38,7 +39,8 @@ def test_stage_uses_gpu_only_if_every_local_rank_has_one(
 ) -> None:
     mock_gpus(monkeypatch, num_gpus)
     monkeypatch.setattr(torch.cuda, "set_device", lambda number: None)
-    assert choose_rank_device("auto", WORLD) == expected
+    monkeypatch.setattr(training, "join_world", lambda *_, choose_device, **__: choose_device())
+    assert join_stage_process_group(TrainConfig(stages=4), WORLD) == expected
 
 
 def test_all_stages_use_split_points_and_start_step_of_rank_0() -> None:

@@ -1,8 +1,8 @@
-"""The device and the resources that jobs request, given a cluster's nodes."""
+"""The resources that jobs request, given a cluster's nodes."""
 
 import pytest
 
-from mlscale.core.engine.ray_resources import Resources, plan_job_resources, select_cluster_device
+from mlscale.core.engine.ray_resources import Resources, plan_job_resources
 from mlscale.core.errors import UserError
 
 HEAD, GPU_NODE = Resources(16, 0), Resources(4, 2)
@@ -11,15 +11,6 @@ HEAD, GPU_NODE = Resources(16, 0), Resources(4, 2)
 def plan(nodes, **changes):
     request = {"num_threads": 1, "num_processes": 1, "num_gpus": 1, "num_workers": None}
     return plan_job_resources(nodes, **request | changes)
-
-
-def test_cluster_device_follows_nodes():
-    assert select_cluster_device("auto", [HEAD, GPU_NODE]) == "cuda"
-    assert select_cluster_device("auto", [HEAD]) == "cpu"
-    with pytest.raises(UserError, match="no node of the Ray cluster has a GPU"):
-        select_cluster_device("cuda", [HEAD])
-    with pytest.raises(UserError, match="cuda:1 is not supported on a Ray cluster"):
-        select_cluster_device("cuda:1", [GPU_NODE])
 
 
 @pytest.mark.parametrize(

@@ -8,15 +8,15 @@ from fake_gpus import mock_gpus
 
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import (
+    DeviceSupport,
+    activate_rank_device,
     check_device_name,
+    choose_device,
     describe_compute_setup,
     get_memory_bytes,
     list_job_devices,
-    resolve_device,
     resolve_dtype,
-    select_rank_device,
 )
-from mlscale.core.system.torchrun import TorchrunWorld
 
 
 @pytest.mark.parametrize("name", ["auto", "cpu", "cuda", "mps", "cuda:0", "cuda:12"])
@@ -49,12 +49,12 @@ def mock_devices(monkeypatch: pytest.MonkeyPatch, *, cuda: int = 0, mps: bool = 
 @pytest.mark.parametrize(
     ("cuda", "mps", "best"), [(0, False, "cpu"), (0, True, "mps"), (2, False, "cuda")]
 )
-def test_resolve_device_auto_prefers_gpu(
+def test_choose_device_auto_prefers_gpu(
     monkeypatch: pytest.MonkeyPatch, cuda: int, mps: bool, best: str
 ) -> None:
     mock_devices(monkeypatch, cuda=cuda, mps=mps)
-    assert resolve_device("auto") == best
-    assert resolve_device("cpu") == "cpu"
+    assert choose_device("auto").device == best
+    assert choose_device("cpu").device == "cpu"
 
 
 @pytest.mark.parametrize(
@@ -66,12 +66,12 @@ def test_resolve_device_auto_prefers_gpu(
         ("mps", 2, "no MPS device"),
     ],
 )
-def test_resolve_device_rejects_unavailable_device(
+def test_choose_device_rejects_unavailable_device(
     monkeypatch: pytest.MonkeyPatch, name: str, cuda: int, message: str
 ) -> None:
     mock_devices(monkeypatch, cuda=cuda)
     with pytest.raises(UserError) as caught:
-        resolve_device(name)
+        choose_device(name)
     assert message in caught.value.message
 
 
@@ -109,7 +109,8 @@ def test_auto_dtype_is_float32_if_gpu_only_emulates_bfloat16(
         return including_emulation or built_for_it
 
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", is_bf16_supported)
-    assert resolve_dtype("auto", "cuda:1") == automatic
+    mock_devices(monkeypatch, cuda=1)
+    assert resolve_dtype("auto", "cuda") == automatic
 
 
 def test_job_devices_are_all_gpus_unless_one_is_specified(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,20 +120,61 @@ def test_job_devices_are_all_gpus_unless_one_is_specified(monkeypatch: pytest.Mo
     assert list_job_devices("cpu") == ("cpu",)
 
 
-def test_each_torchrun_rank_gets_its_own_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = TorchrunWorld(rank=1, size=4, local_rank=1, local_size=2)
+def reject_gpu(device: str) -> None:
+    raise UserError(f"the library cannot use {device}")
+
+
+@pytest.mark.parametrize(
+    ("name", "num_processes", "support", "expected", "obstacle"),
+    [
+        ("auto", 2, {}, "cuda", None),
+        ("auto", 3, {}, "cpu", "3 processes need a GPU each, but this machine has 2"),
+        ("auto", 10**12, {}, "cpu", "this machine has 2"),
+        ("auto", 3, {"cpu_fallback": "never"}, None, "3 processes"),
+        ("cuda", 3, {}, None, "3 processes"),
+        ("cuda:1", None, {}, "cuda:1", None),
+        ("cuda:1", 1, {}, None, "--device cuda:1 selects one GPU"),
+        ("cpu", 3, {"check_gpu": reject_gpu}, "cpu", None),
+        ("auto", None, {"check_gpu": reject_gpu}, "cpu", "the library cannot use cuda"),
+        ("cuda:1", None, {"check_gpu": reject_gpu}, None, "the library cannot use cuda:1"),
+        ("cuda", None, {"check_gpu": reject_gpu, "cpu_fallback": "always"}, "cpu", "library"),
+        ("auto", None, {"prefers_cpu": True}, "cpu", None),
+        ("cuda", None, {"prefers_cpu": True}, "cuda", None),
+    ],
+)
+def test_choose_device_with_two_gpus(name, num_processes, support, expected, obstacle, monkeypatch):
+    mock_devices(monkeypatch, cuda=2)
+    if expected is None:
+        with pytest.raises(UserError, match=obstacle):
+            choose_device(name, num_processes, DeviceSupport(**support))
+        return
+    choice = choose_device(name, num_processes, DeviceSupport(**support))
+    assert choice.device == expected
+    assert obstacle in choice.obstacle.message if obstacle else choice.obstacle is None
+
+
+def test_choose_device_uses_mps_only_if_the_command_can(monkeypatch: pytest.MonkeyPatch) -> None:
+    mock_devices(monkeypatch, mps=True)
+    assert choose_device("auto", 2, DeviceSupport(check_gpu=reject_gpu)) == ("mps", None)
+    assert choose_device("auto", support=DeviceSupport(mps=False)) == ("cpu", None)
+
+
+def test_choose_device_follows_a_cluster_instead_of_this_machine(monkeypatch) -> None:
+    mock_devices(monkeypatch, cuda=1)
+    support = DeviceSupport(check_gpu=reject_gpu)
+    assert choose_device("auto", support=support, num_cluster_gpus=2).device == "cuda"
+    assert choose_device("auto", num_cluster_gpus=0).device == "cpu"
+    with pytest.raises(UserError, match="no node of the Ray cluster has a GPU"):
+        choose_device("cuda", num_cluster_gpus=0)
+    with pytest.raises(UserError, match="cuda:1 is not supported on a Ray cluster"):
+        choose_device("cuda:1", num_cluster_gpus=2)
+
+
+def test_activate_rank_device_selects_the_gpu_of_the_local_rank(monkeypatch) -> None:
     chosen: list[int] = []
     monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
-    mock_devices(monkeypatch, cuda=2)
-    assert select_rank_device("auto", world) == "cuda:1"
-    assert chosen == [1]
-    assert select_rank_device("cuda:0", None) == "cuda:0"
-    with pytest.raises(UserError, match="cuda:0 is not supported under torchrun"):
-        select_rank_device("cuda:0", world)
-    mock_devices(monkeypatch, cuda=1)
-    with pytest.raises(UserError, match="2 processes on a machine with 1 GPUs"):
-        select_rank_device("auto", world)
-    assert select_rank_device("cpu", world) == "cpu"
+    assert activate_rank_device("cuda", 1) == "cuda:1"
+    assert activate_rank_device("cpu", 1) == "cpu"
     assert chosen == [1]
 
 

@@ -7,15 +7,13 @@ import torch
 
 from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
-from mlscale.core.resources.devices import list_job_devices, resolve_device
+from mlscale.core.resources.devices import choose_device, list_job_devices
 from mlscale.core.resources.gpu_support import can_run, get_install_command, report_unsupported_gpus
 from mlscale.core.resources.health import run_health_checks
-from mlscale.core.system.torchrun import TorchrunWorld
 from mlscale.decentral.training.config import TrainConfig as DecentralConfig
-from mlscale.decentral.training.run import choose_device
+from mlscale.decentral.training.devices import place_replicas
 from mlscale.interlock.config import TrainConfig as InterlockConfig
 from mlscale.interlock.training.devices import place_stages
-from mlscale.supervised.distributed.training import choose_rank_device
 
 V100, ORIN, RTX_4090, RTX_5090 = (7, 0), (8, 7), (8, 9), (12, 0)
 CUDA_13_ARCHITECTURES = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120"]
@@ -72,10 +70,10 @@ def test_can_run_needs_jetson_binaries_only_before_cuda_13_2():
 
 
 @pytest.mark.parametrize("architectures", [[], ["gfx90a", "gfx1100"]])
-def test_resolve_device_trusts_builds_with_unknown_rules(architectures, install_gpus, monkeypatch):
+def test_choose_device_trusts_builds_with_unknown_rules(architectures, install_gpus, monkeypatch):
     install_gpus(V100)
     monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: architectures)
-    assert resolve_device("auto") == "cuda"
+    assert choose_device("auto").device == "cuda"
 
 
 @pytest.mark.parametrize(
@@ -92,23 +90,23 @@ def test_auto_never_selects_unsupported_gpu(gpus, job_devices, install_gpus):
     install_gpus(*gpus)
     notes = []
     with report_unsupported_gpus(notes.append):
-        assert list_job_devices(resolve_device("auto")) == job_devices
+        assert list_job_devices(choose_device("auto").device) == job_devices
     assert [CUDA_12_COMMAND in note for note in notes] == [True] * (V100 in gpus)
     has_two = len(job_devices) == 2
-    assert choose_device(DecentralConfig(gpus=2)) == ("cuda" if has_two else "cpu")
+    replicas = place_replicas(DecentralConfig(gpus=2, engine="processes"))
+    assert replicas.device == ("cuda" if has_two else "cpu")
     stages = place_stages(InterlockConfig(stages=2, dtype="float32")).devices
-    assert stages == (job_devices if has_two else ("cpu", "cpu"))
-    assert choose_rank_device("auto", TorchrunWorld(1, 2, 1, 2)) == ("cuda:1" if has_two else "cpu")
+    assert stages == (job_devices if has_two else job_devices * 2)
+    assert choose_device("auto", 2).device == ("cuda" if has_two else "cpu")
 
 
 @pytest.mark.parametrize(
     ("gpus", "select"),
     [
-        ([V100], lambda: resolve_device("cuda")),
-        ([V100, RTX_4090], lambda: resolve_device("cuda")),
-        ([RTX_4090, V100], lambda: resolve_device("cuda:1")),
-        ([RTX_4090, V100], lambda: choose_device(DecentralConfig(gpus=2, device="cuda"))),
-        ([RTX_4090, V100], lambda: choose_rank_device("cuda", TorchrunWorld(0, 2, 0, 2))),
+        ([V100], lambda: choose_device("cuda")),
+        ([V100, RTX_4090], lambda: choose_device("cuda")),
+        ([RTX_4090, V100], lambda: choose_device("cuda:1")),
+        ([RTX_4090, V100], lambda: choose_device("cuda", 2)),
     ],
 )
 def test_explicit_device_rejects_unsupported_gpu(gpus, select, install_gpus):

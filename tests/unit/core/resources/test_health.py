@@ -6,6 +6,7 @@ import pytest
 from platforms import shell_quotes
 
 from mlscale.core.resources import health
+from mlscale.core.resources.devices import DeviceChoice
 from mlscale.core.resources.health import (
     OPTIONAL_EXTRAS,
     REQUIRED_PACKAGES,
@@ -144,7 +145,7 @@ def test_health_check_reports_auto_dtype_from_cpu_features(monkeypatch):
 
     capabilities = {"avx2": True, "amx_bf16": True, "amx_int8": True, "amx_fp16": False}
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
-    monkeypatch.setattr(health, "resolve_device", lambda _: "cpu")
+    monkeypatch.setattr(health, "choose_device", lambda _: DeviceChoice("cpu"))
     summaries = {check.name: check.found for check in health.run_health_checks()}
     assert summaries["instructions"] == (
         "float32: avx2; bfloat16: amx_bf16; float16: none; int8: amx_int8"

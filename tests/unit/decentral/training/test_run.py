@@ -2,62 +2,88 @@
 
 import pytest
 import torch
+from fake_gpus import mock_gpus
 
+from mlscale.core.distributed.launch import MISSING_NCCL
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
 from mlscale.core.system.torchrun import TorchrunWorld
 from mlscale.decentral.training import run as train
 from mlscale.decentral.training.config import TrainConfig
+from mlscale.decentral.training.devices import place_replicas
 from mlscale.decentral.training.setup import build_training_setup
 
 
 @pytest.fixture
 def two_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(train, "resolve_device", lambda name: "cuda" if name != "cpu" else "cpu")
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    mock_gpus(monkeypatch, 2)
     monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
 
 
-def catch_device_error(config: TrainConfig) -> tuple[str, str | None]:
-    with pytest.raises(UserError) as raised:
-        train.choose_device(config)
-    return str(raised.value), raised.value.hint
+SHORTAGE = "8 processes need a GPU each, but this machine has 2"
+ROUNDS = {"algorithm": "local", "round_seconds": 1.0}
 
 
 @pytest.mark.usefixtures("two_gpus")
-def test_choose_device_uses_gpus_only_if_each_replica_has_one(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    assert train.choose_device(TrainConfig(gpus=2)) == "cuda"
-    assert train.choose_device(TrainConfig(gpus=8, device="cpu")) == "cpu"
-    assert train.choose_device(TrainConfig(gpus=8, engine="simulate")) == "cuda"
-    assert train.choose_device(TrainConfig(gpus=3)) == "cpu"
-    message, hint = catch_device_error(TrainConfig(gpus=3, device="cuda"))
-    assert "--gpus 3" in message
-    assert hint == "use --gpus 2, or --device cpu for CPU processes"
-    monkeypatch.setattr(train, "resolve_device", lambda name: name)
-    message, _ = catch_device_error(TrainConfig(gpus=1, device="cuda:1"))
-    assert "--device cuda:1" in message
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({"gpus": 2}, ("processes", "cuda", "there are enough GPUs")),
+        ({}, ("simulate", "cuda", SHORTAGE)),
+        ({"device": "cuda"}, ("simulate", "cuda", SHORTAGE)),
+        ({"device": "cpu"}, ("processes", "cpu", "")),
+        ({"engine": "processes"}, ("processes", "cpu", "")),
+        ({"engine": "processes", "gpus": 2}, ("processes", "cuda", "")),
+        ({"engine": "simulate", "gpus": 2}, ("simulate", "cuda", "")),
+        ({"engine": "simulate", "device": "cpu"}, ("simulate", "cpu", "")),
+    ],
+)
+def test_place_replicas_prefers_a_gpu_each_and_then_one_gpu(settings, expected) -> None:
+    assert place_replicas(TrainConfig(**settings)) == expected
 
 
 @pytest.mark.usefixtures("two_gpus")
-def test_choose_device_names_missing_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("settings", "option"),
+    [({"on_failure": "continue"}, "--on-failure continue"), (ROUNDS, "--round-seconds")],
+)
+def test_place_replicas_uses_the_cpu_for_options_that_need_processes(settings, option) -> None:
+    reason = f"{SHORTAGE}, and the simulation does not support {option}"
+    assert place_replicas(TrainConfig(**settings)) == ("processes", "cpu", reason)
+
+
+@pytest.mark.usefixtures("two_gpus")
+@pytest.mark.parametrize(
+    ("settings", "message", "hint"),
+    [
+        ({"engine": "processes", "device": "cuda"}, SHORTAGE, "use --gpus 2"),
+        ({**ROUNDS, "device": "cuda"}, SHORTAGE, "use --gpus 2"),
+        ({"engine": "processes", "device": "cuda:1", "gpus": 1}, "--device cuda:1", "VISIBLE"),
+        ({"gpus": 2, "on_failure": "continue"}, "--on-failure continue", "--device cpu"),
+    ],
+)
+def test_place_replicas_rejects_gpus_that_cannot_be_used(settings, message, hint) -> None:
+    with pytest.raises(UserError, match=message) as caught:
+        place_replicas(TrainConfig(**settings))
+    assert hint in caught.value.hint
+
+
+@pytest.mark.usefixtures("two_gpus")
+def test_place_replicas_simulates_without_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: False)
-    assert train.choose_device(TrainConfig(gpus=2)) == "cpu"
-    assert train.choose_device(TrainConfig(gpus=2, engine="simulate")) == "cuda"
-    message, hint = catch_device_error(TrainConfig(gpus=2, device="cuda"))
-    assert "NCCL" in message
-    assert "--engine simulate" in hint
+    assert place_replicas(TrainConfig(gpus=2)) == ("simulate", "cuda", MISSING_NCCL)
+    assert place_replicas(TrainConfig(gpus=2, engine="processes")).device == "cpu"
+    with pytest.raises(UserError, match="NCCL") as caught:
+        place_replicas(TrainConfig(gpus=2, engine="processes", device="cuda"))
+    assert "--engine simulate" in caught.value.hint
 
 
-@pytest.mark.usefixtures("two_gpus")
-def test_choose_device_rejects_on_failure_continue_on_gpus() -> None:
-    message, hint = catch_device_error(TrainConfig(gpus=2, on_failure="continue"))
-    assert "--on-failure continue" in message
-    assert hint == "use --on-failure stop, or --device cpu for CPU processes"
-    on_cpu = TrainConfig(gpus=2, on_failure="continue", device="cpu")
-    assert train.choose_device(on_cpu) == "cpu"
-    assert train.choose_device(TrainConfig(gpus=3, on_failure="continue")) == "cpu"  # too few GPUs
+@pytest.mark.parametrize("has_mps", [False, True])
+def test_place_replicas_starts_cpu_processes_without_cuda(has_mps, monkeypatch) -> None:
+    mock_gpus(monkeypatch, 0)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: has_mps)
+    assert place_replicas(TrainConfig()) == ("processes", "cpu", "")
+    assert place_replicas(TrainConfig(engine="simulate")).device == ("mps" if has_mps else "cpu")
 
 
 @pytest.mark.usefixtures("two_gpus")

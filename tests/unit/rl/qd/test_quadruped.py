@@ -12,11 +12,12 @@ from fake_gpus import mock_gpus
 from matrix import nightly
 
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.resources.devices import choose_device
 from mlscale.core.runs.opening import open_run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.tasks import quadruped
-from mlscale.rl.qd.tasks.devices import resolve_task_device
+from mlscale.rl.qd.tasks.devices import get_task_support
 from mlscale.rl.qd.tasks.quadruped import (
     CONTROLLER_LAYER_SHAPES,
     QuadrupedTask,
@@ -141,10 +142,10 @@ def test_quadruped_on_warp_fails_if_contacts_are_dropped(warp_simulations, monke
 def test_quadruped_selects_physics_by_device(monkeypatch: pytest.MonkeyPatch) -> None:
     mock_gpus(monkeypatch, 1)
     monkeypatch.setattr(backends, "is_warp_installed", lambda: False)
-    notes = []
-    assert resolve_task_device("quadruped", "cuda", notes.append) == "cpu"
-    assert resolve_task_device("arm", "auto", notes.append) == "cuda"
-    assert ["mlscale[gpu]" in note for note in notes] == [True]
+    device, obstacle = choose_device("cuda", support=get_task_support("quadruped"))
+    assert device == "cpu"
+    assert "mlscale[gpu]" in obstacle.hint
+    assert choose_device("auto", support=get_task_support("arm")).device == "cuda"
     task = QuadrupedTask()
     with pytest.raises(UserError, match="'gpu' extra"):
         task.set_device("cuda")
@@ -153,7 +154,8 @@ def test_quadruped_selects_physics_by_device(monkeypatch: pytest.MonkeyPatch) ->
         task.check_resume({"physics": "MuJoCo Warp"})
 
     monkeypatch.setattr(backends, "is_warp_installed", lambda: True)
-    task.set_device(resolve_task_device("quadruped", "auto", notes.append))
+    monkeypatch.setattr(backends, "find_warp_problem", lambda device: None)
+    task.set_device(choose_device("auto", support=get_task_support("quadruped")).device)
     assert task.protocol == {"physics": "MuJoCo Warp"}
     with pytest.raises(UserError, match="cannot continue with MuJoCo Warp"):
         task.check_resume({})

@@ -1,13 +1,11 @@
 """Tests of PPO locomotion training: seeding, resuming and input validation."""
 
-import importlib.util
 import json
 from statistics import mean
 
 import numpy as np
 import pytest
 import torch
-from fake_gpus import mock_gpus
 from matrix import nightly
 from stored_configs import resume_config
 
@@ -16,7 +14,6 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.rl.robots.backends import resolve_sim_device
 from mlscale.rl.robots.robot import load_default_robot, parse_robot
 from mlscale.rl.walk.config import StudyConfig, TrainConfig
 from mlscale.rl.walk.evaluate import find_steepest_slope
@@ -142,20 +139,6 @@ def test_ppo_trainer_on_warp_backend_matches_cpu_and_resumes(monkeypatch, tmp_pa
 def assert_records_close(actual, expected):
     for name in ("tracking", "reward", "falls", "torques"):
         assert actual[name] == pytest.approx(expected[name], rel=1e-3)
-
-
-def test_resolve_sim_device_uses_cuda_only_with_gpu_extra(monkeypatch):
-    engine = []
-    monkeypatch.setattr(importlib.util, "find_spec", lambda _: engine[0] if engine else None)
-    assert resolve_sim_device("auto") == resolve_sim_device("cpu") == "cpu"
-    mock_gpus(monkeypatch, 1)
-    assert resolve_sim_device("auto") == "cpu"
-    with pytest.raises(UserError, match="'gpu' extra") as caught:
-        resolve_sim_device("cuda")
-    assert "mlscale[gpu]" in caught.value.hint
-    engine.append("found")
-    assert resolve_sim_device("auto") == resolve_sim_device("cuda") == "cuda"
-    assert resolve_sim_device("cpu") == "cpu"
 
 
 def test_stored_run_without_gait_settings_keeps_its_rewards(tmp_path):

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 import torch.distributed as dist
-from fake_gpus import mock_gpus
 from platforms import make_store
 
 from mlscale.core.distributed.session import RankSession
@@ -21,7 +20,6 @@ from mlscale.decentral.training.engines.torchrun import check_torchrun_config
 from mlscale.decentral.training.observer import EpochEvaluator
 from mlscale.decentral.training.setup import build_training_setup
 from mlscale.supervised.distributed.collectives import gather_reports
-from mlscale.supervised.distributed.training import choose_rank_device
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,16 +45,6 @@ def test_decentral_rejects_options_that_conflict_with_torchrun(
     assert message in caught.value.message
     assert hint in str(caught.value.hint)
     check_torchrun_config(TrainConfig(gpus=4), WORLD)
-
-
-def test_choose_rank_device_needs_one_gpu_per_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
-    mock_gpus(monkeypatch, 1)
-    assert choose_rank_device("auto", WORLD) == "cpu"
-    with pytest.raises(UserError, match="2 processes"):
-        choose_rank_device("cuda", WORLD)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
-    monkeypatch.setattr(torch.cuda, "set_device", lambda number: None)
-    assert choose_rank_device("auto", WORLD) == "cuda:1"
 
 
 @pytest.fixture
