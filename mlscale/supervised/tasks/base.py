@@ -70,6 +70,9 @@ class ModelLoader(Protocol):
     def build(self, device: str = "cpu", *, share: bool = False) -> nn.Module:
         """Build a model on a device, with the shared base if `share` is true."""
 
+    def check_device(self, device: str) -> None:
+        """Raise `UserError` if the model is quantized, and bitsandbytes cannot use the device."""
+
     def load_shared_base(self, device: str) -> Any:
         """Return the frozen base on a device, loading it on the first call."""
 
