@@ -21,6 +21,7 @@ from rich.text import Text
 from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
 from mlscale.core.errors import CodeHint
 from mlscale.core.report.numbers import format_compact
+from mlscale.core.resources.devices import DeviceNote
 from mlscale.core.runs.reporter import WARNING_PREFIX, DetailNote
 from mlscale.core.system.files import to_json
 from mlscale.core.system.interrupts import STDERR_DESCRIPTOR, discard_disconnected_output
@@ -159,11 +160,14 @@ class TerminalReporter:
         self._use_bar = sys.stderr.isatty() and not plain and not quiet
         self._last_line_s = time.monotonic()
         self._phase: _Phase | None = None
+        self._device_note = ""
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type is None:
+            self._print_device_note()
         self.close()
 
     def close(self) -> None:
@@ -178,6 +182,10 @@ class TerminalReporter:
         """Print a note, e.g. about a skipped input or a chosen default."""
         if self._quiet:
             return
+        if isinstance(text, DeviceNote):
+            self._device_note = str(text)
+            return
+        self._print_device_note()
         if self._is_brief:
             if isinstance(text, DetailNote) or text in self._printed_notes:
                 return
@@ -185,10 +193,16 @@ class TerminalReporter:
         prefix = "" if text.startswith(WARNING_PREFIX) else "note: "
         print_prose(self._console, prefix + to_single_line(text))
 
+    def _print_device_note(self) -> None:
+        text, self._device_note = self._device_note, ""
+        if text:
+            self.note(text)
+
     def progress(self, done: float, total: float | None, text: str) -> None:
         """Show e.g. "40% done (8 of 20), about 17 s left: TEXT". See `Reporter.progress`."""
         if self._quiet:
             return
+        self._print_device_note()
         text = to_single_line(text)
         now_s = time.monotonic()
         remaining_s = self._update_phase(done, total, now_s).estimate_remaining_s(now_s)

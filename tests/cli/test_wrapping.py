@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from pathlib import Path
 
@@ -11,6 +12,8 @@ from hypothesis import strategies as st
 
 from mlscale.cli import render
 from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
+from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import describe_device
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.user_code.trust import format_resume_command
 
@@ -69,3 +72,21 @@ def test_notes_errors_and_hints_wrap_only_in_a_terminal(
 def test_warning_is_not_printed_as_a_note(capsys) -> None:
     render.TerminalReporter(quiet=False, plain=True).note(WarningNote("the Q-values diverged"))
     assert capsys.readouterr().err == "WARNING: the Q-values diverged\n"
+
+
+@pytest.mark.parametrize("action", ["note", "progress", "finish", "reject"])
+def test_device_note_is_printed_first_unless_the_input_is_rejected(action, capsys) -> None:
+    with (
+        contextlib.suppress(UserError),
+        render.TerminalReporter(quiet=False, plain=True) as reporter,
+    ):
+        reporter.note(describe_device("bfloat16", "cuda"))
+        if action == "note":
+            reporter.note("resuming")
+        if action == "progress":
+            reporter.progress(0, 2, "step 1")
+        if action != "finish":
+            raise UserError("invalid input")
+    lines = ["note: using bfloat16 on cuda", "note: resuming"]
+    num_lines = {"note": 2, "progress": 1, "finish": 1, "reject": 0}[action]
+    assert capsys.readouterr().err.splitlines() == lines[:num_lines]

@@ -53,6 +53,15 @@ class DeviceChoice(NamedTuple):
     obstacle: UserError | None = None
 
 
+class DeviceNote(str):
+    """Names a device and a dtype. It is printed just before any other note or progress.
+
+    A command that rejects its input before that therefore prints only the error.
+    """
+
+    __slots__ = ()
+
+
 def check_device_name(name: str) -> None:
     """Validate the syntax of a device name without importing torch.
 
@@ -290,9 +299,9 @@ def count_cores_per_rank(world: TorchrunWorld | None = None) -> int:
     return max(1, count_usable_cpus() // (world.local_size if world else 1))
 
 
-def describe_device(dtype: str, device: str) -> str:
+def describe_device(dtype: str, device: str) -> DeviceNote:
     """Describe a dtype and a device for the first line of progress, without importing torch."""
-    return f"using {dtype} on {'the CPU' if device == 'cpu' else device}"
+    return DeviceNote(f"using {dtype} on {'the CPU' if device == 'cpu' else device}")
 
 
 def describe_obstacle(obstacle: UserError) -> str:
@@ -300,7 +309,7 @@ def describe_obstacle(obstacle: UserError) -> str:
     return f"no GPU is used: {obstacle.message}" + (f"; {obstacle.hint}" if obstacle.hint else "")
 
 
-def describe_compute_setup(dtype: str, device: str) -> str:
+def describe_compute_setup(dtype: str, device: str) -> DeviceNote:
     """Like `describe_device`, with the CPU's instructions and threads if this process computes.
 
     Call this after torch's thread count has been set.
@@ -311,7 +320,7 @@ def describe_compute_setup(dtype: str, device: str) -> str:
         return describe_device(dtype, device)
     instructions = ", ".join(detect_cpu_features(dtype))
     processor = f"the CPU ({instructions})" if instructions else "the CPU"
-    return f"using {dtype} on {processor}; torch threads: {torch.get_num_threads()}"
+    return DeviceNote(f"using {dtype} on {processor}; torch threads: {torch.get_num_threads()}")
 
 
 def detect_cpu_features(dtype: str) -> tuple[str, ...]:

@@ -16,6 +16,7 @@ from mlscale.core.distributed.session import RankSession
 from mlscale.core.engine.standby import discard_standby_workers
 from mlscale.core.errors import InsufficientMemoryError, UserError, WorkFailed
 from mlscale.core.resources.devices import (
+    DeviceNote,
     activate_device,
     choose_device,
     describe_compute_setup,
@@ -135,7 +136,7 @@ def _apply_placement(
     config = resolve_task_dtype(replace(config, engine=placement.engine), run.device, session)
     text = describe_compute_setup(config.dtype, run.device)
     if placement.reason:
-        text += f"; {describe_engine(config.engine, run.device, placement.reason)}"
+        text = DeviceNote(f"{text}; {describe_engine(config.engine, run.device, placement.reason)}")
     run.reporter.note(text)
     if config.engine == "simulate":
         discard_standby_workers()

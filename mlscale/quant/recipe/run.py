@@ -49,7 +49,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
         WorkFailed: A training run failed; `partial` holds the result of the others.
     """
     engine = _fit_to_machine(config, run, make_job_engine(config))
-    run.reporter.note(describe_device(" and ".join(config.dtypes), engine.device or "cpu"))
+    run.reporter.note(describe_device(", ".join(config.dtypes), engine.device or "cpu"))
 
     # Tokenize the corpus once for all training runs
     tokens, vocab_size, source = load_tokens(config, run.note)
