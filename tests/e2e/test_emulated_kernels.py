@@ -52,7 +52,7 @@ class Sampler(torch.nn.Linear):
 def build():
     return Sampler(32, 32), [torch.randn(8, 32, device="cuda") for _ in range(20)]
 """
-PROBE_NOISY_MODEL = """
+QUANTIZE_NOISY_MODEL = """
 import torch, mlscale, noisy
 
 torch.save(noisy.build()[0].state_dict(), "model.pt")
@@ -60,8 +60,7 @@ before = [torch.cuda.get_rng_state(index) for index in range(2)]
 result = mlscale.run("quant.quantize", ckpt="model.pt", model_factory="noisy.py:build", out="run")
 for index, state in enumerate(before):
     assert torch.equal(torch.cuda.get_rng_state(index), state)
-print(result.answer)
-print({name: metric.value for name, metric in result.metrics.items()})
+print(result.metrics["hidden_sqnr_db"].value)
 """
 
 
@@ -77,9 +76,10 @@ def test_commands_fuse_dense_optimizers_and_avoid_cudnn_attention(tmp_path):
 def test_quantize_uses_same_noise_for_both_models_and_restores_gpu_generators(tmp_path):
     (tmp_path / "noisy.py").write_text(NOISY_MODEL)
     env = strict_device.make_env("cuda:2")
-    completed = run_python("-c", PROBE_NOISY_MODEL, cwd=tmp_path, env=env)
+    completed = run_python("-c", QUANTIZE_NOISY_MODEL, cwd=tmp_path, env=env)
     assert completed.returncode == 0, completed.stderr
-    print(completed.stdout)
+    # With independent noise, the difference would be larger than the signal.
+    assert float(completed.stdout.split()[-1]) > 40
 
 
 def test_nccl_run_reports_no_waiting_time(tmp_path):

@@ -125,7 +125,7 @@ RECIPE = (
 )
 LORA = (
     "--model ./gpt2 --data text.txt --seq-len 8 --max-train-samples 16 --batch-size 4 --epochs 4"
-    " --lora-rank 2 --lr 0.01 --gradient-checkpointing --loader-workers 0"
+    " --lora-rank 2 --lr 0.01 --gradient-checkpointing --loader-workers 0 --dtype float32"
 )
 CALIBRATION = "--ckpt mixtral --text ids.npy --num-sequences 2 --seq-len 16"
 PROBE, QUANTIZE = f"quant probe {CALIBRATION}", f"quant quantize {CALIBRATION}"
