@@ -7,6 +7,7 @@ CI opens every stored run and model. It resumes a run, or gives it to another co
 release that introduced the command, and the nightly tests do so for the later releases.
 """
 
+import dataclasses
 import functools
 import importlib.util
 import json
@@ -41,13 +42,14 @@ from mlscale.cli.main import run_command
 from mlscale.commands.config_files import read_config_file
 from mlscale.commands.registry import get_command
 from mlscale.core.config.serialization import flatten_config, from_dict, to_dict
-from mlscale.core.config.stored import fill_missing_defaults
+from mlscale.core.config.stored import fill_missing_defaults, inherit_stored_values
 from mlscale.core.inputs.decisions import COPIES_QUESTION
 from mlscale.core.runs.files import find_changed_files, find_run_files
 from mlscale.core.runs.manifest import RunManifest
 from mlscale.core.runs.migration.changed_rules import ChangedRule
 from mlscale.core.runs.migration.result_keys import rename_record
 from mlscale.core.runs.migration.resuming import CONTINUABLE_STUDIES, find_earlier_rules
+from mlscale.core.runs.migration.settings import TASK_STUDIES
 from mlscale.core.runs.stored import read_run
 
 HERE = Path(__file__).parent
@@ -134,6 +136,11 @@ EDITED_FILES = {
     ),
 }
 """Files that write_stored.py changes. Since 0.6.0, their hashes tell --overwrite to keep them."""
+DEVICE_DEFAULTS = {
+    "decentral.train": {"engine": "auto"},
+    "atari.train": {"device": ""},
+    "atari.study": {"device": ""},
+}
 TEST_SCORES = {"test_loss", "accuracy", "local_accuracy", "perplexity"}
 WITHOUT_MANIFESTS = ("9b14b53", "9c5f501")
 KILLED_IN_CI = ("walk-train", "interlock-train", "qd-map-elites")
@@ -317,6 +324,13 @@ def test_stored_config_is_parsed(name: str, stored: Path) -> None:
     assert to_dict(config) == fill_missing_defaults(command.config_type, earlier.config)
     as_file = read_config_file(stored / name / "config.json", command.name, command.config_type)
     assert flatten_config(as_file).items() <= flatten_config(earlier.config).items()
+
+    # The original command line now leaves these settings to the machine.
+    defaults = (
+        {"dtype": "auto"} if earlier.config.get("model") and earlier.study in TASK_STUDIES else {}
+    )
+    defaults |= DEVICE_DEFAULTS.get(earlier.study, {})
+    assert inherit_stored_values(dataclasses.replace(config, **defaults), earlier.config) == config
 
 
 @pytest.mark.parametrize("commit", COMMANDS)
