@@ -82,6 +82,11 @@ CASES = [
         ["atari-score-monitors: growth ~, gap ~"],
         modules=["pandas"],
     ),
+    Case(
+        "gpu.py runs --only int8-1b-cpu",  # tests/e2e/test_emulated_benchmark.py runs the others
+        ["| int8-1b-cpu | mlscale | | # | # | # |"],
+        peer_rows={"llmcompressor": "| int8-1b-cpu | llm-compressor | | # | # | # |"},
+    ),
     Case("batching.py", ["measured every 1 steps: ~", "measured every 10 steps: ~"]),
     Case(
         "chat_base_model.py",
