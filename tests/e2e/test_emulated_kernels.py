@@ -30,15 +30,19 @@ for index, command in enumerate(sys.argv[1:]):
     seen = set()
     assert run_command([*command.split(), "--out", f"run{index}", "--quiet"]) == 0
     results[command] = sorted(seen)
+    assert torch.cuda.current_device() == 0
 print(json.dumps(results))
 """
 DIGITS = "--task digits --max-train-samples 64 --epochs 1"
 KERNELS = {
     f"batch train {DIGITS} --batch-size 32 --micro-batch-size 16": ["fused"],
     f"batch train {DIGITS} --batch-size 32 --micro-batch-size 16 --device cpu": ["unfused"],
-    f"interlock train {DIGITS} --stages 2 --batch-size 32 --engine one": ["fused"],
-    f"decentral train {DIGITS} --gpus 2": ["unfused"],  # the views of stacked replicas
-    f"decentral train {CHAT} --epochs 1 --gpus 2 --batch-size 16": ["attention", "fused"],
+    f"interlock train {DIGITS} --stages 2 --batch-size 32 --engine one --device cuda:1": ["fused"],
+    f"decentral train {DIGITS} --gpus 4": ["unfused"],  # the views of stacked replicas
+    f"decentral train {CHAT} --epochs 1 --gpus 2 --engine simulate --batch-size 16": [
+        "attention",
+        "fused",
+    ],
     "pretrain run --corpus text.txt --config encoder.json": ["attention", "fused"],
     "quant probe --ckpt mixtral --num-sequences 2 --seq-len 8": ["attention"],  # samples tokens
 }
@@ -67,7 +71,7 @@ print(result.metrics["hidden_sqnr_db"].value)
 def test_commands_fuse_dense_optimizers_and_avoid_cudnn_attention(tmp_path):
     write_inputs(tmp_path)
     write_language_model(tmp_path)
-    env = strict_device.make_env("cuda:1")
+    env = strict_device.make_env("cuda:2")
     completed = run_python("-c", RECORD_KERNELS, *KERNELS, cwd=tmp_path, env=env)
     assert completed.returncode == 0, completed.stderr
     assert json.loads(completed.stdout.splitlines()[-1]) == KERNELS

@@ -70,14 +70,18 @@ def _set_device(device) -> None:
     thread.current_index = parse_index(device)
 
 
-@contextlib.contextmanager
-def _use_device(device):
-    previous_index = thread.current_index
-    _set_device(device)
-    try:
-        yield
-    finally:
-        thread.current_index = previous_index
+class DeviceContext:
+    """`torch.cuda.device`. Unlike a generator, it keeps its device if it is never exited."""
+
+    def __init__(self, device) -> None:
+        self._device = device
+
+    def __enter__(self) -> None:
+        self._previous_index = thread.current_index
+        _set_device(self._device)
+
+    def __exit__(self, *error) -> None:
+        thread.current_index = self._previous_index
 
 
 def _seed_all(seed: int) -> None:
@@ -131,7 +135,7 @@ def _replace_device_modules() -> None:
         Stream=Stream,
         current_stream=Stream,
         stream=contextlib.nullcontext,
-        device=_use_device,
+        device=DeviceContext,
         set_device=_set_device,
         current_device=lambda: parse_index(None),
         manual_seed=lambda seed: default_generators[thread.current_index].manual_seed(seed),

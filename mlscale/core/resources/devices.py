@@ -213,7 +213,10 @@ def activate_device(device: str) -> None:
     if device != "cpu" and choose_device(device).device.startswith("cuda:"):
         import torch
 
-        torch.cuda.set_device(device)
+        # Unlike `set_device`, leaving this context creates no CUDA context on the previous GPU.
+        stack = contextlib.ExitStack()
+        stack.enter_context(torch.cuda.device(device))
+        restore_after_command("current GPU", stack.close)
 
 
 def activate_rank_device(device: str, local_rank: int) -> str:

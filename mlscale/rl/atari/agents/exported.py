@@ -7,6 +7,7 @@ requires `--trust`.
 
 from __future__ import annotations
 
+import functools
 import logging
 import zipfile
 from collections.abc import Callable, Sequence
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.settings_files import parse_json
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.resources.library_settings import restore_after_command
 from mlscale.rl.atari.agents.actions import infer_policy_actions
 from mlscale.rl.atari.agents.base import Agent, Task
 from mlscale.rl.atari.agents.network_agent import NetworkAgent
@@ -74,7 +76,9 @@ def load_exported_agent(path: Path, task: Task, observation: str = "") -> Agent:
 
     from mlscale.rl.atari.agents.architectures import DynamicBatchNetwork
 
-    logging.getLogger("torch.export").setLevel(logging.ERROR)  # hide its traceback warnings
+    logger = logging.getLogger("torch.export")
+    restore_after_command("export log level", functools.partial(logger.setLevel, logger.level))
+    logger.setLevel(logging.ERROR)  # hide its traceback warnings
     try:
         program = torch.export.load(path)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
