@@ -21,15 +21,14 @@ STUDY = (
 )
 SCRIPT = """
 import contextlib, io, json, os, sys
+import torch, strict_runtime
 from mlscale.cli.main import run_command
-from mlscale.core.resources import allocations
 
 outcomes = []
 for command in json.loads(sys.argv[1]):
     os.environ["STRICT_BF16"] = "1" if "BF16" in command else ""
-    free_bytes = 1 if "FULL" in command else 2**34
-    allocations.get_memory_bytes = lambda device: free_bytes
-    arguments = command.removeprefix("BF16").removeprefix("FULL").split()
+    strict_runtime.DEVICE_MEMORY_BYTES = 1 if "FULL" in command else 2**34
+    arguments = command.removeprefix("BF16").strip().removeprefix("FULL").split()
     with (
         contextlib.redirect_stdout(io.StringIO()) as stdout,
         contextlib.redirect_stderr(io.StringIO()) as stderr,
@@ -76,12 +75,17 @@ def test_decentral_train_simulates_on_the_gpu_if_the_replicas_fit(run_on_one_gpu
     assert get_choice(full, "engine") == get_choice(repeated, "engine") == ("cpu", "processes")
 
 
-def test_interlock_train_shares_the_gpu_unless_the_run_began_on_the_cpu(run_on_one_gpu):
-    (line, new), _, (_, resumed) = run_on_one_gpu(
-        f"{INTERLOCK} --out new", f"{INTERLOCK} --out old --device cpu", f"{INTERLOCK} --out old"
+def test_interlock_train_shares_the_gpu_if_the_stages_fit(run_on_one_gpu):
+    (line, new), (_, full), (_, resumed) = run_on_one_gpu(
+        f"{INTERLOCK} --out new", f"FULL {INTERLOCK} --out full", f"{INTERLOCK} --out full"
     )
     assert line == "note: using float32 on cuda:0"
-    assert [run["environment"]["device"] for run in (new, resumed)] == ["cuda:0", "cpu"]
+    assert [run["environment"]["device"] for run in (new, full, resumed)] == [
+        "cuda:0",
+        "cpu",
+        "cpu",
+    ]
+    assert any("no GPU is used: not enough GPU memory" in note for note in full["notes"])
 
 
 def test_atari_train_uses_the_gpu_unless_the_run_has_another_device(run_on_one_gpu):
@@ -94,6 +98,7 @@ def test_atari_train_uses_the_gpu_unless_the_run_has_another_device(run_on_one_g
     assert outcomes[-1][0] == "note: using float32 on cuda"
 
 
+@pytest.mark.nightly
 def test_model_trains_in_bfloat16_and_a_stored_run_keeps_its_dtype(run_on_one_gpu, tmp_path):
     write_language_model(tmp_path)
     train = f"batch train {LORA.replace('--lora-rank 2', '')} --micro-batch-size 2 --epochs 1"
@@ -106,3 +111,17 @@ def test_model_trains_in_bfloat16_and_a_stored_run_keeps_its_dtype(run_on_one_gp
     dtypes = ["bfloat16", "bfloat16", "float32", "float32"]
     assert [line for line, _ in outcomes] == [f"note: using {dtype} on cuda" for dtype in dtypes]
     assert [result["config"]["dtype"] for _, result in outcomes] == dtypes
+
+
+@pytest.mark.nightly
+def test_model_that_does_not_fit_on_the_gpu_is_loaded_again_in_float32(run_on_one_gpu, tmp_path):
+    pytest.importorskip("peft")
+    write_language_model(tmp_path)
+    outcomes = run_on_one_gpu(
+        *(
+            f"BF16 {memory} decentral train {LORA} --gpus 2 --epochs 1 --out run{memory}"
+            for memory in ("", "FULL")
+        )
+    )
+    choices = [get_choice(result, "dtype") for _, result in outcomes]
+    assert choices == [("cuda", "bfloat16"), ("cpu", "float32")]

@@ -17,6 +17,7 @@ import pytest
 from mlscale.core.config.base import SeededConfig
 from mlscale.core.config.fields import opt
 from mlscale.core.config.serialization import to_dict
+from mlscale.core.config.stored import inherit_stored_values
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import opening
 from mlscale.core.runs.opening import find_changed_fields, open_run
@@ -422,3 +423,18 @@ def test_open_run_explains_how_to_train_for_more_epochs(model: str, tmp_path: Pa
         open_run("t.study", config_type(2, model), out=path)
     assert "learning rate schedule" in caught.value.hint
     assert ("--model" in caught.value.hint) == bool(model)
+
+
+def test_store_choices_reaches_the_files_of_a_run_that_is_killed(tmp_path: Path) -> None:
+    @dataclass(frozen=True, slots=True, kw_only=True)
+    class AutoConfig(SeededConfig):
+        dtype: str = opt("auto", help="Dtype.", inherit=("auto",))
+
+    run = open_run("demo", AutoConfig(), out=tmp_path)
+    run.device = "cuda"
+    run.store_choices(dtype="bfloat16")
+    stored = read_run(tmp_path)
+    run.finish(Result(study="demo"))
+    assert (stored.status, stored.result["environment"]["device"]) == ("unfinished", "cuda")
+    assert inherit_stored_values(AutoConfig(), stored.config).dtype == "bfloat16"
+    assert inherit_stored_values(AutoConfig(dtype="float16"), stored.config).dtype == "float16"
