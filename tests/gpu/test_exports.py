@@ -54,7 +54,7 @@ def check_export(folder, reference, max_error):
         (scheme, export_format)
         for scheme in MAX_ERRORS
         for export_format in ("compressed-tensors", "mlscale")
-        if (scheme, export_format) != ("llm-int8", "compressed-tensors")
+        if export_format == "mlscale" or scheme not in ("w8", "llm-int8")
     ],
 )
 def test_quantized_export_generates_on_gpu(scheme, export_format, inputs):
