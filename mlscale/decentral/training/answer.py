@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from statistics import mean
 from typing import Any
 
 from mlscale.core.report.answers import (
@@ -19,7 +18,7 @@ from mlscale.core.report.summary import Document
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.system.torchrun import torchrun_world
 from mlscale.decentral.rows import EpochRow
-from mlscale.decentral.training.records import list_task_metrics
+from mlscale.decentral.training.records import compute_mean_traffic, list_task_metrics
 from mlscale.supervised.tasks.options import is_custom_task
 
 NOTABLE_ACCURACY_GAP = 0.05
@@ -91,7 +90,7 @@ def _describe_task_metrics(record: Mapping[str, Any]) -> list[str]:
 def _describe_traffic(document: Document) -> str:
     tables = document["tables"]
     epochs: list[EpochRow] = tables["epochs"]
-    sent_bytes = mean(row["sent_bytes_per_step"] for row in epochs)
+    sent_bytes = compute_mean_traffic(epochs)
     if not sent_bytes:
         return ""
     text = f"A replica sends {format_bytes(round(sent_bytes))} per step"

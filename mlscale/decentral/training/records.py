@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from statistics import mean
 from typing import Any
 
 RESERVED_KEYS = frozenset(
@@ -25,6 +26,11 @@ def is_task_metric(key: str) -> bool:
 def list_task_metrics(record: Mapping[str, object]) -> list[str]:
     """Return the keys of a record's task-specific metrics, such as perplexity or custom ones."""
     return [key for key in record if is_task_metric(key)]
+
+
+def compute_mean_traffic(records: Sequence[Mapping[str, Any]]) -> float:
+    """Return the bytes per step of a whole run. A round may end in some epochs and not others."""
+    return float(mean(record["sent_bytes_per_step"] for record in records))
 
 
 def has_waiting_times(records: Sequence[Mapping[str, Any]]) -> bool:

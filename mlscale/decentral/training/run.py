@@ -46,7 +46,11 @@ from mlscale.decentral.training.engines.torchrun import (
 from mlscale.decentral.training.graph_function import list_logged_stages
 from mlscale.decentral.training.memory import estimate_topology, make_replica_estimator
 from mlscale.decentral.training.observer import EpochEvaluator
-from mlscale.decentral.training.records import TASK_METRIC_UNIT, list_task_metrics
+from mlscale.decentral.training.records import (
+    TASK_METRIC_UNIT,
+    compute_mean_traffic,
+    list_task_metrics,
+)
 from mlscale.decentral.training.setup import (
     TrainingSetup,
     build_training_setup,
@@ -283,17 +287,19 @@ def _describe_unused_gpus(config: TrainConfig) -> str:
 
 def build_result(setup: TrainingSetup, run: Run, status: RunStatus) -> Result:
     """Build the result from the epochs that the run has logged."""
-    last = run.records[-1] if run.records else {}
+    values = {}
+    if run.records:
+        values = run.records[-1] | {"sent_bytes_per_step": compute_mean_traffic(run.records)}
     units = {
         name: unit.format(loss_unit=setup.task.loss_unit) for name, unit in METRIC_UNITS.items()
     }
-    custom = {name: TASK_METRIC_UNIT for name in list_task_metrics(last) if name not in units}
+    custom = {name: TASK_METRIC_UNIT for name in list_task_metrics(values) if name not in units}
     return Result(
         study=run.study,
         metrics={
-            name: Metric(last[name], unit, 1)
+            name: Metric(values[name], unit, 1)
             for name, unit in (units | custom).items()
-            if name in last
+            if name in values
         },
         protocol=build_protocol(setup, run.records),
         tables={"epochs": run.records},

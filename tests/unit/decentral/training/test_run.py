@@ -4,6 +4,7 @@ import pytest
 import torch
 from fake_gpus import mock_gpus
 
+import mlscale
 from mlscale.core.distributed.launch import MISSING_NCCL
 from mlscale.core.errors import UserError
 from mlscale.core.runs.run import Run
@@ -128,3 +129,15 @@ def test_train_result_contains_last_epoch_metrics_and_protocol() -> None:
     assert result.protocol["graphs"] == [{"epoch": 1, "graph": "ring"}]
     assert result.protocol["steps_per_epoch"] == 2
     assert result.protocol["train_examples"] == 40
+
+
+def test_traffic_metric_covers_rounds_that_end_before_the_last_epoch(tmp_path):
+    # Each epoch has two steps, so the only round ends in the second of three epochs.
+    options = {"gpus": 2, "max_train_samples": 64, "epochs": 3, "engine": "simulate"}
+    result = mlscale.run(
+        "decentral.train", algorithm="diloco", inner_steps=4, out=tmp_path / "run", **options
+    )
+    model_bytes = sum(param.nbytes for param in mlscale.load_model(result.path).parameters())
+    assert result.tables["epochs"][-1]["sent_bytes_per_step"] == 0
+    # Between two replicas, an all-reduce sends the model's size.
+    assert result.metrics["sent_bytes_per_step"].value == pytest.approx(model_bytes / 6)
