@@ -479,7 +479,7 @@ class Gossip(UnevenInputsJoinable):
     def mean_state(self, batches: Iterable[Any] | None = None) -> dict[str, Any]:
         """Return the state dict of the model averaged over all replicas. All ranks must call this.
 
-        It averages the parameters and floating-point buffers that differ between the ranks. With
+        It averages parameters and normalization statistics, and has rank 0's other buffers. With
         local and diloco, the batch norm statistics are recomputed from the latest training inputs.
         The model itself is not modified, and only frozen parameters that have never changed share
         its memory. With FSDP, the parameters are sharded like the model's.

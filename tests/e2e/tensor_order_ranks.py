@@ -44,9 +44,9 @@ for name in NAMES:
     model.register_parameter(f"frozen_{name}", nn.Parameter(value + 1, requires_grad=False))
 gossip = wrap(model)
 assert (model.a, model.b, model.frozen_a, model.frozen_b) == (0, 10, 1, 11)
-model.a += rank
+model.a += 1 + rank
 mean = gossip.mean_state()
-assert (mean["a"], mean["b"]) == (0.5, 10)
+assert (mean["a"], mean["b"]) == (1, 10)
 model.b = torch.zeros(2 + rank, 3 - rank)
 with pytest.raises(UserError, match=r"b is .*\(2, 3\)"):
     gossip.mean_state()

@@ -3,11 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterable, Iterator
 
 from torch import nn
 
 BATCH_NORM_TYPES = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+INSTANCE_NORM_TYPES = (nn.InstanceNorm1d, nn.InstanceNorm2d, nn.InstanceNorm3d)
+
+
+def is_norm_statistic(model: nn.Module, buffer_name: str) -> bool:
+    """Return whether a buffer is a running statistic of one of torch's normalization layers.
+
+    Only these can be averaged between replicas. In any other buffer, such as a codebook, the same
+    element may mean something else in each replica.
+    """
+    *path, attribute = buffer_name.split(".")
+    if attribute not in ("running_mean", "running_var", "num_batches_tracked"):
+        return False
+    module = functools.reduce(getattr, path, model)  # TorchScript has no `get_submodule`.
+    return isinstance(module, BATCH_NORM_TYPES + INSTANCE_NORM_TYPES)
 
 
 class TrainingModes:

@@ -393,10 +393,11 @@ class Replica(Gossip):
         self._mean.keep()
         self._flat.restore_views()
         is_complete = may_be_edited or changed.isdisjoint(saved)
+        replaceable = set(self._mean.list_tensors().values())
         means = {
             name: tensors[name].data.clone()
             for name in saved
-            if is_complete and tensors[name].is_floating_point()
+            if is_complete and tensors[name] in replaceable
         }
         for name, values in saved.items():
             tensors[name].data.copy_(values)

@@ -17,7 +17,7 @@ from safetensors import SafetensorError, safe_open
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.file_filter import pause_file_tracking
 from mlscale.core.runs.checkpoints import CHECKPOINT_TENSORS_FILE
-from mlscale.decentral.training.mean_model import CheckpointStates, average_buffer
+from mlscale.decentral.training.mean_model import CheckpointStates, average_tensors, merge_buffer
 from mlscale.decentral.training.trainer import Replicas
 from mlscale.supervised.tasks.continuation import (
     RESTART_HINT,
@@ -53,12 +53,13 @@ def load_initial_weights(replicas: Replicas, checkpoints: Sequence[Path]) -> Non
     stored_parts = _locate(stored_shapes)
     for name in check_weights_fit(shapes, stored_shapes, first):
         values_N = stored.read(key, stored_parts[name])
-        replicas.x[..., parts[name]].copy_(average_buffer(values_N))
+        replicas.x[..., parts[name]].copy_(average_tensors(values_N))
 
+    model, _ = replicas.get_parameter_sets()[0]
     buffers = replicas.buffers()
     for name, buffer in buffers.items():
         if stored_buffers := stored.read_buffer(name):
-            mean = average_buffer(stored_buffers)
+            mean = merge_buffer(model, name, stored_buffers)
             is_stacked = replicas.x.ndim == 2
             buffers[name] = mean.expand(len(buffer), *mean.shape) if is_stacked else mean
     replicas.load_buffers(buffers)

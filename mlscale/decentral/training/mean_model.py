@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import CHECKPOINT_TENSORS_FILE
 from mlscale.core.seeding import derive_seed, make_rng
-from mlscale.core.training.modes import BATCH_NORM_TYPES, TrainingModes
+from mlscale.core.training.modes import BATCH_NORM_TYPES, TrainingModes, is_norm_statistic
 from mlscale.core.training.precision import autocast
 from mlscale.decentral.exchange.flat import FlatModel, ParameterLayout, upcast_half
 from mlscale.decentral.training.checkpoints import ReplicaCheckpoints
@@ -147,11 +147,15 @@ def compute_consensus_distance(x_NP: NDArray[np.floating]) -> float:
     return float(np.square(centered_NP, dtype=np.float64).sum() / len(x_NP))
 
 
-def average_buffer(values: Sequence[Tensor]) -> Tensor:
-    """Return the mean of a floating-point buffer, and the first replica's value of any other."""
+def merge_buffer(model: nn.Module, name: str, values: Sequence[Tensor]) -> Tensor:
+    """Return the replicas' mean of a normalization statistic, and the first one's other buffers."""
+    is_averaged = values[0].is_floating_point() and is_norm_statistic(model, name)
+    return average_tensors(values) if is_averaged else values[0]
+
+
+def average_tensors(values: Sequence[Tensor]) -> Tensor:
+    """Return the mean of floating-point tensors, which is summed in float64."""
     first = values[0]
-    if not first.is_floating_point() or any(value.shape != first.shape for value in values):
-        return first
     total = torch.zeros_like(first, dtype=torch.float64)
     for value in values:
         total += value
@@ -159,7 +163,7 @@ def average_buffer(values: Sequence[Tensor]) -> Tensor:
 
 
 class MeanModel:
-    """The model with the replicas' averaged parameters and buffers.
+    """The model with the replicas' averaged parameters, and the buffers of `merge_buffer`.
 
     Averaged batch norm statistics do not match the average of different parameters, so they are
     recomputed from training examples. Layers that stay in eval mode keep their statistics.
@@ -214,7 +218,7 @@ class MeanModel:
             parameter.data = view  # a forward pass can replace it, e.g. in `flatten_parameters`
         for name in list_persistent_buffers(model):
             if values := states.read_buffer(name):
-                set_buffer(model, name, average_buffer(values))
+                set_buffer(model, name, merge_buffer(model, name, values))
         return distance
 
     def recompute_statistics(self) -> Generator[None]:

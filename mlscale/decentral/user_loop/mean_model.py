@@ -20,12 +20,14 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
+from mlscale.core.training.modes import is_norm_statistic
 from mlscale.core.training.sharding import Sharding, get_local, is_dtensor
 from mlscale.decentral.exchange.buckets import assign_buckets
 from mlscale.decentral.exchange.flat import FlatModel, upcast_half
-from mlscale.decentral.exchange.group import all_reduce_mean
+from mlscale.decentral.exchange.group import all_reduce_mean, broadcast_tensors
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.user_loop.batch_norm import MeanStatistics
 from mlscale.decentral.user_loop.model_tensors import compute_digests, get_persistent_buffers
@@ -91,11 +93,21 @@ class MeanModel:
         )
 
     def list_tensors(self) -> dict[str, Tensor]:
-        """Return the floating-point parameters and persistent buffers, sorted by name."""
+        """Return the tensors that a mean can replace, sorted by name."""
         if self._sharding is not None:
             self._sharding.reshard()
         tensors = [*self._model.named_parameters(), *get_persistent_buffers(self._model).items()]
-        return dict(sort_by_name(item for item in tensors if item[1].is_floating_point()))
+        return dict(
+            sort_by_name(
+                (name, tensor)
+                for name, tensor in tensors
+                if tensor.is_floating_point() or self._follows_first_rank(name, tensor)
+            )
+        )
+
+    def _follows_first_rank(self, name: str, tensor: Tensor) -> bool:
+        """Return whether a tensor is a buffer that is taken from rank 0, as under DDP."""
+        return not isinstance(tensor, nn.Parameter) and not is_norm_statistic(self._model, name)
 
     @torch.no_grad()
     def swap_in(self, batches: Iterable[Any] | None = None) -> None:
@@ -128,6 +140,9 @@ class MeanModel:
             if all(columns[len(tensors) + index])
             and (len(set(columns[index])) > 1 or self._may_differ_between_shards(tensor))
         ]
+        from_first_rank = {
+            item[1] for item in named_tensors.items() if self._follows_first_rank(*item)
+        }
         is_first = not self.is_swapped_in
         recomputes = batches is not None or self.statistics.is_due(bool(differing), is_first)
         replaced = set(differing)
@@ -138,7 +153,8 @@ class MeanModel:
         hidden = {tensor: _move_to_new_storage(tensor) for tensor in replaced}
         self.is_swapped_in = True
         try:
-            self._average(differing)
+            self._average([tensor for tensor in differing if tensor not in from_first_rank])
+            self._broadcast([tensor for tensor in differing if tensor in from_first_rank])
             if is_first:
                 self.consensus_distance = self._measure_distance(hidden)
             if recomputes:
@@ -169,6 +185,21 @@ class MeanModel:
                 part.copy_(part_mean.view(part.shape))
         for tensor in filter(self._may_differ_between_shards, tensors):
             tensor.copy_(self.statistics.average_shards(upcast_half(tensor.clone())))
+
+    def _broadcast(self, buffers: Sequence[Tensor]) -> None:
+        """Overwrite buffers with those of the first rank."""
+        groups = [self._mixer.group]
+        if self._sharding is not None:
+            groups.append(self._sharding.shard_group)
+        num_ranks = dist.get_world_size(self._mixer.group)
+        for buffer in buffers:
+            values = get_local(buffer).data.to(self._flat.x.device)
+            with self._mixer.monitor.watch():
+                for group in groups:
+                    broadcast_tensors([values], group)
+            get_local(buffer).data.copy_(values)
+            if self.counts_traffic:  # the mean over the ranks, of which all but one receive it
+                self._mixer.traffic.sent_bytes += values.nbytes * (num_ranks - 1) / num_ranks
 
     def _measure_distance(self, hidden: Mapping[Tensor, Tensor]) -> float:
         squared = self._flat.x.new_zeros(1, dtype=torch.float64)

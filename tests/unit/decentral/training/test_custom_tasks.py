@@ -73,12 +73,13 @@ def test_regression_reports_losses_and_user_metrics_without_accuracy() -> None:
     assert last["local_test_loss_min"] < last["local_test_loss"] < last["local_test_loss_max"]
 
 
-def test_mean_model_averages_buffers_and_keeps_frozen_batch_norm(tmp_path: Path) -> None:
+def test_mean_model_has_first_replicas_buffers_and_keeps_frozen_batch_norm(tmp_path: Path) -> None:
     config = make_config(case_reference("stateful"), epochs=1, lr=0.01)
     _, weights = train(config, tmp_path)
     saved, _ = load_checkpoint(tmp_path / "checkpoints", 1)
     assert weights["fixed.running_mean"].tolist() == [0.25] * 4
-    torch.testing.assert_close(weights["ema"], saved["buffers/ema"].mean(dim=0))
+    assert torch.equal(weights["ema"], saved["buffers/ema"][0])
+    assert not torch.equal(weights["ema"], saved["buffers/ema"][1])
     task = load_task(config)
     model = task.make_model(0).eval()
     model.load_state_dict(weights)
