@@ -51,9 +51,9 @@ from mlscale.batching.loss_terms import (
 from mlscale.batching.plan import BatchPlan, get_lr
 from mlscale.batching.validation import check_positive_int, parse_sample_count
 from mlscale.core.errors import UserError
+from mlscale.core.system.overrides import override_attribute
 from mlscale.core.training.sharding import find_sharding
 from mlscale.supervised.training.hf_trainer import check_plain_data_parallel, check_private_methods
-from mlscale.supervised.training.overrides import override_attribute
 
 if TYPE_CHECKING:
     from transformers import TrainerControl, TrainerState, TrainingArguments

@@ -25,6 +25,7 @@ from torch.utils.hooks import RemovableHandle
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
+from mlscale.core.system.overrides import override_attribute
 from mlscale.core.training.sharding import find_sharding
 from mlscale.decentral.algorithms.base import Algorithm, overrides_hook
 from mlscale.decentral.algorithms.registry import (
@@ -66,7 +67,6 @@ from mlscale.supervised.distributed.tensor_specs import (
     check_ranks_have_same_tensors,
     describe_tensors,
 )
-from mlscale.supervised.training.overrides import override_attribute
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

@@ -12,10 +12,11 @@ import threading
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from mlscale.core.engine.ray_isolation import find_attribute, isolate_ray, override_attribute
+from mlscale.core.engine.ray_isolation import find_attribute, isolate_ray
 from mlscale.core.engine.ray_resources import Resources, list_node_resources, select_cluster_device
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.system.environment import override_environment
+from mlscale.core.system.overrides import override_attribute
 from mlscale.core.system.shell import format_install_command
 
 # Records bypass the object store, and files pass through it in chunks, so a small one is enough.

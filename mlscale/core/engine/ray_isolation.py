@@ -21,6 +21,7 @@ from typing import Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.system.environment import override_environment
+from mlscale.core.system.overrides import override_attribute
 
 MIN_RAY_VERSION = (2, 55)
 """Ray has tokens since 2.52, but the HTTP server of its node agent checks them only since 2.54.
@@ -102,21 +103,6 @@ def find_attribute(owner: object, path: str) -> Any:
     for name in path.split("."):
         owner = getattr(owner, name, None)
     return owner
-
-
-@contextlib.contextmanager
-def override_attribute(owner: object, name: str, value: object) -> Iterator[None]:
-    """Replace an attribute for the duration of the context.
-
-    Raises:
-        AttributeError: The attribute does not exist, so that replacing it would have no effect.
-    """
-    previous = getattr(owner, name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        setattr(owner, name, previous)
 
 
 def _reload_authentication(ray: Any) -> None:

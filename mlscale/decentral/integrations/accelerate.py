@@ -23,6 +23,7 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
+from mlscale.core.system.overrides import override_attribute
 from mlscale.decentral.integrations.options import split_options
 from mlscale.decentral.integrations.prepared import (
     load_replica,
@@ -33,7 +34,6 @@ from mlscale.decentral.integrations.prepared import (
 from mlscale.decentral.integrations.replica import Replica
 from mlscale.decentral.integrations.staging import complete_save, stage_directory
 from mlscale.decentral.user_loop.hints import show_hints
-from mlscale.supervised.training.overrides import override_attribute
 
 UNSUPPORTED_PLUGINS = {
     "deepspeed_plugin": "DeepSpeed",

@@ -22,6 +22,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from mlscale.core.errors import UserError
+from mlscale.core.system.overrides import override_attribute
 from mlscale.decentral.integrations.lightning_checkpoints import (
     REPLICAS_KEY,
     add_replicas,
@@ -36,7 +37,6 @@ from mlscale.decentral.integrations.options import (
 )
 from mlscale.decentral.integrations.replica import NO_REPLICAS_WARNING, Replica, check_num_replicas
 from mlscale.decentral.user_loop.hints import show_hints
-from mlscale.supervised.training.overrides import override_attribute
 
 
 def _import_lightning() -> Any:

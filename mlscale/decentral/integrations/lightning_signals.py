@@ -13,9 +13,9 @@ from importlib import import_module
 from types import FrameType
 from typing import Any
 
+from mlscale.core.system.overrides import override_attribute
 from mlscale.decentral.integrations.common_step import CommonStep
 from mlscale.decentral.integrations.replica import Replica
-from mlscale.supervised.training.overrides import override_attribute
 
 
 class DeferredSignals:

@@ -28,6 +28,7 @@ from torch import Tensor, nn
 
 from mlscale.core.distributed import LostRankError
 from mlscale.core.errors import UserError
+from mlscale.core.system.overrides import override_attribute
 from mlscale.core.training.sharding import find_sharding
 from mlscale.decentral.algorithms.base import overrides_hook
 from mlscale.decentral.algorithms.dsgd import AllReduce
@@ -39,7 +40,6 @@ from mlscale.decentral.user_loop.hints import show_hints
 from mlscale.decentral.user_loop.model_tensors import compute_digests, get_persistent_buffers
 from mlscale.decentral.user_loop.state import check_can_load, check_one_checkpoint
 from mlscale.supervised.distributed.tensor_specs import strip_wrapper_names
-from mlscale.supervised.training.overrides import override_attribute
 
 REQUEST = "request"
 """In a meeting, the value of a rank that asks for the mean. The others offer it with a boolean."""

@@ -12,11 +12,11 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, rotate_checkpoints
 
+from mlscale.core.system.overrides import override_attribute
 from mlscale.decentral.integrations.common_step import CommonStep
 from mlscale.decentral.integrations.prepared import save_replica
 from mlscale.decentral.integrations.replica import Replica
 from mlscale.decentral.integrations.staging import stage_directory
-from mlscale.supervised.training.overrides import override_attribute
 
 JIT_SAVING_HOOKS = ("on_step_begin", "on_pre_optimizer_step", "on_step_end", "on_epoch_end")
 

@@ -22,6 +22,7 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import has_length
 
 from mlscale.core.errors import UserError
+from mlscale.core.system.overrides import override_attribute
 from mlscale.core.trees import map_tensors
 from mlscale.decentral.integrations.options import add_epoch_length, check_options
 from mlscale.decentral.integrations.prepared import load_replica, make_gossip_step, make_replica
@@ -30,7 +31,6 @@ from mlscale.decentral.integrations.staging import complete_save
 from mlscale.decentral.integrations.trainer_checkpoints import JitCheckpoint, StagingTrainer
 from mlscale.decentral.user_loop.hints import show_hints
 from mlscale.supervised.training.hf_trainer import check_plain_data_parallel, check_private_methods
-from mlscale.supervised.training.overrides import override_attribute
 
 if TYPE_CHECKING:
     _TrainerBase = Any

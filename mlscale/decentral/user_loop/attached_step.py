@@ -16,8 +16,8 @@ from typing import Any, Protocol
 import torch
 from torch.optim import Optimizer
 
+from mlscale.core.system.overrides import add_attribute, override_attribute
 from mlscale.decentral.user_loop.hints import show_hints
-from mlscale.supervised.training.overrides import override_attribute
 
 
 class StepAndMix(Protocol):
@@ -52,7 +52,7 @@ def replace_step(optimizer: Optimizer, step_and_mix: StepAndMix) -> Iterator[Non
 
     with ExitStack() as stack:
         stack.enter_context(override_attribute(optimizer, "step", MethodType(step, optimizer)))
-        stack.enter_context(override_attribute(optimizer, "_step_supports_amp_scaling", True))
+        stack.enter_context(add_attribute(optimizer, "_step_supports_amp_scaling", True))
         yield
 
 

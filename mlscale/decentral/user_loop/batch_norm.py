@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.system.overrides import override_attribute
 from mlscale.core.training.modes import BATCH_NORM_TYPES
 from mlscale.core.training.sharding import Sharding
 from mlscale.decentral.exchange.flat import FlatModel
@@ -26,7 +27,6 @@ from mlscale.decentral.user_loop.recent_inputs import RecentInputs
 from mlscale.supervised.distributed.tensor_specs import gather_integers
 from mlscale.supervised.tasks.batch import call_model, move_to_device
 from mlscale.supervised.tasks.datasets import split_targets
-from mlscale.supervised.training.overrides import override_attribute
 
 BATCHES_ADVICE = "pass training batches to mean_state() or use_mean()"
 

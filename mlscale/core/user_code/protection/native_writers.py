@@ -55,8 +55,12 @@ def audit_native_writers() -> None:
 def _wrap_writers(module: ModuleType) -> None:
     for writer in NATIVE_WRITERS.get(module.__name__, ()):
         *owner_names, name = writer.attribute.split(".")
-        owner = functools.reduce(getattr, owner_names, module)
-        setattr(owner, name, _add_audit_event(getattr(owner, name), writer))
+        try:
+            owner = functools.reduce(getattr, owner_names, module)
+            write = getattr(owner, name)
+        except AttributeError:  # A writer that this version lacks cannot overwrite anything.
+            continue
+        setattr(owner, name, _add_audit_event(write, writer))
 
 
 def _add_audit_event(write: Callable[..., Any], writer: NativeWriter) -> Callable[..., Any]:

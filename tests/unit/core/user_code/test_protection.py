@@ -7,6 +7,7 @@ import sys
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
@@ -18,6 +19,7 @@ from mlscale.core.engine.jobs import Job
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import UserError
 from mlscale.core.user_code.loading import load_user_module
+from mlscale.core.user_code.protection import native_writers
 from mlscale.core.user_code.protection.guard import protect_user_files
 from mlscale.core.user_code.protection.policy import ProtectionScope
 
@@ -292,3 +294,17 @@ os._exit(9)
     assert run_python("-c", code, fresh=True).returncode == 9
     assert [file.read_bytes() for file in files] == [ORIGINAL, ORIGINAL]
     assert read_backups() == {"history.csv": ORIGINAL}
+
+
+def test_guard_skips_a_native_writer_that_does_not_exist(monkeypatch):
+    events = []
+    torch = ModuleType("torch")
+    # It has no `PyTorchFileWriter` at all, and its `ScriptModule` lacks both methods.
+    torch._C = SimpleNamespace(
+        ScriptModule=SimpleNamespace(), ScriptFunction=SimpleNamespace(save=lambda *_: None)
+    )
+    monkeypatch.setattr(native_writers, "sys", SimpleNamespace(audit=lambda *x: events.append(x)))
+    native_writers._wrap_writers(torch)
+    torch._C.ScriptFunction.save(None, "model.pt")
+    assert [event[:2] for event in events] == [("open", "model.pt")]
+    assert not vars(torch._C.ScriptModule)
