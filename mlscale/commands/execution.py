@@ -34,6 +34,7 @@ from mlscale.core.resources.gpu_support import report_unsupported_gpus
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.runs.files import has_reusable_state, has_saved_progress
 from mlscale.core.runs.manifest import RUN_MANIFEST_FILE
+from mlscale.core.runs.overwriting import PROGRESS_DIR
 from mlscale.core.runs.reporter import Reporter, WarningNote, use_reporter
 from mlscale.core.runs.results import Result, RunStatus
 from mlscale.core.runs.run import Run
@@ -159,8 +160,7 @@ class _ResultRecorder:
         is_disk_full = is_disk_full_error(error)
         has_result = isinstance(error, MlscaleError) and error.partial is not None
         with contextlib.suppress(MlscaleError):
-            may_restore = is_disk_full or not has_result
-            if may_restore and run.restore_earlier_result(is_disk_full=is_disk_full):
+            if run.restore_earlier_result(is_disk_full=is_disk_full, has_result=has_result):
                 if is_disk_full and isinstance(error, MlscaleError):
                     error.hint = (
                         f"{DISK_FULL_HINT}; {run.path} still has the earlier result, which is "
@@ -259,7 +259,11 @@ def _describe_interrupt(
     if run.path is None:
         return Interrupted("interrupted")
     if has_earlier_result:
-        return Interrupted(f"interrupted; {run.path} still has the earlier result")
+        has_progress = (run.path / PROGRESS_DIR).is_dir()
+        return Interrupted(
+            f"interrupted; {run.path} still has the earlier result",
+            "to continue from the saved work, repeat the command" if has_progress else None,
+        )
     resume = format_resume_command(run.path, to_dict(run.config))
     if command.saves_progress(run.config) and has_saved_progress(run.path, command.policy):
         return Interrupted("interrupted; progress has been saved", f"resume with: {resume}")

@@ -2,6 +2,8 @@
 
 import json
 import shlex
+import shutil
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -475,3 +477,16 @@ def test_export_never_replaces_its_input(is_earlier_run, tmp_path):
     arguments = ["--ckpt", str(path), "--out", str(tmp_path / "run"), "--overwrite"]
     assert run_command(["quant", "quantize", *arguments]) == 2
     assert path.read_bytes() == content
+
+
+def test_overwrite_needs_room_for_the_layers_that_it_keeps(tmp_path, capsys, monkeypatch):
+    path = save_model(tmp_path / "net.onnx")
+    run("quantize", path)
+    earlier = (tmp_path / "run/model/model.onnx").read_bytes()
+    # That is room for the same export again, but not for one with a float32 layer.
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=len(earlier)))
+    arguments = ["--ckpt", str(path), "--out", str(tmp_path / "run"), "--overwrite", "-q"]
+    assert run_command(["quant", "quantize", *arguments, "--keep", "fc1"]) == 2
+    assert "not enough disk space" in capsys.readouterr().err
+    assert (tmp_path / "run/model/model.onnx").read_bytes() == earlier
+    assert run_command(["quant", "quantize", *arguments]) == 0

@@ -25,6 +25,7 @@ from mlscale.core.runs.files import (
 from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, RunManifest, write_manifest
 from mlscale.core.runs.overwriting import (
     discard_replaced_run,
+    has_replaced_result,
     has_replaced_run,
     restore_replaced_run,
 )
@@ -59,6 +60,11 @@ class RunDirectory:
         self._has_backup = False
         self._has_artifacts = False
         self._state_times: dict[Path, int] = {}
+
+    @property
+    def has_replaced_result(self) -> bool:
+        """Whether an earlier result returns after any failure. See `has_replaced_result`."""
+        return has_replaced_result(self.path, self._policy)
 
     def keep_manifest(self, policy: RunPolicy | None, stored: RunManifest) -> None:
         """Maintain `run_manifest.json` from `open` on, starting from the stored content.
@@ -210,7 +216,7 @@ class RunDirectory:
     def withdraw(self, *, has_records: bool) -> None:
         """After a rejection, restore the earlier result, or remove a new run that did nothing."""
         if has_replaced_run(self.path):
-            self._restore_replaced_run(keep_progress=has_records)
+            self._restore_replaced_run(keep_progress=has_records or self.has_replaced_result)
         elif self._has_backup:
             self._restore_backup()
         elif self._is_new and not self._has_artifacts and not has_records:
@@ -220,14 +226,17 @@ class RunDirectory:
             with contextlib.suppress(OSError):  # It contains user files.
                 self.path.rmdir()
 
-    def can_restore(self, *, is_disk_full: bool, was_complete: bool) -> bool:
+    def can_restore(self, *, is_disk_full: bool, was_complete: bool, has_result: bool) -> bool:
         """Return whether the earlier result should stand after a failure.
 
-        An overwritten run does if the new one has saved nothing, or if the disk is full. A finished
-        run that was repeated does if the disk is full and nothing was added to it.
+        An overwritten run does if the new one has neither saved work nor a partial result, or if
+        the disk is full. A finished run that was repeated does if the disk is full and nothing was
+        added to it.
         """
+        if self.has_replaced_result:
+            return True
         if has_replaced_run(self.path):
-            return is_disk_full or not has_saved_progress(self.path, self._policy)
+            return is_disk_full or not (has_result or has_saved_progress(self.path, self._policy))
         return is_disk_full and was_complete and self._has_backup
 
     def restore(self) -> None:

@@ -101,7 +101,6 @@ def open_run(
     """
     path = out or _create_default_run_dir(study, name, int(getattr(config, "seed", 0)))
     run = Run(study, config, path, reporter)
-    run.is_overwriting = replace is not None
     with translate_write_errors(path):
         replace = _choose_replaced_policy(run, path, policy, replace)
 
@@ -249,7 +248,7 @@ def _list_files_in_checkpoints(path: Path, owned: set[Path]) -> list[Path]:
 
 
 def _continue_failed_overwrite(run: Run, path: Path, policy: RunPolicy | None) -> set[str]:
-    """Take over the work of an overwrite that found the disk full, and return its artifacts.
+    """Take over the work of an overwrite that was undone, and return its artifacts.
 
     That requires equal settings and inputs, so the result is the same as after starting again.
     """
@@ -265,7 +264,7 @@ def _continue_failed_overwrite(run: Run, path: Path, policy: RunPolicy | None) -
         return set()
     artifacts = to_names(progress, find_listed_files(progress, list_outputs(progress)))
     continue_from_progress(path)
-    run.note("continuing from the work that was saved when the disk was full")
+    run.note("continuing from the work that an unfinished attempt has saved")
     return artifacts
 
 

@@ -7,7 +7,7 @@ that exist tell how far a killed process got:
 | --- | --- |
 | `.replacing` | The earlier run is being moved away or back. No other run has files here |
 | `.replaced` | The earlier run is there, and the other files of a run are the new one's |
-| `.progress` | The earlier run is back, because the disk was full. This has the new run's work |
+| `.progress` | The earlier run is back, because the new one has stopped. This has its work |
 | `.replaced` and `.progress` | That work is being moved, so it is incomplete |
 | `.replaced.tmp` | The earlier run is being deleted |
 """
@@ -48,6 +48,16 @@ OVERWRITE_DIRS = (MOVING_RUN_DIR, REPLACED_RUN_DIR, DISCARDED_RUN_DIR, PROGRESS_
 def has_replaced_run(run_path: Path) -> bool:
     """Return whether an earlier run is set aside in a run directory."""
     return contains_run(run_path / REPLACED_RUN_DIR)
+
+
+def has_replaced_result(run_path: Path, policy: RunPolicy) -> bool:
+    """Return whether a complete run is set aside, whose `RunPolicy.replaces` stay in place.
+
+    Its result and report describe those files, so it returns unless the new run is complete.
+    """
+    with contextlib.suppress(UserError):
+        return bool(policy.replaces) and read_run(run_path / REPLACED_RUN_DIR).status == "complete"
+    return False
 
 
 def set_aside_run(run_path: Path, files: Iterable[Path]) -> None:
@@ -172,9 +182,13 @@ def recover_overwrite(run_path: Path, policy: RunPolicy, *, is_overwriting: bool
     with contextlib.suppress(UserError):
         status = read_run(run_path).status
     # The earlier run returns if the new one never started, or its work was only partly moved. It is
-    # deleted once the new one has work worth keeping. Otherwise it waits for a resumed run.
+    # deleted once the new one has work worth keeping, unless it describes files that are still in
+    # place. Otherwise it waits for a resumed run.
     if status is None or (run_path / PROGRESS_DIR).exists():
         restore_replaced_run(run_path, policy)
+    elif status != "complete" and has_replaced_result(run_path, policy):
+        if is_overwriting:
+            restore_replaced_run(run_path, policy, keep_progress=True)
     elif status == "complete" or has_saved_progress(run_path, policy):
         discard_replaced_run(run_path)
     elif is_overwriting:

@@ -64,7 +64,6 @@ class Run:
         directory: Keeps track of the files in `path`, if there is one.
         earlier_config: The stored settings that a resumed run had before, or nothing.
         earlier_metrics: The stored metrics of a resumed run that was complete, or nothing.
-        is_overwriting: Whether the user has asked to replace an earlier run.
         has_restarted: Whether training has discarded its steps and begun again with other settings.
         is_path_typed: Whether `path` is as the user gave it, rather than made absolute.
         earlier_rules: The changed rules that a resumed run may have begun under.
@@ -94,7 +93,6 @@ class Run:
         self.directory = None if path is None else RunDirectory(path)
         self.earlier_config: Mapping[str, Any] = {}
         self.earlier_metrics: Mapping[str, Any] = {}
-        self.is_overwriting = False
         self.has_restarted = False
         self.is_path_typed = False
         self._previous_elapsed_s = 0.0
@@ -256,14 +254,18 @@ class Run:
                 self._close_log()
             self.directory.withdraw(has_records=bool(self.records))
 
-    def restore_earlier_result(self, *, is_disk_full: bool) -> bool:
+    def restore_earlier_result(self, *, is_disk_full: bool, has_result: bool = False) -> bool:
         """After a failure, put back the result that the run replaces, unless that would lose work.
+
+        Args:
+            is_disk_full: Whether a full disk caused the failure.
+            has_result: Whether the failed run has a partial result.
 
         Returns:
             Whether the directory has the earlier result again. `finish` must then not be called.
         """
         if self.directory is None or not self.directory.can_restore(
-            is_disk_full=is_disk_full, was_complete=self._was_complete
+            is_disk_full=is_disk_full, was_complete=self._was_complete, has_result=has_result
         ):
             return False
         with contextlib.suppress(MlscaleError):

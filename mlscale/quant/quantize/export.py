@@ -7,6 +7,7 @@ from pathlib import Path
 
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.errors import WorkFailed
+from mlscale.core.runs.overwriting import PROGRESS_DIR
 from mlscale.core.runs.reporter import WARNING_PREFIX, InfoNote
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
@@ -73,13 +74,17 @@ def _make_verification_failure(
     error: WorkFailed, run: Run, run_path: Path, export_format: ExportFormat
 ) -> WorkFailed:
     """Add the export's location, a hint and a partial result to a verification error."""
-    location = f"the unverified export is in {run_path / EXPORT_STAGING_DIR}"
+    directory = run_path
+    retry = f"run `{format_resume_command(run_path, to_dict(run.config))}`"
+    if run.directory is not None and run.directory.has_replaced_result:
+        directory = run_path / PROGRESS_DIR  # The earlier run is about to return.
+        retry = "repeat the command"
+    location = f"the unverified export is in {directory / EXPORT_STAGING_DIR}"
     if list_export_files(run_path):
         location += f", and {run_path / MODEL_SUBDIR} still has the earlier model"
-    resume = format_resume_command(run_path, to_dict(run.config))
     hint = error.hint or export_format.verification_hint
     if export_format.stores_blocks:
-        hint += f"; to retry the verification without quantizing again, run `{resume}`"
+        hint += f"; to retry the verification without quantizing again, {retry}"
     failure = WorkFailed(f"{error.message}; {location}", hint)
     failure.partial = Result(
         study=run.study,

@@ -101,6 +101,17 @@ def resolve_kept_layers(
     return [name for name in names if name in kept]
 
 
+def exclude_kept_layers(layers: Sequence[LinearRef], keep: Sequence[str]) -> list[LinearRef]:
+    """Return the layers that `--keep` does not match, for estimates before it can be checked."""
+    names = set(_expand_keep_files(keep))
+    patterns = names.difference(layer.name for layer in layers)
+    return [
+        layer
+        for layer in layers
+        if layer.name not in names and not any(_matches_layer(layer.name, x) for x in patterns)
+    ]
+
+
 def _find_dots(name: str) -> list[int]:
     return [index for index, char in enumerate(name) if char == "."]
 

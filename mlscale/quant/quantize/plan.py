@@ -27,7 +27,6 @@ from mlscale.quant.quantize.layer_schemes import (
 )
 from mlscale.quant.quantize.mixed_precision import allocate_bits, evaluate_fake_quantized
 from mlscale.quant.quantize.replacement import find_irreplaceable_layers
-from mlscale.quant.quantize.resources import make_room
 from mlscale.quant.quantize.transforms import ReferenceOutput, SkippedLayer, report_skipped_layers
 from mlscale.quant.quantize.unfuse import report_unreached_experts, restore_kept_experts
 from mlscale.quant.runtime.packing import describe_int8_backend
@@ -53,7 +52,6 @@ class LayerwiseFormat(ExportFormat):
         """Plan the quantization, and apply the plan to the model."""
         with job.progress.track_blocks(self.model, job.prober.wiring.blocks):
             plan = plan_quantization(self, job)
-        make_room(self.run, job.block_bytes)
         return apply_plan(plan, job)
 
 

@@ -11,10 +11,9 @@ from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import format_bytes
-from mlscale.core.runs.overwriting import REPLACED_RUN_DIR, discard_replaced_run, has_replaced_run
+from mlscale.core.runs.overwriting import PROGRESS_DIR, REPLACED_RUN_DIR
 from mlscale.core.runs.ownership import check_replaceable
 from mlscale.core.runs.run import Run
-from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.planning.workload import Workload, count_batch_tokens
@@ -27,7 +26,7 @@ from mlscale.quant.quantize.blocks import BLOCKS_DIR
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
 from mlscale.quant.quantize.onnx.support import WRITTEN_FILES
-from mlscale.quant.quantize.publish import EXPORT_STAGING_DIR, list_export_files, remove_directory
+from mlscale.quant.quantize.publish import EXPORT_STAGING_DIR, list_export_files
 from mlscale.quant.quantize.tasks.base import EvalTask
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
 from mlscale.quant.runtime.save import QUANT_METADATA_FILE
@@ -63,13 +62,11 @@ class DiskSpace(NamedTuple):
     export: int
 
 
-def check_disk_space(estimate_bytes: Callable[[], tuple[int, int]], run: Run) -> DiskSpace:
+def check_disk_space(estimate: Callable[[], DiskSpace], run: Run) -> None:
     """Check that the finished blocks and the export fit on the disk, next to an earlier model.
 
-    With `--overwrite`, they may also take that model's space: see `make_room`.
-
     Args:
-        estimate_bytes: Returns the sizes of the stored blocks and of the export.
+        estimate: Returns the sizes of the stored blocks and of the export.
         run: The run, which may have no directory.
 
     Raises:
@@ -77,21 +74,16 @@ def check_disk_space(estimate_bytes: Callable[[], tuple[int, int]], run: Run) ->
     """
     run_path = run.path
     if run_path is None:
-        return DiskSpace(0, 0)
-    block_bytes, export_bytes = estimate_bytes()
-    space = DiskSpace(
-        blocks=max(0, block_bytes - _count_bytes((run_path / BLOCKS_DIR).glob("*"))),
-        export=max(0, export_bytes - _count_bytes((run_path / EXPORT_STAGING_DIR).rglob("*"))),
-    )
-    needed = sum(space)
+        return
+    space = estimate()
+    needed = max(0, space.blocks - _count_bytes((run_path / BLOCKS_DIR).glob("*")))
+    needed += max(0, space.export - _count_bytes((run_path / EXPORT_STAGING_DIR).rglob("*")))
     free = shutil.disk_usage(run_path).free
-    replaced = (run_path / REPLACED_RUN_DIR).rglob("*")
-    fits_if_deleted = needed <= free + _count_bytes([*list_export_files(run_path), *replaced])
-    if needed <= free or (fits_if_deleted and _is_overwriting(run)):
-        return space
+    if needed <= free:
+        return
     hint = "free some disk space, or choose another directory with --out DIR"
-    if fits_if_deleted:
-        hint += f"; it fits without {run_path / MODEL_SUBDIR}, which --overwrite deletes"
+    if earlier := _describe_earlier_files(run_path):
+        hint += f"; if you no longer need them, delete these files of the earlier run: {earlier}"
     raise UserError(
         f"not enough disk space in {run_path}: quantization needs about "
         f"{format_bytes(needed)}, but only {format_bytes(free)} is free",
@@ -99,32 +91,20 @@ def check_disk_space(estimate_bytes: Callable[[], tuple[int, int]], run: Run) ->
     )
 
 
+def _describe_earlier_files(run_path: Path) -> str:
+    """List the large directories of an earlier run, where they are once this one is rejected."""
+    sizes = {MODEL_SUBDIR: _count_bytes(list_export_files(run_path))}
+    for name in (BLOCKS_DIR, EXPORT_STAGING_DIR, PROGRESS_DIR):
+        sizes[name] = _count_bytes((run_path / REPLACED_RUN_DIR / name).rglob("*"))
+    return ", ".join(
+        f"{run_path / name} ({format_bytes(size)})" for name, size in sizes.items() if size
+    )
+
+
 def count_unquantized_bytes(model: nn.Module, layers: Iterable[LinearRef]) -> int:
     """Return the size in 16 bits of all parameters but the weights of some layers."""
     num_weights = sum(param.numel() for param in model.parameters())
     return HALF_PRECISION_BYTES * (num_weights - sum(layer.num_weights for layer in layers))
-
-
-def make_room(run: Run, num_bytes: int) -> None:
-    """With `--overwrite`, delete the earlier model if the next step does not fit next to it."""
-    if run.path is None or not _is_overwriting(run):
-        return
-    if num_bytes <= shutil.disk_usage(run.path).free:
-        return
-    for name in (BLOCKS_DIR, EXPORT_STAGING_DIR):
-        remove_directory(run.path / REPLACED_RUN_DIR / name)
-    files = list_export_files(run.path)
-    if not files or num_bytes <= shutil.disk_usage(run.path).free:
-        return
-    with translate_write_errors(run.path):
-        for path in files:
-            path.unlink()
-    discard_replaced_run(run.path)
-    run.note("deleted the earlier model, because the disk has no room for both")
-
-
-def _is_overwriting(run: Run) -> bool:
-    return run.is_overwriting and run.path is not None and has_replaced_run(run.path)
 
 
 def _count_bytes(paths: Iterable[Path]) -> int:

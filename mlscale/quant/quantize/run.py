@@ -51,7 +51,6 @@ from mlscale.quant.quantize.resources import (
     check_disk_space,
     check_model_directory,
     describe_workload,
-    make_room,
 )
 from mlscale.quant.quantize.results import build_result, measure_input_size
 from mlscale.quant.quantize.sentence_export import attach_sentence_model
@@ -113,7 +112,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     placement.load_if_fits(model, describe_workload(config, task))
     loaded, held_out, calibration = _load_examples(config, checkpoint, batches, run)
     placement.move_to_device(model, describe_workload(config, task, (held_out, calibration)))
-    space = check_disk_space(export_format.estimate_disk_space, run)
+    check_disk_space(export_format.estimate_disk_space, run)
     store, fingerprint = _open_block_store(export_format, calibration, run, placement)
     export_format.check_outputs()
     progress = ProgressCounter(run)
@@ -144,7 +143,6 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
         compared=(evaluator.compared_batches, evaluator.compared_outputs),
         progress=progress,
         store=store,
-        block_bytes=space.blocks,
         fingerprint=fingerprint,
     )
     summary = export_format.quantize(job)
@@ -159,7 +157,6 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     move_model(model, "cpu")
     return_freed_memory()
     inputs = to_truncated_batch(evaluator.sample.inputs[0], MAX_VERIFICATION_TOKENS)
-    make_room(run, space.export)
     with placement.memory.cache_products():
         verification = export_model(summary, inputs, progress)
     result = build_result(

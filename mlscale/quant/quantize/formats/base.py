@@ -49,7 +49,6 @@ class QuantizationJob(NamedTuple):
         compared: The batches of the result's metrics, and the same outputs on them.
         progress: Progress counter.
         store: Holds the finished blocks; None without a run directory.
-        block_bytes: The disk space that the missing blocks will take.
         fingerprint: Hash of the model and the calibration data.
     """
 
@@ -60,7 +59,6 @@ class QuantizationJob(NamedTuple):
     compared: tuple[Sequence[CalibrationBatch], Sequence[ForwardOutput]]
     progress: ProgressCounter
     store: BlockStore | None
-    block_bytes: int
     fingerprint: str
 
 

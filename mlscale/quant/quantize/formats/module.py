@@ -31,7 +31,6 @@ from mlscale.quant.quantize.layer_schemes import assign_schemes
 from mlscale.quant.quantize.layers import QuantizedLayers
 from mlscale.quant.quantize.module_plan import ModulePlan, WeightOnlyParameter
 from mlscale.quant.quantize.plan import apply_plan
-from mlscale.quant.quantize.resources import make_room
 from mlscale.quant.quantize.results import compute_stored_bytes, measure_output_bytes
 from mlscale.quant.quantize.unfuse import FusedExperts
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
@@ -97,7 +96,6 @@ class ModuleFormat(MlscaleFormat):
             is_calibrated=scheme in CALIBRATED_SCHEMES,
             rtn_baseline=None,
         )
-        make_room(self.run, job.block_bytes)
         summary = apply_plan(plan, job)
         names = [weight.name for weight in self._weight_only]
         return summary._replace(

@@ -27,6 +27,7 @@ from mlscale.quant.quantize.formats.base import (
     QuantizationPlan,
     QuantizationSummary,
 )
+from mlscale.quant.quantize.keep import exclude_kept_layers
 from mlscale.quant.quantize.layers import QuantizedLayers, quantize_layers
 from mlscale.quant.quantize.mixed_precision import INT4_SCHEME, compute_layer_bytes
 from mlscale.quant.quantize.plan import LayerwiseFormat
@@ -65,7 +66,7 @@ class SafetensorsFormat(LayerwiseFormat):
 
     def estimate_disk_space(self) -> DiskSpace:
         """Return the size of the quantized layers, and of the whole model."""
-        layers = find_linears(self.model).linears
+        layers = exclude_kept_layers(find_linears(self.model).linears, self.config.keep)
         scheme = INT4_SCHEME if self.config.has_target else self.config.main_scheme
         block_bytes = sum(compute_layer_bytes(layer, scheme) for layer in layers)
         other_bytes = count_unquantized_bytes(self.model, layers)

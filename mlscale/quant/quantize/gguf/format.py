@@ -62,6 +62,7 @@ from mlscale.quant.quantize.gguf.writer import (
     write_gguf,
     write_tensors,
 )
+from mlscale.quant.quantize.keep import exclude_kept_layers
 from mlscale.quant.quantize.layers import QuantizedLayers, begin_or_resume
 from mlscale.quant.quantize.plan import LayerwiseFormat
 from mlscale.quant.quantize.provenance import add_provenance, get_source_name
@@ -69,7 +70,6 @@ from mlscale.quant.quantize.resources import (
     HALF_PRECISION_BYTES,
     DiskSpace,
     count_unquantized_bytes,
-    make_room,
 )
 from mlscale.quant.quantize.results import compute_stored_bytes, measure_output_bytes
 from mlscale.quant.quantize.rows import VerificationTable
@@ -104,7 +104,7 @@ class GgufFormat(LayerwiseFormat):
 
     def estimate_disk_space(self) -> DiskSpace:
         """Return the size of the encoded linear layers, and of the file."""
-        layers = find_linears(self.model).linears
+        layers = exclude_kept_layers(find_linears(self.model).linears, self.config.keep)
         names = [layer.name for layer in layers]
         num_bytes = compute_gguf_bytes(self.model, None, self.config.main_scheme, names)
         return DiskSpace(num_bytes - count_unquantized_bytes(self.model, layers), num_bytes)
@@ -228,7 +228,6 @@ class TypedGgufFormat(GgufFormat):
 
     def quantize(self, job: QuantizationJob) -> QuantizationSummary:
         """Select a type for every matrix, including the embeddings, and encode it."""
-        make_room(self.run, job.block_bytes)
         if not has_lazy_tensors(self.model):  # Streaming has its own limit on freed memory.
             keep_freed_memory()
         encoder = GgufEncoder(

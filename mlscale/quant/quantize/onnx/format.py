@@ -42,7 +42,12 @@ from mlscale.quant.quantize.formats.base import (
     QuantizationSummary,
 )
 from mlscale.quant.quantize.onnx.heads import MeanPooling, SentenceHead, count_read_positions
-from mlscale.quant.quantize.onnx.support import ONNX_FILE, check_model, resolve_kept_names
+from mlscale.quant.quantize.onnx.support import (
+    ONNX_FILE,
+    check_model,
+    name_layers,
+    resolve_kept_names,
+)
 from mlscale.quant.quantize.resources import DiskSpace
 from mlscale.quant.quantize.rows import VerificationTable
 from mlscale.quant.quantize.sentence_export import make_sentence_forward, make_test_inputs
@@ -103,9 +108,13 @@ class OnnxFormat(ExportFormat):
             run.note(f"the output sentence_embedding has {MEAN_POOLING}")
 
     def estimate_disk_space(self) -> DiskSpace:
-        """Return one byte for each weight of a matrix, and four for the others."""
-        parameters = self.model.parameters()
-        return DiskSpace(0, sum(x.numel() * (1 if x.dim() > 1 else 4) for x in parameters))
+        """Return one byte for each weight of a matrix to quantize, and four for the others."""
+        names = name_layers(self.model)
+        num_bytes = 0
+        for param in self.model.parameters():
+            is_quantized = param.dim() > 1 and self._kept.isdisjoint(names.get(id(param), ()))
+            num_bytes += param.numel() * (1 if is_quantized else 4)
+        return DiskSpace(0, num_bytes)
 
     def prepare(self, examples: CalibrationData) -> dict[str, FusedExperts]:
         """Export the float32 graph, and check it against PyTorch."""

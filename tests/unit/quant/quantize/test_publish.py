@@ -62,7 +62,7 @@ def encoded(monkeypatch):
 def run(name, **options):
     data = {"ckpt": "base", "text": "text.txt", "num_sequences": 2, "seq_len": 16}
     options = data | FORMATS[name] | options
-    return mlscale.run("quant.quantize", out=RUN, report=False, quiet=True, **options)
+    return mlscale.run("quant.quantize", out=RUN, quiet=True, **{"report": False} | options)
 
 
 def read_model(directory=RUN / "model"):
@@ -186,11 +186,12 @@ def test_failed_verification_keeps_both_models(name, overwrite, encoded, monkeyp
     Path("bin/llama-tokenize").chmod(0o755)
     with monkeypatch.context() as patch:
         patch.setattr(safetensors, "verify_export", reject)
-        with pytest.raises(mlscale.WorkFailed, match=r"run/\.unverified") as caught:
+        with pytest.raises(mlscale.WorkFailed, match=r"run/\.progress/\.unverified") as caught:
             run(name, overwrite=overwrite)
-    assert "mlscale runs resume run" in caught.value.hint
+    assert "repeat the command" in caught.value.hint
     assert read_model() == earlier
-    unverified = read_model(RUN / ".unverified")
+    assert mlscale.load_result(RUN).status == "complete"
+    unverified = read_model(RUN / ".progress/.unverified")
     Path("bin/llama-tokenize").unlink()
     encoded.clear()
     run(name)
@@ -199,7 +200,7 @@ def test_failed_verification_keeps_both_models(name, overwrite, encoded, monkeyp
     assert unverified.items() <= read_model().items()
 
 
-def test_earlier_model_is_deleted_only_with_overwrite_on_a_small_disk(monkeypatch):
+def test_small_disk_is_rejected_before_any_work(encoded, monkeypatch):
     def measure(_):
         used = sum(path.lstat().st_size for path in RUN.rglob("*") if path.is_file())
         return SimpleNamespace(free=capacity - used)
@@ -207,13 +208,54 @@ def test_earlier_model_is_deleted_only_with_overwrite_on_a_small_disk(monkeypatc
     earlier = save_earlier_model("gguf")
     capacity = int(1.9 * len(earlier["model.gguf"]))
     monkeypatch.setattr(shutil, "disk_usage", measure)
-    with pytest.raises(mlscale.UserError, match="not enough disk space") as caught:
-        run("gguf")
-    assert "--overwrite" in caught.value.hint
-    with pytest.raises(mlscale.UserError, match="no_such_layer"):
-        run("gguf", overwrite=True, keep="no_such_layer")
+    encoded.clear()
+    for overwrite in (False, True):
+        with pytest.raises(mlscale.UserError, match="not enough disk space") as caught:
+            run("gguf", overwrite=overwrite)
+        assert "run/model (" in caught.value.hint
     with pytest.raises(mlscale.UserError, match="its own input"):
         run("gguf", overwrite=True, ckpt="run/model")
-    assert read_model() == earlier
-    assert any("deleted the earlier model" in note for note in run("gguf", overwrite=True).notes)
-    assert read_model()[USER_FILE] == b"mine"
+    assert (encoded["layers"], read_model()) == (0, earlier)
+    assert mlscale.load_result(RUN).status == "complete"
+
+
+@pytest.mark.parametrize("name", ["compressed-tensors", nightly("gguf-gptq")])
+def test_disk_estimate_counts_kept_layers(name, monkeypatch):
+    sizes = []
+
+    def stop(estimate, _):
+        sizes.append(estimate().export)
+        raise mlscale.UserError("estimated")
+
+    monkeypatch.setattr(quantize, "check_disk_space", stop)
+    for options in ({}, {"keep": "*.mlp.*"}):
+        with pytest.raises(mlscale.UserError, match="estimated"):
+            run(name, **options)
+    num_kept = sum(x.numel() for x in make_model("llama").model.layers[0].mlp.parameters())
+    assert 1.3 * num_kept < sizes[1] - sizes[0] < 1.5 * num_kept  # 16 bits instead of over 4
+
+
+@pytest.mark.parametrize("step", ["export_model", "build_result"])  # around the exchange
+def test_interrupted_overwrite_keeps_the_earlier_run_whole(step, encoded, monkeypatch):
+    def interrupt(*_, **__):
+        shutil.copytree(RUN, "killed", dirs_exist_ok=True)
+        raise KeyboardInterrupt
+
+    def run_interrupted(**options):
+        with monkeypatch.context() as patch:
+            patch.setattr(quantize, step, interrupt)
+            with pytest.raises(mlscale.Interrupted, match="still has the earlier result"):
+                run("mlscale", **options)
+        assert {key: x for key, x in read_model(RUN).items() if key[0] != "."} == earlier
+
+    run("compressed-tensors", scheme="w8a8", report=True)
+    earlier = read_model(RUN)
+    assert "report.html" in earlier
+    run_interrupted(overwrite=True)
+    shutil.rmtree(RUN)
+    Path("killed").rename(RUN)
+    run_interrupted()  # Resuming after a kill does not delete the earlier result either.
+    encoded.clear()
+    assert run("mlscale", overwrite=True).protocol["format"] == "mlscale"
+    assert encoded["layers"] == 0
+    assert not [path for path in RUN.iterdir() if path.name in (".progress", ".replaced")]

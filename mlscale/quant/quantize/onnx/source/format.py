@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 from mlscale.core.runs.run import Run
@@ -74,8 +75,11 @@ class OnnxFileFormat(OnnxFormat):
         self._files = {}
 
     def estimate_disk_space(self) -> DiskSpace:
-        """Return one byte for each weight."""
-        return DiskSpace(0, self.file.size.num_weights)
+        """Return one byte for each weight of a layer to quantize, and the size of the others."""
+        layers = [x for x in self.file.graph.find_layers() if self._kept.isdisjoint(x.names)]
+        num_quantized = sum({layer.names: math.prod(layer.shape) for layer in layers}.values())
+        size = self.file.size
+        return DiskSpace(0, max(size.num_weights, size.num_float32_bytes - 3 * num_quantized))
 
     def quantize_file(self, kept: set[str]) -> QuantizedGraph:
         """Quantize the graph, except for some layers in addition to those of `--keep`."""

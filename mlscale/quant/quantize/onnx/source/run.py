@@ -22,7 +22,7 @@ from mlscale.quant.quantize.onnx.source.read import OnnxFile, read_onnx_file
 from mlscale.quant.quantize.onnx.source.reference import Reference
 from mlscale.quant.quantize.onnx.support import ONNX_FILE
 from mlscale.quant.quantize.publish import list_export_files
-from mlscale.quant.quantize.resources import check_disk_space, make_room
+from mlscale.quant.quantize.resources import check_disk_space
 from mlscale.quant.quantize.results import build_result
 from mlscale.quant.quantize.rows import SpeedTable
 from mlscale.quant.quantize.speed import measure_latency
@@ -44,7 +44,7 @@ def quantize_onnx_file(config: QuantizeConfig, path: Path, run: Run) -> Result:
     export_format = OnnxFileFormat(config, file, run)
     reference = export_format.reference
     calibration, held_out = export_format.examples
-    space = check_disk_space(export_format.estimate_disk_space, run)
+    check_disk_space(export_format.estimate_disk_space, run)
     task = load_task(config, export_format.checkpoint, run)
     task_run = task and TaskRun(task, export_format, reference.bind(file.session))
 
@@ -53,7 +53,6 @@ def quantize_onnx_file(config: QuantizeConfig, path: Path, run: Run) -> Result:
     speed = None
     if config.measure_speed and calibration.inputs:
         speed = _measure_speed(export_format, session)
-    make_room(run, space.export)
     result = build_result(
         run,
         config,
