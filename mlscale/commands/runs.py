@@ -20,10 +20,13 @@ from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.gates.declarations import MetricSet
 from mlscale.core.gates.report import format_change, format_ci, summarize_gates
 from mlscale.core.gates.thresholds import format_value, get_stored_gates
+from mlscale.core.inputs.patterns import split_pattern
 from mlscale.core.report.summary import Document, StyledText, SummaryBlock, named_table, plain_table
+from mlscale.core.runs.files import read_intact_manifest
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import DEFAULT_RUNS_DIR, StoredRun, list_runs, read_result, read_run
+from mlscale.core.runs.stored_inputs import list_project_directories
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.core.user_code.trust import TRUST_FIELD, check_run_trust
 
@@ -274,7 +277,7 @@ def _restore_invocation(invocation: Invocation[ResumeConfig]) -> Invocation[Any]
     config = from_dict(command.config_type, values, where=str(stored.path / "config.json"))
     if invocation.out is not None and invocation.out.resolve() != stored.path.resolve():
         raise UserError("a run can only be resumed in its own directory", "omit --out")
-    working_dir = _get_original_working_dir(stored)
+    working_dir = _find_working_dir(stored)
     out = stored.path if working_dir is None else stored.path.resolve()
     gates = invocation.gates or (get_stored_gates(stored.result) if command.metrics else ())
     notes: tuple[str, ...] = ()
@@ -288,14 +291,14 @@ def _restore_invocation(invocation: Invocation[ResumeConfig]) -> Invocation[Any]
     )
 
 
-def _get_original_working_dir(stored: StoredRun) -> Path | None:
-    """Return the directory in which a run was started, if it exists and is not the current one."""
-    environment = stored.result.get("environment")
-    directory = environment.get("folder") if isinstance(environment, dict) else None
-    if not isinstance(directory, str) or not directory or "\0" in directory:
-        return None
-    path = Path(directory)
-    return path if path.is_dir() and path.resolve() != Path.cwd() else None
+def _find_working_dir(stored: StoredRun) -> Path | None:
+    """Return the directory that has a run's inputs, or None if that is the current one."""
+    inputs = read_intact_manifest(stored.path).inputs
+    roots = [split_pattern(Path(entry.name))[0] for entry in inputs if entry.kind != "digest"]
+    directories = list_project_directories(stored)
+    complete = (path for path in directories if all((path / root).exists() for root in roots))
+    path = next(complete, directories[0])
+    return None if path.resolve() == Path.cwd() else path
 
 
 RUNS_LIST_COMMAND = Command(

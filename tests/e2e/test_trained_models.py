@@ -165,3 +165,60 @@ def test_load_model_fills_the_transformers_model_of_a_custom_task(wrap):
     assert result.metrics["initial_test_loss"].value == pytest.approx(initial, rel=1e-4)
     (final,) = evaluate(task, [mlscale.load_model("run", task.make_model(5))])
     assert result.metrics["test_loss"].value == pytest.approx(final["test_loss"], rel=1e-4)
+
+
+def test_adapter_moves_with_its_project_and_rejects_a_changed_base(tmp_path, monkeypatch):
+    Path("project").mkdir()
+    Path("chats.jsonl").rename("project/chats.jsonl")
+    monkeypatch.chdir("project")
+    architectures.save_checkpoint("llama", Path("base"))
+    options = {"data": "chats.jsonl", "lr": 0.01, "lora_rank": 2}
+    train("batch", **options)
+    ids = torch.arange(1, 9)[None]
+    trained = mlscale.load_model("run")(ids).logits
+
+    # Another model takes the old path, and the moved one gets a file that does not matter.
+    monkeypatch.chdir(tmp_path)
+    Path("project").rename("moved")
+    other = transformers.AutoModelForCausalLM.from_pretrained("moved/base")
+    other.model.norm.weight.data *= 2
+    other.save_pretrained("project/base")
+    Path("moved/base/scores.json").write_text("{}")
+    Path("moved/base/model.safetensors").touch()
+    assert torch.equal(mlscale.load_model("moved/run")(ids).logits, trained)
+    Path("moved/base/scores.json").unlink()
+    assert mlscale.run("runs.resume", run="moved/run", quiet=True).status == "complete"
+
+    monkeypatch.chdir("moved")
+    other.save_pretrained("base")
+    for load in (
+        lambda: mlscale.load_model("run"),
+        lambda: train("batch", model="run", data="chats.jsonl", out="further"),
+        lambda: train("batch", **options, continue_from="run", out="continued"),
+        lambda: mlscale.run("quant.quantize", ckpt="run/model", out="int8", quiet=True),
+    ):
+        with pytest.raises(mlscale.UserError, match=r"base/model\.safetensors has changed"):
+            load()
+    Path("run/run_manifest.json").unlink()
+    assert not torch.equal(mlscale.load_model("run")(ids).logits, trained)
+
+
+def test_adapter_loads_a_hub_base_at_its_stored_commit(tmp_path, monkeypatch):
+    def publish(commit):
+        directory = repository / "snapshots" / commit
+        architectures.save_checkpoint("llama", directory)
+        (repository / "refs/main").write_text(commit)
+        return directory
+
+    repository = tmp_path / "hub/models--lab--base"
+    (repository / "refs").mkdir(parents=True)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(repository.parent))
+    publish("a" * 40)
+    train("batch", model="lab/base", data="chats.jsonl", lr=0.01, lora_rank=2)
+    ids = torch.arange(1, 9)[None]
+    trained = mlscale.load_model("run")(ids).logits
+    later = publish("b" * 40)
+    other = transformers.AutoModelForCausalLM.from_pretrained(later)
+    other.model.norm.weight.data *= 2
+    other.save_pretrained(later)
+    assert torch.equal(mlscale.load_model("run")(ids).logits, trained)

@@ -44,6 +44,8 @@ MODEL_SETTINGS = (
     *TOKENIZER_SETTINGS,
 )
 """Files that libraries treat as optional, although a model behaves differently without them."""
+REVISION_LABEL_PREFIX = "the Hub revision of "
+"""Precedes a model's ID in the name under which a run records its commit."""
 OFFLINE_HINT = "HF_HUB_OFFLINE=1 uses only the cached files"
 
 
@@ -72,7 +74,7 @@ class HubDownload:
             except UserError as error:
                 self._failure = error
         self._snapshot = self._snapshot or self._find_cached_snapshot()
-        track_digest(f"the Hub revision of {self._model.label}", self._snapshot.name)
+        track_digest(REVISION_LABEL_PREFIX + self._model.label, self._snapshot.name)
         if self._listed is None:
             self._listed = self._list_files(self._snapshot.name)
         directory = self._snapshot / self._model.subfolder

@@ -5,7 +5,12 @@ from __future__ import annotations
 import glob
 from pathlib import Path
 
-from mlscale.core.data.hub_download import MODEL_SETTINGS, TOKENIZER_SETTINGS, HubDownload
+from mlscale.core.data.hub_download import (
+    MODEL_SETTINGS,
+    REVISION_LABEL_PREFIX,
+    TOKENIZER_SETTINGS,
+    HubDownload,
+)
 from mlscale.core.data.model_files import (
     ADAPTER_CONFIG_FILE,
     ADAPTER_WEIGHT_FILES,
@@ -145,7 +150,7 @@ def track_model(path: Path, *, weights: bool = True) -> None:
     """
     if not path.is_file() and (snapshot := find_snapshot(path)):
         name = snapshot.parent.parent.name.removeprefix("models--").replace("--", "/")
-        track_digest(f"the Hub revision of {name}", snapshot.name)
+        track_digest(REVISION_LABEL_PREFIX + name, snapshot.name)
     elif path.is_dir():
         for directory in filter(Path.is_dir, (path, path / "model")):
             track_input(directory, CONFIG_SUFFIXES, recursive=False)

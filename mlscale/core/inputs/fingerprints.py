@@ -17,6 +17,8 @@ MAX_HASHED_BYTES = 2 << 30
 """Larger files are identified by their size, modification time and sampled blocks."""
 MAX_HASHED_FILES = 20_000
 """Directories with more files are identified by file names, sizes and modification times."""
+MODEL_WEIGHT_PATTERNS = ("*.safetensors", "*.gguf", "pytorch_model*.bin")
+"""Files whose modification time never counts, however large they are: a run reads all of them."""
 HASH_BLOCK_BYTES = 1 << 20
 NUM_SAMPLED_BLOCKS = 16
 RUN_METADATA_FILES = ("config.json", "result.json", "metrics.jsonl", "run_manifest.json")
@@ -38,6 +40,7 @@ class Fingerprint:
             match a pattern count as a directory.
         digest: Hash of the content; independent of the host and of the location.
         mtimes: Hash of the modification times of files that were too large to hash completely.
+        whole_digest: For model weights of that size, the hash of all content, if it was needed.
         suffixes: For a directory, the file suffixes that count. Empty for all files.
         recursive: For a directory, whether subdirectories count.
         files: For a directory, the digest of each file, to name the one that changed.
@@ -48,6 +51,7 @@ class Fingerprint:
     kind: Literal["file", "directory", "digest"]
     digest: str
     mtimes: str = ""
+    whole_digest: str = ""
     suffixes: tuple[str, ...] = ()
     recursive: bool = True
     files: dict[str, str] = field(default_factory=dict)
@@ -93,6 +97,36 @@ def compute_fingerprint(
     return None
 
 
+def add_whole_digest(fingerprint: Fingerprint, path: Path) -> Fingerprint:
+    """Hash all of a large file of weights, which can then be compared after it has been copied."""
+    if not fingerprint.mtimes or not _is_model_weights(fingerprint):
+        return fingerprint
+    import xxhash
+
+    digest = xxhash.xxh3_128()
+    with path.open("rb", buffering=0) as file:
+        while block := file.read(HASH_BLOCK_BYTES):
+            digest.update(block)
+    return replace(fingerprint, whole_digest=digest.hexdigest())
+
+
+def _is_model_weights(fingerprint: Fingerprint) -> bool:
+    path = Path(fingerprint.name)
+    return fingerprint.kind == "file" and any(map(path.match, MODEL_WEIGHT_PATTERNS))
+
+
+def recompute_fingerprint(
+    stored: Fingerprint, path: Path, exclude: Path | None = None
+) -> Fingerprint | None:
+    """Fingerprint what is now at a path in the same way as a stored input, to compare the two."""
+    current = compute_fingerprint(
+        path, suffixes=stored.suffixes, recursive=stored.recursive, exclude=exclude
+    )
+    if current is not None and stored.whole_digest and current.mtimes != stored.mtimes:
+        return add_whole_digest(replace(current, name=stored.name), path)
+    return current
+
+
 def describe_change(before: Fingerprint, after: Fingerprint | None) -> str | None:
     """Return a phrase that names what changed between two fingerprints, or None if nothing did."""
     if after is None:
@@ -100,6 +134,9 @@ def describe_change(before: Fingerprint, after: Fingerprint | None) -> str | Non
     if before.digest == after.digest:
         if before.mtimes == after.mtimes:
             return None
+        if _is_model_weights(before):
+            digests = {before.whole_digest, after.whole_digest} - {""}
+            return f"{before.name} has changed" if len(digests) > 1 else None
         return f"{before.name} has a new modification time and is too large to compare by content"
     root, _ = split_pattern(Path(before.name))
     for name in sorted(before.files.keys() | after.files.keys()):

@@ -15,6 +15,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import (
     ChangedInputError,
     Fingerprint,
+    add_whole_digest,
     compute_fingerprint,
     describe_change,
     get_input_name,
@@ -96,11 +97,16 @@ class InputRecorder:
         self._confirm_read(name)
         if name in self.tracked or self._is_output(path):
             return
-        fingerprint = self.fingerprints.get(name) or compute_fingerprint(
-            path, suffixes=suffixes, recursive=recursive, exclude=self._run_path
-        )
+        fingerprint = self.fingerprints.get(name) or self._compute(path, suffixes, recursive)
         if fingerprint is not None:
             self.add(fingerprint)
+
+    def _compute(self, path: Path, suffixes: Iterable[str], recursive: bool) -> Fingerprint | None:
+        fingerprint = compute_fingerprint(
+            path, suffixes=suffixes, recursive=recursive, exclude=self._run_path
+        )
+        is_stored = self._save is not None  # Workers only compare theirs with the driver's.
+        return add_whole_digest(fingerprint, path) if fingerprint and is_stored else fingerprint
 
     def add(self, fingerprint: Fingerprint) -> None:
         """Record the fingerprint of an input.
@@ -240,9 +246,7 @@ class InputRecorder:
         is_produced = remote.name in self._written or self._is_produced(path)
         if self._is_output(path) or (remote.is_observed and is_produced):
             return None
-        local = compute_fingerprint(
-            path, suffixes=remote.suffixes, recursive=remote.recursive, exclude=self._run_path
-        )
+        local = self._compute(path, remote.suffixes, remote.recursive)
         if local is None:  # The input exists only on the workers, which must agree.
             return Fingerprint(name=remote.name, kind="digest", digest=remote.digest)
         return dataclasses.replace(local, is_observed=remote.is_observed)

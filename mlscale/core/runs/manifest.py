@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from mlscale.core.errors import UserError, format_truncated_list, summarize_error
-from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
+from mlscale.core.inputs.fingerprints import Fingerprint, describe_change, recompute_fingerprint
 from mlscale.core.inputs.methods import SweepInputs
 from mlscale.core.inputs.recorder import CHANGED_INPUT_HINT
 from mlscale.core.system.files import from_json, to_json, write_atomic
@@ -143,12 +143,7 @@ def find_changed_inputs(run_path: Path, manifest: RunManifest) -> dict[str, Fing
     for stored in manifest.inputs:
         if stored.kind == "digest":
             continue
-        current = compute_fingerprint(
-            Path(stored.name),
-            suffixes=stored.suffixes,
-            recursive=stored.recursive,
-            exclude=run_path.resolve(),
-        )
+        current = recompute_fingerprint(stored, Path(stored.name), run_path.resolve())
         if describe_change(stored, current):
             changed[stored.name] = current
     return changed

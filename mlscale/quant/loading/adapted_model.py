@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from mlscale.core.data.base_models import find_trained_base
 from mlscale.core.data.model_files import CLASSIFIER_CONFIG_FILE
 from mlscale.core.data.model_names import parse_hub_model_id, qualify_model_name
 from mlscale.core.data.multimodal import find_class_names, find_whole_class
@@ -157,7 +158,14 @@ def _get_base_name(source: WeightsFile, adapter: LoraAdapter, base_model: str) -
     name = base_model or adapter.settings.get("base_model_name_or_path")
     if not isinstance(name, str) or not name:
         raise UserError(f"the adapter {source.path} does not name its base model", BASE_MODEL_HINT)
-    if Path(name).exists():  # Transformers then ignores the revision
+    # Transformers ignores the revision of a directory.
+    has_revision = not base_model and not Path(name).exists() and not Path(name).is_absolute()
+    revision = str(adapter.settings.get("revision") or "") if has_revision else ""
+    if not base_model:
+        recorded = qualify_model_name(name, revision, "")
+        if (trained := find_trained_base(source.folder, recorded)) != recorded:
+            return trained
+    if Path(name).exists():
         return name
     if parse_hub_model_id(name):
         repository = name
@@ -168,7 +176,6 @@ def _get_base_name(source: WeightsFile, adapter: LoraAdapter, base_model: str) -
             f"the base model {sanitize_for_display(name)} of {source.path} was not found",
             BASE_MODEL_HINT,
         )
-    revision = "" if base_model else str(adapter.settings.get("revision") or "")
     return qualify_model_name(repository, revision, "")
 
 

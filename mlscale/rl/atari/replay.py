@@ -12,7 +12,9 @@ from mlscale.core.config.fields import format_flag
 from mlscale.core.config.serialization import from_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.stored import CORRUPT_RUN_HINT, StoredRun, read_run
+from mlscale.core.runs.stored_inputs import check_unchanged, get_origin, read_stored_inputs
 from mlscale.core.system.shell import format_shell_command
+from mlscale.core.user_code.trust import is_file_reference
 from mlscale.rl.atari.agents.registry import CHECKPOINTS_DIR, list_runnable_agents
 from mlscale.rl.atari.config import EvalConfig, WatchConfig
 from mlscale.rl.atari.episode_record import SCORE_CAP, EpisodeRecord, read_played_episodes
@@ -22,6 +24,7 @@ from mlscale.rl.atari.play.async_env import EpisodeSeeds
 from mlscale.rl.atari.play.jobs import derive_episode_seeds, resolve_protocol
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 
+CHANGED_AGENT_HINT = "restore the original, evaluate it again, or omit --ckpt and --episode"
 _TRAINING_RUN = re.compile(
     r"(?P<agent>[^/]+)/(?P<game>\w+)/\d+: (?P<run>.+) after (?P<frames>[\d,]+) frames, "
     r"sha256 (?P<policy>\w+)"
@@ -41,6 +44,7 @@ class EpisodePlan:
         max_score: The score at which an episode ends, if any.
         batch_size: Observations per call of the agent. It affects the last bits of a network.
         stored: The episode of an evaluation that this one must equal, if any.
+        policy_id: Identifies the weights that played it, if they are a checkpoint's or bundled.
     """
 
     config: WatchConfig
@@ -50,6 +54,20 @@ class EpisodePlan:
     max_score: float | None = None
     batch_size: int = 1
     stored: EpisodeRecord | None = None
+    policy_id: str | None = None
+
+    def check_weights(self, weights: Mapping[str, Any] | None) -> None:
+        """Check the description of the weights that were loaded.
+
+        Raises:
+            UserError: They did not play the stored episode.
+        """
+        if self.policy_id and weights and get_policy_id(weights["sha256"]) != self.policy_id:
+            source = self.config.ckpt or self.config.agent
+            raise UserError(
+                f"cannot repeat the episode: the weights of {source} have changed",
+                CHANGED_AGENT_HINT,
+            )
 
     def check(self, played: Mapping[str, Any]) -> None:
         """Check the record of the episode that was played.
@@ -62,8 +80,8 @@ class EpisodePlan:
             raise WorkFailed(
                 f"cannot repeat the episode, so no video was saved: it scored {stored.score:,.0f} "
                 f"in {stored.frames:,} frames, but now {played['score']:,} in {played['frames']:,}",
-                "the agent, its environment or the device may have changed, or the agent may keep "
-                "state between episodes, or use random numbers that mlscale does not seed",
+                "the device or a library may have changed, or the agent may keep state between "
+                "episodes, or use random numbers that mlscale does not seed",
             )
 
 
@@ -73,13 +91,15 @@ class _Policy(NamedTuple):
     agent: str
     checkpoint: Path | None
     episodes: list[EpisodeRecord]
+    policy_id: str | None = None
 
 
 def plan_replay(config: WatchConfig) -> EpisodePlan:
     """Return the episode that `--episode` selects from the evaluation in `--ckpt`.
 
     Raises:
-        UserError: There is no such episode, or it needs code that the user has not approved.
+        UserError: There is no such episode, it needs code that the user has not approved, or its
+            agent or environment has changed.
     """
     assert config.ckpt is not None  # noqa: S101 - validated by the config
     stored = read_run(config.ckpt)
@@ -95,8 +115,12 @@ def plan_replay(config: WatchConfig) -> EpisodePlan:
     policy, episode = _choose_episode(config, _list_policies(config, stored, evaluation, game))
     env = config.env or evaluation.env
     _check_trust(config, {"env": env, "agent": policy.agent})
-
     protocol = stored.result["protocol"]
+    references = {evaluation.env: env} if env else {}
+    if policy.checkpoint is None:
+        references[policy.agent if "policy_files" in protocol else evaluation.agent] = policy.agent
+    _check_inputs(stored, references)
+
     seed = (episode.seed or 0) + (evaluation.seed if "policy_files" in protocol else 0)
     sequence = _find_emulator_episodes(episode, policy.episodes, stored.path)
     capped_scores = [played.score for played in sequence if played.end == SCORE_CAP]
@@ -120,6 +144,7 @@ def plan_replay(config: WatchConfig) -> EpisodePlan:
         max_score=min(capped_scores) - 1 if capped_scores else None,
         batch_size=-(-min(evaluation.num_envs, evaluation.episodes) // 2),
         stored=episode,
+        policy_id=policy.policy_id,
     )
 
 
@@ -159,13 +184,13 @@ def _list_policies(
     if "training_runs" in protocol:
         return _list_training_runs(protocol["training_runs"], game, config.agent, played)
     weights = protocol.get("weights", {}).get(game, {})
+    policy_id = get_policy_id(weights["sha256"]) if weights else None
     if weights:
-        policies = (None, get_policy_id(weights["sha256"]))
-        played = [episode for episode in played if episode.policy in policies]
+        played = [episode for episode in played if episode.policy in (None, policy_id)]
     if "step" in weights and (evaluation.ckpt or evaluation.agent not in list_runnable_agents()):
         checkpoint = Path(weights["run"], CHECKPOINTS_DIR, str(weights["step"]))
-        return [_Policy(config.agent if evaluation.ckpt else "", checkpoint, played)]
-    return [_Policy(config.agent or evaluation.agent, None, played)]
+        return [_Policy(config.agent if evaluation.ckpt else "", checkpoint, played, policy_id)]
+    return [_Policy(config.agent or evaluation.agent, None, played, policy_id)]
 
 
 def _list_training_runs(
@@ -185,7 +210,8 @@ def _list_training_runs(
             episodes = [episode for episode in played if episode.policy == run["policy"]]
             # The records of a game's first run do not name it if the study had no other then.
             episodes = episodes or [episode for episode in played if episode.policy is None]
-            policies.append(_Policy("", Path(run["run"], CHECKPOINTS_DIR, str(step)), episodes))
+            checkpoint = Path(run["run"], CHECKPOINTS_DIR, str(step))
+            policies.append(_Policy("", checkpoint, episodes, run["policy"]))
     return policies
 
 
@@ -229,6 +255,42 @@ def _check_trust(config: WatchConfig, references: Mapping[str, str]) -> None:
             f"repeating an episode of {config.ckpt} runs code: {format_shell_command(flags)}",
             "if you trust it, add these options or --trust",
         )
+
+
+def _check_inputs(stored: StoredRun, references: Mapping[str, str]) -> None:
+    """Check the user's code, the files that it has read, and the policy's file.
+
+    Args:
+        stored: The evaluation.
+        references: The value of `--agent` or `--env` to use now, by its value in the evaluation.
+    """
+    action = f"repeat an episode of {stored.path}"
+    origin = get_origin(stored) or Path.cwd()
+    inputs = read_stored_inputs(stored.path)
+    observed = [entry for entry in inputs if entry.is_observed]
+    pairs = [(entry, Path(entry.name)) for entry in observed]
+    for before, now in references.items():
+        (old_file, old_name), (new_file, new_name) = map(_split_reference, (before, now))
+        named = [entry for entry in inputs if origin / entry.name == origin / old_file]
+        if old_name != new_name or (old_file != new_file and not Path(new_file).is_file()):
+            raise UserError(f"cannot {action} with {now}: it used {before}", CHANGED_AGENT_HINT)
+        pairs += [(entry, Path(new_file)) for entry in named]
+        if old_file != new_file:  # The modules next to a file have moved with it.
+            directory = (origin / old_file).parent
+            pairs += [
+                (entry, Path(new_file).parent / (origin / entry.name).relative_to(directory))
+                for entry in observed
+                if (origin / entry.name).is_relative_to(directory)
+            ]
+    # A missing file cannot be played by mistake, and its reader reports it if it is needed.
+    existing = {(entry.name, path): (entry, path) for entry, path in pairs if path.is_file()}
+    check_unchanged(existing.values(), action, CHANGED_AGENT_HINT)
+
+
+def _split_reference(reference: str) -> tuple[str, str]:
+    """Return the file of `FILE.py:NAME` and the name, or any other value and ""."""
+    file, _, name = reference.rpartition(":")
+    return (file, name) if is_file_reference(reference) else (reference, "")
 
 
 def _find_emulator_episodes(

@@ -141,6 +141,7 @@ def _start(
     if plan is None:
         fire = resolve_fire_reset(config.fire, entry, [game.rom_id], run)
         plan = _plan_first_episode(config, game.rom_id, fire=fire)
+    plan.check_weights(entry.weights.get(game.rom_id))
     protocol = plan.protocol
     assert protocol is not None  # noqa: S101 - only --env has settings of its own
 

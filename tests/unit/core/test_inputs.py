@@ -34,6 +34,22 @@ def test_fingerprint_detects_edit_of_one_byte(monkeypatch, limit, name):
     assert name in describe_change(before, compute_fingerprint(Path(name)))
 
 
+def test_large_weights_are_compared_by_content_and_not_by_time(monkeypatch):
+    monkeypatch.setattr(fingerprints, "HASH_BLOCK_BYTES", 4)
+    monkeypatch.setattr(fingerprints, "MAX_HASHED_BYTES", 0)
+    file = Path("data/a.txt").rename("model.safetensors")
+    with record_inputs(InputRecorder(save=lambda: None)) as recorder:
+        track_input(file)
+    (stored,) = recorder.fingerprints.values()
+    sampled = compute_fingerprint(file)  # as runs of 0.7.0 have it
+    os.utime(file, (1, 1))
+    for before in (stored, sampled):
+        assert describe_change(before, fingerprints.recompute_fingerprint(before, file)) is None
+    file.write_bytes(bytes(30) + b"x" + bytes(969))  # between sampled blocks
+    change = describe_change(stored, fingerprints.recompute_fingerprint(stored, file))
+    assert change == "model.safetensors has changed"
+
+
 def test_fingerprint_skips_own_run_pipes_and_link_cycles():
     before = compute_fingerprint(Path("data"))
     Path("data/run").mkdir()

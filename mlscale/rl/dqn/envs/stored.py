@@ -10,10 +10,9 @@ import dataclasses
 from pathlib import Path
 
 from mlscale.core.errors import UserError
-from mlscale.core.inputs.fingerprints import compute_fingerprint, describe_change
-from mlscale.core.runs.manifest import read_manifest
 from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import read_run
+from mlscale.core.runs.stored_inputs import check_unchanged, get_origin, read_stored_inputs
 from mlscale.core.system.shell import quote_argument
 from mlscale.core.user_code.trust import is_file_reference, is_untrusted_env
 from mlscale.rl.dqn.config import StoredAgentConfig, TrainConfig
@@ -29,7 +28,7 @@ def resolve_stored_env(
         current one.
 
     Raises:
-        UserError: The stored environment is code that requires `--trust`.
+        UserError: The stored environment is code that requires `--trust`, or that has changed.
     """
     kwargs = train_config.env_kwargs
     if config.env_kwargs is not None:
@@ -49,17 +48,16 @@ def resolve_stored_env(
     )
     if config.env or ":" not in updated.env:
         return updated, None
-    return updated, _locate_code(config, updated.env, run)
+    return updated, _locate_code(config, updated.env)
 
 
-def _locate_code(config: StoredAgentConfig, env: str, run: Run) -> Path | None:
+def _locate_code(config: StoredAgentConfig, env: str) -> Path | None:
     """Return the directory in which the run was started, if its code must be loaded from there."""
-    environment = read_run(config.run).result.get("environment")
-    origin = environment.get("folder") if isinstance(environment, dict) else None
-    is_at_origin = origin == str(Path.cwd())
+    origin = get_origin(read_run(config.run))
+    is_at_origin = origin == Path.cwd()
     directory = None
-    if isinstance(origin, str) and not is_at_origin and _contains_code(Path(origin), env):
-        directory = Path(origin)
+    if origin is not None and not is_at_origin and _contains_code(origin, env):
+        directory = origin
     is_local = directory is not None or is_file_reference(env) or _contains_code(Path.cwd(), env)
     is_untrusted = is_untrusted_env(env, config.run / "config.json")
     if not config.trust and (is_untrusted or (is_local and not is_at_origin)):
@@ -68,8 +66,7 @@ def _locate_code(config: StoredAgentConfig, env: str, run: Run) -> Path | None:
             f"{config.run} imports code (--env {env}{location}), so loading it requires --trust",
             "if you trust its source, add --trust, or name the environment with --env",
         )
-    if is_local:
-        _note_changed_code(config.run, directory or Path.cwd(), run)
+    _check_code(config.run, directory or Path.cwd(), env)
     return directory
 
 
@@ -85,11 +82,11 @@ def _contains_code(directory: Path, env: str) -> bool:
         return False
 
 
-def _note_changed_code(path: Path, directory: Path, run: Run) -> None:
-    """Note the Python files that differ from those that the agent was trained with."""
-    manifest = read_manifest(path)
-    for stored in manifest.inputs if manifest else ():
-        if stored.name.endswith(".py"):
-            current = compute_fingerprint(directory / stored.name)
-            if current is not None and describe_change(stored, current):
-                run.note(f"{stored.name} has changed since the agent was trained")
+def _check_code(path: Path, directory: Path, env: str) -> None:
+    """Check the environment's code and the files that it has read, as far as they still exist."""
+    inputs = [(x, directory / x.name) for x in read_stored_inputs(path) if x.is_observed]
+    check_unchanged(
+        [(stored, file) for stored, file in inputs if file.exists()],
+        f"use the environment that {path} was trained in",
+        f"to use it as it is now, pass --env {quote_argument(env)}",
+    )

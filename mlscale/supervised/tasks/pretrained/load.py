@@ -10,12 +10,14 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from mlscale.core.data.base_models import CHANGED_BASE_HINT, find_trained_base
 from mlscale.core.data.copies import leaves_out_copies
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX, parse_hub_model_id, qualify_model_name
 from mlscale.core.data.reader_flags import replace_flags, replace_flags_in_errors
 from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
+from mlscale.core.inputs.decisions import decide
 from mlscale.core.training.activation_checkpointing import enable_activation_checkpointing
 from mlscale.supervised.tasks.base import TrainingTask
 from mlscale.supervised.tasks.options import NUMERIC_TABLE_HINT, TaskOptions
@@ -76,9 +78,7 @@ def load_pretrained_task(
         ):
             raise UserError(f"--test-data {data} is also the training data", "name another split")
     with quiet_transformers():
-        model = open_pretrained_model(
-            qualify_model_name(name, options.revision, options.subfolder), options.lora_rank
-        )
+        model = open_pretrained_model(_find_model_name(name, options), options.lora_rank)
         model = replace(model, prefers_lazy_weights=lazy)
         with replace_flags_in_errors(READER_FLAG_REPLACEMENTS):
             objective, has_records, objective_notes = choose_objective(model, data, options)
@@ -170,3 +170,19 @@ def resolve_data(flag: str, data: str) -> str:
             f"pass a path, or a Hugging Face Hub dataset as {HUB_PREFIX}OWNER/NAME",
         )
     return HUB_PREFIX + data
+
+
+def _find_model_name(name: str, options: TaskOptions) -> str:
+    """Return the model to open, which for a continued adapter is the base that it had."""
+    qualified = qualify_model_name(name, options.revision, options.subfolder)
+    source: Path | None = getattr(options, "continue_from", None)
+    if source is None or not options.lora_rank:
+        return qualified
+
+    def find_base() -> str:
+        base = find_trained_base(source, qualified)
+        if base != qualified and Path(base).is_dir():  # The original is elsewhere.
+            raise UserError(f"{name} is not the base model of {source}", CHANGED_BASE_HINT)
+        return base
+
+    return str(decide("the base model of --continue-from", find_base))

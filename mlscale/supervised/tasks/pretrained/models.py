@@ -14,6 +14,7 @@ import torch
 import transformers
 from torch import nn
 
+from mlscale.core.data.base_models import find_trained_base
 from mlscale.core.data.copies import MAX_LISTED_CLASSES
 from mlscale.core.data.hub_models import download_hub_model, resolve_model_path
 from mlscale.core.data.kernel_settings import remove_hub_kernels
@@ -373,7 +374,7 @@ def open_pretrained_model(name: str, lora_rank: int | None = None) -> Pretrained
             )
         require_peft("training an adapter")
         adapter = directory
-        base_name = read_base_model_name(directory)
+        base_name = find_trained_base(directory, read_base_model_name(directory))
         try:
             directory = _find_directory(base_name)
         except UserError as error:

@@ -32,7 +32,8 @@ def load_finetuned_model(directory: Path, settings: Mapping[str, Any]) -> nn.Mod
         settings: The run's configuration.
 
     Raises:
-        UserError: The files are unreadable, or the adapter's base model is unavailable.
+        UserError: The files are unreadable, or the adapter's base model is unavailable or has
+            changed.
     """
     with quiet_transformers():
         checkpoint = open_pretrained_model(str(directory))

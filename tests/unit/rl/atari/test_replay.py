@@ -71,8 +71,19 @@ def test_watch_repeats_episodes_of_env_only_with_approved_and_unchanged_code():
     for named in ({}, {"agent": OWN["agent"]}, {"env": OWN["env"]}):
         with pytest.raises(UserError, match="runs code"):
             watch(ckpt="eval", episode="1", **named)
+    with pytest.raises(UserError, match=r"it used mine\.py:policy"):
+        watch(ckpt="eval", episode="best", agent="mine.py:other", trust=True)
+    # The edit changes no score, so only the fingerprint can show it.
+    Path("moved.py").write_text(f"{CODE}# edited")
+    with pytest.raises(UserError, match=r"mine\.py has changed"):
+        watch(ckpt="eval", episode="best", agent="moved.py:policy", trust=True)
+    Path("moved.py").replace("mine.py")
+    with pytest.raises(UserError, match=r"mine\.py has changed"):
+        watch(ckpt="eval", episode="best", trust=True)
+    Path("eval/run_manifest.json").unlink()
+    Path("mine.py").write_text(CODE.replace("np.random.randint(6)", "0"))
     with pytest.raises(WorkFailed, match="cannot repeat"):
-        watch(ckpt="eval", episode="best", agent="mine.py:other", trust=True, out="other")
+        watch(ckpt="eval", episode="best", trust=True, out="other")
     assert not list(Path("other").glob("*.gif"))
 
 
@@ -96,3 +107,14 @@ def test_watch_repeats_the_last_episode_of_an_evaluation(options):
         watch(ckpt="eval")
     with pytest.raises(UserError, match="--max-frames"):
         watch(ckpt="eval", episode="0", max_frames=8)
+
+
+def test_watch_rejects_other_weights_than_the_evaluation_had():
+    evaluate(agent="dqn_mbe", episodes=1, max_frames=40)
+    watch(ckpt="eval", episode="0")
+    file = Path("eval/result.json")
+    played = json.loads(file.read_text())["protocol"]["weights"]["space_invaders"]["sha256"]
+    for path in (file, Path("eval/metrics.jsonl")):
+        path.write_text(path.read_text().replace(played[:12], "0" * 12))
+    with pytest.raises(UserError, match="weights of dqn_mbe have changed"):
+        watch(ckpt="eval", episode="0")

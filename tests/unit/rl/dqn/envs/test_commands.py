@@ -140,9 +140,15 @@ def test_run_from_another_directory_requires_trust(
             mlscale.run(command, run="project/run")
     assert evaluate("project/run", trust=True).metrics["mean_return"].value == 6
     assert mlscale.run("runs.resume", run="project/run", trust=True).status == "complete"
+    (lab / "reward.txt").write_text("3")
+    with pytest.raises(UserError, match=r"reward\.txt has changed"):
+        evaluate("project/run", trust=True)
     with (lab / "lab.py").open("a") as file:
         file.write("# edited\n")
-    assert "lab.py has changed" in evaluate("project/run", trust=True).notes[0]
+    monkeypatch.chdir(lab)
+    with pytest.raises(UserError, match=r"lab\.py has changed"):
+        evaluate()
+    assert evaluate(env=env).metrics["mean_return"].value == 9
 
 
 def test_stored_settings_cannot_name_foreign_code(lab: Path) -> None:
