@@ -19,7 +19,7 @@ from mlscale.core.runs.metrics_log import read_records
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 LONG_CSV = "agent,game,seed,score\na,pong,0,1.5\na,breakout,0,10\nb,pong,0,-3\nb,breakout,0,864\n"
 WIDE_CSV = "game,a,b\nPong,1.5,-3\nBreakout,10,864\n"
-GAME_COLUMNS_CSV = "agent,ALE/Pong-v5,BreakoutNoFrameskip-v4\na,1.5,10\nb,-3,864\n"
+GAME_COLUMNS_CSV = "agent,ALE/Pong-v5,ALE/Breakout-v5\na,1.5,10\nb,-3,864\n"
 
 Capture = pytest.CaptureFixture[str]
 

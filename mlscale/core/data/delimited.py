@@ -2,15 +2,25 @@
 
 Supports comma, semicolon, tab and pipe delimiters. The `csv` module provides a line number for
 every row. For large files, `columns` uses Arrow's parser, which is about 20 times faster.
+
+A delimiter that the header lacks is not the delimiter. The first file has one column, as for
+pandas. In the second, the expected column names show that the first line is a title:
+
+    text                             Results
+    It was late; the box was wet.    game;score
+    It arrived.                      pong;16
 """
 
 from __future__ import annotations
 
 import csv
+import io
+import itertools
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import PurePath
 from typing import Any
 
 from mlscale.core.data.text_files import TextFile
@@ -19,6 +29,7 @@ from mlscale.core.errors import UserError
 CSV_DELIMITERS = "\t;,|"
 """Candidate delimiters, in order of preference for breaking ties."""
 DIALECT_SAMPLE_CHARS = 1 << 16
+MAX_TITLE_ROWS = 30
 CSV_BATCH_ROWS = 1_024
 FIRST_CSV_BATCH_ROWS = 32
 """Enough for the callers that only look for the header."""
@@ -56,7 +67,7 @@ class CsvDialect:
 
 
 def detect_dialect(
-    file: TextFile, known: Callable[[str], bool], *, quotes: bool = True
+    file: TextFile, known: Callable[[str], bool], *, quotes: bool = True, has_header: bool = True
 ) -> CsvDialect:
     """Detect the delimiter and quoting rules of a delimited text file.
 
@@ -64,6 +75,7 @@ def detect_dialect(
         file: The file to inspect.
         known: Predicate that recognizes expected column names.
         quotes: Pass False if quotes are known to be literal text.
+        has_header: Pass False if the first row may be data.
     """
     with file.open() as stream:
         sample = stream.read(DIALECT_SAMPLE_CHARS)
@@ -72,6 +84,10 @@ def detect_dialect(
     declared = _SEPARATOR_LINE.fullmatch(first.strip("\r"))
     if declared:
         sample = rest
+    usual = "\t" if ".tsv" in PurePath(file.name.lower()).suffixes else ","
+    if has_header and not declared and _has_one_column(sample, usual, known, quotes=quotes):
+        dialect = CsvDialect(delimiter=usual, quotes=quotes)
+        return replace(dialect, quotes=quotes and (usual == "," or _uses_quoting(file, dialect)))
     # Without another candidate the delimiter is a comma, and no line has to be examined.
     has_choice = any(candidate in sample for candidate in CSV_DELIMITERS if candidate != ",")
     lines = sample.splitlines(keepends=True) if has_choice else []
@@ -92,6 +108,34 @@ def detect_dialect(
     if quotes and delimiter == "\t" and not _uses_quoting(file, dialect):
         return CsvDialect(delimiter="\t", quotes=False, skipped_lines=dialect.skipped_lines)
     return dialect
+
+
+def _has_one_column(sample: str, usual: str, known: Callable[[str], bool], *, quotes: bool) -> bool:
+    """Return whether the header has no delimiter, and no row has the file type's usual one."""
+
+    def parse(delimiter: str) -> Iterator[list[str]]:
+        options = _get_reader_options(delimiter, quotes)
+        rows = filter(None, csv.reader(io.StringIO(sample, newline=""), **options))
+        return itertools.dropwhile(lambda row: row[0].startswith("#"), rows)
+
+    def splits_header(delimiter: str) -> bool:
+        rows = list(parse(delimiter))
+        if not rows or len(rows[0]) > 1:
+            return bool(rows)
+        for index, row in enumerate(rows[:MAX_TITLE_ROWS]):
+            num_known = sum(map(known, row))
+            if len(row) > 1 and num_known > known(rows[0][0]):
+                # A text may have one name by chance, but then the other texts differ in width.
+                widths = Counter(map(len, rows[index + 1 :]))
+                return num_known > 1 or 2 * widths[len(row)] > widths.total()
+        return False
+
+    try:
+        if any(len(row) > 1 for row in parse(usual)):
+            return False
+        return not any(map(splits_header, CSV_DELIMITERS))
+    except csv.Error:
+        return False
 
 
 def _has_space_before_quote(sample: str, delimiter: str) -> bool:
@@ -116,7 +160,7 @@ def _choose_delimiter(lines: list[str], known: Callable[[str], bool], *, quotes:
             ]
         except csv.Error:
             return 0, 0.0
-        num_known = max((sum(map(known, row)) for row in rows[:30]), default=0)
+        num_known = max((sum(map(known, row)) for row in rows[:MAX_TITLE_ROWS]), default=0)
         widths = Counter(len(row) for row in rows)
         widths.pop(1, None)
         return num_known, max(widths.values(), default=0) / max(1, len(rows))

@@ -303,7 +303,12 @@ def _open_json_table(
 def _open_delimited_table(
     text: TextFile, known: frozenset[str], names: Sequence[str] | None, *, quotes: bool
 ) -> InputTable:
-    dialect = detect_dialect(text, lambda cell: normalize_column_name(cell) in known, quotes=quotes)
+    dialect = detect_dialect(
+        text,
+        lambda cell: normalize_column_name(cell) in known,
+        quotes=quotes,
+        has_header=names is None,
+    )
     raw_table = InputTable(
         name=text.name,
         unit="line",

@@ -59,7 +59,9 @@ def read_edge_table(file: TextFile) -> TokenizedEdgeList:
         UserError: The file cannot be read, or a quote is not closed.
     """
     # Numbers count as known cells, so that a table without a header also decides its delimiter.
-    dialect = detect_dialect(file, lambda cell: is_column_name(cell) or is_number(cell))
+    dialect = detect_dialect(
+        file, lambda cell: is_column_name(cell) or is_number(cell), has_header=False
+    )
     name = escape_control_chars(file.name)
     lines = []
     commented = {}

@@ -153,7 +153,7 @@ class ScoreFileOptions(ScoringOptions):
         help=(
             "Number of final episodes that are averaged into a run's score; 0 averages all. "
             "Default: for training episodes, those in the last 10% of the steps, at least 5 and at "
-            "most 100; for an evaluation, all."
+            "most 100, and none from the first half; for an evaluation, all."
         ),
         ge=0,
         le=10**9,

@@ -4,8 +4,9 @@
     return   ...  300   350   360   370   420   390     30
 
 Three episodes end after step 900. The window has at least five and at most 100, so the run's score
-is 314. A fixed number of episodes would give a short run the average of its whole training. Each
-point of a learning curve is the score that the run would have had if it had ended there.
+is 314. A fixed number of episodes would give a short run the average of its whole training. For the
+same reason, the window never has an episode that ended by step 500, even if fewer than five remain.
+Each point of a learning curve is the score that the run would have had if it had ended there.
 
 Shape suffixes: E episodes, P points of a learning curve.
 """
@@ -20,7 +21,7 @@ MIN_WINDOW_EPISODES = 5
 MAX_WINDOW_EPISODES = 100
 TRAINING_WINDOW = (
     f"the episodes in the last {FINAL_STEPS_PERCENT}% of the steps (at least "
-    f"{MIN_WINDOW_EPISODES}, at most {MAX_WINDOW_EPISODES})"
+    f"{MIN_WINDOW_EPISODES}, at most {MAX_WINDOW_EPISODES}, and none from the first half)"
 )
 
 
@@ -42,7 +43,8 @@ def count_window_episodes(
     last_P = steps[ends - 1]
     cutoff_P = last_P // 100 * percent + last_P % 100 * percent // 100  # without overflow
     size_P = ends - np.searchsorted(steps, cutoff_P, side="right")
-    return np.minimum(ends, size_P.clip(MIN_WINDOW_EPISODES, MAX_WINDOW_EPISODES))
+    second_half_P = ends - np.searchsorted(steps, np.minimum(last_P // 2 + 1, last_P))
+    return np.minimum(second_half_P, size_P.clip(MIN_WINDOW_EPISODES, MAX_WINDOW_EPISODES))
 
 
 def count_final_episodes(step_E: ArrayLike, last_episodes: int | None = None) -> int:

@@ -5,7 +5,8 @@
 
 A word such as "time" or "n" is not enough, because agents have them in their names too. The rest
 of the name must be empty, or be that of another column. A setting or a component is never a
-statistic: `DQN (n=3)`, `DQN+count`.
+statistic: `DQN (n=3)`, `DQN+count`. A name that has only an amount of training, such as
+`10M Frames` or `score@100k`, names no agent.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 
-from mlscale.rl.atari.scores.vocabulary import SCORE_WORDS, make_word_set
+from mlscale.rl.atari.scores.vocabulary import SCORE_WORDS, TRAINING_PROGRESS_WORDS, make_word_set
 
 _DEVIATION_WORDS = make_word_set("std stdev stddev stderr deviation variance ±")
 _QUANTITY_WORDS = _DEVIATION_WORDS | make_word_set(
@@ -27,6 +28,11 @@ _FILLER_WORDS = SCORE_WORDS | make_word_set(
     "mean avg average total final standard dev num number no of per to in episode eval evaluation "
     "test train training wall clock gpu cpu h hr min m s sec ms low high lo hi"
 )
+_AMOUNT_WORDS = TRAINING_PROGRESS_WORDS | make_word_set(
+    "k m b mil million millions billion frame frames step steps timestep timesteps iters "
+    "iterations episode episodes interactions samples"
+)
+_CHECKPOINT_WORDS = _AMOUNT_WORDS | _FILLER_WORDS | make_word_set("at after e env game agent")
 _COMPONENT = r"(?:counts?|time|variance|frames|steps|duration|n(?:[-_ ]?steps)?)(?![a-z])"
 _SETTING_OR_COMPONENT = re.compile(
     r"(?<![a-z])(?:"
@@ -49,6 +55,18 @@ def find_statistic_names(names: Collection[str]) -> set[str]:
         if _is_statistic(words, others):
             statistics.add(name)
     return statistics
+
+
+def find_checkpoint_names(names: Collection[str]) -> list[str]:
+    """Return the names that state only an amount of training, if there are several."""
+    checkpoints = []
+    for name in names:
+        words = set(re.findall(r"[^\W\d_]+", name.lower()))
+        # Small numbers by themselves may be the labels of agents.
+        is_amount = words & _AMOUNT_WORDS or re.search(r"\d{4}|\d[,e]\+?\d", name)
+        if is_amount and re.search(r"\d", name) and words <= _CHECKPOINT_WORDS:
+            checkpoints.append(name)
+    return checkpoints if len(checkpoints) > 1 else []
 
 
 def _tokenize(name: str) -> list[str]:

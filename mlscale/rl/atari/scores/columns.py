@@ -1,7 +1,8 @@
 """Identify the columns of a score table, and choose the one that holds the scores.
 
 Of `reward`, `unclipped_reward` and `eval_reward`, the last is the score, and the second is next.
-`best_eval_reward` and `eval_reward_std` are other quantities.
+`best_eval_reward` and `eval_reward_std` are other quantities. Nothing in the names `GameScore` and
+`Return` says which is clipped, so such a pair needs `--score-column`.
 
 A trainer logs many rewards and returns that are not scores, such as those of a batch or of a
 normalizer. So a logged metric is chosen only if its name says what it is: `eval/return` and
@@ -86,6 +87,8 @@ _PLAIN_SCORE_WORDS = (
     | make_word_set("train training rollout greedy metrics stats")
 )
 """Words that leave a name the game score itself, unlike "best" or "per step"."""
+_REFERENCE_WORDS = make_word_set("human random record baseline reference target best worst")
+"""Words for a score that is not the run's own final one."""
 _WHOLE_GAME_WORDS = EVALUATION_WORDS | make_word_set(
     "episode episodes episodic ep game score scores"
 )
@@ -167,14 +170,33 @@ def find_conventional_score_name(names: Sequence[str]) -> str:
     return ""
 
 
+def _is_plain(name: str) -> bool:
+    return split_words(name) <= _PLAIN_SCORE_WORDS | SCORE_WORDS
+
+
+def _is_named_score(name: str) -> bool:
+    """Return whether a name says "score", unlike a return or a reward, which may be clipped."""
+    words = split_words(name)
+    return bool(words & {"score", "scores", "points"}) and not words & _REFERENCE_WORDS
+
+
+def _outranks(name: str, other: str) -> bool:
+    """Return whether two names show that the first is the game score, rather than the other."""
+    if _is_named_score(other) and not _is_named_score(name):
+        if get_score_kind(other) != TRAINING_KIND and not split_words(name) & UNCLIPPED_WORDS:
+            return False
+    elif _is_plain(name) and not _is_plain(other) and other not in RLLIB_SCORE_COLUMNS:
+        return True
+    return _rank_score_name(name) > _rank_score_name(other)
+
+
 def find_best_score_names(names: Sequence[str]) -> list[str]:
-    """Return the name that is most likely the game score, or all of them if there is a tie."""
-    best_rank = max(map(_rank_score_name, names), default=None)
-    best = [name for name in names if _rank_score_name(name) == best_rank]
-    if conventional := find_conventional_score_name(best):
-        return [conventional]
-    means = [name for name in best if split_words(name) & MEAN_WORDS]
-    return means if len(means) == 1 and best_rank != (False, False) else best
+    """Return the names that could be the game score, because no other name outranks them."""
+    best = [name for name in names if not any(_outranks(other, name) for other in names)]
+    # RLlib logs its one score under the names of several of its versions.
+    if best and set(best) <= set(RLLIB_SCORE_COLUMNS):
+        return [find_conventional_score_name(best)]
+    return best
 
 
 def choose_score_metric(source: str, names: Sequence[str], score_column: str) -> str:
@@ -195,6 +217,7 @@ def choose_score_metric(source: str, names: Sequence[str], score_column: str) ->
     if score_column and normalize_column_name(score_column) in by_folded:
         return by_folded[normalize_column_name(score_column)]
     candidates = [] if score_column else find_best_score_names([*filter(is_score_name, names)])
+    candidates = [*filter(is_episode_score_name, candidates)] or candidates
     if len(candidates) == 1:
         if is_episode_score_name(candidates[0]):
             return candidates[0]
@@ -248,23 +271,34 @@ def find_column_roles(table: InputTable, score_column: str) -> dict[str, int]:
 
 
 def _find_better_score_column(table: InputTable, roles: dict[str, int]) -> int:
-    """Return the column that outranks the score column and covers all its runs, or else that one.
+    """Compare the column with a conventional name to the others that could have the scores.
+
+    A column outranks it only if it covers all its runs.
 
     Raises:
-        UserError: Several columns outrank it equally.
+        UserError: Several columns could be the score.
     """
-    rank = _rank_score_name(table.names[roles["score"]])
-    better = [
+    listed = roles["score"]
+    name = table.names[listed]
+    rivals = [
         index
-        for index, name in enumerate(table.names)
-        if is_score_name(name) and _rank_score_name(name) > rank
+        for index, other in enumerate(table.names)
+        if index not in roles.values()
+        and is_score_name(other)
+        and (_is_plain(other) or _is_named_score(other))
+        and not _outranks(name, other)
     ]
-    if not better:
-        return roles["score"]
+    if not rivals:
+        return listed
     keys = [roles[role] for role in ("agent", "game", "seed") if role in roles]
-    runs = _find_scored_runs(table, keys, [roles["score"], *better])
-    complete = [table.names[index] for index in better if runs[index] >= runs[roles["score"]]]
-    return _choose_score_column(table, complete) if complete else roles["score"]
+    runs = _find_scored_runs(table, keys, [listed, *rivals])
+    rivals = [
+        index
+        for index in rivals
+        if runs[index] and (runs[index] >= runs[listed] or not _outranks(table.names[index], name))
+    ]
+    indices = sorted([listed, *rivals]) if runs[listed] or not rivals else rivals
+    return _choose_score_column(table, [table.names[index] for index in indices])
 
 
 def _find_scored_runs(
@@ -290,7 +324,7 @@ def _find_scored_runs(
 def _choose_score_column(table: InputTable, names: Sequence[str]) -> int:
     best = find_best_score_names(names)
     if len(best) > 1:
-        hint = f"choose one with --score-column: {', '.join(names)}"
+        hint = f"choose one with --score-column: {', '.join(best)}"
         raise table.error("several columns could be the score", hint)
     return table.names.index(best[0])
 
@@ -311,8 +345,7 @@ def _is_evident_score_column(name: str, numeric: Sequence[str], roles: dict[str,
         return True
     has_steps = bool(roles.keys() & set(STEP_UNITS))
     is_log = "/" in name or (has_steps and not roles.keys() & {"game", "episode"})
-    is_plain = split_words(name) <= _PLAIN_SCORE_WORDS | SCORE_WORDS
-    return not is_log and (is_plain or len(numeric) == 1)
+    return not is_log and (_is_plain(name) or len(numeric) == 1)
 
 
 def _infer_score_column(table: InputTable, roles: dict[str, int]) -> int | None:
@@ -340,6 +373,7 @@ def _infer_score_column(table: InputTable, roles: dict[str, int]) -> int | None:
         <= MEASUREMENT_WORDS | {"eval", "train", "test", "final", "last"}
         for index in candidates
     )
-    if len(candidates) > 1 and (not can_be_wide or (normalized and are_metrics)):
+    are_plain = not agents and all(_is_plain(numeric[index]) for index in candidates)
+    if len(candidates) > 1 and (not can_be_wide or are_plain or (normalized and are_metrics)):
         return _choose_score_column(table, [numeric[index] for index in candidates])
     return None

@@ -26,13 +26,14 @@ from __future__ import annotations
 import functools
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import is_missing
 from mlscale.core.data.tables import InputTable
+from mlscale.core.system.shell import quote_argument
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game
-from mlscale.rl.atari.scores.agent_columns import find_statistic_names
+from mlscale.rl.atari.scores.agent_columns import find_checkpoint_names, find_statistic_names
 from mlscale.rl.atari.scores.cells import STEP_UNITS, UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columnar import RunColumn, iter_long_batches, iter_wide_batches
 from mlscale.rl.atari.scores.columns import (
@@ -65,7 +66,6 @@ BASELINES_NOTE = (
     "end episodes at a lost life"
 )
 _RUN_COLUMN = re.compile(r"(?P<run>.+) - (?P<metric>.+)")
-_COUNT_COLUMN = re.compile(r"(n|num)(episodes|seeds)")
 _SETTING_COLUMNS = ("lr", "learningrate", "gamma", "epsilon", "batchsize", "checkpoint", "epoch")
 """Numeric columns of a wide table that are not agents."""
 
@@ -147,10 +147,6 @@ def _read_long_layout(
     """Read a long-format table. Without a seed column, rows at one step are different seeds."""
     score_name = table.names[roles["score"]]
     roles = _assign_episode_counter(table, roles) if is_running_mean(score_name) else roles
-    others = [name for index, name in enumerate(table.names) if index not in roles.values()]
-    others = [name for name in others if not _COUNT_COLUMN.fullmatch(normalize_column_name(name))]
-    others = [name for name in others if name not in find_possible_seed_names(table.names)]
-    table.reject_misspelled_columns(others, {"agent", "seed", "episode", "frames"} - roles.keys())
     steps = _find_step_column(roles)
     agent_index, seed_index, episode_index = (
         roles.get(role) for role in ("agent", "seed", "episode")
@@ -233,6 +229,9 @@ def _read_game_columns_layout(
     _reject_duplicate_columns(
         table, [find_game(clean_name(name)).rom_id for name in games.values()], "game"
     )
+    if agent_index is not None and "agent" not in roles:
+        labels = dict.fromkeys(clean_name(row[agent_index]) for _, row in table.rows())
+        _reject_checkpoints(table, "rows", labels)
 
     def entries() -> Iterator[ScoreEntry]:
         for line, row in table.rows():
@@ -268,6 +267,7 @@ def _read_agent_columns_layout(
     others = [index for index in others if file_game or index != game_index]
     steps = _find_step_column(roles)
     names = {index: clean_name(table.names[index]) for index in find_numeric_columns(table, others)}
+    _reject_checkpoints(table, "columns", names.values())
     has_normalized = any(map(NORMALIZED_SCORE_PATTERN.fullmatch, names.values()))
     statistics = find_statistic_names(names.values())
     agents = {
@@ -329,6 +329,18 @@ def _select_seed_columns(names: dict[int, str], *, has_agent_column: bool) -> di
         if has_agent_column and not agent:  # "dqn s1" would not be recognized as a seed
             columns[index] = f"seed{seed}"
     return columns
+
+
+def _reject_checkpoints(table: InputTable, kind: str, names: Collection[str]) -> None:
+    """Ask about "columns" or "rows" that would be compared as agents, but name no agent."""
+    if checkpoints := find_checkpoint_names(names):
+        first, *_, last = checkpoints
+        remedy = f"pass --score-column {quote_argument(last)}"
+        raise table.error(
+            f"the {kind} {first!r} to {last!r} may be checkpoints of one agent",
+            f"to score one of them, {remedy if kind == 'columns' else 'remove the others'}; for a "
+            "learning curve, use a frames column; if they are agents, put their names in them",
+        )
 
 
 def _reject_duplicate_columns(table: InputTable, names: list[str], kind: str) -> None:

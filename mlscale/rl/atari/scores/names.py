@@ -163,6 +163,12 @@ def get_env_variant(env_id: str) -> str | None:
     return match[0].lower().strip("-_/:") if match else None
 
 
+def get_env_protocol(env_id: str) -> str | None:
+    """Return the part of an environment ID that selects its frame skip and sticky actions."""
+    variant = (get_env_variant(env_id) or "").removeprefix("ram").lstrip("-_")
+    return None if variant in ("", "ale") else variant  # `ALE/Pong` has no version
+
+
 def is_rl_algorithm_name(word: str) -> bool:
     """Return whether a word of a file name is a well-known RL algorithm."""
     return word.lower() in ALGORITHM_WORDS

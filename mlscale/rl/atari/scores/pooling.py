@@ -7,7 +7,7 @@ algorithms or hyperparameters become separate agents. Any other difference is an
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from mlscale.core.errors import UserError
@@ -18,6 +18,7 @@ from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.columns import get_score_kind
 from mlscale.rl.atari.scores.names import (
     GENERIC_PATH_NAMES,
+    get_env_protocol,
     get_env_variant,
     is_hyperparameter_word,
     is_rl_algorithm_name,
@@ -101,14 +102,15 @@ def group_runs(
         notes: Receives notes on how runs were grouped.
 
     Raises:
-        UserError: Runs of one agent and game differ in more than the seed, or share a seed.
+        UserError: Runs of one agent and game differ in more than the seed, or share a seed. Or
+            the environments of an agent's games have different protocols.
     """
     groups = assign_runs(runs, notes)
     examples: dict[str, str] = {}
     for agent, games in groups.items():
         for game, seeds in games.items():
             subject = f"agent {agent!r} on {get_benchmark_games()[game].display_name}"
-            _check_environments(subject, seeds)
+            _check_environments(subject, seeds, get_env_variant)
             _check_columns(subject, seeds)
             _check_files(subject, seeds, ignore_columns)
             _check_budgets(subject, seeds)
@@ -117,6 +119,7 @@ def group_runs(
                 seeds.remove(copy)
             for topic, note in _get_notes(subject, seeds):
                 examples.setdefault(topic, note)
+        _check_environments(f"agent {agent!r}", itertools.chain(*games.values()), get_env_protocol)
     notes += examples.values()
     return groups
 
@@ -171,12 +174,14 @@ def _describe_files(first: ScoredRun, second: ScoredRun) -> str:
     return first.file if first.source is second.source else f"{first.file} and {second.file}"
 
 
-def _check_environments(subject: str, runs: Sequence[ScoredRun]) -> None:
+def _check_environments(
+    subject: str, runs: Iterable[ScoredRun], get_variant: Callable[[str], str | None]
+) -> None:
     variants = {
         variant: (env_id, run)
         for run in runs
         for env_id in run.env_ids
-        if (variant := get_env_variant(env_id))
+        if (variant := get_variant(env_id))
     }
     if len(variants) > 1:
         (first_id, first), (second_id, second), *_ = variants.values()

@@ -1,5 +1,6 @@
 """The table reader returns the same cells for every format and dialect of one small table."""
 
+import csv
 import gzip
 import io
 import json
@@ -274,3 +275,37 @@ def test_decimal_separator_follows_the_first_thousand_rows(
     (tmp_path / "log.txt").write_bytes("\n".join(rows).replace("|", delimiter).encode())
     with open_table(tmp_path / "log.txt", known=("step", "score")) as table:
         assert (table.decimal, table.first_line) == (decimal, 3)
+
+
+TEXT_PARTS = ["label", "a", " ", ";", "|", "\t", ",", ', "', "\n", "#", "|-|", "\x0c"]
+
+
+@given(
+    header=st.sampled_from(["text", "review body", "0"]),
+    texts=st.lists(st.lists(st.sampled_from(TEXT_PARTS), min_size=1).map("".join), min_size=1),
+)
+def test_csv_of_one_column_has_the_texts_that_were_written(tmp_path_factory, header, texts):
+    texts = [f"{text}." for text in texts]
+    path = tmp_path_factory.mktemp("csv") / "texts.csv"
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows([[header], *([text] for text in texts)])
+    with open_table(path, known=("text",)) as table:
+        assert (table.names, [row[0] for _, row in table.rows()]) == ((header,), texts)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "names"),
+    [
+        ("t.csv", "code\nx = 1;\ny = 2; z\n", ("code",)),
+        ("t.csv", "review\nfine; text\nlate\n", ("review",)),
+        ("t.tsv", "text\nYes, it is; no\n", ("text",)),
+        ("t.csv", "Results\ntext;label\na;b\n", ("text", "label")),
+    ],
+)
+def test_first_line_without_a_delimiter_is_the_header_unless_it_is_a_title(
+    tmp_path, name, content, names
+):
+    (tmp_path / name).write_text(content)
+    with open_table(tmp_path / name, known=KNOWN) as table:
+        assert table.names == names
+        assert all(len(row) == len(names) for _, row in table.rows())

@@ -19,7 +19,7 @@ from mlscale.rl.atari.scores.table import read_scores
 Write = Callable[[Mapping[str, str]], Path]
 NUM_ROWS = 240
 RUN = "PongNoFrameskip-v4__dqn__{}__1700000000 - charts/episodic_return"
-ENV_IDS = ("Pong-v4", "ALE/Boxing-v5", "CartPole-v1")
+ENV_IDS = ("Pong-v4", "Boxing-v4", "CartPole-v1")
 LOGS: dict[str, tuple[str, Callable[[int, str], str]]] = {
     "steps": ("step,episode_return,loss", lambda i, x: f"{1000 * i},{x},{i / 7}"),
     "consecutive steps": ("step,episode_return", lambda i, x: f"{i},{x}"),

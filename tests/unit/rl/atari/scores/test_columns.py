@@ -34,7 +34,13 @@ def get_pong_scores(write: Write, content: str, **options: Any) -> dict[str, lis
         ("game,reward,unclipped_reward\npong,1,2\n", {"t": [2]}),
         ("game,score,eval_reward,eval_reward_unclipped\npong,1,2,3\n", {"t": [3]}),
         ("game,reward,eval_reward_mean,eval_reward_std\npong,1,2,3\n", {"t": [2]}),
-        ("game,score,best_eval_score,eval_points,original_score\npong,1,2,3,4\n", {"t": [1]}),
+        ("game,score,best_eval_score,original_score\npong,1,2,4\n", {"t": [1]}),
+        ("game,return,human_score,clipped_return,score\npong,1,2,3,\n", {"t": [1]}),
+        ("game,return,eval_score\npong,1,2\n", {"t": [2]}),
+        ("game,score,frame_skip,frame_stack,max_frames,episodes\npong,1,4,4,99,9\n", {"t": [1]}),
+        ("game,DQN 10M,DQN 50M\npong,1,2\n", {"DQN 10M": [1], "DQN 50M": [2]}),
+        ("game,score\nALE/Pong-v5,1\nALE/Boxing-ram-v5,1\nALE/Qbert,1\nhero,1\n", {"t": [1]}),
+        ("agent,game,score\na,Pong-v0,1\nb,Pong-v4,2\nb,Hero-v4,2\n", {"a": [1], "b": [2]}),
         ("game,seed,reward,eval_reward\npong,0,1,5\npong,1,2,\n", {"t": [1, 2]}),
         ("Step,a_pong - reward,a_pong - eval/return\n1,2,3\n", {"a_pong": [3]}),
         ("game,hns,raw\npong,0.7,4\n", {"t": [4]}),
@@ -73,6 +79,18 @@ def test_read_scores_selects_raw_score_column(
         ("agent,game,val_reward,test_reward\na,pong,1,2\n", "several columns"),
         ("game,hns,eval_reward,test_reward\npong,0.5,1,2\n", "several columns"),
         ("game,reward,val_reward,test_reward\npong,0,1,2\n", "several columns"),
+        ("game,seed,GameScore,Return\npong,0,1,2\n", "several columns"),
+        ("game,score,episode_reward\npong,1,2\n", "several columns"),
+        ("game,score,eval_return\npong,1,2\n", "several columns"),
+        ("game,reward,ALE score\npong,1,2\n", "several columns"),
+        ("game,Points,TotalReward\npong,1,2\n", "several columns"),
+        ("step,episode/return,episode/score\n8,1,2\n", "several columns"),
+        ("Step,a_pong - episode_return,a_pong - game_score\n8,1,2\n", "several metrics"),
+        ("game,Human,10M Frames,50M Frames\npong,9,1,2\n", "'10M Frames' to '50M Frames'"),
+        ("game,score@100k,score@500k\npong,1,2\n", "may be checkpoints"),
+        ("game,step_1000,step_2000\npong,1,2\n", "may be checkpoints"),
+        (",Pong,Hero\n10M,1,2\n50M,3,4\n", "rows '10M' to '50M'"),
+        ("game,score\nALE/Pong-v5,1\nHeroNoFrameskip-v4,2\n", "NoFrameskip-v4 and ALE/Pong-v5"),
         ("agent,game,reward_scale,perf\na,pong,1,2\n", "whether 'reward_scale' is the score"),
         ("step,train/returns_running_mean\n8,1.0\n", "whether 'train/returns_running_mean'"),
         ("step,batch_reward\n8,1.0\n", "whether 'batch_reward'"),
@@ -84,6 +102,11 @@ def test_read_scores_selects_raw_score_column(
 def test_read_scores_rejects_unclear_score_column(write: Write, content: str, cause: str) -> None:
     with pytest.raises(UserError, match=cause):
         get_pong_scores(write, content)
+
+
+def test_score_column_selects_one_of_several_checkpoints(write: Write) -> None:
+    content = "game,10M Frames,50M Frames\npong,1,2\n"
+    assert get_pong_scores(write, content, score_column="50M Frames") == {"t": [2]}
 
 
 def test_score_column_overrides_inference(write: Write) -> None:

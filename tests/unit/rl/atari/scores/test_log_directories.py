@@ -33,7 +33,7 @@ def test_read_scores_skips_and_names_artifacts(write):
         archive.writestr("policy.pth", "")
     with zipfile.ZipFile(root / "dqn_pong.zip", "w") as archive:
         archive.writestr("scores.csv", "score\n7\n")
-    assert get_scores(root) == {"dqn": [7], "ppo": [4]}
+    assert get_scores(root) == {"dqn": [7], "ppo": [5]}
     (note,) = (note for note in read_scores(root).notes if "without scores" in note)
     for name in (*artifacts, "best_model.zip", "wandb"):
         assert name.rpartition("/")[2] in note
@@ -122,7 +122,7 @@ def test_read_scores_uses_training_returns_if_a_cleanrl_seed_lacks_an_evaluation
                 "dqn/seed1/progress.csv": "eval/mean_reward,time/total_timesteps\n9,25\n",
                 "dqn/seed2/0.monitor.csv": MONITOR,
             },
-            [4, 4],
+            [5, 5],
         ),
         (
             {
@@ -169,7 +169,7 @@ def test_read_scores_reads_a_run_with_logs_in_several_directories_once(
 def test_read_scores_keeps_the_logs_of_different_runs(write):
     root = write({"dqn_pong/monitor/0.monitor.csv": MONITOR, "ppo_pong/notes.log": ""})
     np.savez(root / "ppo_pong/evaluations.npz", timesteps=[50], results=[[9]])
-    assert get_scores(root) == {"dqn": [4], "ppo": [9]}
+    assert get_scores(root) == {"dqn": [5], "ppo": [9]}
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_read_scores_reads_seed_columns_of_one_game(write, text, expected):
     assert get_scores(write({"dqn_pong.csv": text})) == {"dqn": expected}
 
 
-@pytest.mark.parametrize(("last_episodes", "expected"), [(None, 5), (2, 7), (3, 6), (9, 5), (0, 5)])
+@pytest.mark.parametrize(("last_episodes", "expected"), [(None, 6), (2, 7), (3, 6), (9, 5), (0, 5)])
 def test_last_episodes_averages_the_training_returns_of_cleanrl(tmp_path, last_episodes, expected):
     file = tmp_path / "dqn_pong.csv"
     file.write_text("global_step,charts/episodic_return\n900,2\n1800,4\n1800,5\n2700,9\n")

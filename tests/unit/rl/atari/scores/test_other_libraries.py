@@ -37,7 +37,7 @@ def summarize(path, **options):
 def test_monitor_frames_follow_the_environment_id(write, env_id, frames):
     monitor = f'#{{"env_id": "{env_id}"}}\nr,l,t\n1,400,1\n3,600,2\n'
     root = write({"ppo/PongNoFrameskip-v4_1/0.monitor.csv": monitor})
-    assert summarize(root) == {"ppo": ({"pong": [2.0]}, frames)}
+    assert summarize(root) == {"ppo": ({"pong": [3.0]}, frames)}
     assert any("--frame-skip" in note for note in read_scores(root).notes)
     assert summarize(root, frame_skip=16)["ppo"][1] == 16_000
     assert not any("--frame-skip" in note for note in read_scores(root, frame_skip=16).notes)
@@ -127,7 +127,7 @@ def test_dreamer_curves_are_in_frames(write):
         {"task": "atari_james_bond", "method": "v3", "seed": seed, "xs": [8, 16], "ys": [0, seed]}
         for seed in (1, 2)
     ]
-    assert summarize(write({"a.json": json.dumps(runs)})) == {"v3": ({"jamesbond": [0.5, 1]}, 16)}
+    assert summarize(write({"a.json": json.dumps(runs)})) == {"v3": ({"jamesbond": [1, 2]}, 16)}
     runs[1]["task"] = "atari100k_james_bond"
     with pytest.raises(UserError, match="mixes the environments"):
         read_scores(write({"a.json": json.dumps(runs)}))
@@ -137,7 +137,7 @@ def test_dreamer_log_directory_is_read_once_and_in_frames(write):
     log = '{"step": 400, "episode/score": -21}\n{"step": 800, "episode/score": -19}\n'
     files = {"scores.jsonl": log, "metrics.jsonl": log, "config.yaml": "task: atari100k_pong\n"}
     root = write({f"dreamer/{name}": text for name, text in files.items()})
-    assert summarize(root) == {"dreamer": ({"pong": [-20]}, 800)}
+    assert summarize(root) == {"dreamer": ({"pong": [-19]}, 800)}
 
 
 def test_parse_games_accepts_all_and_suite_prefixes():

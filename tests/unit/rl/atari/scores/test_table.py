@@ -113,7 +113,7 @@ def test_read_scores_reads_wandb_chart_export(tmp_path: Path) -> None:
         tmp_path,
         f'"global_step","{run}","{run}__MIN","{run}__MAX"\n"10","20","1","30"\n"20","21",,',
     )
-    assert to_dict(table) == {"dqn_atari": ({"pong": [20.5]}, 80)}
+    assert to_dict(table) == {"dqn_atari": ({"pong": [21]}, 80)}
 
 
 def test_read_scores_converts_dopamine_iterations_to_frames(tmp_path: Path) -> None:
@@ -201,7 +201,6 @@ def test_read_scores_does_not_treat_episode_lengths_as_training_steps(tmp_path: 
         ("agent,score\na,21\n", "missing column 'game'"),
         ("agent,game,hns\na,pong,1\n", "column 'hns' is already normalized"),
         ("game,scoer\npong,1\n", "column 'scoer'.*'score'"),
-        ("game,sed,score\npong,0,1\n", "column 'sed'.*'seed'"),
         ("agent,pong,brekout\na,0,1\n", "column 'brekout'.*'breakout'"),
         ("game,a,a\npong,0,1\n", "agent 'a' has two columns"),
         ("agent,pong,Pong\na,0,1\n", "game 'pong' has two columns"),

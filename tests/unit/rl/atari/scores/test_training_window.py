@@ -28,7 +28,8 @@ def make_episodes(count):
 
 def score_by_hand(episodes):
     final = [score for step, _, score in episodes if step > 0.9 * episodes[-1][0]][-100:]
-    return fmean(final if len(final) >= 5 else [score for _, _, score in episodes[-5:]])
+    later = [score for step, _, score in episodes if step > 0.5 * episodes[-1][0]]
+    return fmean(final if len(final) >= 5 else later[-5:])
 
 
 def format_table(header, row, episodes):
@@ -88,6 +89,15 @@ def test_study_records_have_the_same_window(count):
     assert first["return"] == episodes[0][2]
     assert middle["return"] == pytest.approx(score_by_hand(episodes[: count // 2 + 1]))
     assert summary["final_return"] == pytest.approx(score_by_hand(episodes))
+
+
+@pytest.mark.parametrize(
+    ("xs", "expected"), [([10_000, 400_000], 18), ([10_000, 200_000, 200_004, 400_000], 17.5)]
+)
+def test_final_score_omits_the_first_half_of_training(write, xs, expected):
+    ys = [-20, 18] if len(xs) == 2 else [-20, -10, 17, 18]
+    curve = {"task": "atari_pong", "method": "dreamer", "seed": 0, "xs": xs, "ys": ys}
+    assert get_score(write({"curve.json": json.dumps([curve])})) == expected
 
 
 def test_episodes_that_end_together_are_not_a_series_of_evaluations(write):

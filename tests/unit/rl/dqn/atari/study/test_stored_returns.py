@@ -18,4 +18,4 @@ def test_update_stored_returns_averages_the_episodes_again_once(tmp_path):
     for _ in range(2):
         update_stored_returns(config, [700], run)
     _, point, updated = run.records
-    assert (point["return"], updated["final_return"]) == (5, 8)
+    assert (point["return"], updated["final_return"]) == (5.5, 8)
