@@ -48,7 +48,7 @@ def check_text_fits(num_bytes: int) -> None:
         raise UserError(
             f"a document is too large: {format_bytes(num_bytes)} of it cannot be split for this "
             f"tokenizer, and needs about {format_bytes(needed)} of memory",
-            "split it into shorter documents",
+            "split it into shorter files, or encode each document alone with --append-eos",
         )
 
 

@@ -38,16 +38,16 @@ class EncodeConfig(CorpusConfig):
     documents: Literal["auto", "blank-lines", "lines", "files"] = opt(
         "auto",
         help=(
-            "Document boundary in text files; auto is files with --line-ends exact, and otherwise "
-            "blank-lines. Each JSON or table record is always one document."
+            "Where documents end in text files; auto is files with --line-ends exact, and "
+            "otherwise blank-lines. Each JSON or table record is always one document."
         ),
     )
     line_ends: NewlineMode = opt(
         "auto",
         help=(
             "Whether newlines within a document are replaced with a space or kept; exact encodes "
-            "each text file unchanged, as one document. auto keeps all text, including the blank "
-            "lines between documents, unless the tokenizer lacks newlines or --documents is given."
+            "each text file unchanged. auto keeps all text, including the blank lines between "
+            "documents, unless the tokenizer lacks newlines."
         ),
     )
     trim_records: bool = opt(
@@ -86,15 +86,9 @@ class EncodeConfig(CorpusConfig):
         """Validate the fields.
 
         Raises:
-            UserError: A field is invalid, or files are to be both split and left unchanged.
+            UserError: A field is invalid.
         """
         validate_fields(self)
-        if self.line_ends == "exact" and self.documents not in ("auto", "files"):
-            raise UserError(
-                f"--line-ends exact conflicts with --documents {self.documents}, which drops the "
-                "newlines between documents",
-                "omit --documents, or use --line-ends keep",
-            )
 
 
 def resolve_output_path(config: EncodeConfig, out: Path | None) -> tuple[EncodeConfig, Path | None]:

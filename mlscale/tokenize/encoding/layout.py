@@ -1,21 +1,19 @@
-r"""Decide how text files become documents, from the options and from what a tokenizer can decode.
+r"""Decide how text files become documents, from the options and from a tokenizer's vocabulary.
 
-By default, the IDs of a text file decode to that file, and blank lines end its documents. To find
-out whether that is possible, a short text is encoded as two documents:
+By default, a file gets the IDs that the tokenizer gives its whole text, and blank lines end its
+documents. If the tokens of a short text have no newline, as with BERT and T5, newlines become
+spaces instead.
 
-    Tokenizer  "a\n\n" twice decodes to   Layout
-    GPT-2      "a\n\na\n\n"               Each document keeps the blank lines after it.
-    Llama 2    "a\n\n a\n\n"              The same, but later documents are encoded after a newline,
-                                          whose tokens are dropped along with the added space.
-    BERT, T5   "a a"                      Newlines become spaces.
-
-If a tokenizer adds a space but has tokens such as ".\n", each file is one document.
+Shape suffixes: V token IDs.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
 
 from mlscale.tokenize.encoding.config import DocumentBoundary, EncodeConfig, NewlineMode
 from mlscale.tokenize.tokenizer.vocabulary import to_byte_level
@@ -32,14 +30,13 @@ class TextLayout:
         documents: The boundary between documents.
         line_ends: Handling of newlines; "auto" replaces them in text files, but not in records.
         converts_cr: Whether "exact" converts CRLF to LF, because the tokenizer has no CR.
-        num_context_tokens: The number of tokens of the newline that is encoded before each document
-            except the first of a file; 0 if none is needed.
+        joins_documents: Whether the documents of a file are encoded as one text.
     """
 
     documents: DocumentBoundary
     line_ends: NewlineMode
     converts_cr: bool = False
-    num_context_tokens: int = 0
+    joins_documents: bool = False
 
     @property
     def keeps_separators(self) -> bool:
@@ -51,48 +48,36 @@ def resolve_text_layout(
     config: EncodeConfig, tokenizer: Tokenizer, stream: TokenStream
 ) -> TextLayout:
     """Return the layout that the options ask for, or by default the most faithful one."""
-    line_ends = config.line_ends
-    if line_ends == "auto" and tokenizer.spaces == "code":
-        line_ends = "exact" if config.documents in ("auto", "files") else "keep"
-    if config.documents != "auto":
-        return TextLayout(config.documents, line_ends)
-    if line_ends == "exact":
-        return TextLayout("files", line_ends)
-    if line_ends == "auto" and stream == "kept" and config.flota is None:
-        return _find_default_layout(tokenizer)
-    return TextLayout("blank-lines", line_ends)
+    is_exact = config.line_ends == "exact" or (
+        config.line_ends == "auto" and tokenizer.spaces == "code"
+    )
+    documents = config.documents
+    if documents == "auto":
+        documents = "files" if is_exact else "blank-lines"
+    if config.line_ends in ("space", "keep"):
+        return TextLayout(documents, config.line_ends)
+    if stream != "kept" or config.flota is not None or not _has_char(tokenizer, "\n"):
+        return TextLayout(documents, "exact" if is_exact else "auto")
+    converts_cr = not is_exact and not _has_char(tokenizer, "\r")
+    return TextLayout(documents, "exact", converts_cr, joins_documents=not config.append_eos)
 
 
-def _find_default_layout(tokenizer: Tokenizer) -> TextLayout:
-    def encode(text: str) -> list[int]:
-        return tokenizer.backend.encode(text, add_special_tokens=False).ids
-
-    def decode(ids: list[int]) -> str:
-        return tokenizer.decode(ids, skip_special_tokens=False)
-
-    word = _find_known_word(tokenizer)
-    text = f"{word} {word}\n{word}\n\n"
-    ids = encode(text)
-    if decode(ids).lstrip(" ") != text:
-        return TextLayout("blank-lines", "auto")
-    converts_cr = not decode(encode(f"{word}\r\n{word}")).endswith(f"{word}\r\n{word}")
-    if decode(ids + ids) == text + text:
-        return TextLayout("blank-lines", "exact", converts_cr)
-    num_context_tokens = len(encode("\n"))
-    continued = encode(f"\n{text}")[num_context_tokens:]
-    if decode(ids + continued) == decode(ids) + text and not _has_merged_newlines(tokenizer):
-        return TextLayout("blank-lines", "exact", converts_cr, num_context_tokens)
-    # With `add_prefix_space`, a byte-level tokenizer does not even restore a whole file.
-    return TextLayout("files" if decode(ids) == text else "blank-lines", "exact", converts_cr)
+def count_char_in_tokens(tokenizer: Tokenizer, char: str) -> NDArray[np.uint16]:
+    """Return the (V,) number of times that an ASCII control character occurs in each token."""
+    vocabulary = tokenizer.vocabulary
+    spelling = to_byte_level(char) if tokenizer.byte_level else char
+    count_V = np.zeros(max(vocabulary.values()) + 1, np.uint16)
+    for token in [token for token in vocabulary if spelling in token]:
+        count_V[vocabulary[token]] = token.count(spelling)
+    if (byte_token := f"<0x{ord(char):02X}>") in vocabulary:
+        count_V[vocabulary[byte_token]] = 1
+    for token_id, added in tokenizer.backend.get_added_tokens_decoder().items():
+        if added.content != byte_token:
+            count_V[token_id] = added.content.count(char)
+    return count_V
 
 
-def _find_known_word(tokenizer: Tokenizer) -> str:
-    """Return a word of the vocabulary, which may have been trained on any script."""
-    ids = (index for index in tokenizer.vocabulary.values() if index not in tokenizer.special_ids)
-    texts = map(tokenizer.id_to_text, ids)
-    return next((text for text in texts if text.isalpha() and text == text.lower()), "a")
-
-
-def _has_merged_newlines(tokenizer: Tokenizer) -> bool:
-    newline = to_byte_level("\n") if tokenizer.byte_level else "\n"
-    return any(newline in token and token != newline for token in tokenizer.vocabulary)
+def _has_char(tokenizer: Tokenizer, char: str) -> bool:
+    """Return whether a character reaches the tokens, which a normalizer can also prevent."""
+    ids_T = tokenizer.encode(f"a{char}a{char}\na", stream="kept").ids_T
+    return bool(count_char_in_tokens(tokenizer, char)[ids_T].any())

@@ -26,6 +26,7 @@ from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.run import Run
 from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM, EncodeConfig, NewlineMode
+from mlscale.tokenize.encoding.cuts import TextCutter
 from mlscale.tokenize.encoding.events import ProgressTracker, run_in_process
 from mlscale.tokenize.encoding.layout import TextLayout, resolve_text_layout
 from mlscale.tokenize.encoding.outputs import SHARD_FILES, append_suffix
@@ -72,10 +73,10 @@ def run(config: EncodeConfig, run: Run) -> Result:
 
     # Split the corpus into shards and encode the missing ones.
     corpus = open_configured_corpus(config, run)
-    shards = split_into_shards(corpus, encoding.layout, int(config.stretch_mb * 1e6))
-    plan = encoding.compute_fingerprint(corpus, shards)
-    missing = encoding.find_missing_shards(shards, plan)
+    shards = encoding.split_corpus(corpus)
+    missing = encoding.find_missing_shards(corpus, shards)
     if missing:
+        plan = encoding.compute_fingerprint(corpus, shards)
         encoding.encode(missing, shards, plan, corpus.column)
 
     # Sum the counts of all shards.
@@ -176,16 +177,27 @@ class CorpusEncodingRun:
             self._run.note(f"appending {token} (ID {eos_id}) to each document")
         return eos_id
 
-    def compute_fingerprint(self, corpus: Corpus, shards: Sequence[CorpusShard]) -> str:
+    def split_corpus(self, corpus: Corpus) -> list[CorpusShard]:
+        """Split a corpus into shards that can be encoded independently."""
+        shard_bytes = int(self._config.stretch_mb * 1e6)
+        has_large_file = any(path.stat().st_size > shard_bytes for path in corpus.paths)
+        needs_cuts = self.layout.joins_documents and has_large_file
+        cutter = TextCutter(self._tokenizer) if needs_cuts else None
+        return split_into_shards(corpus, self.layout, shard_bytes, cutter)
+
+    def compute_fingerprint(
+        self, corpus: Corpus, shards: Sequence[CorpusShard], *, with_times: bool = False
+    ) -> str:
         """Compute a fingerprint of the corpus and tokenizer, to detect changes on resume.
 
         Its suffixes name the layout of the shards, and the way in which the tokenizer is loaded.
         """
-        inputs = [fingerprint_corpus(corpus), self.describe_tokenizer()["sha256"]]
+        inputs = [
+            fingerprint_corpus(corpus, with_times=with_times),
+            self.describe_tokenizer()["sha256"],
+        ]
         if self.eos_id is not None:
             inputs.append(self.eos_id)
-        if self._keeps_newlines_by_default(shards):
-            inputs.append(asdict(self.layout))
         plan = hashlib.sha256(to_json(inputs).encode()).hexdigest()[:16]
         if any(len(shard["spans"]) != 1 for shard in shards):
             plan = f"{plan}-together"
@@ -197,11 +209,9 @@ class CorpusEncodingRun:
             return plan
         return f"{plan}-as-written"
 
-    def _keeps_newlines_by_default(self, shards: Sequence[CorpusShard]) -> bool:
-        """Return whether text files have a layout that was inferred from the tokenizer's output."""
-        has_text = any(span["kind"] == "text" for shard in shards for span in shard["spans"])
-        is_inferred = self._config.line_ends == "auto" and self._tokenizer.spaces != "code"
-        return has_text and is_inferred and self.layout.line_ends == "exact"
+    @property
+    def _layout_name(self) -> str:
+        return " ".join(f"{name}={value}" for name, value in asdict(self.layout).items())
 
     def describe_tokenizer(self) -> dict[str, Any]:
         """Return the tokenizer's name, SHA-256 hash and vocabulary size."""
@@ -216,14 +226,21 @@ class CorpusEncodingRun:
             "vocabulary_size": max(self._tokenizer.vocabulary.values()) + 1,
         }
 
-    def find_missing_shards(self, shards: Sequence[CorpusShard], plan: str) -> list[int]:
+    def find_missing_shards(self, corpus: Corpus, shards: Sequence[CorpusShard]) -> list[int]:
         """Return the indices of the shards that still need to be encoded.
 
         Raises:
             UserError: Finished shards were encoded from a different corpus or tokenizer.
         """
         run = self._run
-        if any(record["plan"] != plan for record in run.records):
+        has_text = any(span["kind"] == "text" for shard in shards for span in shard["spans"])
+        is_exact = has_text and self.layout.line_ends == "exact"
+        if is_exact and any(record.get("layout") != self._layout_name for record in run.records):
+            run.note("the finished shards treat newlines differently, so they are encoded again")
+            run.rewind(0)
+        # The manifest compares the content. Shards of 0.7.0 or earlier also identify the times.
+        plans = [self.compute_fingerprint(corpus, shards, with_times=x) for x in (False, True)]
+        if any(record["plan"] not in plans for record in run.records):
             raise ChangedInputError(
                 "the corpus or the tokenizer has changed since this run started",
                 "start a new run with --out DIR",
@@ -276,7 +293,7 @@ class CorpusEncodingRun:
         with closing(events):
             for event in events:
                 if isinstance(event, JobRecorded):
-                    self._run.log({**event.record, "plan": plan})
+                    self._run.log({**event.record, "plan": plan, "layout": self._layout_name})
                 elif isinstance(event, WorkerLost):
                     self._run.note(
                         f"a worker process {event.reason}; a new one is taking over its shards"

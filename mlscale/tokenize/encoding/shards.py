@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -9,8 +10,9 @@ from typing import Any, TypedDict
 
 from mlscale.core.data.corpus.formats import CorpusFileFormat
 from mlscale.core.data.corpus.read import Corpus
-from mlscale.core.system.encodings import is_seekable_encoding
+from mlscale.core.system.encodings import UTF8_ENCODINGS, is_seekable_encoding
 from mlscale.tokenize.encoding.config import DocumentBoundary
+from mlscale.tokenize.encoding.cuts import TextCutter
 from mlscale.tokenize.encoding.exact_documents import BLANK_BYTES
 from mlscale.tokenize.encoding.layout import TextLayout
 
@@ -18,6 +20,8 @@ NEWLINE_PATTERN = re.compile(rb"\n")
 BLANK_LINE_PATTERN = re.compile(rb"\n[ \t\r]*\n")
 TRAILING_BLANK_PATTERN = re.compile(rb"\n[ \t\r]*\Z")
 SEPARATOR_SCAN_BYTES = 1 << 16
+MARGIN_BYTES = 1 << 14
+"""A shard inside a file is encoded with this much text on each side, whose tokens are dropped."""
 MAX_MERGED_FILE_BYTES = 1 << 20
 """Files up to this size are merged into a shared shard."""
 
@@ -54,17 +58,20 @@ class CorpusShard(TypedDict):
     size: int
 
 
-def split_into_shards(corpus: Corpus, layout: TextLayout, shard_bytes: int) -> list[CorpusShard]:
+def split_into_shards(
+    corpus: Corpus, layout: TextLayout, shard_bytes: int, cutter: TextCutter | None = None
+) -> list[CorpusShard]:
     """Split a corpus into shards deterministically.
 
-    Compressed files, tables, Hub datasets and single-document text files are not split.
+    Compressed files, tables, Hub datasets and single-document text files are not split. With a
+    `cutter`, a text file is split only where `read_margins` finds cuts on both sides.
 
     Raises:
         UserError: A file is not text, or its encoding cannot be detected.
     """
     shards: list[CorpusShard] = []
     for path in corpus.paths:
-        for span in _iter_file_spans(path, corpus.get_format(path), layout, shard_bytes):
+        for span in _iter_file_spans(path, corpus.get_format(path), layout, shard_bytes, cutter):
             if shards and _fits_previous_shard(span, shard_bytes - shards[-1]["size"]):
                 shards[-1]["spans"].append(span)
                 shards[-1]["size"] += span["size"]
@@ -82,7 +89,11 @@ def _fits_previous_shard(span: SourceSpan, remaining_bytes: int) -> bool:
 
 
 def _iter_file_spans(
-    path: Path, file_format: CorpusFileFormat, layout: TextLayout, shard_bytes: int
+    path: Path,
+    file_format: CorpusFileFormat,
+    layout: TextLayout,
+    shard_bytes: int,
+    cutter: TextCutter | None,
 ) -> Iterator[SourceSpan]:
     size = path.stat().st_size
     begin = 0
@@ -90,12 +101,49 @@ def _iter_file_spans(
     if pattern is None or size <= shard_bytes:
         yield _make_span(path, file_format, 0, None, size)
         return
-    while begin < size:
-        end = _find_next_document_end(path, min(begin + shard_bytes, size), pattern)
+    end = 0
+    while end < size:
+        end = _find_next_document_end(path, min(end + shard_bytes, size), pattern)
         if layout.keeps_separators and file_format.kind == "text":
             end = _skip_blank_lines(path, end)
+            if (
+                cutter
+                and end < size
+                and not _has_cuts(path, file_format.encoding, end, layout, cutter)
+            ):
+                continue
         yield _make_span(path, file_format, begin, end, end - begin)
         begin = end
+
+
+def read_margins(path: Path, encoding: str, offset: int, layout: TextLayout) -> tuple[bytes, bytes]:
+    """Return the UTF-8 text before and after an offset. Its far ends may have broken characters."""
+    begin = max(0, offset - MARGIN_BYTES)
+    with path.open("rb") as file:
+        file.seek(begin)
+        before = file.read(offset - begin)
+        after = file.read(MARGIN_BYTES)
+    if not begin:
+        before = before.removeprefix(codecs.BOM_UTF8)
+
+    def convert(data: bytes) -> bytes:
+        text = data.decode("utf-8" if encoding in UTF8_ENCODINGS else encoding, "replace")
+        return (text.replace("\r\n", "\n") if layout.converts_cr else text).encode()
+
+    return convert(before), convert(after)
+
+
+def _has_cuts(
+    path: Path, encoding: str, offset: int, layout: TextLayout, cutter: TextCutter
+) -> bool:
+    """Return whether the tokens at an offset depend only on its margins."""
+    before, after = read_margins(path, encoding, offset, layout)
+    text = before + after
+    has_start = offset <= MARGIN_BYTES
+    has_end = offset + MARGIN_BYTES >= path.stat().st_size
+    return (has_start or cutter.has_cut(text, 0, len(before))) and (
+        has_end or cutter.has_cut(text, len(before), len(text))
+    )
 
 
 def _make_span(
@@ -128,10 +176,12 @@ def assign_shards_to_workers(
     return [group for group in groups if group]
 
 
-def fingerprint_corpus(corpus: Corpus) -> list[Any]:
-    """Return the path, size and modification time of each corpus file, to detect changes."""
-    stats = [(path, path.stat()) for path in corpus.paths]
-    return [[str(path), stat.st_size, stat.st_mtime_ns] for path, stat in stats]
+def fingerprint_corpus(corpus: Corpus, *, with_times: bool) -> list[Any]:
+    """Return the path and size of each corpus file, and optionally its modification time."""
+    stats = [(str(path), path.stat()) for path in corpus.paths]
+    if with_times:
+        return [[name, stat.st_size, stat.st_mtime_ns] for name, stat in stats]
+    return [[name, stat.st_size] for name, stat in stats]
 
 
 def _get_document_separator(

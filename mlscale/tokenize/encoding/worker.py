@@ -9,7 +9,7 @@ import hashlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -33,18 +33,16 @@ from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
 from mlscale.tokenize.encoding.chunk_encoder import find_chunk_split_point
 from mlscale.tokenize.encoding.config import DocumentBoundary, EncodeConfig, NewlineMode
-from mlscale.tokenize.encoding.exact_documents import (
-    CONTINUATION_BYTE,
-    NewlineContext,
-    iter_exact_documents,
-)
+from mlscale.tokenize.encoding.exact_documents import DOCUMENT_START_BYTE, iter_exact_documents
+from mlscale.tokenize.encoding.joined_documents import JoinedDocumentEncoder
 from mlscale.tokenize.encoding.layout import TextLayout
 from mlscale.tokenize.encoding.selection import (
+    MAX_SAMPLE_BYTES,
     WholeTextEncoder,
     is_exact_on_sample,
     make_bulk_encoder,
 )
-from mlscale.tokenize.encoding.shards import CorpusShard, SourceSpan
+from mlscale.tokenize.encoding.shards import CorpusShard, SourceSpan, read_margins
 from mlscale.tokenize.encoding.token_codes import (
     BulkEncoder,
     TokenCodes,
@@ -136,10 +134,24 @@ class _ShardReader:
             trim_records=config.trim_records,
         ):
             # NumPy counts several times faster than `bytes.count`.
-            is_text = np.frombuffer(data, np.uint8) < CONTINUATION_BYTE[0]
+            is_text = np.frombuffer(data, np.uint8) < DOCUMENT_START_BYTE[0]
             self.num_bytes += int(np.count_nonzero(is_text))
-            self.digest.update(data.replace(CONTINUATION_BYTE, TEXT_START_BYTE))
+            self.digest.update(data.replace(DOCUMENT_START_BYTE, TEXT_START_BYTE))
             yield data
+
+    @property
+    def joins_documents(self) -> bool:
+        """Whether the shard has a text file whose documents are encoded as one text."""
+        has_text = any(span["kind"] == "text" for span in self._shard["spans"])
+        return has_text and self.layout.joins_documents
+
+    def read_margins(self) -> tuple[bytes, bytes]:
+        """Return the text before and after the shard, if it starts or ends inside a text file."""
+        span = self._shard["spans"][0]  # Any others are whole files.
+        if span["kind"] != "text" or span["end"] is None:
+            return b"", b""
+        read = partial(read_margins, Path(span["source"]), span["encoding"], layout=self.layout)
+        return read(span["begin"])[0], read(span["end"])[1]
 
     def _on_progress(self, num_read: int) -> None:
         self.num_read = num_read
@@ -195,28 +207,34 @@ class _ShardEncoder:
         }
 
     def _encode_documents(self, texts: _ShardReader) -> Iterator[TokenCodes]:
-        if not texts.layout.num_context_tokens:
-            return self._encode_blocks(iter(texts))
-        context = NewlineContext(texts.layout.num_context_tokens)
-        return map(context.drop, self._encode_blocks(map(context.add, texts)))
-
-    def _encode_blocks(self, blocks: Iterator[bytes]) -> Iterator[TokenCodes]:
+        blocks = iter(texts)
         first = next(blocks, None)
         if first is None:
             return
+        encoder = self._select_encoder(first[:MAX_SAMPLE_BYTES].replace(DOCUMENT_START_BYTE, b""))
+        blocks = chain([first], blocks)
+        if texts.joins_documents:
+            yield from self._joiner.encode(blocks, encoder.encode_bytes, *texts.read_margins())
+            return
+        if not is_plain_variant(self._tokenizer):
+            blocks = _align_blocks(blocks, partial(self._find_split_point, encoder))
+        yield from map(encoder.encode_bytes, blocks)
+
+    @cached_property
+    def _joiner(self) -> JoinedDocumentEncoder:
+        return JoinedDocumentEncoder(self._tokenizer)
+
+    def _select_encoder(self, sample: bytes) -> BulkEncoder:
         tokenizer = self._tokenizer
         stream = self._stream
         config = self._config
         if self._encoder is None or not is_exact_on_sample(
-            self._encoder, tokenizer, stream, first, max_pieces=config.flota
+            self._encoder, tokenizer, stream, sample, max_pieces=config.flota
         ):
             self._encoder = make_bulk_encoder(
-                tokenizer, stream, max_pieces=config.flota, needs_words=config.words, sample=first
+                tokenizer, stream, max_pieces=config.flota, needs_words=config.words, sample=sample
             )
-        blocks = chain([first], blocks)
-        if not is_plain_variant(self._tokenizer):
-            blocks = _align_blocks(blocks, partial(self._find_split_point, self._encoder))
-        yield from map(self._encoder.encode_bytes, blocks)
+        return self._encoder
 
     def _find_split_point(self, encoder: BulkEncoder, data: bytes) -> int:
         """Return an offset at which a part of one document can be split, or -1."""

@@ -1,5 +1,7 @@
 """By default, the IDs of a text file decode to that file, and blank lines end its documents."""
 
+import json
+import os
 import random
 from pathlib import Path
 
@@ -50,8 +52,7 @@ def save_tokenizer(kind):
         tokenizer.normalizer = normalizers.Sequence(steps)
         steps = [decoders.Replace("▁", " "), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
         tokenizer.decoder = decoders.Sequence(steps)
-        if kind != "merged newlines":
-            texts = [*TEXT.split(), "\t"]
+        texts = [*TEXT.split(), "\t"]
     alphabet = ["\n"] if kind == "no CR" else ["\n", "\r"]
     trainer = trainers.BpeTrainer(
         vocab_size=60, initial_alphabet=alphabet, special_tokens=["<unk>"], show_progress=False
@@ -72,26 +73,20 @@ def work_dir(tmp_path, monkeypatch):
     Path("text.txt").write_bytes(TEXT.encode())
 
 
-@pytest.mark.parametrize("kind", ["byte-level", "prefix space", "no CR", "merged newlines"])
-def test_default_ids_decode_to_the_file_for_any_shard_size(kind):
+@pytest.mark.parametrize("kind", ["prefix space", "no CR"])
+def test_crlf_is_kept_if_the_tokenizer_has_it(kind):
     tokenizer = save_tokenizer(kind)
     text = TEXT.replace("\r", "") if kind == "no CR" else TEXT
-    documents = [text] if kind == "merged newlines" else split_by_lines(text)
-    whole, sharded = encode(), encode(out="sharded", stretch_mb=1e-4)
-    ids = whole.ids_T.tolist()
-    assert [tokenizer.decode(ids[:end]) for end in whole.end_D] == [
-        "".join(documents[: index + 1]) for index in range(len(documents))
-    ]
-    assert (sharded.ids_T.tolist(), sharded.end_D.tolist()) == (ids, whole.end_D.tolist())
-    if kind == "prefix space":
-        assert ids == tokenizer.encode(TEXT).ids
+    ids = encode()
+    assert ids.ids_T.tolist() == tokenizer.encode(text).ids
+    assert len(ids.begin_D) == len(split_by_lines(text))
 
 
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
         ("bert", {}),
-        ("byte-level", {"documents": "blank-lines"}),
+        ("bert", {"documents": "files"}),
         ("byte-level", {"spaces": "removed"}),
     ],
 )
@@ -107,3 +102,22 @@ def test_directory_gives_only_its_training_split():
     for name, text in {"train": "ab\n", "validation": "cd\n", "test": "e\n"}.items():
         Path(f"corpus/{name}.txt").write_text(text)
     assert tokenizer.decode(encode("corpus").ids_T.tolist()) == "ab\n"
+
+
+def test_shards_of_another_layout_are_encoded_again():
+    tokenizer = save_tokenizer("byte-level")
+    encode(stretch_mb=1e-3)
+    # As 0.7.0 left it: its records name no layout, and its IDs are others.
+    log = Path("run/metrics.jsonl")
+    records = [json.loads(line) for line in log.read_text().splitlines()]
+    earlier = [record | {"layout": None, "plan": "0" * 16} for record in records]
+    log.write_text("".join(json.dumps(record) + "\n" for record in earlier))
+    assert encode(stretch_mb=1e-3).ids_T.tolist() == tokenizer.encode(TEXT).ids
+    assert [json.loads(line) for line in log.read_text().splitlines()] == records
+
+
+def test_new_modification_time_is_no_change():
+    save_tokenizer("byte-level")
+    expected = encode().facts
+    os.utime("text.txt", (1, 1))
+    assert encode().facts == expected

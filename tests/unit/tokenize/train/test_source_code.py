@@ -101,7 +101,8 @@ def test_encode_code_round_trips_with_the_ids_of_other_libraries(
     ("options", "text", "num_notes"),
     [
         ({}, "a\r\nb\n\n", 0),
-        ({"documents": "blank-lines"}, "a b", 1),
+        ({"documents": "lines"}, "a\r\n", 0),
+        ({"spaces": "removed"}, "ab", 1),
         ({"line_ends": "keep"}, "a\nb", 0),
         ({"line_ends": "exact"}, "a\r\nb\n\nc\n", 0),
     ],
@@ -116,11 +117,6 @@ def test_encode_notes_replaced_line_breaks(tmp_path, options, text, num_notes):
     )
     assert load_tokenizer(directory).decode(open_ids(out).document(0).ids_W) == text
     assert sum("1 line break " in note for note in result.notes) == num_notes
-
-
-def test_encode_rejects_exact_with_split_files():
-    with pytest.raises(UserError, match="--documents lines"):
-        mlscale.run("tokenize.encode", tokenizer="any", line_ends="exact", documents="lines")
 
 
 @given(st.lists(st.text(" \r\na", max_size=4)))
