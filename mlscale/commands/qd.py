@@ -32,7 +32,7 @@ def _trust_named_task[ConfigT: (RunConfig, StudyConfig)](
 RUN_METRICS = MetricSet(
     higher=("qd_score", "coverage", "max_fitness", "held_out_fitness"),
     conditions={
-        **read_conditions("protocol", "task", "offset", "descriptors"),
+        **read_conditions("protocol", "task", "offset", "descriptors", "qd_score"),
         **read_conditions("config", "cells", "genes", "gene_bounds"),
     },
     worst_values=at_least_zero("coverage"),
@@ -41,7 +41,7 @@ STUDY_METRICS = MetricSet(
     higher=("batch_{size}/qd_score",),
     placeholders=lambda config: {"size": config["batch_sizes"]},
     conditions={
-        **read_conditions("protocol", "task", "cells"),
+        **read_conditions("protocol", "task", "cells", "qd_score"),
         # The protocol has the resolved values, and the config only those that were given.
         "offset": ("protocol.offset", "config.offset"),
         "descriptors": ("protocol.descriptors", "config.descriptor"),

@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.core.data.copies import COPIES_HINT
+from mlscale.core.data.corpus_copies import NO_SCORES_WARNING, remove_copied_text
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.data.source import DataSource
 from mlscale.core.data.texts import load_text_dataset
@@ -79,10 +81,14 @@ def load_tokens(
     """Tokenize the configured text; return the tokens, the vocabulary size and the text's source.
 
     Raises:
-        UserError: The text or tokenizer is unreadable, the text is too short, or the tokenizer's
-            vocabulary is too large.
+        UserError: The text or tokenizer is unreadable, the text is too short or consists of
+            repetitions, or the tokenizer's vocabulary is too large.
     """
     loaded = load_text_dataset(config.data_dir, to_utf8=config.tokenizer is not None)
+    if config.data_dir is not None:
+        loaded = remove_copied_text(loaded, config.seq_len)
+    if NO_SCORES_WARNING in loaded.notes:  # A sweep has no result without its validation loss.
+        raise UserError("the validation text is repeated throughout the training text", COPIES_HINT)
     for note in loaded.notes:
         on_note(note)
     track_digest("the training text", loaded.source.sha256)

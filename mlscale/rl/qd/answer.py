@@ -19,9 +19,11 @@ def answer_run(document: Document) -> str:
     best = f"The best fitness is {format_headline(values['max_fitness'])}"
     if "held_out_fitness" in values:
         best = _describe_held_out_fitness(document)
-    score = "a QD-score needs --offset"
+    has_offset = document["config"].get("offset") is not None or is_gym_task(protocol["task"])
+    score = "there is no QD-score" if has_offset else "a QD-score needs --offset"
     if "qd_score" in values:
-        score = f"the QD-score is {format_headline(values['qd_score'])}"
+        source = " in new evaluations" if "qd_score" in protocol else ""
+        score = f"the QD-score{source} is {format_headline(values['qd_score'])}"
     return join_sentences(
         f"{budget}, the archive has a solution in {num_filled:,} of "
         f"{format_count(protocol['cells'], 'cell')} ({format_percent(values['coverage'])})",

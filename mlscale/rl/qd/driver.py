@@ -15,7 +15,7 @@ from mlscale.core.errors import MlscaleError, UserError
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
-from mlscale.core.runs.results import Metric, Result, RunStatus
+from mlscale.core.runs.results import Result, RunStatus
 from mlscale.core.runs.run import Run
 from mlscale.core.system.interrupts import is_stopping
 from mlscale.core.system.shell import quote_argument
@@ -25,7 +25,7 @@ from mlscale.rl.qd.cells import check_cells
 from mlscale.rl.qd.emitters.registry import check_num_genes
 from mlscale.rl.qd.evaluation.evaluator import open_evaluator
 from mlscale.rl.qd.evolution import QdSearchLoop, make_search
-from mlscale.rl.qd.held_out import evaluate_best_elite
+from mlscale.rl.qd.held_out import add_held_out_metrics
 from mlscale.rl.qd.memory import estimate_search
 from mlscale.rl.qd.results import build_search_result, describe_best_elite, generate_notes
 from mlscale.rl.qd.run_config import RunConfig
@@ -44,7 +44,7 @@ def run_search(config: RunConfig, run: Run) -> Result:
     status = ""
 
     def report_progress(num_evaluated: int) -> None:
-        run.reporter.progress(num_evaluated, config.evaluations, status)
+        run.reporter.progress(min(num_evaluated, config.evaluations), config.evaluations, status)
 
     def log() -> None:
         nonlocal status
@@ -68,26 +68,21 @@ def run_search(config: RunConfig, run: Run) -> Result:
             run_training_loop(
                 loop, run, config.evaluations, every_s=config.checkpoint_every_s, unit="evaluation"
             )
-            held_out = evaluate_best_elite(config, loop, run)
+            result = add_held_out_metrics(config, loop, run, _build_result(config, run, loop))
         except KeyboardInterrupt:
             # Without a checkpoint of this step, a second Ctrl-C has asked to exit without saving.
             if loop.step in CheckpointManager(run).steps() and ARCHIVE_FILE not in run.artifacts:
                 run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
             raise
-    return _finalize_search(config, run, loop, held_out)
+    return _finalize_search(config, run, loop, result)
 
 
-def _finalize_search(
-    config: RunConfig, run: Run, loop: QdSearchLoop, held_out: Metric | None
-) -> Result:
-    """Build the result of a search, and write `archive.csv` and the HTML report."""
+def _finalize_search(config: RunConfig, run: Run, loop: QdSearchLoop, result: Result) -> Result:
+    """Complete the result of a search, and write `archive.csv` and the HTML report."""
     for note in generate_notes(loop.search.state):
         run.note(note)
     run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
-    result = _build_result(config, run, loop)
     result = replace(result, tables={"best": describe_best_elite(loop.search.state)})
-    if held_out is not None:
-        result = replace(result, metrics={**result.metrics, "held_out_fitness": held_out})
     if config.report and run.path is not None:
         from mlscale.rl.qd.report import write_report
 

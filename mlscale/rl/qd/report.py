@@ -59,8 +59,14 @@ def _write_search_page(run: Run, result: Result, state: SearchState) -> str:
     archive = state.archive
     task = state.problem
     records = [{name: record[name] for name in HISTORY_KEYS} for record in run.records]
-    curves = extract_curves(records, "step", panels=CURVE_PANELS)
-    figure = build_curves_block(run, curves, "evaluations", panels=CURVE_PANELS)
+    panels: tuple[Panel, ...] = CURVE_PANELS
+    if "qd_score" in result.protocol:
+        panels = (
+            Panel("QD-score in the search's evaluations", {"qd_score": "QD-score"}),
+            *panels[1:],
+        )
+    curves = extract_curves(records, "step", panels=panels)
+    figure = build_curves_block(run, curves, "evaluations", panels=panels)
     snippet = CodeSnippet(caption="Load archive.csv into pyribs", text=PYRIBS_SNIPPET)
     sections = [
         Section("Archive heatmap", [build_heatmap_widget(archive, task), figure]),

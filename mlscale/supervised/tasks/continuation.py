@@ -18,6 +18,7 @@ from torch import Tensor
 from mlscale.core.config.fields import format_flag
 from mlscale.core.config.serialization import to_dict
 from mlscale.core.config.stored import fill_missing_defaults
+from mlscale.core.data.corpus_copies import NO_SCORES_WARNING
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.decisions import COPIES_QUESTION, decide
 from mlscale.core.inputs.file_filter import pause_file_tracking
@@ -34,7 +35,6 @@ from mlscale.core.runs.stored import StoredRun, read_run
 from mlscale.core.system.files import from_json
 from mlscale.supervised.tasks.base import TrainingTask
 from mlscale.supervised.tasks.options import TaskOptions, is_custom_task
-from mlscale.supervised.tasks.pretrained.corpus_copies import NO_SCORES_WARNING
 
 MODEL_SETTINGS = ("task", "model", "revision", "subfolder", "lora_rank", "seed")
 """Settings that determine the weights that a checkpoint omits, and the names of the others."""

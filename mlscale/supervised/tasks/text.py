@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,18 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from mlscale.core.data.copies import COPIES_HINT, leaves_out_copies
+from mlscale.core.data.corpus_copies import NO_SCORES_WARNING, remove_copied_text
 from mlscale.core.data.source import DataSource, hash_arrays
-from mlscale.core.data.texts import (
-    TextDataset,
-    hash_splits,
-    load_text_dataset,
-    load_wikitext2,
-    load_wikitext2_words,
-)
+from mlscale.core.data.texts import load_text_dataset, load_wikitext2, load_wikitext2_words
 from mlscale.core.errors import UserError
 from mlscale.supervised.tasks.base import TrainingTask, sample_subset_indices
-from mlscale.supervised.tasks.pretrained.corpus_copies import NO_SCORES_WARNING, CopyFilter
 from mlscale.supervised.tasks.text_models import BYTE_VOCAB_SIZE, ByteGPT, ByteLSTM, WordLSTM
 
 if TYPE_CHECKING:
@@ -132,8 +124,8 @@ def make_byte_lm_task(
     load = load_wikitext2 if name.startswith("wikitext2") else load_text_dataset
     seq_len = DEEP_GPT_SEQ_LEN if name.endswith("deep") else BYTE_SEQ_LEN
     loaded = load(data_dir)
-    if name.startswith("text-") and data_dir is not None and leaves_out_copies():
-        loaded = _remove_copies(loaded, seq_len)
+    if name.startswith("text-") and data_dir is not None:
+        loaded = remove_copied_text(loaded, seq_len)
     train, test = (
         make_token_blocks(
             [np.frombuffer(text, np.uint8) for text in texts],
@@ -158,15 +150,6 @@ def make_byte_lm_task(
         test_digest=hash_arrays(np.frombuffer(text, np.uint8) for text in loaded.test),
         reports_test_scores=NO_SCORES_WARNING not in loaded.notes,
     )
-
-
-def _remove_copies(dataset: TextDataset, seq_len: int) -> TextDataset:
-    copies = CopyFilter((text, False) for text in dataset.test)
-    train = tuple(map(copies.filter_bytes, dataset.train))
-    if copies.counts and sum(map(len, train)) <= seq_len:
-        raise UserError("the test text also contains nearly all of the training text", COPIES_HINT)
-    source = replace(dataset.source, sha256=hash_splits(train, dataset.test))
-    return replace(dataset, train=train, source=source, notes=(*dataset.notes, *copies.describe()))
 
 
 def compute_perplexity(mean_loss: float) -> dict[str, float]:

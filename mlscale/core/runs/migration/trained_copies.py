@@ -1,4 +1,4 @@
-"""The manifest of a run of 0.6.0 or earlier, which trained on the copies of held-out examples."""
+"""The manifest of a run of an earlier release, which trained on the copies of held-out examples."""
 
 from __future__ import annotations
 
@@ -21,4 +21,6 @@ def keep_trained_copies(study: str, config: Any, manifest: RunManifest) -> RunMa
 def _has_rule_for_copies(study: str, config: Any) -> bool:
     if study in TASK_STUDIES:
         return bool(config.model or (config.task.startswith("text-") and config.data_dir))
+    if study == "quant.recipe":  # up to 0.7.0; the others up to 0.6.0
+        return config.data_dir is not None
     return study in (*FINETUNING_STUDIES, "tokenize.compare")

@@ -57,13 +57,13 @@ class ChunkEvaluator:
 
     Args:
         task: The task.
-        seed: The run's seed.
+        config: The run's settings. Solutions beyond its budget are evaluated on new episodes.
         device: The device that tasks with tensor inputs run on.
     """
 
-    def __init__(self, task: QdTask, seed: int, device: str) -> None:
+    def __init__(self, task: QdTask, config: RunConfig, device: str) -> None:
         self._task = task
-        self._seed = seed
+        self._config = config
         self._device = device if needs_tensors(task) else "cpu"
 
     def evaluate_tensor(self, genomes_BD: Tensor, first_index: int) -> TaskEvaluation:
@@ -84,5 +84,6 @@ class ChunkEvaluator:
 
     def _seed_chunk(self, first_index: int) -> None:
         if isinstance(self._task, UserTask):
-            seed = derive_seed(self._seed, "evaluation", first_index, bits=63)
+            seed = derive_seed(self._config.seed, "evaluation", first_index, bits=63)
             seed_generators(seed, self._task.generators, self._device)
+            self._task.select_episodes(seed if first_index >= self._config.evaluations else None)

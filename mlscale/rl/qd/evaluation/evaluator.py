@@ -66,7 +66,7 @@ class Evaluator:
         self._on_progress = on_progress
         self._on_note = on_note
         self._cleanup = cleanup
-        self._chunks = ChunkEvaluator(task, config.seed, device)
+        self._chunks = ChunkEvaluator(task, config, device)
         self._idle_workers: list[int] = []
         self._batch_start_s = 0.0
         # True until a custom function has evaluated one of the default chunks.

@@ -104,7 +104,7 @@ class EvaluationWorker:
         self._cleanup.enter_context(isolate_user_code(config.eval_threads))
         if isinstance(task, UserTask):
             self._cleanup.callback(task.close)
-        self._chunks = ChunkEvaluator(task, config.seed, device)
+        self._chunks = ChunkEvaluator(task, config, device)
 
     def _evaluate_chunk(
         self, genomes_BD: FloatArray, first_index: int

@@ -18,6 +18,7 @@ from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.rl.qd.driver import make_search_loop
 from mlscale.rl.qd.evolution import QdSearchLoop
+from mlscale.rl.qd.held_out import evaluate_elites
 from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.study.config import CHEAP_TASKS, uses_cpu_time
 from mlscale.rl.qd.tasks.quadruped import QuadrupedTask
@@ -121,4 +122,6 @@ def _make_record(search: QdSearchLoop, config: RunConfig, seconds: float) -> Rec
         if num_below := search.archive.count_below(task.offset):
             is_clamped = task.is_offset_known and not task.is_benchmark
             record["num_counted_as_zero" if is_clamped else "num_below_offset"] = num_below
+        if score := evaluate_elites(config, search):
+            record |= {f"held_out_{name}": value for name, value in score._asdict().items()}
     return record

@@ -45,8 +45,8 @@ def _build_curves_figure(run: Run, result: Result) -> FigureBlock:
         run,
         "qd_score_curves",
         lambda figure: plot_qd_score_curves(figure, curves),
-        caption="QD-score, averaged over seeds, against evaluations, generations and "
-        f"{result.protocol['seconds']}. Each line is one batch size.",
+        caption="QD-score during the search, averaged over seeds, against evaluations, generations "
+        f"and {result.protocol['seconds']}. Each line is one batch size.",
         alt="QD-score by batch size",
     )
 

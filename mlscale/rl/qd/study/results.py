@@ -23,8 +23,10 @@ from mlscale.core.sweeps.seed_sweep import (
     get_seeds,
     make_metric,
 )
+from mlscale.rl.qd.held_out import HELD_OUT_DEFINITION
 from mlscale.rl.qd.study.config import StudyConfig, uses_cpu_time
 from mlscale.rl.qd.tasks.base import QdTask
+from mlscale.rl.qd.tasks.user_task import UserTask
 
 BASELINE_BATCH_SIZE = 256
 EQUIVALENCE_MARGIN = 0.01
@@ -107,6 +109,16 @@ def compare_batch_sizes(
         for record in sweep.select_records(run.records)
         if "outcome" in record and record["step"] == config.evaluations
     ]
+    definition = {}
+    if final_records and all("held_out_qd_score" in record for record in final_records):
+        if any(record["held_out_is_stochastic"] for record in final_records):
+            definition["qd_score"] = HELD_OUT_DEFINITION
+        final_records = [_use_held_out_score(record) for record in final_records]
+    elif final_records and isinstance(task, UserTask):
+        run.note(
+            "some searches were not evaluated again, so all QD-scores are those of the searches' "
+            "own evaluations; if the task is stochastic, start again with --overwrite"
+        )
     runs = {
         batch_size: sweep.group_by_seed(final_records, bool, batch_size=batch_size)
         for batch_size in config.batch_sizes
@@ -144,6 +156,7 @@ def compare_batch_sizes(
                 f"{axis.name}, {axis.low:g} to {axis.high:g}" for axis in task.descriptors
             ],
             **task_protocol,
+            **definition,
             "seeds": config.seeds,
             "compared_with": f"batch {baseline:,}",
             "same": "the 95% CI of the mean difference over seeds lies within 1%",
@@ -156,6 +169,17 @@ def compare_batch_sizes(
         },
         status=status,
     )
+
+
+def _use_held_out_score(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a search's final record as if its elites had their new fitness."""
+    counts = ("num_below_offset", "num_counted_as_zero")
+    updated = {name: value for name, value in record.items() if name not in counts}
+    updated["qd_score"] = record["held_out_qd_score"]
+    if record["held_out_num_below"] or updated["qd_score"] is None:
+        name = "num_below_offset" if updated["qd_score"] is None else "num_counted_as_zero"
+        updated[name] = record["held_out_num_below"]
+    return updated
 
 
 def _summarize_qd_scores(runs: RecordsBySeed) -> SeedSummary:

@@ -18,7 +18,7 @@ import numpy as np
 from mlscale.core.errors import MlscaleError, UserError, make_unknown_name_error
 from mlscale.core.resources.allocations import Allocation, count_mlp_parameters
 from mlscale.core.resources.size_checks import check_sizes
-from mlscale.core.seeding import make_rng
+from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.system.interrupts import shield_child_processes
 from mlscale.core.system.script_state import run_as_script
 from mlscale.core.system.shell import quote_argument
@@ -82,7 +82,8 @@ class GymTask(UserTask):
         self._env_kwargs = dict(config.env_kwargs or {})
         if config.max_episode_steps is not None:
             self._env_kwargs["max_episode_steps"] = config.max_episode_steps
-        self._seeds = range(config.seed, config.seed + config.episodes)
+        self._search_seeds = range(config.seed, config.seed + config.episodes)
+        self._seeds: Sequence[int] = self._search_seeds
         self._envs: list[gymnasium.Env[Any, Any]] = []
         self._reuses_envs = True
         with contextlib.closing(self):
@@ -124,6 +125,12 @@ class GymTask(UserTask):
             outcomes.append(np.divide(total, len(self._seeds)))
         outcomes_Bk = np.concatenate(outcomes)
         return outcomes_Bk[:, 0].copy(), outcomes_Bk[:, 1:].copy()
+
+    def select_episodes(self, seed: int | None) -> None:
+        """Evaluate on new episodes that follow from a seed, or with None, on the search's."""
+        self._seeds = self._search_seeds
+        if seed is not None:
+            self._seeds = [derive_seed(seed, index) for index in range(len(self._search_seeds))]
 
     def play_episode(self, genome_1D: FloatArray, seed: int) -> float:
         """Return one policy's return in the episode that starts with `reset(seed=seed)`."""

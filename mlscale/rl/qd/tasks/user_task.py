@@ -58,6 +58,10 @@ class UserTask(QdTask):
         outputs = self.evaluate_array(genomes_BD.cpu().numpy())
         return TaskEvaluation(*(move_to_device(values, genomes_BD.device) for values in outputs))
 
+    def select_episodes(self, seed: int | None) -> None:
+        """Evaluate on new episodes that follow from a seed, or with None, on the search's."""
+        del seed
+
     def close(self) -> None:
         """Release the task's resources. Evaluating it again reacquires them."""
 

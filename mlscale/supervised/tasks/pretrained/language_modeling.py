@@ -19,6 +19,7 @@ from torch import Tensor
 from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.formats import detect_file_format
 from mlscale.core.data.corpus.read import Corpus, open_corpus
+from mlscale.core.data.corpus_copies import remove_copied_tokens
 from mlscale.core.data.holdout import HELD_OUT_FRACTION
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX
@@ -39,7 +40,6 @@ from mlscale.core.training.task import Task
 from mlscale.supervised.tasks.objective import IGNORE_INDEX
 from mlscale.supervised.tasks.options import TaskOptions
 from mlscale.supervised.tasks.pretrained.base import SPLIT_BY_CONTENT, PretrainedTask, describe_data
-from mlscale.supervised.tasks.pretrained.corpus_copies import remove_copied_tokens
 from mlscale.supervised.tasks.pretrained.documents import MAX_HELD_OUT_SEQUENCES, split_documents
 from mlscale.supervised.tasks.pretrained.token_cache import find_cache_file, load_tokens
 from mlscale.supervised.tasks.pretrained.tokens import tokenize_corpus

@@ -12,6 +12,7 @@ from torch import nn
 
 from mlscale.core.data.base_models import CHANGED_BASE_HINT, find_trained_base
 from mlscale.core.data.copies import leaves_out_copies
+from mlscale.core.data.corpus_copies import NO_SCORES_WARNING
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX, parse_hub_model_id, qualify_model_name
 from mlscale.core.data.reader_flags import replace_flags, replace_flags_in_errors
@@ -27,7 +28,6 @@ from mlscale.supervised.tasks.pretrained.classifier_adapters import (
     ClassifierExport,
     add_classifier_adapter,
 )
-from mlscale.supervised.tasks.pretrained.corpus_copies import NO_SCORES_WARNING
 from mlscale.supervised.tasks.pretrained.export import PretrainedExport
 from mlscale.supervised.tasks.pretrained.image_classification import build_image_classification_task
 from mlscale.supervised.tasks.pretrained.image_learning_rates import choose_image_lr

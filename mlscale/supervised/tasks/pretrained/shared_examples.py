@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from mlscale.core.data.corpus_copies import NO_SCORES_WARNING, CopyFilter, Texts
 from mlscale.core.data.labeled.base import join_texts
 from mlscale.core.data.model_names import qualify_model_name
 from mlscale.core.data.transformers_models import quiet_transformers
@@ -13,7 +14,6 @@ from mlscale.supervised.data.conversation_files import load_records
 from mlscale.supervised.data.labeled_images import open_image_splits
 from mlscale.supervised.tasks.options import TaskOptions
 from mlscale.supervised.tasks.pretrained.chat.splits import format_key, select_record_columns
-from mlscale.supervised.tasks.pretrained.corpus_copies import NO_SCORES_WARNING, CopyFilter, Texts
 from mlscale.supervised.tasks.pretrained.image_classification import open_test_images
 from mlscale.supervised.tasks.pretrained.language_modeling import open_corpora
 from mlscale.supervised.tasks.pretrained.load import resolve_data

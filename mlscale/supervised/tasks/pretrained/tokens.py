@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 
 from mlscale.core.data.copies import leaves_out_copies
 from mlscale.core.data.corpus.read import Corpus
+from mlscale.core.data.corpus_copies import CopyFilter, Texts
 from mlscale.core.data.source import hash_arrays, hash_texts
 from mlscale.core.runs.reporter import get_active_reporter
-from mlscale.supervised.tasks.pretrained.corpus_copies import CopyFilter, Texts
 from mlscale.supervised.tasks.pretrained.token_cache import find_cache_file, load_tokens
 
 SEGMENT_CHARS = 10_000

@@ -9,6 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
+from mlscale.core.inputs.decisions import reuse_decisions
+from mlscale.core.runs.manifest import RUN_MANIFEST_FILE, RunManifest, write_manifest
+from mlscale.core.runs.migration.trained_copies import keep_trained_copies
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.text import TokenizedCorpus, load_tokens, read_tokens, write_tokens
 
@@ -119,3 +122,17 @@ def test_load_tokens_rejects_text_shorter_than_sequence(
     (text_dir / "a.txt").write_text("x" * 100)
     with pytest.raises(UserError, match=r"validation split has 10 tokens.* 16"):
         load_tokens(config)
+
+
+def test_load_tokens_leaves_out_copies_of_the_validation_text(tmp_path: Path) -> None:
+    letters = np.random.default_rng(0).integers(ord("a"), ord("z"), (30, 60), np.uint8)
+    lines = [row.tobytes() + b"\n" for row in letters]
+    (tmp_path / "train.txt").write_bytes(b"".join(lines))
+    (tmp_path / "test.txt").write_bytes(b"".join(lines[20:]))
+    config = RecipeConfig(data_dir=tmp_path)
+    assert load_tokens(config)[0].train.tobytes().split() == b"".join(lines[:20]).split()
+
+    manifest = keep_trained_copies("quant.recipe", config, RunManifest())  # of a sweep of 0.7.0
+    write_manifest(tmp_path, manifest)
+    with reuse_decisions(tmp_path / RUN_MANIFEST_FILE):
+        assert load_tokens(config)[0].train.tobytes() == b"".join(lines)

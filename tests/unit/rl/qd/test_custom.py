@@ -7,7 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+import mlscale
+from mlscale.commands.qd import RUN_METRICS
 from mlscale.core.errors import UserError
+from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.rl.qd import run as runs
@@ -35,6 +38,7 @@ def writes(genomes):
     return genomes[:, 0], genomes[:, :2]
 def signed(genomes): return np.where(genomes[:, 0] > 0.5, 1.0, -1.0), genomes[:, :2]
 def noisy(genomes): return np.random.randn(len(genomes)), genomes[:, :2]
+def lucky(genomes): return 1 + 0.1 * np.random.randn(len(genomes)), genomes[:, :2]
 def no_single_rows(genomes): return solve(genomes.squeeze())
 number = 3
 """,
@@ -132,6 +136,35 @@ def test_noisy_task_reports_the_fitness_of_its_best_elite_in_new_evaluations() -
     low, high = metrics["held_out_fitness"].ci95
     assert low < 0 < high < 1 < 3 < metrics["max_fitness"].value
     assert "held_out_fitness" not in run_custom_task("with_numpy:solve")[0].metrics
+
+
+def test_qd_score_of_a_noisy_task_is_that_of_new_evaluations() -> None:
+    result, run = run_custom_task("with_numpy:lucky", offset=0.0, cells="4,4")
+    # 16 elites with the mean 1 and the standard deviation 0.1
+    assert result.metrics["qd_score"].value == pytest.approx(16, abs=1.2)
+    assert run.records[-1]["qd_score"] > 18.5
+    earlier = {"protocol": {k: v for k, v in result.protocol.items() if k != "qd_score"}}
+    (mismatch,) = find_mismatches(RUN_METRICS, {"protocol": result.protocol}, earlier)
+    assert mismatch.startswith("qd_score")
+    result, run = run_custom_task("with_numpy:solve")
+    assert result.metrics["qd_score"].value == run.records[-1]["qd_score"]
+    assert "qd_score" not in result.protocol
+
+
+def test_study_of_a_noisy_task_has_one_definition_of_the_qd_score(tmp_path: Path) -> None:
+    def run_study(seeds: int) -> Any:
+        options = {"task": "with_numpy:lucky", "genes": 2, "cells": "4,4", "offset": 0.0}
+        options |= {"batch_sizes": (256, 512), "evaluations": 1024, "workers": 1, "report": False}
+        return mlscale.run("qd.study", out=tmp_path / "run", seeds=seeds, quiet=True, **options)
+
+    result = run_study(2)
+    assert result.metrics["batch_256/qd_score"].value == pytest.approx(16, abs=1)
+    assert result.protocol["qd_score"] == "new evaluations"
+    log = tmp_path / "run/metrics.jsonl"  # as in 0.7.0, whose records have no such score
+    log.write_text(log.read_text().replace("held_out_", "other_"))
+    result = run_study(3)
+    assert result.metrics["batch_256/qd_score"].value > 18.5
+    assert "qd_score" not in result.protocol
 
 
 def test_search_keeps_its_result_if_the_best_elite_cannot_be_evaluated_again() -> None:

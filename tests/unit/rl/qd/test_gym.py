@@ -104,6 +104,21 @@ def test_search_reports_the_return_of_its_best_policy_on_new_episodes(tmp_path: 
     assert metrics["held_out_fitness"].value < metrics["max_fitness"].value
 
 
+def test_qd_score_of_a_policy_is_its_return_on_a_new_episode(tmp_path: Path) -> None:
+    options = {"max_episode_steps": 10, "batch_size": 1, "evaluations": 1, "offset": -200.0}
+    config = RunConfig(task="Pendulum-v1", report=False, **options)
+    metrics = runs.run(config, Run("qd.run", config, path=tmp_path)).metrics
+    env = gymnasium.make("Pendulum-v1")
+    policy = make_policy(np.loadtxt(tmp_path / "archive.csv", delimiter=",", skiprows=1)[:-5], env)
+    observation, _ = env.reset(seed=derive_seed(derive_seed(0, "evaluation", 33, bits=63), 0))
+    total = 0.0
+    for _ in range(10):
+        observation, reward, *_ = env.step(policy(observation))
+        total += float(reward)
+    assert metrics["qd_score"].value == pytest.approx(total + 200, rel=1e-5)
+    assert total != pytest.approx(metrics["max_fitness"].value)
+
+
 def test_make_policy_scales_observations_and_actions() -> None:
     env = Lab()
     env.action_space = spaces.Box(np.float32([2, -np.inf, 0]), np.float32([6, np.inf, np.inf]))

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from mlscale.supervised.tasks.pretrained import corpus_copies
-from mlscale.supervised.tasks.pretrained.corpus_copies import (
+from mlscale.core.data import corpus_copies
+from mlscale.core.data.corpus_copies import (
     NO_SCORES_WARNING,
     REPETITION_WARNING,
     CopyFilter,

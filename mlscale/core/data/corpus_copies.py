@@ -13,11 +13,12 @@ from __future__ import annotations
 import io
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.copies import describe_copies, leaves_out_copies
+from mlscale.core.data.copies import COPIES_HINT, describe_copies, leaves_out_copies
 from mlscale.core.data.holdout import compute_position
 from mlscale.core.data.passages import (
     MIN_LINE_BYTES,
@@ -28,6 +29,8 @@ from mlscale.core.data.passages import (
     locate_passages,
     merge_windows,
 )
+from mlscale.core.data.texts import TextDataset, hash_splits
+from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.reporter import WarningNote
 
@@ -159,6 +162,22 @@ class CopyFilter:
 
 def _encode(text: str | bytes) -> bytes:
     return text if isinstance(text, bytes) else text.encode(errors="surrogatepass")
+
+
+def remove_copied_text(dataset: TextDataset, seq_len: int) -> TextDataset:
+    """Return a dataset without the copies, unless a resumed run has trained on them.
+
+    Raises:
+        UserError: No more than `seq_len` bytes of training text remain.
+    """
+    if not leaves_out_copies():
+        return dataset
+    copies = CopyFilter((text, False) for text in dataset.test)
+    train = tuple(map(copies.filter_bytes, dataset.train))
+    if copies.counts and sum(map(len, train)) <= seq_len:
+        raise UserError("the test text also contains nearly all of the training text", COPIES_HINT)
+    source = replace(dataset.source, sha256=hash_splits(train, dataset.test))
+    return replace(dataset, train=train, source=source, notes=(*dataset.notes, *copies.describe()))
 
 
 def remove_copied_tokens(
