@@ -46,7 +46,7 @@ class ValueRange:
         if self.worst is None or self._compute_excess(self.worst) <= max(self.high - self.low, 1):
             return None
         return (
-            f"the Q-values diverged: they reached {self.worst:.3g}, but the observed rewards allow "
+            f"the Q-values diverged: they reached {self.worst:.3g}, but the rewards allow "
             f"only {self.low:.3g} to {self.high:.3g}"
         )
 

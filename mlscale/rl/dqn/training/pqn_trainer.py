@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.atari.autofire import Autofire
 from mlscale.rl.dqn.atari.config import FRAME_SKIP, AtariTrainConfig
 from mlscale.rl.dqn.exploration.base import ExplorationStrategy
 from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
 from mlscale.rl.dqn.learning.rollouts import PqnLearner, compute_lambda_returns
+from mlscale.rl.dqn.learning.value_range import ValueRange
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer
 from mlscale.rl.dqn.training.episodes import EpisodeRecord
 from mlscale.rl.dqn.training.lr_schedule import SchedulePhase, begin_phase
@@ -88,7 +90,7 @@ class PqnTrainer:
         """Collect one rollout, learn from it, and return the episodes that finished.
 
         Raises:
-            WorkFailed: A loss is NaN or infinite.
+            WorkFailed: A loss is NaN or infinite, or the Q-values have diverged.
         """
         import torch
 
@@ -130,6 +132,8 @@ class PqnTrainer:
             self._components.explorer.observe(z_tm1_LD, z_LD)
             buffer.add(z_tm1_LD, a_TL[t], r_TL[t], z_LD, ended_TL[t], ended_TL[t])
 
+        self._check_values(q_LA)
+
         # Update the Q-network and the explorer.
         target_TL = compute_lambda_returns(
             r_TL, ended_TL, value_TL, gamma=self._rollout.gamma, trace=self._rollout.trace
@@ -143,6 +147,17 @@ class PqnTrainer:
         )
         self._components.explorer.learn(buffer, self.step)
         return episodes
+
+    def _check_values(self, q_LA: FloatArray) -> None:
+        """Stop if the Q-values are far beyond any discounted sum of clipped rewards.
+
+        Layer normalization keeps the loss of such a network finite.
+        """
+        bound = 1 / max(1 - self._rollout.gamma, 1e-9)
+        value_range = ValueRange(-bound, bound)
+        value_range.check(q_LA)
+        if reason := value_range.describe_divergence():
+            raise WorkFailed(reason, "try a lower rollout.lr in a --config file")
 
     def describe_lr_schedule(self) -> list[dict[str, float]]:
         """Return the frames and learning rates of each phase of training with one budget."""

@@ -1,10 +1,12 @@
-"""The PQN settings for lost lives and background subtraction."""
+"""The PQN settings for lost lives and background subtraction, and its check for divergence."""
 
 import dataclasses
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
 
+from mlscale.core.errors import WorkFailed
 from mlscale.rl.dqn.atari.components import make_pqn_components
 from mlscale.rl.dqn.atari.presets import make_parallel_preset
 from mlscale.rl.dqn.hyperparameters import RolloutConfig
@@ -37,3 +39,14 @@ def test_background_is_estimated_unless_disabled(settings, expected):
     components = make_pqn_components(config, "cpu")
     PqnTrainer(config, components).advance()
     assert components.network.background.any() == expected
+
+
+@pytest.mark.parametrize("bias", [300.0, 2_000.0, -2_000.0])
+def test_training_stops_if_no_rewards_allow_the_q_values(bias):
+    config = make_config(steps=2, gamma=0.997)  # Clipped rewards sum to at most 333.
+    components = make_pqn_components(config, "cpu")
+    *_, last_bias = components.network.parameters()
+    last_bias.data.fill_(bias)
+    stops = pytest.raises(WorkFailed, match="diverged") if abs(bias) > 333 else nullcontext()
+    with stops:
+        PqnTrainer(config, components).advance()
