@@ -4,7 +4,7 @@ The part after a cut is encoded after a short context, whose tokens are dropped.
 not get the space that some tokenizers add to the start of a text.
 
     Text        Tokenizer             Parts               Why
-    "to be"     A known pipeline      "to", "a" + " be"   No token spans a space between words.
+    "to be"     Llama 2               "to", "a" + " be"   No token spans a space between words.
     "x.\n\ny"   GPT-2                 "x.", "." + "\n\ny" A pre-token starts there.
     "x.\n\ny"   Llama 3               "x.\n\n", ...       The same, but ".\n\n" is one pre-token.
     "x.\n\ny"   Llama 2               "x.", "." + "\n\ny" No token has "." and then a newline.
@@ -28,10 +28,10 @@ from mlscale.tokenize.encoding.exact_documents import DOCUMENT_START_BYTE
 from mlscale.tokenize.encoding.token_codes import to_token_codes
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import is_plain_variant
-from mlscale.tokenize.tokenizer.pipelines import encodes_chunks_independently
+from mlscale.tokenize.tokenizer.pipelines import encodes_chunks_independently, identify_pipeline
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-SPACE_CUT_INTERVAL_BYTES = 1 << 13
+SPACE_CUT_INTERVAL_BYTES = 1 << 14
 """Short parts limit the text that gigatoken leaves to a slower encoder for one rare character."""
 CHECKED_CUT_INTERVAL_BYTES = 1 << 16
 CHECKED_BYTES = 64
@@ -62,7 +62,11 @@ class TextCutter:
         self._added_pattern = compile_added_token_pattern(added)
         self._margin = CHECKED_BYTES + max((len(token.encode()) for token in added), default=0)
         self._cuts_spaces = is_plain_variant(tokenizer) or encodes_chunks_independently(tokenizer)
-        self._num_dummy_tokens = len(tokenizer.encode(DUMMY_FIRST_WORD, stream="kept").ids_T)
+        # The known pipelines treat the start of a text like any other position before a space.
+        self._space_context = b"", 0
+        if identify_pipeline(tokenizer) is None:
+            num_tokens = len(tokenizer.encode(DUMMY_FIRST_WORD, stream="kept").ids_T)
+            self._space_context = DUMMY_FIRST_WORD.encode(), num_tokens
 
     def iter_cuts(self, data: bytes) -> Iterator[Cut]:
         """Yield cuts at regular intervals, as far as the text allows."""
@@ -101,7 +105,7 @@ class TextCutter:
             nearby = data[at - self._margin : at + self._margin].replace(DOCUMENT_START_BYTE, b"")
             is_stable = self._splitter.is_stable(before) and self._splitter.is_stable(after)
             if is_stable and not self._added_pattern.search(nearby):
-                return Cut(at, DUMMY_FIRST_WORD.encode(), self._num_dummy_tokens)
+                return Cut(at, *self._space_context)
         return None
 
     def _find_checked(self, data: bytes, begin: int, end: int) -> Cut | None:

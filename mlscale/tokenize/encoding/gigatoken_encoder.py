@@ -148,9 +148,9 @@ class GigatokenEncoder:
         self._cache_bytes += growth
         is_separator_T = ids_T == self._separator_id
         separator_S = np.flatnonzero(is_separator_T)
-        return TokenCodes(
-            ids_T[~is_separator_T] << TOKEN_ID_SHIFT, separator_S - np.arange(len(separator_S))
-        )
+        codes_T = ids_T[~is_separator_T]
+        codes_T <<= TOKEN_ID_SHIFT
+        return TokenCodes(codes_T, separator_S - np.arange(len(separator_S)))
 
     def _find_excluded_texts(self, data: bytes) -> list[int]:
         """Return the indices of the texts for the fallback; 0 is the continued text."""

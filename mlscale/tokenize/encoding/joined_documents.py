@@ -20,13 +20,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.tokenize.encoding.cuts import Cut, TextCutter
-from mlscale.tokenize.encoding.exact_documents import DOCUMENT_START_BYTE
+from mlscale.tokenize.encoding.exact_documents import DOCUMENT_START_BYTE, NEWLINE, find_byte
 from mlscale.tokenize.encoding.layout import count_char_in_tokens
-from mlscale.tokenize.encoding.token_codes import TokenCodes
+from mlscale.tokenize.encoding.token_codes import TOKEN_ID_SHIFT, TokenCodes
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-
-NEWLINE = ord("\n")
 
 
 class _Batch(NamedTuple):
@@ -44,6 +42,7 @@ class JoinedDocumentEncoder:
         self._tokenizer = tokenizer
         self._cutter = TextCutter(tokenizer)
         self._newlines_by_id = count_char_in_tokens(tokenizer, "\n")
+        self._has_newline_by_id = self._newlines_by_id > 0
 
     def encode(
         self,
@@ -106,20 +105,19 @@ class JoinedDocumentEncoder:
         marked = TEXT_START_BYTE.join([first, *parts])
         data = marked.replace(DOCUMENT_START_BYTE, b"")
         codes = encode_texts(data)
-        offset_D = _find_byte(marked, DOCUMENT_START_BYTE[0])
+        offset_D = find_byte(marked, DOCUMENT_START_BYTE[0])
         start_D = self._find_tokens(data, codes, offset_D - np.arange(len(offset_D)))
 
         # Drop the contexts. Of the parts, only those that start a file or a record are documents.
-        text_offsets = _find_byte(batch.text, TEXT_START_BYTE[0])
+        text_offsets = find_byte(batch.text, TEXT_START_BYTE[0])
         cut_indices = np.searchsorted(text_offsets, offsets) + np.arange(len(offsets))
         contexts = zip(codes.starts_S[cut_indices].tolist(), batch.cuts, strict=True)
         dropped = np.array(
             [at + index for at, cut in contexts for index in range(cut.num_context_tokens)], np.intp
         )
         starts_S = np.sort(np.append(np.delete(codes.starts_S, cut_indices), start_D))
-        return TokenCodes(
-            np.delete(codes.codes_T, dropped), starts_S - np.searchsorted(dropped, starts_S)
-        )
+        codes_T = np.delete(codes.codes_T, dropped) if len(dropped) else codes.codes_T
+        return TokenCodes(codes_T, starts_S - np.searchsorted(dropped, starts_S))
 
     def _find_tokens(
         self, data: bytes, codes: TokenCodes, offset_D: NDArray[np.intp]
@@ -128,15 +126,15 @@ class JoinedDocumentEncoder:
         start_D = np.zeros(len(offset_D), np.int64)
         if not len(offset_D):
             return start_D
-        count_T = self._newlines_by_id.take(codes.ids())
-        with_newline = np.flatnonzero(count_T != 0)
-        token_L = np.repeat(with_newline, count_T[with_newline])
-        offset_L = _find_byte(data, NEWLINE)
-        edges = np.append(_find_byte(data, TEXT_START_BYTE[0]), len(data))
+        ids_T = np.right_shift(codes.codes_T, TOKEN_ID_SHIFT, dtype=np.intp)  # as `take` needs it
+        with_newline = np.flatnonzero(self._has_newline_by_id.take(ids_T))
+        token_L = np.repeat(with_newline, self._newlines_by_id[ids_T[with_newline]])
+        offset_L = find_byte(data, NEWLINE)
+        edges = np.append(find_byte(data, TEXT_START_BYTE[0]), len(data))
         part_D = np.searchsorted(edges, offset_D) - 1
         # The numbers of newlines before each part, in the text and in the tokens.
         in_text = np.searchsorted(offset_L, edges)
-        in_tokens = np.searchsorted(token_L, np.append(codes.starts_S, len(count_T)))
+        in_tokens = np.searchsorted(token_L, np.append(codes.starts_S, len(ids_T)))
         newline_D = np.searchsorted(offset_L, offset_D) - 1 + (in_tokens - in_text)[part_D]
         is_counted_D = (np.diff(in_text) == np.diff(in_tokens))[part_D]
         start_D[is_counted_D] = token_L[newline_D[is_counted_D]] + 1
@@ -150,7 +148,3 @@ class JoinedDocumentEncoder:
             chars = char_N[offset_D[part_D == part] - begin - 1]
             start_D[part_D == part] = codes.starts_S[part] + np.searchsorted(begin_T, chars)
         return start_D
-
-
-def _find_byte(data: bytes, value: int) -> NDArray[np.intp]:
-    return np.flatnonzero(np.frombuffer(data, np.uint8) == value)

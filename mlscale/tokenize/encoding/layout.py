@@ -79,5 +79,5 @@ def count_char_in_tokens(tokenizer: Tokenizer, char: str) -> NDArray[np.uint16]:
 
 def _has_char(tokenizer: Tokenizer, char: str) -> bool:
     """Return whether a character reaches the tokens, which a normalizer can also prevent."""
-    ids_T = tokenizer.encode(f"a{char}a{char}\na", stream="kept").ids_T
-    return bool(count_char_in_tokens(tokenizer, char)[ids_T].any())
+    ids = tokenizer.backend.encode(f"a{char}a{char}\na", add_special_tokens=False).ids
+    return bool(count_char_in_tokens(tokenizer, char)[ids].any())

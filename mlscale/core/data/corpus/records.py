@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.hub_errors import translate_hub_errors
@@ -87,7 +89,8 @@ def iter_line_blocks(chunks: Iterable[bytes], rules: TextReadOptions, name: str)
             _check_line_lengths(block, rules, name, num_lines)
             yield _decode_block(block, rules, name, num_lines)
             position += len(block)
-            num_lines += block.count(b"\n")
+            # NumPy counts several times faster than `bytes.count`.
+            num_lines += int(np.count_nonzero(np.frombuffer(block, np.uint8) == ord("\n")))
     if buffer:
         _check_line_lengths(buffer, rules, name, num_lines)
         yield _decode_block(buffer, rules, name, num_lines)
