@@ -14,38 +14,32 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import derive_seed
-from mlscale.core.system.overrides import override_attribute
-from mlscale.core.training.sharding import find_sharding
+from mlscale.core.training.sharding import Sharding, find_sharding
 from mlscale.decentral.algorithms.base import Algorithm, overrides_hook
 from mlscale.decentral.algorithms.registry import (
     find_algorithm,
     get_algorithm_name,
-    get_mixing_transform,
     is_custom_algorithm,
     may_combine_elements,
 )
 from mlscale.decentral.algorithms.shard_guard import DECLARATION_HINT, describe_sharding
 from mlscale.decentral.algorithms.sync_options import SyncDtype, SyncOptions
-from mlscale.decentral.exchange.flat import FlatModel, get_trainable_parameters, upcast_half
-from mlscale.decentral.exchange.group import all_reduce_mean, broadcast_from_source_rank, make_mixer
+from mlscale.decentral.exchange.group import broadcast_from_source_rank
 from mlscale.decentral.exchange.mixer import TrafficStats
 from mlscale.decentral.exchange.replicas import resolve_gossip_group
-from mlscale.decentral.exchange.sharded import ShardedFlatModel, check_sharding_supported
+from mlscale.decentral.exchange.sharded import check_sharding_supported
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.user_loop.attached_step import replace_step
-from mlscale.decentral.user_loop.calls import RankCalls
-from mlscale.decentral.user_loop.checkpointer import GossipCheckpointer
 from mlscale.decentral.user_loop.checks import (
     check_model_supported,
     check_optimizer_covered,
@@ -55,18 +49,19 @@ from mlscale.decentral.user_loop.checks import (
     check_sync_options,
     unwrap_optimizer,
 )
+from mlscale.decentral.user_loop.consensus import (
+    compute_mean_scalars,
+    compute_mean_state,
+    finish_training,
+    measure_disagreement,
+    use_mean_model,
+)
 from mlscale.decentral.user_loop.ddp_guard import DdpGuard
 from mlscale.decentral.user_loop.gradient_trackers import GradientModificationTracker
 from mlscale.decentral.user_loop.join import UnevenInputsJoinable
-from mlscale.decentral.user_loop.mean_model import MeanModel
-from mlscale.decentral.user_loop.model_tensors import broadcast_model, compute_digests
+from mlscale.decentral.user_loop.parts import assemble_parts
 from mlscale.decentral.user_loop.step_guard import StepGuard
-from mlscale.decentral.user_loop.stepper import AlgorithmStepper
 from mlscale.decentral.user_loop.topology import LoopTopology
-from mlscale.supervised.distributed.tensor_specs import (
-    check_ranks_have_same_tensors,
-    describe_tensors,
-)
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -163,17 +158,17 @@ class Gossip(UnevenInputsJoinable):
         # Validate the arguments.
         check_process_group()
         super().__init__()
-        self._algorithm_class = find_algorithm(algorithm)
-        self._name = get_algorithm_name(self._algorithm_class)
-        self._sync = SyncOptions(sync_dtype, overlap_sync, round_seconds)
-        self._sharding = sharding = find_sharding(model)
-        check_sync_options(self._sync, self._name, inner_steps, is_sharded=sharding is not None)
-        self._check_supported(model, optimizer)
+        algorithm_class = find_algorithm(algorithm)
+        sync = SyncOptions(sync_dtype, overlap_sync, round_seconds)
+        sharding = find_sharding(model)
+        name = get_algorithm_name(algorithm_class)
+        check_sync_options(sync, name, inner_steps, is_sharded=sharding is not None)
+        _check_model(model, algorithm_class, sharding)
+        check_optimizer_supported(optimizer, model, name, algorithm_class)
         gossip_group = resolve_gossip_group(group, model, sharding)
-        num_ranks = dist.get_world_size(gossip_group)
         topology = LoopTopology(
             graph,
-            self._algorithm_class,
+            algorithm_class,
             gossip_group,
             weights=weights,
             form=form,
@@ -185,100 +180,49 @@ class Gossip(UnevenInputsJoinable):
         # Flatten the parameters, and broadcast those of rank 0.
         self.model = model
         self.optimizer = optimizer
-        self._flat = FlatModel(model) if sharding is None else ShardedFlatModel(model, sharding)
-        if sharding is not None:  # stochastic rounding must be independent between shards
-            seed = derive_seed(seed, "shard", sharding.shard_index)
-        get_mixing = topology.schedule.prepare_mixing(get_mixing_transform(self._algorithm_class))
-        self._gossip_group = gossip_group
-        self._calls = RankCalls(gossip_group, self._flat.x.device)
-        self._mixer = make_mixer(
-            self._flat.x.device,
-            dist.get_rank(gossip_group),
-            num_ranks,
-            get_mixing,
-            seed=seed,
-            group=self._calls.group,
-        )
-        self.monitor = self._mixer.monitor
-        self._calls.connect(self.monitor)
-        specs = describe_tensors(get_trainable_parameters(model))
-        check_ranks_have_same_tensors(specs, self._flat.x.device, gossip_group)
-        topology.connect(self._mixer, self._flat, sharding)
-        overwritten = self._broadcast_model() if broadcast else {}
-
-        self._stepper = AlgorithmStepper(
-            self._algorithm_class,
+        self._parts = assemble_parts(
             model,
-            self._flat,
-            self._mixer,
-            calls=self._calls,
-            topology=topology,
+            algorithm_class,
+            topology,
+            sync=sync,
             sharding=sharding,
-            sync=self._sync,
+            group=gossip_group,
+            seed=seed,
+            broadcast=broadcast,
             settings={
                 "codec": codec,
                 "inner_steps": inner_steps,
                 "outer_lr": outer_lr,
                 "outer_momentum": outer_momentum,
-                "is_sharded": sharding is not None,
             },
         )
+        self._calls = self._parts.calls
+        self.monitor = self._parts.mixer.monitor
         self._is_released = self._is_shadow = self._is_attached = False
         self._attachment = ExitStack()
         self._step_guard = StepGuard(optimizer)
-        # Replicas that average in every step stay close, so their mean statistics fit the mean.
-        has_local_rounds = self._algorithm_class.period_steps != 1
-        self._mean = MeanModel(
-            model, self._flat, self._mixer, sharding, has_local_rounds=has_local_rounds
+        self._sends_early = is_custom_algorithm(algorithm_class) or overrides_hook(
+            algorithm_class, "before_forward"
         )
-        self._checkpointer = GossipCheckpointer(
-            self._stepper,
-            self._calls,
-            self._mean,
-            rank=None if self._algorithm_class.averages_gradients else dist.get_rank(gossip_group),
-            overwritten=overwritten,
-        )
-        self._sends_early = is_custom_algorithm(self._algorithm_class) or overrides_hook(
-            self._algorithm_class, "before_forward"
-        )
-        self._ddp_guard = DdpGuard(model, self._flat.parameters, gossip_group)
-        self._register_hooks(num_ranks)
+        self._ddp_guard = DdpGuard(model, self._parts.flat.parameters, gossip_group)
+        self._register_hooks(dist.get_world_size(gossip_group))
         _WRAPPED_MODULES.update(model.modules())
-
-    def _check_supported(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        if self._sharding is not None:
-            check_sharding_supported(model, self._sharding)
-            _warn_unless_elementwise(self._algorithm_class)
-        check_model_supported(model)
-        if any(module in _WRAPPED_MODULES for module in model.modules()):
-            raise UserError(
-                "the model is already wrapped by a Gossip instance",
-                "reuse that instance, or call its release() first",
-            )
-        check_optimizer_supported(optimizer, model, self._name, self._algorithm_class)
-
-    def _broadcast_model(self) -> dict[Tensor, int]:
-        """Copy rank 0's model. Return the digests of the state dict's tensors that this changes."""
-        changed = broadcast_model(self.model, self.join_device, self._gossip_group, self._sharding)
-        saved_ids = set(map(id, self.model.state_dict(keep_vars=True).values()))
-        changed = [tensor for tensor in changed if id(tensor) in saved_ids]
-        return dict(zip(changed, compute_digests(changed), strict=True))
 
     def _register_hooks(self, num_ranks: int) -> None:
         """Guard the optimizer, and register the forward and backward hooks of the algorithm."""
         self._step_guard.enable()
         self._hooks: list[RemovableHandle] = []
         self._modification_tracker: GradientModificationTracker | None = None
-        if self._algorithm_class.averages_gradients and num_ranks > 1:
-            self._modification_tracker = GradientModificationTracker(self._flat.parameters)
+        if self._parts.algorithm_class.averages_gradients and num_ranks > 1:
+            self._modification_tracker = GradientModificationTracker(self._parts.flat.parameters)
             self._hooks += self._modification_tracker.hooks
-        if overrides_hook(self._algorithm_class, "before_forward"):
+        if overrides_hook(self._parts.algorithm_class, "before_forward"):
             self._hooks.append(_register_begin_step_hook(self))
 
     @property
     def traffic(self) -> TrafficStats:
         """Cumulative bytes sent and seconds spent waiting for communication."""
-        return self._mixer.traffic
+        return self._parts.mixer.traffic
 
     def step(
         self,
@@ -312,7 +256,7 @@ class Gossip(UnevenInputsJoinable):
             )
         self._prepare_step(closure, is_scaled=scaler is not None)
         if samples is not None:
-            samples = check_samples(samples, self._name)
+            samples = check_samples(samples, self._parts.name)
             self._has_samples = True
         if scaler is not None and max_grad_norm is not None:
             scaler.unscale_(self.optimizer)
@@ -343,7 +287,7 @@ class Gossip(UnevenInputsJoinable):
         """
         if self._is_released:
             raise UserError("cannot attach a Gossip whose model was released")
-        if self._sync.round_seconds is not None:
+        if self._parts.sync.round_seconds is not None:
             raise UserError(
                 "attach() does not support round_seconds: a trainer's ranks step together",
                 "use inner_steps",
@@ -366,10 +310,10 @@ class Gossip(UnevenInputsJoinable):
     def _prepare_step(self, closure: Any, *, is_scaled: bool) -> None:
         """Check that the algorithm can step on the current gradients."""
         self._check_can_step(closure)
-        self._mean.statistics.record_step()
-        if is_scaled and overrides_hook(self._algorithm_class, "transform_gradient"):
+        self._parts.mean.statistics.record_step()
+        if is_scaled and overrides_hook(self._parts.algorithm_class, "transform_gradient"):
             raise UserError(
-                f"{self._name} modifies gradients and does not support GradScaler",
+                f"{self._parts.name} modifies gradients and does not support GradScaler",
                 "train in bfloat16, which needs no scaler, or use atc, awc, sgp or choco",
             )
         if self._modification_tracker and self._modification_tracker.check_and_reset():
@@ -380,7 +324,6 @@ class Gossip(UnevenInputsJoinable):
                 stacklevel=3,
             )
 
-    @torch.no_grad()
     def finish(self) -> None:
         """End training, and leave the mean of the replicas in the model. All ranks must call this.
 
@@ -390,16 +333,7 @@ class Gossip(UnevenInputsJoinable):
         Raises:
             UserError: This is called inside `use_mean`, or another rank has made a different call.
         """
-        if self._mean.is_swapped_in:
-            raise UserError("cannot finish inside use_mean()", "leave the block first")
-        if self._sync.round_seconds is None:
-            self._calls.meet("gossip.finish()")
-            self._stepper.flush()
-        else:
-            self._stepper.flush()
-            self._calls.meet("gossip.finish()")
-        self._mean.swap_in()
-        self._mean.keep()
+        finish_training(self._parts)
 
     def check_accumulation(self) -> None:
         """Check that `Batching` can accumulate gradients for `step_accumulated`.
@@ -409,7 +343,7 @@ class Gossip(UnevenInputsJoinable):
         """
         if self._is_attached:
             raise UserError("Batching takes the steps itself", "remove gossip.attach()")
-        if self._sync.round_seconds is not None:
+        if self._parts.sync.round_seconds is not None:
             raise UserError("Batching does not support round_seconds: its ranks step together")
         if self.is_joining:
             raise UserError(
@@ -426,10 +360,7 @@ class Gossip(UnevenInputsJoinable):
 
     def mean_scalars(self, values: Sequence[float]) -> list[float]:
         """Return the mean of each value across replicas. All ranks must call this together."""
-        self._calls.meet("gossip.mean_scalars()")
-        local = torch.tensor(values, dtype=torch.float64, device=self._flat.x.device)
-        means: list[float] = all_reduce_mean(local, self.monitor, self._mixer.group).tolist()
-        return means
+        return compute_mean_scalars(self._parts, values)
 
     def _step_and_mix(
         self,
@@ -439,17 +370,17 @@ class Gossip(UnevenInputsJoinable):
     ) -> None:
         with torch.no_grad(), self._step_guard.allow_step():
             self._enter_step()
-            self._stepper.complete_step(self.optimizer, step, max_grad_norm, samples)
+            self._parts.stepper.complete_step(self.optimizer, step, max_grad_norm, samples)
 
     @property
     def join_device(self) -> torch.device:
         """The device on which PyTorch's `Join` counts the active ranks."""
-        return self._flat.x.device
+        return self._parts.flat.x.device
 
     @property
     def join_process_group(self) -> Any:
         """The process group that PyTorch's `Join` uses."""
-        return self._gossip_group or dist.group.WORLD
+        return self._parts.group or dist.group.WORLD
 
     def shadow(self) -> None:
         """Take part in a step after running out of data: the model is averaged but not trained.
@@ -458,9 +389,9 @@ class Gossip(UnevenInputsJoinable):
         """
         self._is_shadow = True
         try:
-            for parameter in self._flat.parameters:
+            for parameter in self._parts.flat.parameters:
                 parameter.grad = None
-            if not self._algorithm_class.averages_gradients:
+            if not self._parts.algorithm_class.averages_gradients:
                 self._step_and_mix(lambda: None, samples=0 if self._has_samples else None)
             elif self._is_attached:
                 unwrap_optimizer(self.optimizer).step()
@@ -471,10 +402,14 @@ class Gossip(UnevenInputsJoinable):
 
     def settle(self, *, is_last: bool) -> None:
         """Finalize a `join` block. With allreduce, broadcast the last active rank's model."""
-        if self._algorithm_class.averages_gradients:  # the learning rate may have changed meanwhile
-            self._flat.read_parameters()
-            broadcast_from_source_rank(self._flat.x, self._mixer.group, is_source=is_last)
-            self._flat.write_parameters()
+        if (
+            self._parts.algorithm_class.averages_gradients
+        ):  # the learning rate may have changed meanwhile
+            self._parts.flat.read_parameters()
+            broadcast_from_source_rank(
+                self._parts.flat.x, self._parts.mixer.group, is_source=is_last
+            )
+            self._parts.flat.write_parameters()
 
     def mean_state(self, batches: Iterable[Any] | None = None) -> dict[str, Any]:
         """Return the state dict of the model averaged over all replicas. All ranks must call this.
@@ -493,10 +428,7 @@ class Gossip(UnevenInputsJoinable):
             UserError: There are no batches for the statistics, `batches` is given with FSDP, or
                 another rank has made a different call.
         """
-        if batches is not None:
-            self._check_not_sharded("mean_state(batches)")
-        with self._meet_for_mean("mean_state", batches):
-            return self._mean.compute_state(batches)
+        return compute_mean_state(self._parts, batches)
 
     @contextmanager
     def use_mean(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
@@ -508,42 +440,16 @@ class Gossip(UnevenInputsJoinable):
         Raises:
             UserError: The model is sharded with FSDP, or `mean_state` would raise.
         """
-        self._check_not_sharded("use_mean()")
-        with self._meet_for_mean("use_mean", batches), self._mean.use(batches):
+        with use_mean_model(self._parts, batches):
             yield
-
-    @contextmanager
-    def _meet_for_mean(self, method: str, batches: Iterable[Any] | None) -> Iterator[None]:
-        self._flat.check_complete()
-        self._calls.meet(f"gossip.{method}({'' if batches is None else 'batches'})")
-        statistics = self._mean.statistics
-        with (
-            override_attribute(statistics, "requires_inputs", True),
-            nullcontext() if statistics.inputs is None else statistics.inputs.pause(),
-        ):
-            yield
-
-    def _check_not_sharded(self, call: str) -> None:
-        if self._sharding is not None:
-            raise UserError(
-                f"{call} does not support FSDP", "load mean_state() into a sharded model instead"
-            )
 
     def disagreement(self) -> float:
         """Return the consensus distance, (1/n) sum_i ||x_i - mean||^2. All ranks must call this."""
-        self._flat.check_complete()
-        self._calls.meet("gossip.disagreement()")
-        compute_mean = partial(all_reduce_mean, monitor=self.monitor, group=self._mixer.group)
-        x_P = self._flat.get_current_parameters()
-        deviation_P = upcast_half(x_P) - compute_mean(x_P)
-        squared = torch.linalg.vector_norm(deviation_P, dtype=torch.float64).square().reshape(1)
-        mean = compute_mean(squared)
-        with self.monitor.watch():
-            return float(self._flat.sum_over_shards(mean))
+        return measure_disagreement(self._parts)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's gossip state, to be saved with the model and optimizer states."""
-        return self._checkpointer.state_dict()
+        return self._parts.checkpointer.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, after the model's state. All ranks must call this.
@@ -553,7 +459,7 @@ class Gossip(UnevenInputsJoinable):
                 from different steps or runs, the graph file or function has changed, or a step is
                 in progress.
         """
-        self._checkpointer.load_state_dict(state)
+        self._parts.checkpointer.load_state_dict(state)
 
     def release(self) -> None:
         """Detach the model, to train it locally or wrap it in a new `Gossip`.
@@ -561,15 +467,15 @@ class Gossip(UnevenInputsJoinable):
         Raises:
             UserError: A step is in progress.
         """
-        if self._stepper.is_in_step:
+        if self._parts.stepper.is_in_step:
             raise UserError(
                 "cannot release the model while a step is in progress",
                 "call release() directly after step()",
             )
         for hook in self._hooks:
             hook.remove()
-        if self._mean.statistics.inputs is not None:
-            self._mean.statistics.inputs.release()
+        if self._parts.mean.statistics.inputs is not None:
+            self._parts.mean.statistics.inputs.release()
         self._calls.release()
         self._ddp_guard.release()
         self._step_guard.release()
@@ -587,26 +493,26 @@ class Gossip(UnevenInputsJoinable):
                 "call step() on the Gossip that now wraps the model",
             )
         self._step_guard.check_not_stepping()
-        if self._mean.is_swapped_in:
+        if self._parts.mean.is_swapped_in:
             raise UserError("cannot step inside use_mean()", "leave the block before training")
         if closure is not None:
             raise UserError(
                 "Gossip.step() does not support a closure",
                 "call loss.backward() and then gossip.step()",
             )
-        if self._sync.round_seconds is not None and self.is_joining:
+        if self._parts.sync.round_seconds is not None and self.is_joining:
             raise UserError(
                 "join() does not support round_seconds", "call finish() after the last step instead"
             )
-        if self._stepper.algorithm is None:
-            self._stepper.check_sharding_unchanged()
+        if self._parts.stepper.algorithm is None:
+            self._parts.stepper.check_sharding_unchanged()
         self._ddp_guard.check_replicated_modules()
-        self._flat.check_unchanged()
-        check_optimizer_covered(self.optimizer, self._flat.parameters)
+        self._parts.flat.check_unchanged()
+        check_optimizer_covered(self.optimizer, self._parts.flat.parameters)
 
     def _enter_step(self) -> None:
         """Count the step before its first exchange, and announce it to ranks without data."""
-        if self._sync.round_seconds is not None:  # Only the ends of rounds are counted.
+        if self._parts.sync.round_seconds is not None:  # Only the ends of rounds are counted.
             return
         if self._calls.enter_step() and not self._is_shadow:
             self.announce()
@@ -615,7 +521,7 @@ class Gossip(UnevenInputsJoinable):
         """Begin a step before its forward pass. One that sends nothing yet need not be taken."""
         if self._sends_early:
             self._enter_step()
-        return self._stepper.begin_step()
+        return self._parts.stepper.begin_step()
 
 
 def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
@@ -630,7 +536,7 @@ def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
     def begin(module: nn.Module, inputs: Any) -> None:
         instance = gossip_ref()
         is_training = module is model() and module.training and torch.is_grad_enabled()
-        if instance and is_training and not instance._mean.is_swapped_in:
+        if instance and is_training and not instance._parts.mean.is_swapped_in:
             with torch.no_grad():
                 instance._begin_step()
 
@@ -638,8 +544,18 @@ def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
     return gossip.model.register_forward_pre_hook(hook)
 
 
-def _warn_unless_elementwise(algorithm_class: type[Algorithm]) -> None:
-    """Warn about what `ShardGuard` cannot detect, such as a result that depends on `len(x)`."""
-    if may_combine_elements(algorithm_class):
-        message = f"{describe_sharding(algorithm_class.__name__)}; {DECLARATION_HINT}"
-        warnings.warn(message, stacklevel=4)
+def _check_model(
+    model: nn.Module, algorithm_class: type[Algorithm], sharding: Sharding | None
+) -> None:
+    if sharding is not None:
+        check_sharding_supported(model, sharding)
+        # `ShardGuard` cannot detect e.g. a result that depends on `len(x)`.
+        if may_combine_elements(algorithm_class):
+            message = f"{describe_sharding(algorithm_class.__name__)}; {DECLARATION_HINT}"
+            warnings.warn(message, stacklevel=3)
+    check_model_supported(model)
+    if any(module in _WRAPPED_MODULES for module in model.modules()):
+        raise UserError(
+            "the model is already wrapped by a Gossip instance",
+            "reuse that instance, or call its release() first",
+        )

@@ -124,7 +124,7 @@ class OverlappedGossip(Gossip):
             "attach()"
         )
         # Group the parameters into buckets, starting at the last layer.
-        flat = self._flat
+        flat = self._parts.flat
         sizes = [item.numel() for item in flat.parameters]
         self._buckets = assign_buckets(sizes, max(1, bucket_bytes // flat.x.element_size()))
         self._bucket_index = {
@@ -196,7 +196,7 @@ class OverlappedGossip(Gossip):
         if samples is not None:
             check_samples(samples, OVERLAPPED_ALGORITHM)
         self._check_can_step(closure)
-        self._mean.statistics.record_step()
+        self._parts.mean.statistics.record_step()
         self._check_gradients()
         with torch.no_grad():
             for index in range(len(self._buckets)):
@@ -231,12 +231,12 @@ class OverlappedGossip(Gossip):
         """Send the remaining buckets, and wait for all exchanges."""
         with torch.no_grad():
             self._send_ready()
-            self._stepper.topology.check_ranks_agree()
-            self._stepper.topology.measure_dispersion(self._begin_step().step)
+            self._parts.stepper.topology.check_ranks_agree()
+            self._parts.stepper.topology.measure_dispersion(self._begin_step().step)
             for part, wait in zip(self._parts, self._waits, strict=True):
                 wait(into=part)
             self._begin_step().step += 1
-            self._stepper.end_step()
+            self._parts.stepper.end_step()
         self._defers = False
         self._stale_tracker.mark_used()
         self._reset()
@@ -270,9 +270,10 @@ class OverlappedGossip(Gossip):
 
     def _step_bucket(self, index: int) -> None:
         """Run the optimizer step on the parameters of one bucket only."""
-        self._flat.restore_views()
+        self._parts.flat.restore_views()
         params = [
-            self._flat.parameters[tensor_index] for tensor_index in self._buckets[index].tensors
+            self._parts.flat.parameters[tensor_index]
+            for tensor_index in self._buckets[index].tensors
         ]
         param_ids = set(map(id, params))
         groups = self.optimizer.param_groups
@@ -288,7 +289,7 @@ class OverlappedGossip(Gossip):
             self.optimizer.param_groups = groups
         self._stepped[index] = True
         for tensor_index in self._buckets[index].tensors:
-            gradient = self._flat.parameters[tensor_index].grad
+            gradient = self._parts.flat.parameters[tensor_index].grad
             self._versions[tensor_index] = None if gradient is None else get_version(gradient)
 
     def _send_ready(self) -> None:
@@ -296,7 +297,7 @@ class OverlappedGossip(Gossip):
         self._enter_step()
         step = self._begin_step().step
         while len(self._waits) < len(self._buckets) and self._stepped[len(self._waits)]:
-            self._waits.append(self._mixer.start(self._parts[len(self._waits)], step))
+            self._waits.append(self._parts.mixer.start(self._parts[len(self._waits)], step))
 
     def _check_gradients(self) -> None:
         """Raise `UserError` if a gradient is stale or was modified after its bucket was stepped."""
@@ -304,7 +305,7 @@ class OverlappedGossip(Gossip):
             if not self._stepped[index] and any(map(self._stale_tracker.is_stale, bucket.tensors)):
                 raise _make_stale_gradient_error()
             for tensor_index in bucket.tensors if self._stepped[index] else ():
-                gradient = self._flat.parameters[tensor_index].grad
+                gradient = self._parts.flat.parameters[tensor_index].grad
                 if gradient is not None and get_version(gradient) != self._versions[tensor_index]:
                     raise UserError(
                         "gradients were modified after backward(), e.g. by clipping, but "

@@ -188,7 +188,7 @@ def train_in_loop(file: Path, options: dict[str, Any], resumes: bool) -> list[fl
         torch.save({name: item.state_dict() for name, item in objects.items()}, file)
     train_epoch()
     with torch.no_grad():  # `finish` would also replace the replicas with their mean
-        gossip._stepper.flush()
+        gossip._parts.stepper.flush()
     gossip.release()
     return flatten_state(model)
 

@@ -185,7 +185,7 @@ def run_plain(case: Case, framework: str, batches: list[dict[str, torch.Tensor]]
             outcome.distances.append(gossip.disagreement())
             outcome.eval_losses.append(_evaluate(model, outcome.means[-1]))
     with torch.no_grad():  # `finish` would use the statistics of other batches
-        gossip._stepper.flush()
+        gossip._parts.stepper.flush()
     outcome.final = compute_mean(STEPS)
     return outcome
 

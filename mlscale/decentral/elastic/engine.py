@@ -96,7 +96,7 @@ class ElasticEngine:
         peers = PeerGroup(
             address, PEER_TIMEOUT_FRACTION * timeout_s, replica.traffic, check_interrupt
         )
-        replica.rounds.sync.peers = peers
+        replica.rounds.sync.exchange.peers = peers
         with contextlib.ExitStack() as stack:
             if stack.enter_context(host_coordinator(coordinator, address, timeout_s)):
                 run.reporter.note(f"this replica hosts the coordinator at {coordinator}")

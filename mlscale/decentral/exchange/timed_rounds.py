@@ -14,9 +14,9 @@ from mlscale.decentral.algorithms.outer_sync import OuterSync
 def gather_values(sync: OuterSync, values: Sequence[float]) -> list[list[float]]:
     """Return every replica's values, by rank. This blocks until all replicas have called it."""
     sync.wait()  # a large message in flight would delay the small ones
-    num_ranks = sync.peers.locate(sync.x)[1]
+    num_ranks = sync.exchange.peers.locate(sync.x)[1]
     sent = torch.tensor([[list(values)] * num_ranks], dtype=torch.float64, device=sync.x.device)
-    gathered: list[list[float]] = sync.peers.start_all_to_all(sent)()[0].tolist()
+    gathered: list[list[float]] = sync.exchange.peers.start_all_to_all(sent)()[0].tolist()
     return gathered
 
 

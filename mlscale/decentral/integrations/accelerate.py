@@ -149,7 +149,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         if model is None or optimizer is None:
             return
         self._replica = make_replica(self, model, optimizer, self._gossip_options, MISMATCH_HINT)
-        self._replica.hooks.watch_all_passes(self._before_forward)
+        self._replica.mean.hooks.watch_all_passes(self._before_forward)
         self._scope.enter_context(
             override_attribute(optimizer, "step", make_gossip_step(optimizer, self._replica))
         )
@@ -173,19 +173,19 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         if (replica := self._replica) is not None:
             first_step[0] = replica.calls.num_steps
             if not replica.model.training and not self._trains_in_eval_mode:
-                replica.request_mean("an evaluation of the model")
+                replica.mean.request("an evaluation of the model")
         begin()
 
     def _end_loader(self, end: Callable[[], None], first_step: list[int]) -> None:
         end()
         replica = self._replica
         if replica and replica.calls.num_steps != first_step[0] and not replica.is_joining:
-            replica.offer_mean("the end of an epoch", is_needed=not replica.averages_gradients)
+            replica.mean.offer("the end of an epoch", is_needed=not replica.averages_gradients)
 
     def wait_for_everyone(self) -> None:
         """Wait for all ranks, and use the mean model until the next training forward pass."""
         if self._replica is not None:
-            self._replica.offer_mean("accelerator.wait_for_everyone()")
+            self._replica.mean.offer("accelerator.wait_for_everyone()")
         super().wait_for_everyone()
 
     @contextmanager
@@ -212,7 +212,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         else:
             is_evaluation = not (self._trains_in_eval_mode and self._is_backward_due)
         if is_evaluation:
-            replica.request_mean("an evaluation of the model")
+            replica.mean.request("an evaluation of the model")
 
     @show_hints()
     def backward(self, loss: Tensor, **kwargs: Any) -> None:
@@ -226,9 +226,9 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         self._trains_in_eval_mode = not replica.model.training
         self._trains_in_accumulate = self._is_in_accumulate
         if self._is_backward_due:  # Both passes must see the same weights.
-            replica.swap_out_mean()
+            replica.mean.swap_out()
         # Activation checkpointing repeats forward passes, which must not select a model.
-        with override_attribute(replica.hooks, "on_forward", lambda _module: None):
+        with override_attribute(replica.mean.hooks, "on_forward", lambda _module: None):
             super().backward(loss, **kwargs)
         self._is_backward_due = False
         replica.begin_step()
@@ -269,7 +269,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
                     stack.enter_context(override_attribute(sampler, "even_batches", even_batches))
             with replica.join():
                 yield
-        replica.offer_mean("the end of join_uneven_inputs()")
+        replica.mean.offer("the end of join_uneven_inputs()")
 
     def log(self, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Log to the trackers, with `sent_bytes` and, if it is known, `consensus_distance`."""
@@ -287,7 +287,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         if replica is None:
             return super().save_state(output_dir, *args, **kwargs)
         name = "accelerator.save_state()"
-        replica.offer_mean(name)
+        replica.mean.offer(name)
         project = self.project_configuration
         is_automatic = project.automatic_checkpoint_naming
         if is_automatic:
@@ -326,7 +326,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             super().load_state(input_dir, *args, **kwargs)
             return
         replica.calls.meet("accelerator.load_state()")
-        replica.prepare_for_loading()
+        replica.state.prepare_for_loading()
         super().load_state(input_dir, *args, **kwargs)
         load_replica(input_dir, replica, self._get_replica_objects())
 

@@ -35,7 +35,8 @@ from mlscale.decentral.integrations.options import (
     needs_epoch_length,
     split_options,
 )
-from mlscale.decentral.integrations.replica import NO_REPLICAS_WARNING, Replica, check_num_replicas
+from mlscale.decentral.integrations.replica import Replica
+from mlscale.decentral.integrations.replica_state import NO_REPLICAS_WARNING, check_num_replicas
 from mlscale.decentral.user_loop.hints import show_hints
 
 
@@ -152,14 +153,14 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         )
         replica = Replica(self.model, optimizer, options, has_scaler=has_scaler, hint=MISMATCH_HINT)
         # After an exception, the other ranks may never take part in a mean.
-        replica.is_interrupted = lambda: bool(trainer.interrupted)
+        replica.mean.is_interrupted = lambda: bool(trainer.interrupted)
         self._fit_scope.callback(replica.release)
         self._fit_scope.enter_context(override_attribute(self, "_replica", replica))
         self._extend_loops(replica)
         if self._signals is not None:
             self._signals.connect(replica, self._fit_scope)
         if self._loaded_state is not None:
-            replica.load_replica(self._loaded_state.pop("replica"), may_be_edited=True)
+            replica.state.load_state_dict(self._loaded_state.pop("replica"), may_be_edited=True)
 
     def configure_ddp(self) -> None:
         """Leave the model unwrapped."""
@@ -178,11 +179,11 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
 
             self._fit_scope.enter_context(override_attribute(loop, name, act_and_call))
 
-        precede(epoch_loop.val_loop, "run", partial(replica.offer_mean, "validation"))
+        precede(epoch_loop.val_loop, "run", partial(replica.mean.offer, "validation"))
         precede(fit_loop, "on_advance_end", partial(self._end_epoch, replica))
         precede(fit_loop, "on_run_end", self._end_training)
         optimization = epoch_loop.automatic_optimization
-        train = replica.train()(optimization.run)
+        train = replica.mean.keep_replica()(optimization.run)
         self._fit_scope.enter_context(override_attribute(optimization, "run", train))
 
     def _end_epoch(self, replica: Replica) -> None:
@@ -191,7 +192,7 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
         hooks = [getattr(owner, name) for owner in owners for name in EPOCH_HOOKS]
         packages = {getattr(hook, "__module__", "").partition(".")[0] for hook in hooks}
         is_needed = bool(packages - {pl.__name__.partition(".")[0]})
-        replica.offer_mean("the end of an epoch", is_needed=is_needed)
+        replica.mean.offer("the end of an epoch", is_needed=is_needed)
 
     def on_train_start(self) -> None:
         """Restore the random state, which Lightning's checkpoints lack."""
@@ -270,17 +271,17 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
     def on_validation_start(self) -> None:
         """Validate the mean model, also of what the script's hooks have just written."""
         if self._replica is not None:
-            self._replica.offer_mean("validation")
+            self._replica.mean.offer("validation")
             if not self._trainer.sanity_checking:
                 self._log_metrics(self._replica, max(0, self._trainer.global_step - 1))
 
     def _end_training(self) -> None:
         """Leave the mean in the module."""
         if (replica := self._replica) is not None:
-            replica.offer_mean("the end of training")
+            replica.mean.offer("the end of training")
             state = self._final_state = capture_rank_state(replica)
             replica.end_training("the end of training")
-            state["replica"]["mean_digests"] = replica.describe_model()
+            state["replica"]["mean_digests"] = replica.state.describe_model()
             self._log_metrics(replica, max(0, self._trainer.global_step - 1))
         self._fit_scope.close()
 
@@ -294,7 +295,7 @@ class GossipStrategy(pl.strategies.DDPStrategy):  # type: ignore[misc,name-defin
     def lightning_module_state_dict(self) -> Any:
         """Return the state dict of the mean model. During `fit`, all ranks must call this."""
         if self._replica is not None and not self._trainer.interrupted:
-            self._replica.offer_mean("trainer.save_checkpoint()")
+            self._replica.mean.offer("trainer.save_checkpoint()")
         return super().lightning_module_state_dict()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:

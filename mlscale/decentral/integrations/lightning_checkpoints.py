@@ -23,7 +23,7 @@ REPLICAS_KEY = "gossip_replicas"
 
 def capture_rank_state(replica: Replica) -> dict[str, Any]:
     """Return a copy of this rank's replica and random state on the CPU."""
-    state = map_tensors(lambda tensor: tensor.to("cpu", copy=True), replica.state_dict())
+    state = map_tensors(lambda tensor: tensor.to("cpu", copy=True), replica.state.state_dict())
     name, keys, *rest = np.random.get_state()  # noqa: NPY002
     rng = {
         "torch": get_rng_states(str(replica.join_device)),

@@ -20,7 +20,8 @@ from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.system.files import replace_atomically
-from mlscale.decentral.integrations.replica import NO_REPLICAS_WARNING, Replica, check_num_replicas
+from mlscale.decentral.integrations.replica import Replica
+from mlscale.decentral.integrations.replica_state import NO_REPLICAS_WARNING, check_num_replicas
 from mlscale.decentral.user_loop.hints import show_hints
 
 REPLICA_FILE = "gossip_replica_{rank}.pt"
@@ -74,7 +75,7 @@ def save_replica(
         objects: The optimizer, schedulers and scaler by name. Values of None are skipped.
     """
     states = {name: obj.state_dict() for name, obj in objects.items() if obj is not None}
-    state = {"replica": replica.state_dict(), "objects": states}
+    state = {"replica": replica.state.state_dict(), "objects": states}
     with replace_atomically(_get_path(directory)) as path:
         torch.save(state, path)
 
@@ -95,7 +96,7 @@ def load_replica(
     if not any(counts):
         if dist.get_rank() == 0:
             warnings.warn(NO_REPLICAS_WARNING, stacklevel=2)
-        replica.restart()
+        replica.state.restart()
         return
     check_num_replicas(max(counts))
     if state is None or not all(counts):
@@ -103,7 +104,7 @@ def load_replica(
             f"{REPLICA_FILE.format(rank=counts.index(0))} not found in {directory}",
             "give each rank the file that it saved, or resume from an earlier checkpoint",
         )
-    replica.load_replica(state["replica"], may_be_edited=False)
+    replica.state.load_state_dict(state["replica"], may_be_edited=False)
     for name, obj in objects.items():
         if obj is not None and name in state["objects"]:
             obj.load_state_dict(state["objects"][name])

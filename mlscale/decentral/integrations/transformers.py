@@ -162,7 +162,7 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
         """Run `on_epoch_end`, with the mean if one of the script's callbacks has that hook."""
         hooks = [callback.on_epoch_end for callback in self.callback_handler.callbacks]
         packages = {getattr(hook, "__module__", "").partition(".")[0] for hook in hooks}
-        replica.offer_mean("the end of an epoch", is_needed=bool(packages - {"transformers"}))
+        replica.mean.offer("the end of an epoch", is_needed=bool(packages - {"transformers"}))
         return call_hooks(*args, **kwargs)
 
     def _get_replica_objects(self) -> dict[str, Any]:
@@ -187,7 +187,7 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
 
     def _offer_mean(self, name: str, *, is_needed: bool = True) -> None:
         if self._replica is not None and not self._replica.is_released:
-            self._replica.offer_mean(name, is_needed=is_needed)
+            self._replica.mean.offer(name, is_needed=is_needed)
 
     def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
         with self._use_local_counts():
@@ -197,7 +197,7 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
         if self._replica is None:
             return super().training_step(*args, **kwargs)
         self._replica.begin_step()
-        with self._replica.train(), self._use_local_counts():
+        with self._replica.mean.keep_replica(), self._use_local_counts():
             loss = super().training_step(*args, **kwargs)
         if self.accelerator.sync_gradients:  # the Trainer clips next
             self._replica.reduce_gradients()
@@ -248,7 +248,7 @@ class _GossipTrainer(_TrainerBase):  # type: ignore[misc]
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         if self._replica is not None:  # Only the main process would take the state dict.
-            self._replica.request_mean("trainer.save_model()")
+            self._replica.mean.request("trainer.save_model()")
         super().save_model(*args, **kwargs)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
