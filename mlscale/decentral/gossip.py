@@ -46,6 +46,7 @@ from mlscale.decentral.user_loop.checks import (
     check_optimizer_supported,
     check_process_group,
     check_samples,
+    check_several_optimizers,
     check_sync_options,
     unwrap_optimizer,
 )
@@ -59,6 +60,11 @@ from mlscale.decentral.user_loop.consensus import (
 from mlscale.decentral.user_loop.ddp_guard import DdpGuard
 from mlscale.decentral.user_loop.gradient_trackers import GradientModificationTracker
 from mlscale.decentral.user_loop.join import UnevenInputsJoinable
+from mlscale.decentral.user_loop.optimizers import (
+    OptimizerTurns,
+    list_optimizers,
+    warn_if_resumed_alone,
+)
 from mlscale.decentral.user_loop.parts import assemble_parts
 from mlscale.decentral.user_loop.step_guard import StepGuard
 from mlscale.decentral.user_loop.topology import LoopTopology
@@ -91,8 +97,8 @@ class Gossip(UnevenInputsJoinable):
 
     Args:
         model: The model on its device. All parameters must have the same floating-point dtype.
-        optimizer: Any torch optimizer that needs no closure. Learning rate schedulers are
-            supported.
+        optimizer: Any torch optimizer that needs no closure, or a list of them that step
+            together. Learning rate schedulers are supported.
         graph: A topology name for `make_graph`, a custom `Graph` with one round per step, or a
             function, which may be given as `FILE.py:FUNCTION`. The function takes the number of
             replicas and any of `step`, `epoch` and `dispersion`, and returns a name, edges or a
@@ -136,7 +142,7 @@ class Gossip(UnevenInputsJoinable):
     def __init__(
         self,
         model: nn.Module,
-        optimizer: torch.optim.Optimizer,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
         *,
         graph: GraphChoice = "exp",
         algorithm: str | type[Algorithm] = "atc",
@@ -164,7 +170,11 @@ class Gossip(UnevenInputsJoinable):
         name = get_algorithm_name(algorithm_class)
         check_sync_options(sync, name, inner_steps, is_sharded=sharding is not None)
         _check_model(model, algorithm_class, sharding)
-        check_optimizer_supported(optimizer, model, name, algorithm_class)
+        self._optimizers = list_optimizers(optimizer)
+        if len(self._optimizers) > 1:
+            check_several_optimizers(name, algorithm_class)
+        for item in self._optimizers:
+            check_optimizer_supported(item, model, name, algorithm_class)
         gossip_group = resolve_gossip_group(group, model, sharding)
         topology = LoopTopology(
             graph,
@@ -200,7 +210,9 @@ class Gossip(UnevenInputsJoinable):
         self.monitor = self._parts.mixer.monitor
         self._is_released = self._is_shadow = self._is_attached = False
         self._attachment = ExitStack()
-        self._step_guard = StepGuard(optimizer)
+        self._step_guard = StepGuard(self._optimizers, self._parts.flat.parameters)
+        self._turns = OptimizerTurns(self._optimizers)
+        self._may_be_resumed_alone = name == "diloco"
         self._sends_early = is_custom_algorithm(algorithm_class) or overrides_hook(
             algorithm_class, "before_forward"
         )
@@ -259,22 +271,28 @@ class Gossip(UnevenInputsJoinable):
             samples = check_samples(samples, self._parts.name)
             self._has_samples = True
         if scaler is not None and max_grad_norm is not None:
-            scaler.unscale_(self.optimizer)
-        self._step_and_mix(
-            self.optimizer.step if scaler is None else lambda: scaler.step(self.optimizer),
-            max_grad_norm,
-            samples,
-        )
+            for optimizer in self._optimizers:
+                scaler.unscale_(optimizer)
+        self._step_and_mix(partial(self._update, scaler), max_grad_norm, samples)
+
+    def _update(self, scaler: torch.amp.GradScaler | None = None) -> None:
+        for optimizer in self._optimizers:
+            if scaler is None:
+                optimizer.step()
+            else:
+                scaler.step(optimizer)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Reset the gradients with the optimizer's `zero_grad`."""
-        self.optimizer.zero_grad(set_to_none=set_to_none)
+        """Reset the gradients with each optimizer's `zero_grad`."""
+        for optimizer in self._optimizers:
+            optimizer.zero_grad(set_to_none=set_to_none)
 
     def attach(self, *, max_grad_norm: float | None = None) -> Self:
         """Make `optimizer.step()` also average with the neighbors, for a trainer that calls it.
 
         This lasts until `release`, and replaces the calls of `step`. The trainer may wrap the
-        optimizer, pass it a closure, or use a `GradScaler`.
+        optimizer, pass it a closure, or use a `GradScaler`. Of several optimizers, it must step
+        each once per step, without a closure. The replicas are averaged after the last one.
 
         Args:
             max_grad_norm: See `step`.
@@ -293,24 +311,46 @@ class Gossip(UnevenInputsJoinable):
                 "use inner_steps",
             )
         self._attachment.close()
-        step = partial(self._step_for_trainer, max_grad_norm=max_grad_norm)
+        is_single = len(self._optimizers) == 1
         # A framework's wrapper may skip the step, e.g. to accumulate gradients.
-        self._attachment.enter_context(replace_step(unwrap_optimizer(self.optimizer), step))
+        for optimizer in map(unwrap_optimizer, self._optimizers):
+            step = partial(self._step_for_trainer, optimizer, max_grad_norm=max_grad_norm)
+            self._attachment.enter_context(replace_step(optimizer, step, accepts_closure=is_single))
         self._is_attached = True
         self._calls.step_name = "optimizer.step()"
         self._step_guard.hint = "pass Gossip the optimizer whose step() the trainer calls"
         return self
 
     def _step_for_trainer(
-        self, update: Callable[[], object], *, is_scaled: bool, max_grad_norm: float | None
+        self,
+        optimizer: torch.optim.Optimizer,
+        update: Callable[[], object],
+        *,
+        is_scaled: bool,
+        max_grad_norm: float | None,
     ) -> None:
-        self._prepare_step(None, is_scaled=is_scaled)
-        self._step_and_mix(update, max_grad_norm)
+        if is_scaled and max_grad_norm is not None and len(self._optimizers) > 1:
+            raise UserError(
+                "attach(max_grad_norm=...) cannot unscale the gradients of several optimizers",
+                "call scaler.unscale_() for each optimizer, and clip the gradients yourself",
+            )
+        is_first = self._turns.is_first(optimizer)
+        if is_first:
+            self._prepare_step(None, is_scaled=is_scaled)
+        with torch.no_grad(), self._step_guard.allow_step():
+            if is_first:
+                self._prepare_update(max_grad_norm)
+            update()
+            if self._turns.end_turn(optimizer):
+                self._parts.stepper.after_optimizer_step(self._optimizers[0])
 
     def _prepare_step(self, closure: Any, *, is_scaled: bool) -> None:
         """Check that the algorithm can step on the current gradients."""
         self._check_can_step(closure)
         self._parts.mean.statistics.record_step()
+        if self._may_be_resumed_alone:
+            self._may_be_resumed_alone = False
+            warn_if_resumed_alone(self._optimizers)
         if is_scaled and overrides_hook(self._parts.algorithm_class, "transform_gradient"):
             raise UserError(
                 f"{self._parts.name} modifies gradients and does not support GradScaler",
@@ -369,8 +409,13 @@ class Gossip(UnevenInputsJoinable):
         samples: float | None = None,
     ) -> None:
         with torch.no_grad(), self._step_guard.allow_step():
-            self._enter_step()
-            self._parts.stepper.complete_step(self.optimizer, step, max_grad_norm, samples)
+            self._prepare_update(max_grad_norm)
+            step()
+            self._parts.stepper.after_optimizer_step(self._optimizers[0], samples)
+
+    def _prepare_update(self, max_grad_norm: float | None) -> None:
+        self._enter_step()
+        self._parts.stepper.prepare_update(max_grad_norm)
 
     @property
     def join_device(self) -> torch.device:
@@ -394,9 +439,10 @@ class Gossip(UnevenInputsJoinable):
             if not self._parts.algorithm_class.averages_gradients:
                 self._step_and_mix(lambda: None, samples=0 if self._has_samples else None)
             elif self._is_attached:
-                unwrap_optimizer(self.optimizer).step()
+                for optimizer in self._optimizers:
+                    unwrap_optimizer(optimizer).step()
             else:
-                self._step_and_mix(self.optimizer.step)
+                self._step_and_mix(self._update)
         finally:
             self._is_shadow = False
 
@@ -460,6 +506,7 @@ class Gossip(UnevenInputsJoinable):
                 in progress.
         """
         self._parts.checkpointer.load_state_dict(state)
+        self._may_be_resumed_alone = False
 
     def release(self) -> None:
         """Detach the model, to train it locally or wrap it in a new `Gossip`.
@@ -508,10 +555,12 @@ class Gossip(UnevenInputsJoinable):
             self._parts.stepper.check_sharding_unchanged()
         self._ddp_guard.check_replicated_modules()
         self._parts.flat.check_unchanged()
-        check_optimizer_covered(self.optimizer, self._parts.flat.parameters)
+        for optimizer in self._optimizers:
+            check_optimizer_covered(optimizer, self._parts.flat.parameters)
 
     def _enter_step(self) -> None:
         """Count the step before its first exchange, and announce it to ranks without data."""
+        self._parts.stepper.buffers.is_source = not self._is_shadow if self.is_joining else None
         if self._parts.sync.round_seconds is not None:  # Only the ends of rounds are counted.
             return
         if self._calls.enter_step() and not self._is_shadow:

@@ -74,6 +74,8 @@ class OverlappedGossip(Gossip):
         0.75
     """
 
+    optimizer: torch.optim.Optimizer
+
     def __init__(
         self,
         model: nn.Module,
@@ -98,6 +100,11 @@ class OverlappedGossip(Gossip):
         if find_fsdp_modules(model):
             raise UserError(
                 "OverlappedGossip does not support FSDP",
+                "use Gossip; its awc algorithm also overlaps communication with computation",
+            )
+        if isinstance(optimizer, list | tuple):
+            raise UserError(
+                "OverlappedGossip does not support a list of optimizers",
                 "use Gossip; its awc algorithm also overlaps communication with computation",
             )
         if unwrap_optimizer(optimizer) is not optimizer:  # it would step all buckets each time
@@ -132,7 +139,7 @@ class OverlappedGossip(Gossip):
             for index, item in enumerate(self._buckets)
             for tensor_index in item.tensors
         }
-        self._parts = [flat.x[bucket.part] for bucket in self._buckets]
+        self._bucket_views = [flat.x[bucket.part] for bucket in self._buckets]
         # Track when each gradient is ready, and whether it is stale.
         self._accumulates = self._defers = False
         self._stale_tracker = StaleGradientTracker(flat.parameters)
@@ -233,7 +240,7 @@ class OverlappedGossip(Gossip):
             self._send_ready()
             self._parts.stepper.topology.check_ranks_agree()
             self._parts.stepper.topology.measure_dispersion(self._begin_step().step)
-            for part, wait in zip(self._parts, self._waits, strict=True):
+            for part, wait in zip(self._bucket_views, self._waits, strict=True):
                 wait(into=part)
             self._begin_step().step += 1
             self._parts.stepper.end_step()
@@ -297,7 +304,7 @@ class OverlappedGossip(Gossip):
         self._enter_step()
         step = self._begin_step().step
         while len(self._waits) < len(self._buckets) and self._stepped[len(self._waits)]:
-            self._waits.append(self._parts.mixer.start(self._parts[len(self._waits)], step))
+            self._waits.append(self._parts.mixer.start(self._bucket_views[len(self._waits)], step))
 
     def _check_gradients(self) -> None:
         """Raise `UserError` if a gradient is stale or was modified after its bucket was stepped."""

@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 import torch.distributed as dist
 from forked_ranks import run_on_ranks
-from habit_runs import LOCAL, run_habit
+from habit_runs import run_habit
 from training_habits import HABITS
 
 
@@ -22,7 +22,7 @@ def run_all(framework, names):
     results = {}
     for name in names:
         habit = HABITS[name]
-        results[name] = {"gossip": run_habit(framework, habit, LOCAL, Path("gossip", name))}
+        results[name] = {"gossip": run_habit(framework, habit, habit.options, Path("gossip", name))}
         if habit.error is None:
             results[name]["ddp"] = run_habit(framework, habit, None, Path("ddp", name))
         dist.barrier()

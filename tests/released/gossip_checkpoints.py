@@ -188,7 +188,8 @@ def train_in_loop(file: Path, options: dict[str, Any], resumes: bool) -> list[fl
         torch.save({name: item.state_dict() for name, item in objects.items()}, file)
     train_epoch()
     with torch.no_grad():  # `finish` would also replace the replicas with their mean
-        gossip._parts.stepper.flush()
+        # Checkpoints are saved with the release itself, and up to 0.7.0 that had `_stepper`.
+        (gossip._parts.stepper if hasattr(gossip, "_parts") else gossip._stepper).flush()
     gossip.release()
     return flatten_state(model)
 

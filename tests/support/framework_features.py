@@ -258,7 +258,6 @@ def accelerate_misuse(_directory: Path) -> dict[str, Any]:
         "DeepSpeed": catch(lambda: GossipAccelerator(cpu=True, deepspeed_plugin=object())),
         "FSDP": catch(lambda: GossipAccelerator(cpu=True, fsdp_plugin=object())),
         "comm_hook": catch(lambda: GossipAccelerator(cpu=True, kwargs_handlers=[handler])),
-        "one optimizer": catch(lambda: prepare(make_sgd(model), make_sgd(model))),
         "one trainable model": catch(lambda: prepare(model, nn.Linear(2, 2))),
         "prepare": catch(lambda: GossipAccelerator(cpu=True).backward(torch.ones(()))),
     }

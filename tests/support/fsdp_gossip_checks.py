@@ -86,11 +86,11 @@ def check_atc_matches_mixing_matrix(mesh: Any) -> None:
     with torch.no_grad():  # evaluation leaves the root module unsharded
         gossip.model(*make_batch([0], 0))
     assert gossip.disagreement() == pytest.approx(x_NP.detach().var(0, correction=0).sum().item())
-    gossip.model.offset.fill_(dist.get_rank())
+    gossip.model.offset.fill_(1 + dist.get_rank())
     mean = gossip.mean_state()
     assert isinstance(mean["head.weight"], DTensor)
     nn.utils.vector_to_parameters(x_NP.detach().mean(0), models[0].parameters())
-    models[0].offset.fill_((mesh.size() - 1) / 2)
+    models[0].offset.fill_(1)  # that of rank 0
     torch.testing.assert_close(gather(mean), models[0].state_dict())
     gossip.model.load_state_dict(mean)
     torch.testing.assert_close(*(m(*make_batch([0], 0)) for m in (gossip.model, models[0])))

@@ -15,7 +15,6 @@ from training_habits import EPOCHS, STEPS_PER_EPOCH, Network
 from mlscale.core.errors import UserError
 from mlscale.decentral import Gossip
 
-LOCAL = {"algorithm": "local", "inner_steps": 4}
 LR = 0.125
 
 
@@ -56,8 +55,8 @@ class Run:
             dist.all_reduce(output := self.model(torch.ones(2)))
         self.record("validation", output)
 
-    def make_optimizer(self):
-        return torch.optim.SGD(self.model.student.parameters(), lr=LR)
+    def make_optimizers(self):
+        return [torch.optim.SGD(params, lr=LR) for params in self.habit.split_parameters()]
 
     def make_data(self, size=None):
         size = size or STEPS_PER_EPOCH * self.habit.accumulation
@@ -65,14 +64,19 @@ class Run:
 
 
 def run_loop(run, epochs, resumes):
-    habit, optimizer = run.habit, run.make_optimizer()
-    objects = {"model": run.model, "optimizer": optimizer}
+    habit, optimizers = run.habit, run.make_optimizers()
+    objects = {"model": run.model, **dict(enumerate(optimizers))}
+
+    def step():
+        for optimizer in optimizers:
+            optimizer.step()
+
     if run.options is None:
         model = nn.parallel.DistributedDataParallel(run.model)
-        step, use_mean, finish = optimizer.step, contextlib.nullcontext, lambda: None
+        use_mean, finish = contextlib.nullcontext, lambda: None
     else:
         model = run.model
-        gossip = objects["gossip"] = Gossip(model, optimizer, **run.options)
+        gossip = objects["gossip"] = Gossip(model, optimizers, **run.options)
         step, use_mean, finish = gossip.step, gossip.use_mean, gossip.finish
         run.state_dict = gossip.mean_state
     path = run.directory / f"{dist.get_rank()}.pt"
@@ -83,7 +87,7 @@ def run_loop(run, epochs, resumes):
     habit.on_train_start()
     while run.step < epochs * STEPS_PER_EPOCH and not run.should_stop:
         habit.on_step_start()
-        optimizer.zero_grad()
+        run.model.zero_grad()
         for _ in range(habit.accumulation):
             run.compute_loss(model).backward()
         step()
@@ -111,8 +115,8 @@ def run_accelerate(run, epochs, resumes):
     accelerator = (Accelerator if run.options is None else GossipAccelerator)(
         cpu=True, gradient_accumulation_steps=habit.accumulation, **run.options or {}
     )
-    model, optimizer, loader = accelerator.prepare(
-        run.model, run.make_optimizer(), DataLoader(run.make_data(), shuffle=True)
+    model, *optimizers, loader = accelerator.prepare(
+        run.model, *run.make_optimizers(), DataLoader(run.make_data(), shuffle=True)
     )
     if resumes:
         accelerator.load_state(run.directory)
@@ -124,8 +128,9 @@ def run_accelerate(run, epochs, resumes):
             habit.on_step_start()
             with accelerator.accumulate(model):
                 accelerator.backward(run.compute_loss(model))
-                optimizer.step()
-                optimizer.zero_grad()
+                for optimizer in optimizers:
+                    optimizer.step()
+                    optimizer.zero_grad()
             if accelerator.sync_gradients:
                 run.step += 1
                 habit.on_step_end()
@@ -201,7 +206,7 @@ def run_transformers(run, epochs, resumes):
         disable_tqdm=True,
     )
     data = {"train_dataset": run.make_data(), "eval_dataset": run.make_data(1)}
-    optimizers = run.make_optimizer(), None
+    optimizers = *run.make_optimizers(), None
     trainer = HabitTrainer(run.model, args, optimizers=optimizers, callbacks=[callback], **data)
     trainer.remove_callback(PrinterCallback)
     if run.options is not None:
@@ -228,7 +233,7 @@ def run_lightning(run, epochs, resumes):
             run.validate()
 
         def configure_optimizers(self):
-            return run.make_optimizer()
+            return run.make_optimizers()
 
     class Hooks(pl.Callback):
         def on_train_batch_end(self, trainer, *_args):

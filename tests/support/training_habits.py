@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import io
+from typing import ClassVar
 
 import torch
 import torch.distributed as dist
@@ -55,6 +56,8 @@ class Habit:
     """Whether each rank must train on the same weights as without the habit."""
     accumulation = 1
     resumes = False
+    options: ClassVar = {"algorithm": "local", "inner_steps": 4}
+    """The arguments of `Gossip`."""
 
     def __init_subclass__(cls):
         if not cls.__name__.startswith("_"):
@@ -66,6 +69,10 @@ class Habit:
     @property
     def params(self):
         return list(self.run.model.student.parameters())
+
+    def split_parameters(self):
+        """Return the parameters of each optimizer that the framework is given."""
+        return [self.params]
 
     def on_train_start(self): ...
     def on_step_start(self): ...
@@ -285,6 +292,66 @@ class DecayWeightsBeforeEachStep(Habit):
 class AnnealBufferAfterEachEpoch(Habit):
     def on_epoch_end(self):
         self.run.model.temperature.mul_(0.5)
+
+
+class LearnBuffersInForward(Habit):
+    """A codebook that starts from the first batch, a running mean and a counter, all by rank."""
+
+    def __init__(self, run):
+        super().__init__(run)
+        run.model.register_buffer("codebook", torch.zeros(2))
+        run.model.register_buffer("mean_input", torch.zeros(()))
+        run.model.register_buffer("count", torch.tensor(0))
+        run.model.register_forward_pre_hook(self.learn)
+
+    def learn(self, model, inputs):
+        if torch.is_grad_enabled():
+            if not model.count:
+                model.codebook.data.copy_(inputs[0])
+            model.mean_input = 0.75 * model.mean_input + 0.25 * inputs[0].mean()
+            model.count += 1 + dist.get_rank()
+
+    def on_train_end(self):
+        if self.run.options is None:  # DDP would do this in its next forward pass.
+            for buffer in self.run.model.buffers():
+                dist.broadcast(buffer, 0)
+
+
+class LearnBuffersResumed(LearnBuffersInForward):
+    resumes = True
+
+
+class LearnBuffersWithAllReduce(LearnBuffersInForward):
+    """Each forward pass must see the same buffers as under DDP."""
+
+    options: ClassVar = {"algorithm": "allreduce"}
+
+    def learn(self, model, inputs):
+        if torch.is_grad_enabled():
+            self.run.record("buffers", dict(model.named_buffers()))
+        super().learn(model, inputs)
+
+
+class TwoOptimizers(Habit):
+    frameworks = ("loop", "accelerate")
+
+    def split_parameters(self):
+        return [[param] for param in self.params]
+
+
+class TwoOptimizersWithAllReduceResumed(TwoOptimizers):
+    options: ClassVar = {"algorithm": "allreduce"}
+    resumes, accumulation = True, 2
+
+
+class SecondOptimizerInCallback(Habit):
+    error = "was given only another optimizer"
+
+    def split_parameters(self):
+        return [self.params[:1]]
+
+    def on_step_end(self):
+        torch.optim.SGD(self.params[1:]).step()
 
 
 class MomentumTeacher(Habit):

@@ -133,7 +133,7 @@ def run_gossip(device: str) -> Iterator[Quantity]:
         initial = _copy_parameters(model, "cnn")
         torch.default_generator.manual_seed(int(torch.randint(2**31, ())) + dist.get_rank())
         for _ in range(NUM_STEPS):
-            gossip.optimizer.zero_grad()
+            gossip.zero_grad()
             torch.autograd.backward(_compute_image_loss(model, device))
             gossip.step()
         yield Quantity(name, _compute_updates(model, "cnn", initial), TOLERANCES["float32"])

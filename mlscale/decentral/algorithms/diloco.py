@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, ClassVar
 
 import torch
@@ -39,6 +40,8 @@ class DiLoCo(Algorithm):
     uses_graph: ClassVar[bool] = False
     round_tally: RoundTally | None = None
     """Weights the replicas in a custom training loop, and knows what its script has written."""
+    on_global_average: Callable[[], None] | None = None
+    """Called on all ranks in each round, to synchronize what is not a parameter."""
 
     def __init__(
         self,
@@ -63,6 +66,8 @@ class DiLoCo(Algorithm):
             nesterov_direction = delta.add_(self._momentum, alpha=self._beta)
             self._old.sub_(nesterov_direction, alpha=self._lr)
             self.x.copy_(self._old)
+            if self.on_global_average is not None:
+                self.on_global_average()
 
     def _average_updates(self) -> Tensor:
         """Return the mean update. That of a written tensor is applied here, with no outer step."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, ClassVar
 
 from torch import Tensor
@@ -31,6 +32,8 @@ class LocalSGD(Algorithm):
     uses_graph: ClassVar[bool] = False
     round_tally: RoundTally | None = None
     """Weights the replicas in a custom training loop."""
+    on_global_average: Callable[[], None] | None = None
+    """Called on all ranks in each round, to synchronize what is not a parameter."""
 
     def __init__(
         self, x: Tensor, mixer: GossipMixer, inner_steps: int = DEFAULT_INNER_STEPS
@@ -48,6 +51,8 @@ class LocalSGD(Algorithm):
         else:
             weighted = (self.x if self.x.element_size() >= 4 else self.x.float()) * (own / mean)
             self.x.copy_(self.mixer.mean(weighted, in_place=True))
+        if self.on_global_average is not None:
+            self.on_global_average()
 
 
 class GossipPGA(LocalSGD):

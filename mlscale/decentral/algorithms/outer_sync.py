@@ -56,6 +56,8 @@ class OuterSync(Algorithm):
         momentum: (..., P) outer momentum.
         round_tally: Weights the replicas in a custom training loop, and knows what its script has
             written.
+        on_global_average: Called on all ranks in each round, while no exchange is in progress, to
+            synchronize what is not a parameter.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class OuterSync(Algorithm):
         self._all_examples_F = [0.0] * self.num_fragments
         self._sent_RL = self.exchange.select(x)[:, :0].clone()
         self.round_tally: RoundTally | None = None
+        self.on_global_average: Callable[[], None] | None = None
         self._receive_written: Callable[[], list[tuple[int, int]]] | None = None
         self._written: list[tuple[int, int]] = []
 
@@ -179,6 +182,8 @@ class OuterSync(Algorithm):
 
     def _scatter(self, fragment: int) -> None:
         """Start summing the weighted updates of a fragment."""
+        if not fragment and self.on_global_average is not None:
+            self.on_global_average()
         weight = self._own_examples_F[fragment] / self._all_examples_F[fragment]
         self._own_examples_F[fragment] = self._all_examples_F[fragment] = 0.0
         if self.round_tally is not None:

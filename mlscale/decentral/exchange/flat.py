@@ -199,16 +199,20 @@ class FlatModel:
                 "call gossip.release() before changing the model, then create a new Gossip",
             )
 
-    def gather_gradients(self) -> Tensor:
+    def gather_gradients(self, report: bool | None = None) -> Tensor:
         """Return the flat gradients followed by a has-gradient flag per tensor, (P + K,).
 
         A missing gradient, e.g. after `zero_grad` or for an unused parameter, counts as zero.
+
+        Args:
+            report: A further flag to append, either in every call or in none.
 
         Raises:
             UserError: A gradient is sparse.
         """
         if self._grad_buffer is None:
-            self._grad_buffer = self.x.new_zeros(len(self.x) + len(self.parameters))
+            size = len(self.x) + len(self.parameters) + (0 if report is None else 1)
+            self._grad_buffer = self.x.new_zeros(size)
             self._gradients = self.layout.views(self._grad_buffer[: len(self.x)])
         gradients = [
             None if item.grad is None else get_local(item.grad) for item in self.parameters
@@ -227,6 +231,8 @@ class FlatModel:
         for index, gradient in enumerate(gradients):
             if gradient is None:
                 flags_K[index].zero_()
+        if report is not None:
+            flags_K[-1].fill_(report)
         return self._grad_buffer
 
     def scatter_gradients(self) -> None:

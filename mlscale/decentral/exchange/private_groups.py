@@ -21,7 +21,7 @@ from mlscale.core.system.native_output import discard_native_stdout
 UNUSED_TAG = 0x6D6C73
 
 
-def uses_gloo(group: dist.ProcessGroup, device: torch.device) -> bool:
+def uses_gloo(group: dist.ProcessGroup | None, device: torch.device) -> bool:
     """Return whether a group sends the tensors of a device over gloo."""
     backends = dict(item.split(":") for item in dist.get_backend_config(group).split(","))
     return backends.get(device.type) == "gloo"

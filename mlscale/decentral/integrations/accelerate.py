@@ -30,6 +30,7 @@ from mlscale.decentral.integrations.prepared import (
     make_gossip_step,
     make_replica,
     save_replica,
+    unwrap_prepared,
 )
 from mlscale.decentral.integrations.replica import Replica
 from mlscale.decentral.integrations.staging import complete_save, stage_directory
@@ -51,7 +52,8 @@ MISMATCH_HINT = (
 class GossipAccelerator(Accelerator):  # type: ignore[misc]
     """An `Accelerator` that trains one replica per process with `Gossip`, instead of with DDP.
 
-    Prepare one trainable model and one optimizer. `optimizer.step()` then also communicates.
+    Prepare one trainable model, and one optimizer or several that step together. The last
+    `optimizer.step()` of each step then also communicates.
 
     The model is the mean of the replicas from `wait_for_everyone`, `save_state`, the end of a
     training epoch or `end_training`, until the next training forward pass. Evaluating it or taking
@@ -85,7 +87,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         self._gossip_options, kwargs = split_options(kwargs)
         self._replica: Replica | None = None
         self._trained_model: nn.Module | None = None
-        self._trained_optimizer: Any = None
+        self._trained_optimizers: list[Any] = []
         self._trains_in_eval_mode = True  # until a backward pass shows otherwise
         self._is_backward_due = self._is_in_no_sync = False
         self._is_in_accumulate = self._trains_in_accumulate = False
@@ -119,37 +121,36 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         prepared = super().prepare_model(model, device_placement, evaluation_mode=True)
         if is_new:
             self._trained_model = model
-            self._build_replica()
+            for optimizer in self._trained_optimizers:
+                self._connect(model, optimizer)
         return prepared
 
     @show_hints()
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Prepare an optimizer, whose `step` then also mixes the replicas."""
-        if optimizer is self._trained_optimizer:
+        if optimizer in self._trained_optimizers:
             return optimizer
-        if self._trained_optimizer is not None:
-            raise UserError(
-                "GossipAccelerator supports only one optimizer, because it mixes after each step",
-                "use one optimizer with several parameter groups",
-            )
-        self._trained_optimizer = super().prepare_optimizer(optimizer, device_placement)
+        prepared = super().prepare_optimizer(optimizer, device_placement)
         if self.has_lomo_optimizer:
             raise UserError("optimizers that step during the backward pass are not supported")
-        self._build_replica()
-        return self._trained_optimizer
+        self._trained_optimizers.append(prepared)
+        if self._trained_model is not None:
+            self._connect(self._trained_model, prepared)
+        return prepared
 
     def _is_trained(self, model: nn.Module) -> bool:
         """Return whether a module is the trained model, a wrapper of it or a part of it."""
         trained = self._trained_model
         return trained is not None and set(model.parameters()) <= set(trained.parameters())
 
-    def _build_replica(self) -> None:
-        model: Any = self._trained_model
-        optimizer = self._trained_optimizer
-        if model is None or optimizer is None:
-            return
-        self._replica = make_replica(self, model, optimizer, self._gossip_options, MISMATCH_HINT)
-        self._replica.mean.hooks.watch_all_passes(self._before_forward)
+    def _connect(self, model: nn.Module, optimizer: Any) -> None:
+        """Make a prepared optimizer take part in the replica's steps. The first one builds it."""
+        if self._replica is None:
+            options = self._gossip_options
+            self._replica = make_replica(self, model, optimizer, options, MISMATCH_HINT)
+            self._replica.mean.hooks.watch_all_passes(self._before_forward)
+        else:
+            self._replica.add_optimizer(unwrap_prepared(optimizer))
         self._scope.enter_context(
             override_attribute(optimizer, "step", make_gossip_step(optimizer, self._replica))
         )
@@ -279,7 +280,9 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     def _get_replica_objects(self) -> dict[str, Any]:
         """Return the objects that differ between ranks. A scaler can delay one rank's schedule."""
         schedulers = {f"scheduler_{index}": item for index, item in enumerate(self._schedulers)}
-        return {"optimizer": self._trained_optimizer, "scaler": self.scaler, **schedulers}
+        first, *others = self._trained_optimizers
+        optimizers = {f"optimizer_{index}": item for index, item in enumerate(others, start=1)}
+        return {"optimizer": first, **optimizers, "scaler": self.scaler, **schedulers}
 
     def save_state(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
         """Save a checkpoint with the mean model and every replica. All ranks must call this."""
@@ -344,7 +347,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         if self._replica is not None:
             self._replica.end_training(name)
         self._scope.close()
-        self._replica = self._trained_model = self._trained_optimizer = None
+        self._replica = self._trained_model = None
+        self._trained_optimizers = []
 
 
 def _check_no_plugins(settings: Mapping[str, Any]) -> None:

@@ -42,9 +42,15 @@ def make_replica(
             "start the script with torchrun; without GPUs, also pass use_cpu=True to "
             "TrainingArguments, or cpu=True to GossipAccelerator",
         )
-    while hasattr(optimizer, "accelerator_state"):  # Accelerate's wrapper
+    has_scaler = accelerator.scaler is not None
+    return Replica(model, unwrap_prepared(optimizer), options, has_scaler=has_scaler, hint=hint)
+
+
+def unwrap_prepared(optimizer: Any) -> Any:
+    """Return the optimizer inside Accelerate's wrappers."""
+    while hasattr(optimizer, "accelerator_state"):
         optimizer = optimizer.optimizer
-    return Replica(model, optimizer, options, has_scaler=accelerator.scaler is not None, hint=hint)
+    return optimizer
 
 
 def make_gossip_step(optimizer: Any, replica: Replica) -> MethodType:
@@ -57,9 +63,7 @@ def make_gossip_step(optimizer: Any, replica: Replica) -> MethodType:
         if closure is not None:
             raise UserError("gossip does not support optimizer.step() with a closure")
         if optimizer.gradient_state.sync_gradients:  # otherwise the step only accumulates
-            replica.before_optimizer_step()
-            step()
-            replica.after_optimizer_step()
+            replica.step_in_turn(unwrap_prepared(optimizer), step)
 
     return MethodType(step_and_mix, optimizer)
 

@@ -10,7 +10,7 @@ A framework unscales, clips and steps on its own. The integrations call, in each
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -25,6 +25,7 @@ from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.integrations.negotiation import MeanNegotiator
 from mlscale.decentral.integrations.replica_state import ReplicaState
 from mlscale.decentral.user_loop.calls import RankCalls
+from mlscale.decentral.user_loop.checks import check_optimizer_supported, check_several_optimizers
 from mlscale.decentral.user_loop.hints import show_hints
 
 STATISTICS_ADVICE = "call torch.optim.swa_utils.update_bn(loader, model) on the trained model"
@@ -80,9 +81,36 @@ class Replica(Gossip):
             )
 
     def _register_hooks(self, num_ranks: int) -> None:
-        """Register none: the framework steps, and the integration begins each step in time."""
+        """Reject only other optimizers. The framework steps, and the integration begins steps."""
+        self._step_guard.hint = None
+        self._step_guard.other_hint = (
+            "pass both optimizers to GossipAccelerator.prepare, or to Gossip in a plain loop; the "
+            "Trainer classes of Transformers and Lightning support only one"
+        )
+        self._step_guard.enable()
         self._hooks = []
         self._modification_tracker = None
+
+    @show_hints()
+    def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Add an optimizer that steps together with the earlier ones.
+
+        Raises:
+            UserError: The optimizer or the algorithm is not supported.
+        """
+        parts = self._parts
+        _check_supported(self.model, optimizer)
+        check_several_optimizers(parts.name, parts.algorithm_class)
+        check_optimizer_supported(optimizer, self.model, parts.name, parts.algorithm_class)
+        self._optimizers.append(optimizer)
+
+    def step_in_turn(self, optimizer: torch.optim.Optimizer, update: Callable[[], object]) -> None:
+        """Update with one of the optimizers. The hooks run before the first and after the last."""
+        if self._turns.is_first(optimizer):
+            self.before_optimizer_step()
+        update()
+        if self._turns.end_turn(optimizer):
+            self.after_optimizer_step()
 
     @property
     def calls(self) -> RankCalls:
@@ -114,7 +142,7 @@ class Replica(Gossip):
             return
         if self.is_joining and self._has_reduced_in_step:
             # A rank without data takes part in one all-reduce per step.
-            self._parts.stepper.after_optimizer_step(self.optimizer)
+            self._parts.stepper.after_optimizer_step(self._optimizers[0])
         self._enter_step()
         self._parts.stepper.transform_gradients()
         self._are_gradients_reduced = self._has_reduced_in_step = True
@@ -137,7 +165,7 @@ class Replica(Gossip):
     @torch.no_grad()
     def after_optimizer_step(self) -> None:
         """Mix the parameters, and end the step."""
-        self._parts.stepper.after_optimizer_step(self.optimizer)
+        self._parts.stepper.after_optimizer_step(self._optimizers[0])
         self._are_gradients_reduced = self._has_reduced_in_step = False
         self._parts.mean.consensus_distance = None
         self.mean.set_diverged(True)
@@ -146,11 +174,11 @@ class Replica(Gossip):
         """Take part in a step after running out of data. As with DDP, nothing is trained."""
         with override_attribute(self, "_is_shadow", True), torch.no_grad():
             self.begin_step()
-            self.optimizer.zero_grad()
+            self.zero_grad()
             if not self._has_reduced_in_step:  # The loop may have ended after a backward pass.
                 self.before_optimizer_step()
             self.after_optimizer_step()
-            self.optimizer.zero_grad()
+            self.zero_grad()
 
     def end_training(self, name: str) -> None:
         """Complete the exchanges in flight, and leave the mean in the model for good."""

@@ -10,9 +10,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mlscale.core.errors import UserError
+from mlscale.decentral.exchange.digests import compute_digests
 from mlscale.decentral.integrations.negotiation import MeanNegotiator
 from mlscale.decentral.user_loop.hints import show_hints
-from mlscale.decentral.user_loop.model_tensors import compute_digests, get_persistent_buffers
+from mlscale.decentral.user_loop.model_tensors import get_persistent_buffers
 from mlscale.decentral.user_loop.parts import ReplicaParts
 from mlscale.decentral.user_loop.state import check_can_load, check_one_checkpoint
 from mlscale.supervised.distributed.tensor_specs import strip_wrapper_names

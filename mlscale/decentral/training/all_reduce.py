@@ -21,6 +21,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.decentral.algorithms.dsgd import AllReduce
 from mlscale.decentral.exchange.buckets import assign_buckets
 from mlscale.decentral.exchange.costs import count_all_reduce_bytes
+from mlscale.decentral.exchange.learned_buffers import LearnedBuffers
 from mlscale.decentral.exchange.mixer import GossipMixer
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.training.replica import ModuleReplicas
@@ -31,6 +32,9 @@ BUCKET_BYTES = 25 * 2**20
 
 class GlobalBatchAllReduce(AllReduce):
     """All-reduce between replicas that are all in this process."""
+
+    buffers: LearnedBuffers | None = None
+    """Follow the first replica in each step."""
 
     def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         super().__init__(x, mixer)
@@ -49,6 +53,14 @@ class GlobalBatchAllReduce(AllReduce):
         """Return, per replica, the indices of the parameters that no replica has used."""
         return [set.intersection(*unused)] * len(unused)
 
+    def after_step(self, lr: float) -> None:
+        """Synchronize the buffers."""
+        if self.buffers is not None:
+            self.buffers.follow_in_step(self._has_any_buffer_changed(self.buffers))
+
+    def _has_any_buffer_changed(self, buffers: LearnedBuffers) -> bool:
+        return buffers.has_changed()
+
     def _get_mean_num_targets(self) -> float:
         return sum(self._num_targets) / len(self._num_targets)
 
@@ -57,7 +69,7 @@ class BucketedAllReduce(GlobalBatchAllReduce):
     """All-reduce between processes, in place and overlapped with the backward pass.
 
     As in `DistributedDataParallel`, a bucket is sent as soon as its gradients are complete, in the
-    same order on all ranks. Target counts and usage flags travel as CPU tensors, so reading them
+    same order on all ranks. Target counts and flags travel as CPU tensors, so reading them
     does not synchronize the device.
 
     Args:
@@ -82,6 +94,7 @@ class BucketedAllReduce(GlobalBatchAllReduce):
         # first step counts them, and sends nothing early.
         self._expected_counts = [1] * len(sizes)
         self._is_first_step = True
+        self._num_changed = 0.0
         self._num_missing: list[int] = []
         self._works: list[dist.Work] = []
         self._total_1 = torch.zeros(1, dtype=torch.float64)
@@ -111,9 +124,15 @@ class BucketedAllReduce(GlobalBatchAllReduce):
         """Return the indices of the parameters that no rank has used."""
         if self._is_uniform:
             return list(unused)
-        num_users_K = torch.tensor([float(k not in unused[0]) for k in range(len(self._names))])
-        self._wait(self._start(num_users_K))
-        return [{index for index, count in enumerate(num_users_K.tolist()) if not count}]
+        is_used = [k not in unused[0] for k in range(len(self._names))]
+        has_changed = self.buffers is not None and self.buffers.has_changed()
+        counts = torch.tensor([*is_used, has_changed], dtype=torch.float32)
+        self._wait(self._start(counts))
+        *num_users_K, self._num_changed = counts.tolist()
+        return [{index for index, count in enumerate(num_users_K) if not count}]
+
+    def _has_any_buffer_changed(self, buffers: LearnedBuffers) -> bool:
+        return bool(self._num_changed)
 
     def _get_mean_num_targets(self) -> float:
         if self._total_work is None:

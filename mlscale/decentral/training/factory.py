@@ -11,7 +11,11 @@ from torch import nn
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.algorithms.base import Algorithm
+from mlscale.decentral.algorithms.diloco import DiLoCo
+from mlscale.decentral.algorithms.local_sgd import LocalSGD
+from mlscale.decentral.algorithms.outer_sync import OuterSync
 from mlscale.decentral.algorithms.registry import make_algorithm
+from mlscale.decentral.exchange.learned_buffers import LearnedBuffers
 from mlscale.decentral.exchange.mixer import GossipMixer
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.training.all_reduce import BucketedAllReduce, GlobalBatchAllReduce
@@ -121,6 +125,14 @@ def _build_trainer(setup: TrainingSetup, replicas: Replicas, algorithm: Algorith
         )
         for model, parameters in replicas.get_parameter_sets()
     ]
+    # Built-in models learn no buffers, and the members of an elastic run share theirs themselves.
+    if setup.task.is_custom and not config.elastic:
+        models = [model for model, _ in replicas.get_parameter_sets()]
+        buffers = LearnedBuffers(models, algorithm.mixer, replicas.x.device)
+        if isinstance(algorithm, GlobalBatchAllReduce):
+            algorithm.buffers = buffers
+        elif isinstance(algorithm, LocalSGD | DiLoCo | OuterSync):
+            algorithm.on_global_average = buffers.follow
     return_freed_memory()  # the parameters' original storage
     seed = derive_seed(config.seed, "optimizer")
     return Trainer(replicas, algorithm, optimizers, config.max_grad_norm, seed)

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 import torch
 from torch.optim import Optimizer
 
+from mlscale.core.errors import UserError
 from mlscale.core.system.overrides import add_attribute, override_attribute
 from mlscale.decentral.user_loop.hints import show_hints
 
@@ -28,7 +29,9 @@ class StepAndMix(Protocol):
 
 
 @contextmanager
-def replace_step(optimizer: Optimizer, step_and_mix: StepAndMix) -> Iterator[None]:
+def replace_step(
+    optimizer: Optimizer, step_and_mix: StepAndMix, *, accepts_closure: bool
+) -> Iterator[None]:
     """Make `optimizer.step` go through `step_and_mix` inside the block."""
     update = optimizer.step
 
@@ -36,6 +39,11 @@ def replace_step(optimizer: Optimizer, step_and_mix: StepAndMix) -> Iterator[Non
     @functools.wraps(update)
     @show_hints()
     def step(_optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
+        if closure is not None and not accepts_closure:
+            raise UserError(
+                "Gossip does not support a closure with several optimizers",
+                "call loss.backward(), and then step() of each optimizer",
+            )
         with torch.enable_grad():
             loss = None if closure is None else closure()
         found_inf = vars(optimizer).get("found_inf")

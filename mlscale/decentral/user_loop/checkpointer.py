@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from mlscale.decentral.exchange.digests import compute_digests
 from mlscale.decentral.user_loop.calls import RankCalls
 from mlscale.decentral.user_loop.mean_model import MeanModel
-from mlscale.decentral.user_loop.model_tensors import compute_digests
 from mlscale.decentral.user_loop.state import (
     build_state_dict,
     check_can_load,

@@ -80,6 +80,15 @@ def check_optimizer_supported(
         )
 
 
+def check_several_optimizers(name: str, algorithm_class: type[Algorithm]) -> None:
+    """Raise `UserError` if an algorithm needs to know the one learning rate of all parameters."""
+    if algorithm_class.has_builtin_momentum:
+        raise UserError(
+            f"{name} has built-in momentum, and does not support several optimizers",
+            "use one torch.optim.SGD, or an algorithm such as atc or diloco",
+        )
+
+
 def check_optimizer_covered(
     optimizer: torch.optim.Optimizer, averaged: Sequence[torch.Tensor]
 ) -> None:

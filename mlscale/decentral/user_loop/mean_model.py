@@ -26,11 +26,12 @@ from torch import Tensor, nn
 from mlscale.core.training.modes import is_norm_statistic
 from mlscale.core.training.sharding import Sharding, get_local, is_dtensor
 from mlscale.decentral.exchange.buckets import assign_buckets
+from mlscale.decentral.exchange.digests import compute_digests
 from mlscale.decentral.exchange.flat import FlatModel, upcast_half
 from mlscale.decentral.exchange.group import all_reduce_mean, broadcast_tensors
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.user_loop.batch_norm import MeanStatistics
-from mlscale.decentral.user_loop.model_tensors import compute_digests, get_persistent_buffers
+from mlscale.decentral.user_loop.model_tensors import get_persistent_buffers
 from mlscale.supervised.distributed.tensor_specs import (
     check_ranks_have_same_tensors,
     describe_tensors,

@@ -14,6 +14,7 @@ from mlscale.core.training.sharding import Sharding
 from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.algorithms.registry import get_algorithm_name, get_mixing_transform
 from mlscale.decentral.algorithms.sync_options import SyncOptions
+from mlscale.decentral.exchange.digests import compute_digests
 from mlscale.decentral.exchange.flat import FlatModel, get_trainable_parameters
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.exchange.processes import ProcessMixer
@@ -21,7 +22,7 @@ from mlscale.decentral.exchange.sharded import ShardedFlatModel
 from mlscale.decentral.user_loop.calls import RankCalls
 from mlscale.decentral.user_loop.checkpointer import GossipCheckpointer
 from mlscale.decentral.user_loop.mean_model import MeanModel
-from mlscale.decentral.user_loop.model_tensors import broadcast_model, compute_digests
+from mlscale.decentral.user_loop.model_tensors import broadcast_model
 from mlscale.decentral.user_loop.stepper import AlgorithmStepper
 from mlscale.decentral.user_loop.topology import LoopTopology
 from mlscale.supervised.distributed.tensor_specs import (

@@ -1,14 +1,14 @@
 """Detection of optimizer steps that bypass `Gossip`, after which the replicas are not averaged.
 
 The hook is global, because a trainer may wrap the optimizer or build another for the same
-parameters. An optimizer for other parameters of the model may step at any time.
+parameters.
 """
 
 from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -28,16 +28,23 @@ _GUARDS: weakref.WeakSet[StepGuard] = weakref.WeakSet()
 
 
 class StepGuard:
-    """Rejects any step of an optimizer's parameters outside `allow_step`.
+    """Rejects steps of the averaged parameters outside `allow_step`.
+
+    Args:
+        optimizers: The optimizers that `Gossip` was given. The list may grow.
+        parameters: The averaged parameters.
 
     Attributes:
-        hint: The hint of that error.
+        hint: The hint of the error for a given optimizer. If None, a framework steps those.
+        other_hint: The hint for any other optimizer.
     """
 
-    def __init__(self, optimizer: Optimizer) -> None:
-        self._optimizer = optimizer
+    def __init__(self, optimizers: Sequence[Optimizer], parameters: Iterable[Tensor]) -> None:
+        self._optimizers = optimizers
+        self._parameters = set(parameters)
         self._is_stepping = False
-        self.hint = ATTACH_HINT
+        self.hint: str | None = ATTACH_HINT
+        self.other_hint = "pass both optimizers, as in Gossip(model, [first, second])"
 
     def enable(self) -> None:
         """Start checking the steps of all optimizers."""
@@ -68,14 +75,29 @@ class StepGuard:
 
     def check_step(self, optimizer: Optimizer) -> None:
         """Raise `UserError` if an optimizer may not step now."""
-        if self._is_stepping or _get_params(optimizer).isdisjoint(_get_params(self._optimizer)):
+        if self._is_stepping or (self.hint is None and optimizer in self._optimizers):
             return
+        stepped = _get_params(optimizer) & self._parameters
+        # A wrapper, such as Lookahead or SAM, is checked when it steps the optimizer inside it.
+        if not stepped or any(map(self._is_given, vars(optimizer).values())):
+            return
+        name = type(optimizer).__name__
         with show_hints():
-            raise UserError(
-                f"{type(optimizer).__name__}.step() was called outside Gossip, so the replicas "
-                "would not be averaged",
-                self.hint,
-            )
+            if stepped.difference(*map(_get_params, self._optimizers)):
+                raise UserError(
+                    f"{name} steps parameters of the model, but gossip was given only another "
+                    "optimizer, so the replicas would not be averaged correctly",
+                    self.other_hint,
+                )
+            if self.hint is not None:
+                raise UserError(
+                    f"{name}.step() was called outside Gossip, so the replicas would not be "
+                    "averaged",
+                    self.hint,
+                )
+
+    def _is_given(self, value: object) -> bool:
+        return any(value is optimizer for optimizer in self._optimizers)
 
 
 def _get_params(optimizer: Optimizer) -> set[Tensor]:

@@ -16,6 +16,7 @@ from mlscale.decentral.algorithms.base import Algorithm, finish_step, overrides_
 from mlscale.decentral.algorithms.choco import ChocoSGD
 from mlscale.decentral.algorithms.custom import CustomAlgorithm
 from mlscale.decentral.algorithms.diloco import DiLoCo
+from mlscale.decentral.algorithms.dsgd import AllReduce
 from mlscale.decentral.algorithms.local_sgd import LocalSGD
 from mlscale.decentral.algorithms.names import OPTION_DEFAULTS
 from mlscale.decentral.algorithms.outer_sync import OuterSync
@@ -23,6 +24,7 @@ from mlscale.decentral.algorithms.registry import find_codec, get_algorithm_name
 from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS, SyncOptions
 from mlscale.decentral.compression.sharded import shard_codec
 from mlscale.decentral.exchange.flat import FlatModel, MasterWeights
+from mlscale.decentral.exchange.learned_buffers import LearnedBuffers
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.exchange.round_tally import RoundTally
 from mlscale.decentral.exchange.timed_rounds import TimedRounds
@@ -55,6 +57,7 @@ class AlgorithmStepper:
         tally: The samples and writes in a round of local or diloco, once it is built.
         writes: Finds what the script has written since the last step, once it is built.
         is_in_step: Whether a step has begun and has not ended.
+        buffers: Follow rank 0 with all-reduce and at global averages.
     """
 
     def __init__(
@@ -85,6 +88,7 @@ class AlgorithmStepper:
         self.tally: RoundTally | None = None
         self.writes: WriteTracker | None = None
         self.is_in_step = False
+        self.buffers = LearnedBuffers([model], mixer, flat.x.device)
 
     def build_algorithm(self) -> Algorithm:
         """Build the algorithm from the model's current weights, replacing any earlier one.
@@ -116,6 +120,8 @@ class AlgorithmStepper:
             self.tally = algorithm.round_tally = RoundTally(
                 self.flat, self._mixer, num_fragments if self._algorithm_class is DiLoCo else 0
             )
+        if isinstance(algorithm, LocalSGD | DiLoCo | OuterSync):
+            algorithm.on_global_average = self.buffers.follow
         self.writes = WriteTracker(self.flat, algorithm)
         self.algorithm = algorithm
         return algorithm
@@ -139,21 +145,8 @@ class AlgorithmStepper:
             self.is_in_step = True
         return algorithm
 
-    def complete_step(
-        self,
-        optimizer: torch.optim.Optimizer,
-        step: Callable[[], object],
-        max_grad_norm: float | None,
-        samples: float | None,
-    ) -> None:
-        """Run the algorithm's hooks around an optimizer step, and mix the parameters.
-
-        Args:
-            optimizer: Supplies the learning rate.
-            step: Steps the optimizer.
-            max_grad_norm: Clipping threshold of the gradient.
-            samples: The number of examples in the step, if the script has given it.
-        """
+    def prepare_update(self, max_grad_norm: float | None) -> None:
+        """Clip the gradients, and run the algorithm's hooks that precede the optimizers."""
         self.begin_step()
         averages_gradients = self._algorithm_class.averages_gradients
         if max_grad_norm is not None and not averages_gradients:
@@ -162,20 +155,28 @@ class AlgorithmStepper:
         if max_grad_norm is not None and averages_gradients:
             self.flat.clip_gradients(max_grad_norm)
         self.before_optimizer_step()
-        step()
-        self.after_optimizer_step(optimizer, samples)
 
     def transform_gradients(self) -> None:
         """Let the algorithm replace the gradients, e.g. with their mean."""
         algorithm = self.begin_step()
         # Not in `begin_step`, which a forward pass on a single rank can trigger.
         self.topology.check_ranks_agree()
-        if overrides_hook(self._algorithm_class, "transform_gradient"):
+        if self._algorithm_class is AllReduce:
+            self._all_reduce(algorithm)
+        elif overrides_hook(self._algorithm_class, "transform_gradient"):
             gradients = self.flat.gather_gradients()
             algorithm.transform_gradient(
                 gradients if algorithm.averages_gradients else gradients[: len(self.flat.x)]
             )
             self.flat.scatter_gradients()
+
+    def _all_reduce(self, algorithm: Algorithm) -> None:
+        """Average the gradients, whose message also reports changed buffers, and send those."""
+        report = self.buffers.has_changed() if self.buffers.needs_reports else None
+        message = self.flat.gather_gradients(report)
+        algorithm.transform_gradient(message)
+        self.flat.scatter_gradients()
+        self.buffers.follow_in_step(report is not None and bool(message[-1]))
 
     def before_optimizer_step(self) -> None:
         """Let the algorithm change the parameters that the optimizer is about to update."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -71,14 +72,79 @@ def test_optimizer_step_outside_gossip_is_rejected_until_release(kind: type[Goss
     optimizer.step()
 
 
-def test_second_optimizer_may_step_other_parameters() -> None:
+def split(model: nn.Module) -> list[torch.optim.Optimizer]:
+    return [torch.optim.SGD(part.parameters(), lr=0.1) for part in (model[:1], model[1:])]
+
+
+def test_optimizer_that_gossip_was_not_given_is_rejected() -> None:
     model, _ = make()
-    gossip = Gossip(model, torch.optim.SGD(model[0].parameters()))
-    before = model[3].bias.clone()
+    given, other = split(model)
+    gossip = Gossip(model, given)
+    with pytest.raises(UserError, match=r"(?s)SGD steps parameters of the model.*pass both"):
+        other.step()
+    gossip.release()
+
+
+def test_optimizer_that_wraps_the_given_one_may_step() -> None:
+    class Lookahead(torch.optim.Optimizer):
+        def __init__(self, base: torch.optim.Optimizer) -> None:
+            super().__init__(base.param_groups, {})
+            self.base = base
+
+        def step(self) -> None:
+            self.base.step()
+
+    model, optimizer = make()
+    gossip = Gossip(model, optimizer).attach()
     backward(model)
-    torch.optim.SGD(model[3].parameters(), lr=1.0).step()
+    Lookahead(optimizer).step()
+    assert gossip.state_dict()["step"] == 1
+    gossip.release()
+
+
+def test_attached_optimizers_must_step_together() -> None:
+    model, _ = make()
+    first, second = split(model)
+    gossip = Gossip(model, [first, second]).attach()
+    backward(model)
+    with pytest.raises(UserError, match="closure"):
+        first.step(lambda: backward(model))
+    second.step()
+    first.step()
+    assert gossip.state_dict()["step"] == 1
+    first.step()
+    with pytest.raises(UserError, match="again before the other optimizers"):
+        first.step()
+    second.step()
+    gossip.release()
+
+
+@pytest.mark.parametrize(
+    ("kind", "algorithm"), [(Gossip, "qg-dsgdm"), (Gossip, "decentlam"), (OverlappedGossip, "atc")]
+)
+def test_unsupported_list_of_optimizers_is_rejected(kind: type[Gossip], algorithm: str) -> None:
+    model, _ = make()
+    with pytest.raises(UserError, match=r"does not support (several|a list of) optimizers"):
+        kind(model, split(model), algorithm=algorithm)
+
+
+@pytest.mark.parametrize("loads_gossip", [False, True])
+def test_diloco_warns_if_only_the_optimizer_is_resumed(loads_gossip: bool) -> None:
+    model, optimizer = make()
+    gossip = Gossip(model, optimizer, algorithm="diloco")
+    backward(model)
     gossip.step()
-    torch.testing.assert_close(model[3].bias, before - model[3].bias.grad)
+    state = gossip.state_dict()
+    gossip.release()
+    gossip = Gossip(model, optimizer, algorithm="diloco")
+    if loads_gossip:
+        gossip.load_state_dict(state)
+    backward(model)
+    with nullcontext() if loads_gossip else pytest.warns(UserWarning, match="outer momentum"):
+        gossip.step()
+    backward(model)
+    gossip.step()  # Any further warning is an error.
+    gossip.release()
 
 
 def test_assigning_gossip_step_to_optimizer_is_rejected() -> None:

@@ -87,6 +87,21 @@ def test_mean_model_has_first_replicas_buffers_and_keeps_frozen_batch_norm(tmp_p
     torch.testing.assert_close(weights["norm.running_mean"], hidden.mean(dim=0))
 
 
+@pytest.mark.parametrize(
+    "options", [{"algorithm": "allreduce"}, {"algorithm": "diloco", "inner_steps": 1}]
+)
+def test_learned_buffer_follows_first_replica(options: dict[str, Any], tmp_path: Path) -> None:
+    # The buffer depends only on a replica's batches, which are the same for all algorithms.
+    saved = {}
+    for name, changes in (("alone", {}), ("following", options)):
+        config = make_config(case_reference("stateful"), epochs=1, lr=0.01, **changes)
+        train(config, tmp_path / name)
+        saved[name], _ = load_checkpoint(tmp_path / name / "checkpoints", 1)
+    expected = saved["alone"]["buffers/ema"][0].expand(3, -1)
+    assert torch.equal(saved["following"]["buffers/ema"], expected)
+    assert not torch.equal(*saved["following"]["buffers/norm.running_mean"][:2])
+
+
 def test_single_replica_keeps_batch_norm_statistics_of_plain_loop(tmp_path: Path) -> None:
     config = make_config(case_reference("stateful"), gpus=1, graph="complete", lr=0.01, epochs=1)
     sgd = functools.partial(torch.optim.SGD, momentum=0.9, weight_decay=1e-4)

@@ -116,14 +116,18 @@ def test_train_warns_if_only_some_replicas_are_evaluated() -> None:
     assert "3 evenly spaced replicas of 4" in note
 
 
-def test_train_result_contains_last_epoch_metrics_and_protocol() -> None:
+def test_train_result_contains_final_metrics_and_protocol() -> None:
     config = TrainConfig(gpus=2, max_train_samples=40, batch_size=8, graph="ring")
     run = Run("decentral.train", config)
-    run.records = [{"epoch": 1, "accuracy": 0.2}, {"epoch": 2, "accuracy": 0.4, "gini": 0.1}]
+    run.records = [
+        {"epoch": 1, "accuracy": 0.2, "sent_bytes_per_step": 6.0},
+        {"epoch": 2, "accuracy": 0.4, "gini": 0.1, "sent_bytes_per_step": 0.0},
+    ]
     result = train.build_result(build_training_setup(config), run, "failed")
     assert {name: metric.value for name, metric in result.metrics.items()} == {
         "accuracy": 0.4,
         "gini": 0.1,
+        "sent_bytes_per_step": 3.0,
     }
     assert result.status == "failed"
     assert result.protocol["graphs"] == [{"epoch": 1, "graph": "ring"}]

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from mlscale.decentral.user_loop.model_tensors import CHUNK_SIZE, compute_digests
+from mlscale.decentral.exchange.digests import CHUNK_SIZE, compute_digests
 
 
 def wrap(value):
