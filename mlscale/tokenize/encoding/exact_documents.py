@@ -55,9 +55,4 @@ def _find_document_starts(text: bytes, documents: DocumentBoundary) -> NDArray[n
     is_end_L = visible_N[newline_L + 1] != NEWLINE
     if documents == "blank-lines":
         is_end_L &= visible_N[newline_L - 1] == NEWLINE
-    return find_byte(text, NEWLINE)[is_end_L] + 1
-
-
-def find_byte(data: bytes, value: int) -> NDArray[np.intp]:
-    """Return the offsets of a byte."""
-    return np.flatnonzero(np.frombuffer(data, np.uint8) == value)
+    return np.flatnonzero(np.frombuffer(text, np.uint8) == NEWLINE)[is_end_L] + 1

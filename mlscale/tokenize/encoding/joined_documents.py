@@ -20,11 +20,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.tokenize.encoding.cuts import Cut, TextCutter
-from mlscale.tokenize.encoding.exact_documents import DOCUMENT_START_BYTE, NEWLINE, find_byte
+from mlscale.tokenize.encoding.exact_documents import DOCUMENT_START_BYTE, NEWLINE
 from mlscale.tokenize.encoding.layout import count_char_in_tokens
 from mlscale.tokenize.encoding.token_codes import TOKEN_ID_SHIFT, TokenCodes
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+
+type Offsets = NDArray[np.intp]
+
+LOOKUP_TOKENS = 1 << 15
+"""`take` first widens its indices, which is much faster if they fit in the processor's cache."""
 
 
 class _Batch(NamedTuple):
@@ -41,8 +46,8 @@ class JoinedDocumentEncoder:
     def __init__(self, tokenizer: Tokenizer) -> None:
         self._tokenizer = tokenizer
         self._cutter = TextCutter(tokenizer)
-        self._newlines_by_id = count_char_in_tokens(tokenizer, "\n")
-        self._has_newline_by_id = self._newlines_by_id > 0
+        self._newlines_by_code = count_char_in_tokens(tokenizer, "\n").repeat(1 << TOKEN_ID_SHIFT)
+        self._has_newline_by_code = self._newlines_by_code > 0
 
     def encode(
         self,
@@ -105,12 +110,12 @@ class JoinedDocumentEncoder:
         marked = TEXT_START_BYTE.join([first, *parts])
         data = marked.replace(DOCUMENT_START_BYTE, b"")
         codes = encode_texts(data)
-        offset_D = find_byte(marked, DOCUMENT_START_BYTE[0])
-        start_D = self._find_tokens(data, codes, offset_D - np.arange(len(offset_D)))
+        offset_L, offset_D, offset_P = _locate_bytes(marked)
+        start_D = self._find_tokens(data, codes, offset_L, offset_D, np.append(offset_P, len(data)))
 
         # Drop the contexts. Of the parts, only those that start a file or a record are documents.
-        text_offsets = find_byte(batch.text, TEXT_START_BYTE[0])
-        cut_indices = np.searchsorted(text_offsets, offsets) + np.arange(len(offsets))
+        num_texts = [_count_texts(part) for part in (first, *others)]
+        cut_indices = np.cumsum(num_texts)[:-1] + np.arange(len(offsets))
         contexts = zip(codes.starts_S[cut_indices].tolist(), batch.cuts, strict=True)
         dropped = np.array(
             [at + index for at, cut in contexts for index in range(cut.num_context_tokens)], np.intp
@@ -120,21 +125,20 @@ class JoinedDocumentEncoder:
         return TokenCodes(codes_T, starts_S - np.searchsorted(dropped, starts_S))
 
     def _find_tokens(
-        self, data: bytes, codes: TokenCodes, offset_D: NDArray[np.intp]
+        self, data: bytes, codes: TokenCodes, offset_L: Offsets, offset_D: Offsets, edges: Offsets
     ) -> NDArray[np.int64]:
-        """Return the (D,) indices of the first tokens that start at or after some offsets."""
+        """Return the (D,) indices of the first tokens that start in each document.
+
+        The offsets are those of the newlines, the documents, and the edges of the parts.
+        """
         start_D = np.zeros(len(offset_D), np.int64)
         if not len(offset_D):
             return start_D
-        ids_T = np.right_shift(codes.codes_T, TOKEN_ID_SHIFT, dtype=np.intp)  # as `take` needs it
-        with_newline = np.flatnonzero(self._has_newline_by_id.take(ids_T))
-        token_L = np.repeat(with_newline, self._newlines_by_id[ids_T[with_newline]])
-        offset_L = find_byte(data, NEWLINE)
-        edges = np.append(find_byte(data, TEXT_START_BYTE[0]), len(data))
+        token_L = self._find_newline_tokens(codes.codes_T)
         part_D = np.searchsorted(edges, offset_D) - 1
         # The numbers of newlines before each part, in the text and in the tokens.
         in_text = np.searchsorted(offset_L, edges)
-        in_tokens = np.searchsorted(token_L, np.append(codes.starts_S, len(ids_T)))
+        in_tokens = np.searchsorted(token_L, np.append(codes.starts_S, len(codes.codes_T)))
         newline_D = np.searchsorted(offset_L, offset_D) - 1 + (in_tokens - in_text)[part_D]
         is_counted_D = (np.diff(in_text) == np.diff(in_tokens))[part_D]
         start_D[is_counted_D] = token_L[newline_D[is_counted_D]] + 1
@@ -148,3 +152,27 @@ class JoinedDocumentEncoder:
             chars = char_N[offset_D[part_D == part] - begin - 1]
             start_D[part_D == part] = codes.starts_S[part] + np.searchsorted(begin_T, chars)
         return start_D
+
+    def _find_newline_tokens(self, codes_T: NDArray[np.uint32]) -> Offsets:
+        """Return the (L,) index of the token that has each newline."""
+        has_newline_T = np.empty(len(codes_T), bool)
+        for begin in range(0, len(codes_T), LOOKUP_TOKENS):
+            block = slice(begin, begin + LOOKUP_TOKENS)
+            has_newline_T[block] = self._has_newline_by_code.take(codes_T[block])
+        indices = np.flatnonzero(has_newline_T)
+        return np.repeat(indices, self._newlines_by_code[codes_T[indices]])
+
+
+def _count_texts(part: bytes) -> int:
+    return part.count(TEXT_START_BYTE) if TEXT_START_BYTE in part else 0  # `in` is much faster
+
+
+def _locate_bytes(marked: bytes) -> tuple[Offsets, Offsets, Offsets]:
+    """Return the offsets of the newlines, documents and texts, without the document start bytes."""
+    marked_N = np.frombuffer(marked, np.uint8)
+    # Adding 3 wraps the two start bytes around, so one comparison finds them and the newlines.
+    offsets = np.flatnonzero(marked_N + np.uint8(3) <= NEWLINE + 3)
+    values = marked_N[offsets]
+    is_document = values == DOCUMENT_START_BYTE[0]
+    offsets -= np.cumsum(is_document) - is_document
+    return offsets[values == NEWLINE], offsets[is_document], offsets[values == TEXT_START_BYTE[0]]
