@@ -14,6 +14,7 @@ LOADERS = {
     "core/user_code/modules.py": "pickles that the user's code has cached",
     "tokenize/tokenizer/loading.py": "stored tokenizers",
     "tokenize/tokenizer/third_party.py": "stored tokenizers",
+    "tokenize/encoding/run.py": "encoded shards",
     "pretrain/data/corpus.py": "tokenized corpora",
     "pretrain/data/tokenizer.py": "the tokenizer of a tokenized corpus",
     "pretrain/trained.py": "saved encoders",
