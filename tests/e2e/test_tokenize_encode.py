@@ -94,7 +94,7 @@ def test_encoded_document_matches_tokenizer_encode(directory: Path) -> None:
     result = json.loads(stdout)
     assert result["metrics"]["documents"]["value"] == 1
     ids = open_ids(directory / "run")
-    text = (directory / "text.txt").read_text(encoding="utf-8").rstrip("\n").replace("\n", " ")
+    text = (directory / "text.txt").read_text(encoding="utf-8")
     whole = load_tokenizer(directory / "bpe").encode(text)
     window = ids.document(0)
     assert np.array_equal(window.ids_W, whole.ids_T)

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import math
 import sys
 from pathlib import Path
 
@@ -199,7 +200,8 @@ def test_search_job_evaluates_each_solution_once_and_resumes_exactly(
 
     expected = run_job(None, [])
     sizes = sys.modules["counting_task"].sizes
-    assert sizes == [4] * 10 + [2]
+    held_out_sizes = [4] * math.ceil(16 * expected[-1]["coverage"] / 4)  # the elites, once more
+    assert sizes == [4] * 10 + [2] + held_out_sizes
     assert expected[-1]["num_below_offset"] == 16 * expected[-1]["coverage"]
     # The checkpoints are at steps 16 and 20. Those that are ahead of the log must be skipped.
     for num_logged, num_evaluated in ((6, 22), (4, 26), (2, 42)):
@@ -207,7 +209,7 @@ def test_search_job_evaluates_each_solution_once_and_resumes_exactly(
         logged = run_job(folder, [], stop_at=24)[:num_logged]
         sys.modules["counting_task"].sizes.clear()
         assert logged + run_job(folder, logged) == expected
-        assert sum(sys.modules["counting_task"].sizes) == num_evaluated
+        assert sum(sys.modules["counting_task"].sizes) == num_evaluated + sum(held_out_sizes)
 
 
 @pytest.mark.slow  # starts processes
