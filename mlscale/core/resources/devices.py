@@ -295,8 +295,6 @@ def set_torch_threads(num_threads: int = 1) -> None:
     """
     import torch
 
-    previous = torch.get_num_threads()
-    restore_after_command("torch threads", lambda: torch.set_num_threads(previous))
     torch.set_num_threads(num_threads)
 
 

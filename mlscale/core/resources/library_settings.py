@@ -26,7 +26,7 @@ def use_library_settings() -> Iterator[None]:
     _blocks.append({})
     try:
         if torch := sys.modules.get("torch"):
-            _disable_cudnn_attention(torch)
+            _set_up_torch(torch)
         else:
             _watch_torch_import()
         yield
@@ -46,7 +46,16 @@ def restore_after_command(setting: str, restore: Callable[[], object]) -> None:
 
 @functools.cache
 def _watch_torch_import() -> None:
-    call_after_import("torch", _disable_cudnn_attention)
+    call_after_import("torch", _set_up_torch)
+
+
+def _set_up_torch(torch: ModuleType) -> None:
+    if not _blocks:
+        return
+    # Commands change the thread count, and so may the user's code that they run.
+    num_threads = torch.get_num_threads()
+    restore_after_command("torch threads", lambda: torch.set_num_threads(num_threads))
+    _disable_cudnn_attention(torch)
 
 
 def _disable_cudnn_attention(torch: ModuleType) -> None:
@@ -56,8 +65,6 @@ def _disable_cudnn_attention(torch: ModuleType) -> None:
     each shape, and nearly every batch of text and every generated token has a new one. The switch
     must also cover the backward pass, in which activation checkpointing repeats the attention.
     """
-    if not _blocks:
-        return
     backend = torch.backends.cuda
     was_enabled = backend.cudnn_sdp_enabled()
     restore_after_command("cuDNN attention", lambda: backend.enable_cudnn_sdp(was_enabled))

@@ -7,6 +7,9 @@ from mlscale.core.report.numbers import format_count, format_headline, format_pe
 from mlscale.core.report.summary import Document
 from mlscale.rl.qd.tasks.config import is_gym_task
 
+HELD_OUT_DEFINITION = "new evaluations"
+"""The `qd_score` of the protocol of a stochastic task. Other results have no such entry."""
+
 
 def answer_run(document: Document) -> str:
     """Give the archive's coverage, its best fitness and its QD-score."""
@@ -19,11 +22,13 @@ def answer_run(document: Document) -> str:
     best = f"The best fitness is {format_headline(values['max_fitness'])}"
     if "held_out_fitness" in values:
         best = _describe_held_out_fitness(document)
-    has_offset = document["config"].get("offset") is not None or is_gym_task(protocol["task"])
-    score = "there is no QD-score" if has_offset else "a QD-score needs --offset"
     if "qd_score" in values:
         source = " in new evaluations" if "qd_score" in protocol else ""
         score = f"the QD-score{source} is {format_headline(values['qd_score'])}"
+    elif document["config"].get("offset") is not None or is_gym_task(protocol["task"]):
+        score = "there is no QD-score"
+    else:
+        score = "a QD-score needs --offset"
     return join_sentences(
         f"{budget}, the archive has a solution in {num_filled:,} of "
         f"{format_count(protocol['cells'], 'cell')} ({format_percent(values['coverage'])})",

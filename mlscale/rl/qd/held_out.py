@@ -24,6 +24,7 @@ from mlscale.core.runs.run import Run
 from mlscale.core.seeding import derive_seed
 from mlscale.core.statistics.comparison import summarize_values
 from mlscale.core.user_code.loading import isolate_user_output
+from mlscale.rl.qd.answer import HELD_OUT_DEFINITION
 from mlscale.rl.qd.evolution import QdSearchLoop
 from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.tasks.config import is_gym_task
@@ -32,8 +33,6 @@ from mlscale.rl.qd.tasks.user_task import UserTask, isolate_user_code
 if TYPE_CHECKING:
     from mlscale.rl.qd.tasks.gym import GymTask
 
-HELD_OUT_DEFINITION = "new evaluations"
-"""The `qd_score` of the protocol of a stochastic task. Other results have no such entry."""
 NUM_EVALUATIONS = 32
 NUM_DETERMINISM_CHECKS = 8
 """A custom function counts as deterministic if it repeats the elite's fitness this many times."""

@@ -386,20 +386,23 @@ def find_stored_run(path: Path) -> StoredRun | None:
 
 @contextlib.contextmanager
 def explain_report_tables(path: Path) -> Iterator[None]:
-    """If reading fails because a path is a table of an Atari report, name what to pass instead."""
-    try:
+    """If a path is a table of an Atari report that has no scores to read, name what to pass."""
+    exports = [parent for parent in (path, path.parent) if parent.name == "tables"]
+    directory = exports[0].parent if exports else path.parent
+    is_report_table = bool(exports) or path.name in _REPORT_TABLES
+    scores = directory / "games.csv"
+    if not (is_report_table and scores.is_file() and _is_mlscale_run(directory)):
         yield
-    except UserError:
-        exports = [parent for parent in (path, path.parent) if parent.name == "tables"]
-        directory = exports[0].parent if exports else path.parent
-        is_report_table = bool(exports) or path.name in _REPORT_TABLES
-        scores = directory / "games.csv"
-        if not (is_report_table and scores.is_file() and _is_mlscale_run(directory)):
-            raise
-        raise UserError(
-            f"{path} is part of a report, and is not a score table",
-            f"pass the run directory {directory}, or {scores} for only each game's mean score",
-        ) from None
+        return
+    # The `Frames` of an exported table are those of the evaluation, and would be read as training.
+    if not exports:
+        with contextlib.suppress(UserError):
+            yield
+            return
+    raise UserError(
+        f"{path} is part of a report, and is not a score table",
+        f"pass the run directory {directory}, or {scores} for only each game's mean score",
+    )
 
 
 def _is_mlscale_run(directory: Path) -> bool:

@@ -23,7 +23,7 @@ from mlscale.core.sweeps.seed_sweep import (
     get_seeds,
     make_metric,
 )
-from mlscale.rl.qd.held_out import HELD_OUT_DEFINITION
+from mlscale.rl.qd.answer import HELD_OUT_DEFINITION
 from mlscale.rl.qd.study.config import StudyConfig, uses_cpu_time
 from mlscale.rl.qd.tasks.base import QdTask
 from mlscale.rl.qd.tasks.user_task import UserTask

@@ -143,7 +143,7 @@ def test_shard_encoder_replaces_bulk_encoder_only_if_it_differs_on_later_shard()
         EncodeConfig(corpus=("text.txt",), tokenizer=Path("tokenizer")), tokenizer, "kept", None
     )
     for text in ("one horse", "two horses", "one zebra"):
-        (codes,) = shard_encoder._encode_blocks(iter([join([text])]))
+        codes = shard_encoder._select_encoder(join([text])).encode_bytes(join([text]))
         assert codes.ids().tolist() == tokenizer.backend.encode(text, add_special_tokens=False).ids
         encoders.append(shard_encoder._encoder)
     assert encoders[0] is encoders[1] is not encoders[2]

@@ -196,7 +196,7 @@ def test_bundled_agents_were_trained_with_their_presets() -> None:
         for game, entry in games.items():
             preset = TRAIN_PRESETS[game]() if game == "assault" else default
             config = from_dict(AtariTrainConfig, entry["training"]["config"], where=game)
-            assert config == dataclasses.replace(preset, agent=agent, game=game)
+            assert config == dataclasses.replace(preset, agent=agent, game=game, device="cpu")
 
 
 def get_bundling_error(*arguments: Any, **settings: Any) -> str:
