@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import jsonschema
 import pytest
 import torch
-from printed_results import assert_prints_result
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.cli import main
@@ -197,6 +196,7 @@ def test_quantize_exits_1_and_keeps_earlier_model_if_verification_fails(
     assert run_quant(*QUANTIZE_ARGS, "--out", "made") == 0
     weights = work_dir / "made" / "model" / "model.safetensors"
     earlier = weights.read_bytes()
+    earlier_result = (work_dir / "made" / "result.json").read_bytes()
     monkeypatch.setattr(
         "mlscale.quant.runtime.save._downcast_if_lossless", lambda tensor: tensor.flip(0)
     )
@@ -205,7 +205,7 @@ def test_quantize_exits_1_and_keeps_earlier_model_if_verification_fails(
     out, err = capsys.readouterr()
     result = json.loads(out)
     jsonschema.validate(result, SCHEMA)
-    assert_prints_result(out, work_dir / "made")
+    assert (work_dir / "made" / "result.json").read_bytes() == earlier_result
     assert (result["status"], result["artifacts"]) == ("failed", [])
     assert result["tables"]["verification"]["status"] == "failed"
     assert "error: the export differs when loaded by " in err

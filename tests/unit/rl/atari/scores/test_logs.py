@@ -136,10 +136,10 @@ def test_read_scores_joins_events_of_resumed_run(tmp_path: Path) -> None:
     run = tmp_path / "ppo_pong"
     write_events(run, [(10, 1), (20, 2), (30, 3), (40, 4)]).rename(run / "events.out.tfevents.1")
     write_events(run, [(30, 5)]).rename(run / "events.out.tfevents.2")
-    # With at most five episodes, each point is the mean of all so far.
-    assert read_scores(run).agents[0].curves[0].seeds[0].scores.tolist() == [1, 3 / 2, 8 / 3]
+    # With at most five episodes, each point is the mean of those after half of its steps.
+    assert read_scores(run).agents[0].curves[0].seeds[0].scores.tolist() == [1, 2, 7 / 2]
     write_events(run, [(20, 6)], purge_step=20).rename(run / "events.out.tfevents.3")
-    assert read_scores(run).agents[0].curves[0].seeds[0].scores.tolist() == [1, 7 / 2]
+    assert read_scores(run).agents[0].curves[0].seeds[0].scores.tolist() == [1, 6]
     write_events(run, [(12, 7)]).rename(run / "events.out.tfevents.4")
     with pytest.raises(UserError, match="several runs"):
         read_scores(run)
