@@ -1,4 +1,4 @@
-"""What a user would run instead of each job, or the part of the job that limits its speed.
+"""Baselines for each job: a peer library, or the bottleneck of the job on its own.
 
 Each function returns the rates of consecutive parts of its run after a warmup, if it has any.
 Only `train_one_model` and `step_physics` import mlscale.

@@ -29,7 +29,7 @@ CPU_FEATURES_BY_DTYPE = {
 
 
 class DeviceSupport(NamedTuple):
-    """What a command can do with a GPU.
+    """The device support of a command.
 
     Attributes:
         mps: Whether it can use MPS. If not, it uses the CPU on a Mac.

@@ -28,7 +28,7 @@ NF4_BLOCK_SIZE = 64
 
 
 def get_task_support(config: TaskOptions) -> DeviceSupport:
-    """Return what a task can do with a GPU."""
+    """Return the device support of a task."""
     return DeviceSupport(check_gpu=check_bitsandbytes if config.load_in_4bit else None)
 
 

@@ -7,7 +7,7 @@ from mlscale.rl.robots.backends import check_warp
 
 
 def get_task_support(task: str) -> DeviceSupport:
-    """Return what a task can do with a GPU. Without MuJoCo Warp, the quadruped uses the CPU."""
+    """Return the device support of a task. Without MuJoCo Warp, the quadruped uses the CPU."""
     if task == "quadruped":
         return DeviceSupport(check_gpu=check_warp, cpu_fallback="always")
     return ANY_DEVICE
