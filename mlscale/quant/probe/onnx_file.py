@@ -32,6 +32,7 @@ from mlscale.quant.probe.weights import build_weight_row, build_weights_result
 from mlscale.quant.quantize.config import DEFAULT_NUM_SEQUENCES, QuantizeConfig
 from mlscale.quant.quantize.onnx.convert import QuantizedGraph
 from mlscale.quant.quantize.onnx.graph import FloatGraph, read_weight
+from mlscale.quant.quantize.onnx.parts import SplitGraph
 from mlscale.quant.quantize.onnx.session import Session
 from mlscale.quant.quantize.onnx.source.format import OnnxFileFormat
 from mlscale.quant.quantize.onnx.source.options import ONNX_CHECKPOINT_KIND
@@ -119,10 +120,11 @@ def _probe_export(
     plain = source.quantize_file(set())
     models = [measure(plain, "int8")]
     schemes = {record.name: plain.schemes[record.name] for record in plain.records}
+    split = SplitGraph(source.file.graph, source.file.session)
     errors = {}
     for index, name in enumerate(schemes):
         run.reporter.progress(index, len(schemes), f"measuring {name}")
-        session = Session.from_graph(plain.isolate(name))
+        session = split.open_variant(name, plain.isolate)
         errors[name] = source.reference.compare(session, ranking).quantization_error
     layout = _GraphLayout(plain)
     keep = layout.select_layers(errors, layout.compute_budget(errors, config.keep_budget))

@@ -38,7 +38,8 @@ class QuantizedGraph(NamedTuple):
         content: The serialized model.
         records: The layers with int8 weights.
         schemes: The scheme of each of them, by the name of its record.
-        isolate: Returns the graph in which only the layer with a name is quantized, as it is here.
+        isolate: Given a layer's name and a part of the float32 graph with all of its calls, returns
+            a copy in which only that layer is quantized, as it is here.
         choice: Why layers have no integer activations; None if a scheme was requested.
         float_layers: The names of the layers with float32 weights, by the reason.
         unfused: Layers with integer activations for which this ONNX Runtime has no integer kernel.
@@ -50,7 +51,7 @@ class QuantizedGraph(NamedTuple):
     content: bytes
     records: list[QuantizedLayerInfo]
     schemes: dict[str, str]
-    isolate: Callable[[str], ir.Model]
+    isolate: Callable[[str, FloatGraph], ir.Model]
     choice: SchemeChoiceTable | None
     float_layers: dict[str, list[str]]
     unfused: list[str]
@@ -131,10 +132,11 @@ def quantize_graph(
     weight_only = [layer for layer in quantized if layer not in integer]
     rewriter.round_weights(weight_only, calibrated=supported)
 
-    def isolate(name: str) -> ir.Model:
+    def isolate(name: str, part: FloatGraph) -> ir.Model:
         return rewriter.write(
             [layer for layer in integer if name in layer.names],
             [layer for layer in weight_only if name in layer.names],
+            part,
         ).model
 
     model, layer_names = rewriter.write(integer, weight_only)

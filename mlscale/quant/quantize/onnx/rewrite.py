@@ -62,7 +62,7 @@ class GraphRewriter:
     ) -> None:
         self.records: dict[GraphLayer, QuantizedLayerInfo] = {}
         self._graph = graph
-        self._layers = layers
+        self._layers = {(layer.op_type, layer.weight.name): layer for layer in layers}
         self._calibrator = calibrator
         self._on_rounded = on_rounded
         self._maps: dict[str, MapQuantization] = {}
@@ -93,16 +93,23 @@ class GraphRewriter:
                 self._add_weight(layer, round_to_nearest(layer))
 
     def write(
-        self, integer: Collection[GraphLayer], weight_only: Collection[GraphLayer] = ()
+        self,
+        integer: Collection[GraphLayer],
+        weight_only: Collection[GraphLayer] = (),
+        part: FloatGraph | None = None,
     ) -> RewrittenGraph:
         """Return a copy of the graph in which these layers are quantized, and no others.
 
         Args:
             integer: Some of the layers of `round_for_integers`.
             weight_only: Some of the layers of `round_weights`.
+            part: A part of the graph with all calls of these layers, to copy instead of the whole.
         """
-        graph = replace(self._graph, model=self._graph.model.clone())
-        copies = dict(zip(self._layers, graph.find_layers(), strict=True))
+        source = part or self._graph
+        graph = replace(source, model=source.model.clone())
+        copies = {
+            self._layers[copy.op_type, copy.weight.name]: copy for copy in graph.find_layers()
+        }
         editor = GraphEditor(graph.model)
         chosen = {layer: copy for layer, copy in copies.items() if layer in integer}
         layer_names = self._write_convolutions(editor, chosen)

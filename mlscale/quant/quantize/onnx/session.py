@@ -42,6 +42,8 @@ class Session:
         model: The contents of an ONNX file, or its path.
         weights: The initializers that the model marks as external.
         optimized_path: Where to save the graph after ONNX Runtime has fused its operators.
+        is_part: Whether it is one of many sessions that run in turn, so that it must hold neither
+            the processor nor the memory of its activations between two runs.
 
     Attributes:
         runtime: The `InferenceSession`.
@@ -57,12 +59,17 @@ class Session:
         model: bytes | Path,
         weights: Mapping[str, Any] | None = None,
         optimized_path: Path | None = None,
+        *,
+        is_part: bool = False,
     ) -> None:
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = torch.get_num_threads()
         options.log_severity_level = FATAL_LOG_LEVEL
         if optimized_path is not None:
             options.optimized_model_filepath = str(optimized_path)
+        if is_part:
+            options.add_session_config_entry("session.force_spinning_stop", "1")
+            options.enable_cpu_mem_arena = False
         # The session does not own these values.
         self._weights = [
             onnxruntime.OrtValue.ortvalue_from_numpy(array) for array in (weights or {}).values()
@@ -78,7 +85,9 @@ class Session:
         self.output_names: list[str] = [item.name for item in self.runtime.get_outputs()]
 
     @classmethod
-    def from_graph(cls, model: ir.Model, extra_outputs: Sequence[str] = ()) -> Session:
+    def from_graph(
+        cls, model: ir.Model, extra_outputs: Sequence[str] = (), *, is_part: bool = False
+    ) -> Session:
         """Open a model of any size, with some intermediate values as further outputs."""
         model = model.clone()  # it shares the tensors
         values = ir.convenience.create_value_mapping(model.graph)
@@ -101,7 +110,7 @@ class Session:
                     shape=ir.Shape(tensor.shape.numpy()),
                     name=name,
                 )
-        return cls(ir.to_proto(model).SerializeToString(), weights)
+        return cls(ir.to_proto(model).SerializeToString(), weights, is_part=is_part)
 
     def run(self, feeds: Feeds) -> dict[str, Tensor]:
         """Return the numeric outputs by name. Feeds that the graph does not need are ignored.
