@@ -31,6 +31,7 @@ from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
 from mlscale.core.inputs.decisions import reuse_decisions
 from mlscale.core.inputs.recorder import record_inputs
 from mlscale.core.resources.gpu_support import report_unsupported_gpus
+from mlscale.core.resources.graph_outcomes import receive_graph_outcomes
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.runs.files import has_reusable_state, has_saved_progress
 from mlscale.core.runs.manifest import RUN_MANIFEST_FILE
@@ -217,6 +218,7 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
             use_encoding(getattr(run.config, "encoding", None)),
             use_reporter(loader_reporter),
             report_unsupported_gpus(loader_reporter.note),
+            receive_graph_outcomes(run.record_graph_outcome),
             _explain_out_of_memory(command, run.config),
             _unmask_keyboard_interrupt(),
             _reject_early_exit(),

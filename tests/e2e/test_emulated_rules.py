@@ -1,5 +1,6 @@
 """The device emulation rejects the faults that it claims to. The checks are in `strict_checks`."""
 
+import graphed_steps
 import pytest
 import strict_checks
 import strict_device
@@ -11,6 +12,11 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("device", ["cuda:3", "mps"])
 def test_emulation_enforces_device_rules(device):
     result = run_python(strict_checks.__file__, env=strict_device.make_env(device))
+    assert result.returncode == 0, result.stderr
+
+
+def test_graphed_step_replays_or_falls_back():
+    result = run_python(graphed_steps.__file__, env=strict_device.make_env("cuda:1"))
     assert result.returncode == 0, result.stderr
 
 

@@ -262,7 +262,9 @@ def _check_device_was_used(case: Case, device: str, outcome: Outcome) -> None:
     expected = {"mps:0"} if device == "mps" else {case.gpu} if ":" in case.gpu else None
     assert set(outcome.usage.ops) == (expected or {"cuda:0", "cuda:1"}), outcome.usage.ops
     assert case.dtype is None or outcome.usage.matmuls[case.dtype], outcome.usage.matmuls
-    assert outcome.document["environment"]["device"].startswith(device)
+    environment = outcome.document["environment"]
+    assert environment["device"].startswith(device)
+    assert all(environment.get("cuda_graphs", {}).values()), outcome.document["notes"]
 
 
 def check_case(case: Case, device: str, outcomes: dict[Any, Outcome]) -> None:

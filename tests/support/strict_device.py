@@ -11,7 +11,8 @@ From a test:
     assert strict_device.read_usage(log).ops["cuda:0"] > 0
 
 Child processes inherit the emulation. `strict_tensors` enforces the placement rules,
-`strict_runtime` replaces `torch.cuda` and `torch.mps`, and `strict_nccl` enforces NCCL's rules.
+`strict_runtime` replaces `torch.cuda` and `torch.mps`, `strict_graphs` captures CUDA graphs, and
+`strict_nccl` enforces NCCL's rules.
 docs/platform_testing.md lists what is and is not modeled. These environment variables are read:
 
 - STRICT_DEVICE: "mps", or "cuda:N" for a machine with N GPUs.
@@ -45,9 +46,10 @@ class Usage:
 
     Args:
         ops: Operators run on each physical device, e.g. "cuda:1", regardless of
-            CUDA_VISIBLE_DEVICES.
+            CUDA_VISIBLE_DEVICES. Views and allocations do not count, and a graph's replay is one.
         matmuls: Matrix multiplications and convolutions on a device, by dtype, e.g. "bfloat16".
         syncs: Host synchronizations, such as `item()` or `cpu()`, by source line.
+        host_copies: Device-to-host copies, whether or not they block, by source line.
         blocking_copies: Host-to-device copies without `non_blocking=True`, by source line. On
             CUDA, these also wait for the work that is already queued.
         async_copies: Host-to-device copies with `non_blocking=True`, by kind of host memory:
@@ -57,6 +59,7 @@ class Usage:
     ops: Counter[str] = field(default_factory=Counter)
     matmuls: Counter[str] = field(default_factory=Counter)
     syncs: Counter[str] = field(default_factory=Counter)
+    host_copies: Counter[str] = field(default_factory=Counter)
     blocking_copies: Counter[str] = field(default_factory=Counter)
     async_copies: Counter[str] = field(default_factory=Counter)
 

@@ -25,8 +25,14 @@ from typing import NoReturn
 
 import torch
 import torch.distributed as dist
-from strict_state import ANY_DEVICE, DEVICE_TYPE, get_label, get_physical_name, parse_label
-from strict_tensors import list_tensors
+from strict_state import (
+    ANY_DEVICE,
+    DEVICE_TYPE,
+    get_label,
+    get_physical_name,
+    list_tensors,
+    parse_label,
+)
 from torch.distributed import distributed_c10d as c10d
 
 DEADLOCK_EXIT_CODE = 70

@@ -48,7 +48,8 @@ def run_kernel(func, name: str, args, kwargs, device: str):
     base_name = name.removesuffix("_")
     rounds = base_name in INEXACT_OPS and os.environ.get("STRICT_ROUNDING")
     if rounds and (
-        name in CUDNN_OPS or (name in CUBLAS_OPS and torch.backends.cuda.matmul.allow_tf32)
+        name in CUDNN_OPS
+        or (name in CUBLAS_OPS and torch.backends.cuda.matmul.fp32_precision == "tf32")
     ):
         num_addends = int("add" in name)
         args = (*args[:num_addends], *map(_truncate, args[num_addends:]))

@@ -9,12 +9,21 @@ import sys
 import threading
 import types
 
+import strict_graphs
 import strict_nccl
 import strict_state
 import torch
 from strict_device import flush_usage
-from strict_state import DEVICE_TYPE, default_generators, list_visible_devices, parse_index, thread
-from strict_tensors import DeviceArguments, OperatorChecks, call_with_labels, list_tensors
+from strict_state import (
+    DEVICE_TYPE,
+    default_generators,
+    list_tensors,
+    list_visible_devices,
+    parse_index,
+    thread,
+)
+from strict_tensors import DeviceArguments, OperatorChecks, call_with_labels
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils import checkpoint
 
 DEVICE_MEMORY_BYTES = 16 << 30
@@ -151,8 +160,13 @@ def _replace_device_modules() -> None:
         memory_allocated=lambda device=None: 0,
         max_memory_allocated=lambda device=None: 0,
         reset_peak_memory_stats=lambda device=None: None,
-        is_current_stream_capturing=lambda: False,
+        CUDAGraph=strict_graphs.CUDAGraph,
+        graph=strict_graphs.CUDAGraph.capture,
+        is_current_stream_capturing=lambda: thread.graph is not None,
+        get_sync_debug_mode=lambda: 0,
+        set_sync_debug_mode=lambda mode: None,
     )
+    register_optimizer_step_pre_hook(strict_graphs.check_capturable)
 
 
 def _patch_device_comparisons() -> None:

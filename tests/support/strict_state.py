@@ -30,6 +30,7 @@ class ThreadState(threading.local):
     current_index = 0
     default_label = "cpu"  # for the results of operators that have no input on a device
     forced_label = None  # for all results
+    graph = None  # the one that is being captured
 
 
 class ProcessState:
@@ -106,6 +107,12 @@ def get_storage(tensor: torch.Tensor) -> torch.UntypedStorage:
         return (tensor._values() if tensor.is_sparse else tensor).untyped_storage()
 
 
+def list_tensors(value: object) -> list[torch.Tensor]:
+    if isinstance(value, list | tuple):
+        return [tensor for item in value for tensor in list_tensors(item)]
+    return [value] if isinstance(value, torch.Tensor) else []
+
+
 def get_label(tensor: torch.Tensor) -> str:
     return getattr(get_storage(tensor), "label", "cpu")
 
@@ -147,6 +154,8 @@ def finish_copies() -> None:
 
 def synchronize(*_: object) -> None:
     """Record that the host waits for the device."""
+    if thread.graph:
+        raise RuntimeError(f"{find_caller()} waits for the device during a capture")
     usage.syncs[find_caller()] += 1
     if _pending_copies:
         finish_copies()

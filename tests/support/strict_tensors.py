@@ -15,27 +15,30 @@ import torch
 import torchgen
 from strict_device import usage
 from strict_numerics import run_kernel
-from strict_state import ANY_DEVICE, DEVICE_TYPE, get_label, get_storage, parse_label, thread
+from strict_state import (
+    ANY_DEVICE,
+    DEVICE_TYPE,
+    get_label,
+    get_storage,
+    list_tensors,
+    parse_label,
+    thread,
+)
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 INDEXING_OPS = {"index", "index_put", "index_put_", "_index_put_impl_"}
 SYNCHRONIZING_OPS = {
     "_local_scalar_dense", "nonzero", "masked_select", "equal", "_unique2", "unique_dim",
-    "unique_consecutive", "bincount", "item", "is_nonzero",
+    "unique_consecutive", "bincount", "item", "is_nonzero", "allclose", "_linalg_check_errors",
 }  # fmt: skip
 MATMUL_OPS = {"mm", "addmm", "bmm", "baddbmm", "convolution", "matmul", "linear", "conv2d"}
 FUSED_OPTIMIZER_OPS = {"_fused_sgd_", "_fused_adam_", "_fused_adamw_"}
-CROSS_DEVICE_OPS = {"_foreach_copy_", "set_", "_has_compatible_shallow_copy_type"}
+COPY_OPS = {"copy_", "_foreach_copy_"}
+CROSS_DEVICE_OPS = {"set_", "_has_compatible_shallow_copy_type"}
 DATA_CONSTRUCTORS = {"tensor", "as_tensor", "asarray", "new_tensor"}
 PEAK_BENCHMARK_SHAPE = (8192, 8192)
 """Sampling and squaring such a matrix measures peak FLOP/s. It is skipped to save minutes."""
-
-
-def list_tensors(value: object) -> list[torch.Tensor]:
-    if isinstance(value, list | tuple):
-        return [tensor for item in value for tensor in list_tensors(item)]
-    return [value] if isinstance(value, torch.Tensor) else []
 
 
 def call_with_labels(func, args, kwargs, default: str, forced: str | None = None):
@@ -63,7 +66,10 @@ def _lacks_mps_kernel(name: str) -> bool:
 
 def _record_transfer(source: torch.Tensor, destination: torch.Tensor, non_blocking: bool) -> None:
     from_host, to_host = get_label(source) == "cpu", get_label(destination) == "cpu"
+    if thread.graph and from_host != to_host and (to_host or source.dim()):
+        raise RuntimeError(f"{strict_state.find_caller()} copies to or from the host in a capture")
     if to_host and not from_host:
+        usage.host_copies[strict_state.find_caller()] += 1
         if non_blocking:
             strict_state.defer_copy(destination)
         else:
@@ -124,10 +130,11 @@ def _check_kernel(func, name: str, args, inputs: list[torch.Tensor]) -> None:
 
 def _run_on_device(func, name: str, args, kwargs, label: str):
     device = strict_state.get_physical_name(label)
-    usage.ops[device] += 1
     has_mask = name in INDEXING_OPS and any(
         index.dtype == torch.bool and get_label(index) != "cpu" for index in list_tensors(args[1])
     )
+    if name in ("_local_scalar_dense", "item"):
+        usage.host_copies[strict_state.find_caller()] += 1
     if has_mask or name in SYNCHRONIZING_OPS:
         strict_state.synchronize()
     if name in MATMUL_OPS:
@@ -140,6 +147,15 @@ def _run_on_device(func, name: str, args, kwargs, label: str):
         with strict_state.use_device_rng(label):
             return func(*args, **kwargs)
     return run_kernel(func, name, args, kwargs, device)
+
+
+def _launch(run, func, args, kwargs, label: str):
+    """Count an operator on a device and call `run(args, kwargs)`, or record it in a graph."""
+    if thread.graph:
+        return thread.graph.record(run, func, args, kwargs)
+    if label != ANY_DEVICE and not func.is_view and "empty" not in func.__name__:
+        usage.ops[strict_state.get_physical_name(label)] += 1
+    return run(args, kwargs)
 
 
 def _label_outputs(result, inputs: list[torch.Tensor], label: str) -> None:
@@ -164,11 +180,17 @@ class OperatorChecks(TorchDispatchMode):
             return self._run(func, func.overloadpacket.__name__, args, kwargs or {})
 
     def _run(self, func, name: str, args, kwargs):
+        def run_directly(args, kwargs):
+            return func(*args, **kwargs)
+
         if func.namespace != "aten" or name in CROSS_DEVICE_OPS:
             return func(*args, **kwargs)
-        if name == "copy_":
-            result = func(*args, **kwargs)
-            if thread.default_label != ANY_DEVICE:
+        if name in COPY_OPS:
+            labels = set(map(get_label, list_tensors(args))) - {"cpu"}
+            if not labels:
+                return func(*args, **kwargs)
+            result = _launch(run_directly, func, args, kwargs, max(labels))
+            if name == "copy_" and thread.default_label != ANY_DEVICE:
                 _record_transfer(args[1], args[0], non_blocking=any(args[2:]))
             return result
         # DDP scales gradients into buckets that it allocates in C++, which have no label.
@@ -178,7 +200,10 @@ class OperatorChecks(TorchDispatchMode):
         label = thread.forced_label or common_label or thread.default_label
         if label.startswith(DEVICE_TYPE):
             _check_kernel(func, name, args, inputs)
-            result = _run_on_device(func, name, args, kwargs, label)
+            run = functools.partial(_run_on_device, func, name, label=label)
+            result = _launch(run, func, args, kwargs, label)
+        elif label == ANY_DEVICE:
+            result = _launch(run_directly, func, args, kwargs, label)
         else:
             result = func(*args, **kwargs)
         if label != "cpu":
@@ -292,6 +317,7 @@ class DeviceArguments(TorchFunctionMode):
         if source != "cpu" and name in ("numpy", "__array__", "tolist"):
             if name != "tolist" and not kwargs.get("force"):
                 raise TypeError(f"can't convert {source} device type tensor to numpy")
+            usage.host_copies[strict_state.find_caller()] += 1
             strict_state.synchronize()
         target = source if name == "new_tensor" else None
         if kwargs.get("device") is not None:

@@ -23,6 +23,7 @@ from mlscale.core.engine.work import JobDoneMessage, JobFailureMessage, WorkerMe
 from mlscale.core.errors import MlscaleError, WorkFailed
 from mlscale.core.inputs.methods import get_method_key
 from mlscale.core.inputs.recorder import WorkerInputReport, get_active_recorder
+from mlscale.core.resources.graph_outcomes import GraphOutcome, report_graph_outcome
 
 
 def get_poll_interval_s(heartbeat_timeout_s: float) -> float:
@@ -81,6 +82,9 @@ class JobAttempts:
             return None
         if isinstance(message, WorkerInputReport):
             return self._check_inputs(message)
+        if isinstance(message, GraphOutcome):
+            report_graph_outcome(message)
+            return None
         if isinstance(message, FileChunk):
             return self._add_chunk(message)
         if isinstance(message, Progress):

@@ -17,6 +17,7 @@ from mlscale.core.engine.jobs import JobFiles, Progress, Record, WorkFunction
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.core.inputs.recorder import WorkerInputReport, record_inputs
 from mlscale.core.resources.devices import activate_device
+from mlscale.core.resources.graph_outcomes import GraphOutcome, receive_graph_outcomes
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.user_code.modules import user_code_scope
 from mlscale.core.user_code.protection.guard import protect_user_files
@@ -44,7 +45,14 @@ class JobFailureMessage:
 
 
 WorkerMessage = (
-    Record | Progress | FileChunk | None | JobDoneMessage | JobFailureMessage | WorkerInputReport
+    GraphOutcome
+    | Record
+    | Progress
+    | FileChunk
+    | None
+    | JobDoneMessage
+    | JobFailureMessage
+    | WorkerInputReport
 )
 
 
@@ -67,6 +75,7 @@ def run_job(
         devices: The devices that the engine has assigned to the job.
     """
     yield None  # Send a heartbeat before a potentially slow import.
+    graph_outcomes: list[GraphOutcome] = []
     try:
         limit_threads(num_threads)
         if devices:
@@ -76,11 +85,14 @@ def run_job(
             protect_user_files(),
             terminate_forked_children(),
             record_inputs() as inputs,
+            receive_graph_outcomes(graph_outcomes.append),
         ):
             for item in load_work_function(work)(payload, finished):
                 _validate_item(item)
                 if report := inputs.take_report():
                     yield report
+                while graph_outcomes:
+                    yield graph_outcomes.pop(0)
                 if isinstance(item, JobFiles):
                     yield from split_into_chunks(item)
                 else:

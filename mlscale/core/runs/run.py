@@ -14,6 +14,7 @@ from mlscale.core.config.serialization import to_dict
 from mlscale.core.errors import MlscaleError
 from mlscale.core.inputs.file_filter import pause_file_tracking
 from mlscale.core.inputs.recorder import InputRecorder
+from mlscale.core.resources.graph_outcomes import GraphOutcome
 from mlscale.core.runs import environment
 from mlscale.core.runs.directory import RunDirectory
 from mlscale.core.runs.metrics_log import (
@@ -60,6 +61,7 @@ class Run:
         document: The content of `result.json`, once the run has finished.
         notes: Notes reported so far.
         artifacts: Names of the files written so far.
+        cuda_graphs: For each step that was captured on a GPU, whether it is replayed as a graph.
         test_set: Identifies the test examples of a run that trains, for the result.
         higher_is_better: The declared directions of a custom task's metrics, by name.
         directory: Keeps track of the files in `path`, if there is one.
@@ -98,6 +100,7 @@ class Run:
         self.is_path_typed = False
         self._previous_elapsed_s = 0.0
         self.device = "cpu"
+        self.cuda_graphs: dict[str, bool] = {}
         self.test_set: dict[str, Any] = {}
         self.higher_is_better: dict[str, bool] = {}
         self.earlier_rules = EarlierRules(study)
@@ -187,6 +190,13 @@ class Run:
         self.notes.append(str(text))
         if not isinstance(text, InfoNote):
             self.reporter.note(text)
+
+    def record_graph_outcome(self, outcome: GraphOutcome) -> None:
+        """Record whether a step is replayed as a CUDA graph in all jobs, with a note if not."""
+        is_replayed = outcome.failure is None
+        self.cuda_graphs[outcome.name] = self.cuda_graphs.get(outcome.name, True) and is_replayed
+        if not is_replayed:
+            self.note(f"the {outcome.name} runs slower, without a CUDA graph: {outcome.failure}")
 
     def write(self, name: str, content: bytes | str) -> None:
         """Write an artifact to the run directory atomically. Does nothing without a directory."""
@@ -344,13 +354,14 @@ class Run:
     def _build_document(self, result: Result) -> dict[str, Any]:
         config = to_dict(self.config)
         notes = (*self.notes, *(note for note in result.notes if note not in self.notes))
+        graphs = {"cuda_graphs": self.cuda_graphs} if self.cuda_graphs else {}
         document = build_result_document(
             dataclasses.replace(result, notes=notes),
             seed=int(config.get("seed", 0)),
             config=config,
             artifacts=self.artifacts,
             elapsed_s=self._previous_elapsed_s + time.monotonic() - self._started_s,
-            environment=environment.describe_environment(self.device),
+            environment=environment.describe_environment(self.device) | graphs,
         )
         if self.format_answer is not None and document["status"] == "complete":
             try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -16,6 +17,27 @@ def autocast(dtype: str, device: str | torch.device) -> contextlib.AbstractConte
     if dtype == "float32":
         return contextlib.nullcontext()
     return torch.autocast(torch.device(device).type, getattr(torch, dtype))
+
+
+@contextlib.contextmanager
+def allow_tf32(device: str | torch.device) -> Iterator[None]:
+    """Let float32 matmuls on CUDA round their inputs to TF32, and so use the tensor cores.
+
+    Use it only for mlscale's own networks, and around their backward pass too.
+    """
+    if torch.device(device).type != "cuda":
+        yield
+        return
+    matmul = torch.backends.cuda.matmul
+    # The older `allow_tf32` cannot be read once a user has set this switch.
+    previous = matmul.fp32_precision
+    matmul.fp32_precision = "tf32"
+    try:
+        yield
+    finally:
+        matmul.fp32_precision = "none"  # inherit from the backend, if that gave the value
+        if matmul.fp32_precision != previous:
+            matmul.fp32_precision = previous
 
 
 def make_grad_scaler(dtype: str, device: str | torch.device) -> torch.amp.GradScaler:
