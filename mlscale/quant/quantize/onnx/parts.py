@@ -2,14 +2,16 @@
 
 Building a session takes time in proportion to its graph. So the graph is cut into consecutive
 parts of a few layers, which each get a session once. A variant replaces only the parts that call
-its layer.
+its layer, and does not run the parts before them again.
 """
 
 from __future__ import annotations
 
 import copy
+import functools
+import hashlib
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -18,6 +20,9 @@ import onnx_ir as ir
 from mlscale.quant.quantize.onnx.graph import FloatGraph, get_only_consumer
 from mlscale.quant.quantize.onnx.session import Session
 
+type Arrays = dict[str, Any]
+MAX_CACHED_BYTES = 10**9
+"""Batches whose values do not fit run from the start of the graph for every layer."""
 LAYER_CALLS_PER_PART = 6
 """Smaller parts are built sooner, but each one has its own threads, and adds time to every run."""
 TRANSFERABLE_TYPES = {
@@ -61,6 +66,7 @@ class SplitGraph:
                     self._calls.setdefault(name, []).append((positions[node], positions[last]))
         self._ranges = list(itertools.pairwise(self._choose_cuts()))
         self._sessions = [_open(self._extract(*bounds).model) for bounds in self._ranges]
+        self._prefixes = _Prefixes(self._sessions, whole.output_names)
 
     def open_variant(self, name: str, rewrite: Callable[[str, FloatGraph], ir.Model]) -> Session:
         """Return a session in which `rewrite(name, part)` replaces the part that has a layer."""
@@ -69,9 +75,10 @@ class SplitGraph:
         before = sum(stop <= first for _, stop in self._ranges)
         after = sum(start <= last for start, _ in self._ranges)
         part = self._extract(self._ranges[before][0], self._ranges[after - 1][1])
-        sessions = [*self._sessions[:before], _open(rewrite(name, part)), *self._sessions[after:]]
+        sessions = [_open(rewrite(name, part)), *self._sessions[after:]]
+        prefix = functools.partial(self._prefixes.run, num_parts=before)
         variant = copy.copy(self._whole)
-        variant.runtime = _Chain(sessions, self._whole)
+        variant.runtime = _Chain(prefix, sessions, self._whole)
         return variant
 
     def _choose_cuts(self) -> list[int]:
@@ -130,10 +137,43 @@ class SplitGraph:
         return replace(self._graph, model=ir.Model(view.clone(), ir_version=model.ir_version))
 
 
-class _Chain:
-    """Runs some sessions one after another, with the methods of one `InferenceSession`."""
+class _Prefixes:
+    """Runs the unchanged parts before a layer, continuing from where each batch last stopped."""
 
-    def __init__(self, sessions: Sequence[Session], whole: Session) -> None:
+    def __init__(self, sessions: Sequence[Session], output_names: Collection[str]) -> None:
+        self._sessions = sessions
+        self._last_readers = {
+            name: index for index, session in enumerate(sessions) for name in session.input_shapes
+        } | dict.fromkeys(output_names, len(sessions))
+        self._cached: dict[bytes, tuple[int, Arrays]] = {}
+        self._num_bytes = 0
+
+    def run(self, feeds: Arrays, num_parts: int) -> Arrays:
+        """Return the values that are still needed after the first parts."""
+        digest = hashlib.sha256()
+        for name, array in feeds.items():
+            digest.update(f"{name} {array.shape}".encode() + array.tobytes())
+        key = digest.digest()
+        num_done, values = self._cached.pop(key, (0, {}))
+        self._num_bytes -= _count_bytes(values)
+        if num_done > num_parts:
+            num_done, values = 0, {}
+        for index in range(num_done, num_parts):
+            values = values | _run(self._sessions[index], feeds | values)
+            values = {name: x for name, x in values.items() if self._last_readers[name] > index}
+        if self._num_bytes + _count_bytes(values) <= MAX_CACHED_BYTES:
+            self._cached[key] = (num_parts, values)
+            self._num_bytes += _count_bytes(values)
+        return feeds | values
+
+
+class _Chain:
+    """Runs some sessions after a prefix, with the methods of one `InferenceSession`."""
+
+    def __init__(
+        self, prefix: Callable[[Arrays], Arrays], sessions: Sequence[Session], whole: Session
+    ) -> None:
+        self._prefix = prefix
         self._sessions = sessions
         self._output_names = whole.output_names
         self.get_inputs = whole.runtime.get_inputs
@@ -145,15 +185,23 @@ class _Chain:
             if name not in self._output_names:
                 self._expired.setdefault(session, []).append(name)
 
-    def run(self, output_names: Sequence[str] | None, feeds: Mapping[str, Any]) -> list[Any]:
-        values = dict(feeds)
+    def run(self, output_names: Sequence[str] | None, feeds: Arrays) -> list[Any]:
+        values = self._prefix(feeds)
         for session in self._sessions:
-            inputs = {name: values[name] for name in session.input_shapes}
-            outputs = session.runtime.run(session.output_names, inputs)
-            values.update(zip(session.output_names, outputs, strict=True))
+            values.update(_run(session, values))
             for name in self._expired.get(session, ()):
                 del values[name]
         return [values[name] for name in output_names or self._output_names]
+
+
+def _run(session: Session, values: Arrays) -> Arrays:
+    inputs = {name: values[name] for name in session.input_shapes}
+    outputs = session.runtime.run(session.output_names, inputs)
+    return dict(zip(session.output_names, outputs, strict=True))
+
+
+def _count_bytes(values: Arrays) -> int:
+    return sum(getattr(value, "nbytes", 0) for value in values.values())  # an output may be a list
 
 
 def _open(model: ir.Model) -> Session:

@@ -56,20 +56,23 @@ def prepare(model, batches, scheme):
     return graph, quantize_graph(graph, batches, scheme=scheme), Session(model.SerializeToString())
 
 
-@pytest.mark.parametrize("scheme", ["w8", "w8a8"])
-def test_variants_equal_sessions_of_the_whole_graph(scheme, monkeypatch):
+@pytest.mark.parametrize(("scheme", "cached_bytes"), [("w8", 20_000), ("w8a8", 10**9)])
+def test_variants_equal_sessions_of_the_whole_graph(scheme, cached_bytes, monkeypatch):
+    monkeypatch.setattr(parts, "MAX_CACHED_BYTES", cached_bytes)
     monkeypatch.setattr(parts, "LAYER_CALLS_PER_PART", 1)
     torch.manual_seed(0)
     batches = [{"x": torch.randn(8, 8, 4, 4), "flag": torch.tensor(True)} for _ in range(3)]
     graph, quantized, whole = prepare(make_model(TANGLED, TANGLED_WEIGHTS), batches[1:], scheme)
     split = parts.SplitGraph(graph, whole)
     assert len(quantized.records) >= 8
-    for record in quantized.records:
-        actual = split.open_variant(record.name, quantized.isolate).run(batches[0])
-        expected = Session.from_graph(quantized.isolate(record.name, graph)).run(batches[0])
-        assert list(actual) == list(expected)
-        torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-5)
-        assert (actual["y"] - whole.run(batches[0])["y"]).abs().max() > 1e-3
+    for record in (*quantized.records, quantized.records[2]):
+        variant = split.open_variant(record.name, quantized.isolate)
+        reference = Session.from_graph(quantized.isolate(record.name, graph))
+        for feeds in batches:
+            actual, expected = variant.run(feeds), reference.run(feeds)
+            assert list(actual) == list(expected)
+            torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-5)
+            assert (actual["y"] - whole.run(feeds)["y"]).abs().max() > 1e-3
 
 
 def test_size_of_all_sessions_is_linear_in_the_layers(monkeypatch):
