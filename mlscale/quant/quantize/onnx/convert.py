@@ -29,6 +29,7 @@ MAX_FILE_BYTES = 2**31 - 2**24
 REASON_KEPT = "kept"
 REASON_ROUTER = "MoE routers"
 REASON_NO_KERNEL = "no integer kernel"
+REASON_UNSUPPORTED = "unsupported operator"
 
 
 class QuantizedGraph(NamedTuple):
@@ -186,7 +187,7 @@ def _group_float_layers(
     """Return the names of the layers with float32 weights, by the reason."""
     found = {name for layer in reasons for name in layer.names}
     pairs = [(reason, name) for layer, reason in reasons.items() if reason for name in layer.names]
-    pairs += [(REASON_NO_KERNEL, name) for name in used_layers if name not in found]
+    pairs += [(REASON_UNSUPPORTED, name) for name in used_layers if name not in found]
     groups: dict[str, list[str]] = {}
     for reason, name in dict.fromkeys(pairs):
         groups.setdefault(reason, []).append(name)

@@ -21,6 +21,7 @@ from onnxscript import optimizer
 from torch import Tensor, nn
 
 from mlscale.quant.quantize.onnx.interface import ModuleInterface
+from mlscale.quant.quantize.onnx.optimize import optimize_graph
 from mlscale.quant.quantize.onnx.support import name_layers
 
 WEIGHT_INPUTS = {
@@ -35,7 +36,7 @@ WEIGHT_INPUTS = {
     "RNN": (1, 2),
 }
 """The inputs of each operator that can be a layer's weight."""
-MAX_EPSILON = 1e-6
+RECURRENT_OPERATORS = ("LSTM", "GRU", "RNN")
 type LayerNamer = Callable[[Iterable[str], ir.Node], tuple[str, ...]]
 """Names a node's layer, given the initializers behind its weight; () if it is not a layer."""
 
@@ -73,7 +74,7 @@ class FloatGraph:
         model: The graph, in which each `Gemm` is a `MatMul` and an `Add`.
         layer_names: The names in the module, by the name of a weight's initializer.
         used_layers: All layers of the module whose weights the graph reads. `find_layers` misses
-            some, such as an LSTM whose weights are sliced by the shape of its input.
+            those that are first combined with an input, or that another operator takes.
     """
 
     model: ir.Model
@@ -211,13 +212,16 @@ def isolate_weights(model: ir.Model, name_layer: LayerNamer) -> dict[str, tuple[
     Returns:
         The `layer_names` of a `FloatGraph`.
     """
+    if any(node.op_type in RECURRENT_OPERATORS for node in model.graph.all_nodes()):
+        # torch.onnx.export slices the gates by the shape of the state, which depends on the batch.
+        optimizer.fold_constants(model, onnx_shape_inference=True, should_fold=_fold_only_shapes)
     editor = GraphEditor(model)
     folder = _WeightFolder(editor, name_layer)
     for node in list(model.graph.all_nodes()):
         for index, value in _list_weight_inputs(node).items():
             node.replace_input_with(index, folder.fold(value, node))
     editor.finish()
-    _optimize(model)
+    optimize_graph(model)
     editor = GraphEditor(model)
     layer_names = folder.layer_names
     for node in list(model.graph):
@@ -227,24 +231,10 @@ def isolate_weights(model: ir.Model, name_layer: LayerNamer) -> dict[str, tuple[
     return layer_names
 
 
-def _optimize(model: ir.Model) -> None:
-    """Run onnxscript's optimizer, which must not take the epsilon of log(x + 1e-10) for a zero."""
-    optimizer.fold_constants(model)
-    additions = [
-        node
-        for node in model.graph.all_nodes()
-        if node.op_type == "Add" and any(map(_is_epsilon, node.inputs))
-    ]
-    for node in additions:
-        node.op_type = "Sum"
-    optimizer.optimize(model)
-    for node in additions:  # ONNX Runtime's fusions look for Add
-        node.op_type = "Add"
-
-
-def _is_epsilon(value: ir.Value | None) -> bool:
-    tensor = None if value is None else ir.convenience.get_const_tensor(value)
-    return tensor is not None and tensor.size == 1 and 0 < abs(tensor.numpy().item()) < MAX_EPSILON
+def _fold_only_shapes(node: ir.Node) -> bool | None:
+    """Refuse to fold a weight, which would lose its name. None leaves the choice to onnxscript."""
+    tensors = (value.const_value for value in node.inputs if value is not None)
+    return None if all(x is not None and x.dtype.is_integer() for x in tensors) else False
 
 
 def _list_weight_inputs(node: ir.Node) -> dict[int, ir.Value]:

@@ -91,6 +91,8 @@ def trace_model(
         name: varying[name] if tensor.dim() > 3 else set(range(tensor.dim()))
         for name, tensor in example.items()
     }
+    for name in _list_state_inputs(interface, example):
+        candidates[name].discard(2)
     name = _name_model(interface)
     problem = ""
     hint = f"change that part of forward(), or {alternative}"
@@ -149,6 +151,17 @@ def _select_example(interface: ModuleInterface, batches: Sequence[Feeds]) -> Fee
         if _try_module(interface, resized) is not None:
             example = resized
     return _add_padding(example) if interface.takes_text else example
+
+
+def _list_state_inputs(interface: ModuleInterface, example: Feeds) -> list[str]:
+    """Return the inputs that are states of an LSTM or a GRU, whose size the exporter must know."""
+    sizes = {x.hidden_size for x in interface.modules() if isinstance(x, torch.nn.RNNBase)}
+    names = []
+    for size in sizes:
+        axes = {name: {2} for name, x in example.items() if x.shape[2:] == (size,)}
+        if axes and _try_module(interface, _resize(example, axes, size + 1)) is None:
+            names += axes
+    return names
 
 
 def _name_model(interface: ModuleInterface) -> str:

@@ -148,7 +148,8 @@ class _LayerNames:
 def _match_layer_norm(op: Any, x: Any, epsilon: Any, scale: Any, bias: Any) -> Any:
     """The form before opset 17. Later passes need the single operator."""
     deviation = op.Sub(x, op.ReduceMean(x, [-1], _outputs=["mean"]))
-    variance = op.ReduceMean(op.Pow(deviation, 2), [-1], _outputs=["variance"])
+    two = pattern.Constant(2, rel_tol=0, abs_tol=0)
+    variance = op.ReduceMean(op.Pow(deviation, two), [-1], _outputs=["variance"])
     return op.Add(op.Mul(op.Div(deviation, op.Sqrt(op.Add(variance, epsilon))), scale), bias)
 
 
