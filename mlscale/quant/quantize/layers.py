@@ -6,7 +6,7 @@ Shape letters: O, I output and input features.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -36,7 +36,6 @@ from mlscale.quant.runtime.convert import (
 from mlscale.quant.runtime.layers import Int4Linear, pack_int4
 from mlscale.quant.schemes.declarations import (
     EXPORT_SCHEMES,
-    GPTQ,
     HESSIAN_SCHEMES,
     MAXIMA_SCHEMES,
     PROXY_SCHEMES,
@@ -44,11 +43,14 @@ from mlscale.quant.schemes.declarations import (
 from mlscale.quant.schemes.gptq import (
     HessianError,
     HessianFactor,
+    compute_mean_damping,
     compute_relative_damping,
     factor_hessian,
-    quantize_gptq,
+    iter_joint_batches,
 )
-from mlscale.quant.schemes.int4 import quantize_int4
+from mlscale.quant.schemes.gptq_panel import free_panels
+from mlscale.quant.schemes.int4 import compute_absmax_scales, quantize_int4, search_int4_scales
+from mlscale.quant.schemes.quantizers import QuantizedTensor
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
 from mlscale.quant.structure.linears import LinearRef, is_expert
 
@@ -128,6 +130,7 @@ def quantize_layers(
         if calibrator is not None:
             calibrator.finish_block(block.name)
         return_freed_memory()
+    free_panels()
     return outcome
 
 
@@ -156,6 +159,7 @@ class _PartQuantizer:
     ) -> None:
         self._gptq_scales = gptq_scales
         self._model = prober.model
+        self._device = prober.device
         self._schemes = schemes
         self._on_progress = on_progress
         self._maxima: dict[str, Tensor] = {}
@@ -185,29 +189,54 @@ class _PartQuantizer:
             for linear in linears
             if linear.name in self._maxima and not bool(self._maxima[linear.name].any())
         ]
-        layers: dict[str, QuantizedLinear] = {}
-        records: list[QuantizedLayerInfo] = []
+        built: list[tuple[QuantizedLinear, QuantizedLayerInfo]] = []
+        for batch in iter_joint_batches(self._iter_factors(linears, hessians), self._device):
+            built += self._build_layers(batch)
+            del batch  # before the next Hessian is factored
+        layers = {record.name: layer for layer, record in built}
+        return QuantizedPart(layers, [record for _, record in built], unreached)
+
+    def _iter_factors(
+        self, linears: Sequence[LinearRef], hessians: dict[str, Any]
+    ) -> Iterator[tuple[LinearRef, Tensor, HessianFactor | None]]:
+        """Yield each layer with its weight and factor, and remove its Hessian from the mapping."""
         for linear in linears:
             try:
-                if self._gptq_scales == "search":
-                    _factor_shared_hessian(hessians, linear.name)
-                make_layer = self._get_layer_factory(linear.name, hessians.pop(linear.name, None))
-                built = build_quantized_layers(self._model, linear, make_layer)
+                _factor_shared_hessian(hessians, linear.name, self._gptq_scales)
             except HessianError as error:
                 raise WorkFailed(
                     f"GPTQ failed for layer {linear.name}: {error}",
                     "check the checkpoint for divergence, or exclude the layer with --keep",
                 ) from None
-            layers |= {record.name: layer for layer, record in built}
-            records += [record for _, record in built]
-            self._on_progress(linear.name)
-        return QuantizedPart(layers, records, unreached)
+            yield linear, linear.weight, hessians.pop(linear.name, None)
+
+    def _build_layers(
+        self, batch: Sequence[tuple[LinearRef, Tensor, HessianFactor | None]]
+    ) -> list[tuple[QuantizedLinear, QuantizedLayerInfo]]:
+        """Quantize the layers that have a factor with GPTQ, and the others by rounding."""
+        find_scales = search_int4_scales if self._gptq_scales == "search" else compute_absmax_scales
+        weights = {}
+        scaled = []
+        for linear, w_OI, factor in batch:
+            if factor is not None:
+                weights[linear.name] = materialize(w_OI)
+                group = choose_scheme_group_size(self._schemes[linear.name], w_OI.shape[1])
+                scaled.append(find_scales(weights[linear.name].float(), factor, group))
+        quantized = dict(zip(weights, quantize_int4(scaled), strict=True))
+        del scaled
+        built = []
+        for linear, _, _ in batch:
+            name = linear.name
+            make_layer = self._get_layer_factory(name, quantized.get(name))
+            built += build_quantized_layers(self._model, linear, make_layer, weights.get(name))
+            self._on_progress(name)
+        return built
 
     def _get_layer_factory(
-        self, name: str, hessian: Tensor | HessianFactor | None
+        self, name: str, quantized: QuantizedTensor | None
     ) -> Callable[..., QuantizedLinear]:
-        if hessian is not None:
-            return partial(make_gptq_linear, hessian=hessian, scheme=self._schemes[name])
+        if quantized is not None:
+            return partial(make_gptq_linear, quantized=quantized)
         # GPTQ falls back to round-to-nearest for a layer without calibration inputs
         scheme = PROXY_SCHEMES[self._schemes[name]]
         return partial(
@@ -223,25 +252,21 @@ def _can_smooth(linear: LinearRef, divisor_I: Tensor) -> bool:
     return preserves_layer_output(w_OI, w_OI * divisor_I, lambda x_TI: x_TI / divisor_I)
 
 
-def _factor_shared_hessian(hessians: dict[str, Any], name: str) -> None:
+def _factor_shared_hessian(hessians: dict[str, Any], name: str, scales: GptqScales) -> None:
     """Replace a layer's Hessian with its factor, also for the layers that have the same input."""
     hessian = hessians.get(name)
     if hessian is not None and not isinstance(hessian, HessianFactor):
-        factor = factor_hessian(hessian, compute_relative_damping)
+        damping = compute_relative_damping if scales == "search" else compute_mean_damping
+        factor = factor_hessian(hessian, damping)
         hessians |= {other: factor for other, value in hessians.items() if value is hessian}
 
 
 def make_gptq_linear(
-    w_OI: Tensor, bias_O: Tensor | None, *, hessian: Tensor | HessianFactor, scheme: str = GPTQ.name
+    w_OI: Tensor, bias_O: Tensor | None, *, quantized: QuantizedTensor
 ) -> Int4Linear:
-    """Quantize a weight with GPTQ: with searched scales for a factor, and otherwise with absmax."""
-    w_OI = materialize(w_OI)
-    group = choose_scheme_group_size(scheme, w_OI.shape[1])
-    if isinstance(hessian, HessianFactor):
-        quantized = quantize_int4(w_OI.float(), hessian, group)
-    else:
-        quantized = quantize_gptq(w_OI.float(), hessian, group)
-    return Int4Linear(pack_int4(quantized.codes), quantized.scale, w_OI.shape[1], group, bias_O)
+    """Build a layer from GPTQ's result. Layers with tied weights get their own tensors."""
+    pairs_OP = pack_int4(quantized.codes)
+    return Int4Linear(pairs_OP, quantized.scale.clone(), w_OI.shape[1], quantized.group, bias_O)
 
 
 def calibrate_layers(

@@ -91,13 +91,13 @@ def is_layer_replaceable(linear: LinearRef) -> bool:
 
 
 def build_quantized_layers(
-    model: nn.Module, linear: LinearRef, make_layer: LayerFactory
+    model: nn.Module, linear: LinearRef, make_layer: LayerFactory, w_OI: Tensor | None = None
 ) -> list[tuple[QuantizedLinear, QuantizedLayerInfo]]:
     """Build and describe a quantized layer for each module that uses a linear layer's weight.
 
-    The weight that `make_layer` receives may be lazy.
+    The weight that `make_layer` receives may be lazy. Pass `w_OI` if it has already been read.
     """
-    w_OI = load_unless_chunked(linear.weight).contiguous()
+    w_OI = (load_unless_chunked(linear.weight) if w_OI is None else w_OI).contiguous()
     layers = {
         name: make_layer(w_OI, _copy_bias(module))
         for name, module in find_modules_sharing_weight(model, linear)

@@ -14,7 +14,7 @@ Hessian. With H = U D U^T and U unit upper triangular, the weights w_k of featur
 
 Rounding feature k adds D_k (target_k - q_k)^2 to the squared output error.
 
-Shape letters: I input and O output features; J features per block; G groups per row.
+Shape letters: I input and O output features; G groups per row; E stacked weights.
 
 Source: Frantar et al. 2022 (GPTQ); Chee et al. 2023 (LDLQ). Static groups with act-order follow the
 GPTQ authors' code.
@@ -22,17 +22,25 @@ GPTQ authors' code.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from mlscale.quant.schemes.quantizers import QuantizedTensor, get_qmax, quantize_groups
+from mlscale.quant.schemes.gptq_panel import (
+    GPTQ_PANEL_SIZE,
+    Rounding,
+    bind_error_feedback,
+    get_panel,
+)
 
-GPTQ_PANEL_SIZE, GPTQ_BLOCK_SIZE = 256, 16
-"""Numbers of features that receive the errors of earlier panels, and of earlier blocks of their
-panel, in one matmul."""
+MAX_JOINT_NUMEL = 1 << 27
+"""Values of the weights and factors that a GPU rounds together: the gate and up projections of
+Llama 3 8B."""
 RELATIVE_DAMPING = 0.1
 """Each diagonal entry of a Hessian grows by this fraction of itself and of the median entry.
 
@@ -40,7 +48,7 @@ Without damping, updates to rarely active features blow up. The mean entry, whic
 uses, is dominated by a few outlier features.
 """
 HESSIAN_DAMPING = 0.05
-"""Fraction of the mean Hessian diagonal that `quantize_gptq` adds to the diagonal."""
+"""Fraction of the mean Hessian diagonal that `factor_hessian` adds by default."""
 MAX_HESSIAN_DAMPING_ATTEMPTS = 4
 """Cholesky attempts, each with ten times the damping of the previous one."""
 MIN_INVERTED_SCALE = 1e-30
@@ -90,12 +98,13 @@ def compute_relative_damping(diagonal_I: Tensor) -> Tensor:
     return RELATIVE_DAMPING * (diagonal_I + diagonal_I.median())
 
 
-def _compute_mean_damping(diagonal_I: Tensor) -> Tensor:
+def compute_mean_damping(diagonal_I: Tensor) -> Tensor:
+    """Return the amount to add to each diagonal entry of a Hessian. See `HESSIAN_DAMPING`."""
     return HESSIAN_DAMPING * diagonal_I.mean()
 
 
 def factor_hessian(
-    hessian_II: Tensor, compute_damping: Callable[[Tensor], Tensor] = _compute_mean_damping
+    hessian_II: Tensor, compute_damping: Callable[[Tensor], Tensor] = compute_mean_damping
 ) -> HessianFactor:
     """Damp and factor a Hessian. Features that were always zero are decoupled from the others.
 
@@ -137,70 +146,128 @@ def factor_hessian(
     )
 
 
-def select_levels(
-    w_IO: Tensor, scale_GO: Tensor, factor: HessianFactor, round_: Callable[[Tensor], Tensor]
-) -> Tensor:
-    """Return the level (I, O) of each weight, so that level * scale approximates the weight.
+class ScaledWeight(NamedTuple):
+    """A weight whose scales are fixed, and whose levels remain to be selected.
 
-    Args:
+    Attributes:
         w_IO: (I, O) float32 weight, transposed so that each input feature is contiguous.
         scale_GO: (G, O) scale of each group of consecutive input features.
         factor: The factored Hessian.
-        round_: Replaces each value of a tensor with the nearest level, in place.
+        round_: Rounds to the levels. A GPU captures the loop again for each new function.
     """
-    group_size = len(w_IO) // len(scale_GO)
-    inverse_GO = invert_scales(scale_GO)
-    errors_IO = w_IO[factor.order_I]  # each row turns from weights into errors when it is quantized
-    levels_IO = torch.empty_like(errors_IO)
-    features = factor.order_I.tolist()
-    feedback_II = factor.feedback_II
-    scales = scale_GO.unbind()
-    inverses = inverse_GO.unbind()
-    # The sum in each target has three parts, so that matmuls do most of the work: the errors of
-    # earlier panels, of earlier blocks in the panel, and of earlier features in the block.
-    for first in range(0, len(features), GPTQ_PANEL_SIZE):
-        panel = slice(first, first + GPTQ_PANEL_SIZE)
-        targets = torch.addmm(errors_IO[panel], feedback_II[panel, :first], errors_IO[:first])
-        for number, targets_JO in enumerate(torch.split(targets, GPTQ_BLOCK_SIZE)):
-            start = first + number * GPTQ_BLOCK_SIZE
-            block = slice(start, start + GPTQ_BLOCK_SIZE)
-            targets_JO.addmm_(feedback_II[block, first:start], errors_IO[first:start])
-            errors_JO = errors_IO[block]
-            feedback_JJ = feedback_II[block, block].tril(-1)  # later rows are not yet errors
-            for feature, target_O, error_O, feedback_J in zip(
-                features[block], targets_JO, errors_JO, feedback_JJ, strict=True
-            ):
-                group = feature // group_size
-                target_O.addmv_(errors_JO.T, feedback_J)
-                level_O = round_(torch.mul(target_O, inverses[group], out=levels_IO[feature]))
-                error_O.addcmul_(level_O, scales[group], value=-1)  # w - level * scale
-    return levels_IO
+
+    w_IO: Tensor
+    scale_GO: Tensor
+    factor: HessianFactor
+    round_: Rounding
+
+
+def select_levels(
+    w_IO: Tensor, scale_GO: Tensor, factor: HessianFactor, round_: Rounding
+) -> Tensor:
+    """Return the level (I, O) of each weight, so that level * scale approximates the weight."""
+    return _select_stacked_levels([ScaledWeight(w_IO, scale_GO, factor, round_)])[0]
+
+
+def select_levels_jointly(weights: Sequence[ScaledWeight]) -> list[Tensor]:
+    """Like `select_levels` for each weight, with as few loops over the features as possible.
+
+    Weights with the same factor form one wider weight, and those of one shape are then stacked.
+    """
+    by_factor: dict[Hashable, list[int]] = defaultdict(list)
+    for index, weight in enumerate(weights):
+        by_factor[id(weight.factor), len(weight.scale_GO), weight.round_].append(index)
+    by_shape: dict[Hashable, list[list[int]]] = defaultdict(list)
+    for indices in by_factor.values():
+        w_IO, scale_GO, _, round_ = weights[indices[0]]
+        num_out = sum(weights[index].w_IO.shape[1] for index in indices)
+        by_shape[len(w_IO), num_out, len(scale_GO), round_].append(indices)
+    levels: dict[int, Tensor] = {}
+    for stack in by_shape.values():
+        wide = [_concatenate([weights[index] for index in indices]) for indices in stack]
+        for indices, levels_IO in zip(stack, _select_stacked_levels(wide), strict=True):
+            widths = [weights[index].w_IO.shape[1] for index in indices]
+            levels.update(zip(indices, torch.split(levels_IO, widths, 1), strict=True))
+    return [levels[index] for index in range(len(weights))]
+
+
+def iter_joint_batches[T](
+    items: Iterable[tuple[T, Tensor, HessianFactor | None]], device: torch.device
+) -> Iterator[list[tuple[T, Tensor, HessianFactor | None]]]:
+    """Batch consecutive items, each a key, a weight and its factor, for `select_levels_jointly`.
+
+    A CPU takes one at a time, because its time goes into arithmetic instead of kernel launches.
+    """
+    if device.type == "cpu":
+        yield from map(lambda item: [item], items)  # noqa: C417 - a generator would keep the factor
+        return
+    batch: list[tuple[T, Tensor, HessianFactor | None]] = []
+    batch_numel = 0
+    for _, group in itertools.groupby(items, key=lambda item: id(item[2])):
+        sharing = list(group)
+        numel = sharing[0][1].shape[1] ** 2 + sum(w_OI.numel() for _, w_OI, _ in sharing)
+        if batch and batch_numel + numel > MAX_JOINT_NUMEL:
+            yield batch
+            batch = []
+            batch_numel = 0
+        if numel > MAX_JOINT_NUMEL:
+            yield from ([item] for item in sharing)
+        else:
+            batch += sharing
+            batch_numel += numel
+    if batch:
+        yield batch
+
+
+def _concatenate(weights: Sequence[ScaledWeight]) -> ScaledWeight:
+    if len(weights) == 1:
+        return weights[0]
+    return weights[0]._replace(
+        w_IO=torch.cat([weight.w_IO for weight in weights], 1),
+        scale_GO=torch.cat([weight.scale_GO for weight in weights], 1),
+    )
+
+
+def _stack(tensors: Sequence[Tensor], dim: int = 0) -> Tensor:
+    """Like `torch.stack`, without copying a single tensor."""
+    return torch.stack(list(tensors), dim) if len(tensors) > 1 else tensors[0].unsqueeze(dim)
+
+
+@torch.no_grad()
+def _select_stacked_levels(weights: Sequence[ScaledWeight]) -> Tensor:
+    """Return the levels (E, I, O) of weights with the same shape, groups and levels."""
+    w_IO, scale_GO, _, round_ = weights[0]
+    num_in, num_out = w_IO.shape
+    # Each row turns from weights into errors when it is quantized.
+    errors_IEO = _stack([weight.w_IO[weight.factor.order_I] for weight in weights], 1)
+    feedback_EII = _stack([weight.factor.feedback_II for weight in weights])
+    # The rows of all weights are numbered consecutively, and so are their groups.
+    rows_IE = _stack([item.factor.order_I + k * num_in for k, item in enumerate(weights)], 1)
+    groups_IE = rows_IE // (num_in // len(scale_GO))
+    scales = _stack([weight.scale_GO for weight in weights]).flatten(0, 1)
+    inverses = invert_scales(scales)
+    levels = errors_IEO.new_empty(len(weights) * num_in, num_out)
+    panel = None
+    for first in range(0, num_in, GPTQ_PANEL_SIZE):
+        features = slice(first, first + GPTQ_PANEL_SIZE)
+        errors_PEO = errors_IEO[features]
+        if panel is None or len(errors_PEO) < GPTQ_PANEL_SIZE:
+            panel = get_panel((len(errors_PEO), len(weights), num_out), round_, w_IO.device)
+        panel.errors_PEO.copy_(errors_PEO)
+        panel.targets_PEO.copy_(errors_PEO)
+        if first:
+            earlier_EPI = feedback_EII[:, features, :first]
+            bind_error_feedback(panel.targets_PEO, earlier_EPI, errors_IEO[:first])()
+        panel.feedback_EPP.copy_(feedback_EII[:, features, features]).tril_(-1)
+        groups = groups_IE[features].flatten()
+        torch.index_select(scales, 0, groups, out=panel.scales_PEO.flatten(0, 1))
+        torch.index_select(inverses, 0, groups, out=panel.inverses_PEO.flatten(0, 1))
+        panel.round()
+        errors_PEO.copy_(panel.errors_PEO)
+        levels.index_copy_(0, rows_IE[features].flatten(), panel.levels_PEO.flatten(0, 1))
+    return levels.view(len(weights), num_in, num_out)
 
 
 def invert_scales(scale: Tensor) -> Tensor:
     """Return 1 / scale, with 0 for scales that are too small to invert."""
     return scale.reciprocal().masked_fill_(scale.abs() < MIN_INVERTED_SCALE, 0)
-
-
-def quantize_gptq(w_OI: Tensor, hessian_II: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
-    """Quantize a weight with GPTQ, using the symmetric group scales of round-to-nearest.
-
-    Args:
-        w_OI: (O, I) float32 weight.
-        hessian_II: (I, I) Hessian, the sum of x x^T over the inputs x.
-        group: Number of input features that share a scale.
-        bits: Bit width.
-
-    Raises:
-        HessianError: The Hessian is not finite, or damping does not make it positive definite.
-    """
-    factor = factor_hessian(hessian_II)
-    qmax = get_qmax(bits)
-    scale_OG = quantize_groups(w_OI, group, bits).scale
-    levels_IO = select_levels(
-        w_OI.T.contiguous(),
-        scale_OG.T.contiguous(),
-        factor,
-        lambda values: values.round_().clamp_(-qmax, qmax),
-    )
-    return QuantizedTensor(levels_IO.to(torch.int8).T.contiguous(), scale_OG, group)

@@ -8,19 +8,30 @@ Shape letters: I input and O output features; G groups per row, of S values each
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
 from mlscale.core.streaming.chunked import split_rows
 from mlscale.quant.schemes.ggml.scales import PEAK_SHIFTS, fit_scales
-from mlscale.quant.schemes.gptq import HessianFactor, invert_scales, select_levels
-from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, QuantizedTensor
+from mlscale.quant.schemes.gptq import (
+    HessianFactor,
+    ScaledWeight,
+    invert_scales,
+    select_levels_jointly,
+)
+from mlscale.quant.schemes.quantizers import (
+    MIN_QUANTIZATION_SCALE,
+    QuantizedTensor,
+    quantize_groups,
+)
 
 MIN_LEVEL, MAX_LEVEL = -8, 7
 
 
-def quantize_int4(w_OI: Tensor, factor: HessianFactor, group: int) -> QuantizedTensor:
-    """Quantize a weight with GPTQ to the levels -8 to 7, with searched positive scales.
+def search_int4_scales(w_OI: Tensor, factor: HessianFactor, group: int) -> ScaledWeight:
+    """Prepare a weight for the levels -8 to 7, with searched positive scales.
 
     Args:
         w_OI: (O, I) finite float32 weight.
@@ -29,8 +40,25 @@ def quantize_int4(w_OI: Tensor, factor: HessianFactor, group: int) -> QuantizedT
     """
     w_IO = w_OI.T.contiguous()
     scale_GO = search_positive_scales(w_IO, factor.compute_importance(), group)
-    levels_IO = select_levels(w_IO, scale_GO, factor, _round_)
-    return QuantizedTensor(levels_IO.to(torch.int8).T.contiguous(), scale_GO.T.contiguous(), group)
+    return ScaledWeight(w_IO, scale_GO, factor, _round_)
+
+
+def compute_absmax_scales(w_OI: Tensor, factor: HessianFactor, group: int) -> ScaledWeight:
+    """Like `search_int4_scales`, for the levels -7 to 7 and the scales of round-to-nearest."""
+    scale_GO = quantize_groups(w_OI, group).scale.T.contiguous()
+    return ScaledWeight(w_OI.T.contiguous(), scale_GO, factor, _round_symmetrically_)
+
+
+def quantize_int4(weights: Sequence[ScaledWeight]) -> list[QuantizedTensor]:
+    """Select the codes of some weights with GPTQ."""
+    return [
+        QuantizedTensor(
+            levels_IO.to(torch.int8).T.contiguous(),
+            weight.scale_GO.T.contiguous(),
+            len(levels_IO) // len(weight.scale_GO),
+        )
+        for weight, levels_IO in zip(weights, select_levels_jointly(weights), strict=True)
+    ]
 
 
 def search_positive_scales(w_IO: Tensor, importance_I: Tensor, group: int) -> Tensor:
@@ -51,3 +79,7 @@ def search_positive_scales(w_IO: Tensor, importance_I: Tensor, group: int) -> Te
 
 def _round_(values: Tensor) -> Tensor:
     return values.round_().clamp_(MIN_LEVEL, MAX_LEVEL)
+
+
+def _round_symmetrically_(values: Tensor) -> Tensor:
+    return values.round_().clamp_(-MAX_LEVEL, MAX_LEVEL)

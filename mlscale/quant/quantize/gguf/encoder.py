@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -38,16 +38,20 @@ from mlscale.quant.quantize.gguf.tensor_errors import (
 )
 from mlscale.quant.quantize.gguf.weights import Weight
 from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
-from mlscale.quant.schemes.ggml.encode import encode_matrix
-from mlscale.quant.schemes.gptq import HessianFactor
+from mlscale.quant.schemes.ggml.encode import encode_matrices, encode_matrix
+from mlscale.quant.schemes.gptq import MAX_JOINT_NUMEL, HessianFactor, iter_joint_batches
+from mlscale.quant.schemes.gptq_panel import free_panels
 
 if TYPE_CHECKING:
     from mlscale.quant.quantize.gguf.layout import GgufLayout
 
-ENCODING_CHUNK_NUMEL = 1 << 24
-"""Weights that are encoded at a time. Each chunk repeats GPTQ's loop over the input features."""
+CPU_ENCODING_CHUNK_NUMEL = 1 << 24
+"""Weights that a CPU encodes at a time. Each chunk repeats GPTQ's loop over the input features."""
 PREDICTION_TOKENS = 4096
 """Calibration tokens for the Hessians that only rank the types. GPTQ itself uses all tokens."""
+
+type _PendingPiece = tuple[tuple[Piece, str, CalibrationInputs], Tensor, HessianFactor | None]
+"""A piece with its type name and the source of its Hessian, its values, and its factor."""
 
 
 class GgufEncoder:
@@ -125,13 +129,13 @@ class GgufEncoder:
             batches = list(self.prober.examples.batches(self.config.batch_tokens))
             self._sums.has_next_pass = self.config.target_kl is not None
             hessians = self._iter_factors(list(pending), batches)
-        for weight, factor, inputs in hessians:
-            for piece, type_name in pending[weight]:
-                rows = _encode_rows(piece.values, type_name, select_factor(piece, factor))
+        for batch in iter_joint_batches(_iter_pieces(hessians, pending), self.prober.device):
+            keys = [key for key, _, _ in batch]
+            for (piece, type_name, inputs), rows in zip(keys, _encode_rows(batch), strict=True):
                 self._steps.save((piece, type_name), {"rows": rows}, inputs)
-                self.progress(f"encoding {weight.name}")
-                del rows
-            del factor
+                self.progress(f"encoding {piece.weight.name}")
+            del batch, rows
+        free_panels()
         packed = {}
         for matrix, type_name in quantized.items():
             for piece in matrix.pieces:
@@ -206,12 +210,25 @@ class GgufEncoder:
         return {name: sum(part[name] for part in parts) for name in min(parts, key=len)}
 
 
+def _iter_pieces(
+    hessians: Iterable[WeightHessian], pending: Mapping[Weight, Sequence[tuple[Piece, str]]]
+) -> Iterator[_PendingPiece]:
+    for weight, factor, inputs in hessians:
+        for piece, type_name in pending[weight]:
+            yield (piece, type_name, inputs), piece.values, select_factor(piece, factor)
+        del factor
+
+
 @torch.inference_mode()
-def _encode_rows(w_OI: Tensor, type_name: str, factor: HessianFactor | None) -> Tensor:
+def _encode_rows(batch: Sequence[_PendingPiece]) -> list[Tensor]:
+    """Return the stored rows of each piece, on the CPU. A large piece is alone in its batch."""
+    if len(batch) > 1:
+        matrices = [(materialize(w), BLOCK_TYPES[key[1]], factor) for key, w, factor in batch]
+        return [rows.cpu() for rows in encode_matrices(matrices)]
+    (_, type_name, _), w_OI, factor = batch[0]
     w_OI = w_OI if w_OI.is_contiguous() else materialize(w_OI)
-    return torch.cat(
-        [
-            encode_matrix(materialize(chunk), BLOCK_TYPES[type_name], factor).cpu()
-            for chunk in split_rows(w_OI, ENCODING_CHUNK_NUMEL)
-        ]
-    )
+    parts = [
+        encode_matrix(materialize(chunk), BLOCK_TYPES[type_name], factor)
+        for chunk in split_rows(w_OI, CPU_ENCODING_CHUNK_NUMEL if w_OI.is_cpu else MAX_JOINT_NUMEL)
+    ]
+    return [torch.cat(parts).cpu()]

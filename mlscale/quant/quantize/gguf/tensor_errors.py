@@ -159,8 +159,8 @@ def predict_matrix_errors(
     quantiles_R = (torch.arange(num_rows, dtype=torch.float64) + 0.5) / num_rows
     rows_R = torch.searchsorted(cumulative_O, total * quantiles_R)
     w_RI = torch.stack([materialize(w_OI[row]) for row in rows_R.tolist()])
-    errors = {}
-    for block_type in block_types:
-        errors_R = predict_row_errors(w_RI, block_type, factor).cpu()
-        errors[block_type.name] = total * float((errors_R / energy_O[rows_R]).mean()) / 2
-    return errors
+    errors = [predict_row_errors(w_RI, block_type, factor) for block_type in block_types]
+    return {
+        block_type.name: total * float((errors_R.cpu() / energy_O[rows_R]).mean()) / 2
+        for block_type, errors_R in zip(block_types, errors, strict=True)
+    }

@@ -64,9 +64,18 @@ class BlockType:
         steps = (levels - self.levels[0]).to(torch.uint8)
         if isinstance(self.levels, range):
             return steps
+        table = _get_nonlinear_codes(steps.device)
+        return table.index_select(0, steps.flatten().int()).view(steps.shape)
+
+
+@functools.cache
+def _get_nonlinear_codes(device: torch.device) -> Tensor:
+    """Return the index of each nonlinear level, by its distance from the lowest level."""
+    with torch.inference_mode(False):
         table = torch.zeros(256, dtype=torch.uint8)
-        table[torch.tensor(self.levels) - self.levels[0]] = torch.arange(16, dtype=torch.uint8)
-        return table.to(steps.device).index_select(0, steps.flatten().int()).view(steps.shape)
+        distances = torch.tensor(NONLINEAR_LEVELS) - NONLINEAR_LEVELS[0]
+        table[distances] = torch.arange(len(distances), dtype=torch.uint8)
+        return table.to(device)
 
 
 @functools.cache

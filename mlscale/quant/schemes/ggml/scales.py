@@ -16,12 +16,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from mlscale.core.streaming.chunked import GPU_CHUNK_NUMEL
 from mlscale.quant.schemes.ggml.block_types import BlockType
 from mlscale.quant.schemes.gptq import invert_scales
 
 CPU_TILE_NUMEL = 1 << 18
 """Values that are searched at a time on a CPU, few enough to stay in its cache."""
-CPU_TILE_ROWS = 1024
+CPU_TILE_ROWS, GPU_TILE_ROWS = 1024, 32768
 PEAK_SHIFTS = (-1.2, -0.9, -0.6, -0.4, -0.2, 0.0, 0.2, 0.4, 0.7, 1.0, 1.4)
 """Distances, in steps, by which trials move a group's largest value inside the outermost level."""
 END_SHIFTS = (-0.6, -0.2, 0.2, 0.6)
@@ -60,11 +61,9 @@ def search_scales(w_IO: Tensor, importance_I: Tensor, block_type: BlockType) -> 
         importance_I: (I,) positive weight of each input feature's squared error.
         block_type: The type to search scales for.
     """
-    num_rows = w_IO.shape[1]
-    num_features = len(w_IO)
-    if w_IO.is_cpu:
-        num_rows = min(num_rows, CPU_TILE_ROWS)
-        num_features = block_type.block_size * (CPU_TILE_NUMEL // num_rows // block_type.block_size)
+    num_rows = min(w_IO.shape[1], CPU_TILE_ROWS if w_IO.is_cpu else GPU_TILE_ROWS)
+    tile_numel = CPU_TILE_NUMEL if w_IO.is_cpu else GPU_CHUNK_NUMEL
+    num_features = block_type.block_size * (tile_numel // num_rows // block_type.block_size)
     strips = [
         _concatenate(
             [

@@ -17,6 +17,8 @@ from mlscale.quant.calibration.decoder_targets import add_generated_targets
 from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.quantize import sequential
 from mlscale.quant.quantize.layers import make_gptq_linear
+from mlscale.quant.schemes.gptq import factor_hessian
+from mlscale.quant.schemes.int4 import compute_absmax_scales, quantize_int4
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,7 +45,9 @@ def collect_hessians(
         for part in block.parts:
             hessians |= calibrator.compute_hessians(block.name, part)
         for linear in itertools.chain(*block.parts):
-            quantize_layer(model, linear, partial(make_gptq_linear, hessian=hessians[linear.name]))
+            factor = factor_hessian(hessians[linear.name])
+            (quantized,) = quantize_int4([compute_absmax_scales(linear.weight, factor, 4)])
+            quantize_layer(model, linear, partial(make_gptq_linear, quantized=quantized))
         calibrator.finish_block(block.name)
     return hessians
 

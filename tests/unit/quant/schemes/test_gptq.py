@@ -13,9 +13,13 @@ from mlscale.quant.schemes.gptq import (
     HessianError,
     compute_relative_damping,
     factor_hessian,
-    quantize_gptq,
 )
-from mlscale.quant.schemes.int4 import quantize_int4, search_positive_scales
+from mlscale.quant.schemes.int4 import (
+    compute_absmax_scales,
+    quantize_int4,
+    search_int4_scales,
+    search_positive_scales,
+)
 from mlscale.quant.schemes.quantizers import quantize_groups
 
 
@@ -26,6 +30,10 @@ def make_inputs(num_tokens: int, num_in: int, seed: int = 0) -> torch.Tensor:
         num_in, num_in, generator=rng
     )
     return mixed * torch.logspace(-1, 1, num_in)[torch.randperm(num_in, generator=rng)]
+
+
+def quantize_gptq(w, hessian_II, group):
+    return quantize_int4([compute_absmax_scales(w, factor_hessian(hessian_II), group)])[0]
 
 
 def reference_gptq(w: torch.Tensor, x: torch.Tensor, group: int) -> torch.Tensor:
@@ -93,7 +101,8 @@ def test_searched_scales_are_positive_use_all_levels_and_beat_absmax():
     w = torch.randn(64, 128, generator=torch.Generator().manual_seed(1))
     w[0], w[1], w[2] = 0, w[1].abs(), -w[2].abs()
     x, unseen = make_inputs(2000, 128).split(1000)
-    searched = quantize_int4(w, factor_hessian(x.T @ x, compute_relative_damping), 32)
+    factor = factor_hessian(x.T @ x, compute_relative_damping)
+    (searched,) = quantize_int4([search_int4_scales(w, factor, 32)])
     assert (searched.scale > 0).all()
     assert searched.codes.unique().tolist() == list(range(-8, 8))
     assert not searched.dequantize()[0].any()
