@@ -138,7 +138,7 @@ def make_quant_job(size: str, arguments: str, scheme: str = "", device: str = "c
 def make_jobs() -> dict[str, Job]:
     """Return all jobs by name. Tiny mode has one size of each."""
     jobs = make_rl_jobs()
-    for num_replicas, num_steps in [(2, 1)] if IS_TINY else [(8, 20), (64, 4), (1_008, 1)]:
+    for num_replicas, num_steps in [(2, 1)] if IS_TINY else [(8, 100), (64, 24), (1_008, 3)]:
         jobs[f"replicas-{num_replicas}"] = make_replica_job(num_replicas, num_steps)
     jobs |= make_language_jobs()
     for size in ["1b"] if IS_TINY else ["1b", "8b"]:

@@ -288,6 +288,14 @@ STUDY_CASES = (
         **BFLOAT16,
     ),
     Case(
+        "decentral-resnet",
+        f"{DECENTRAL} --task digits-resnet8 --max-train-samples 64 --engine simulate --lr 0.003",
+        devices=("cuda",),
+        moves=True,
+        tolerance=0.01,
+        nightly_on=ALL_DEVICES,
+    ),
+    Case(
         "decentral-bench",
         f"decentral bench {REGRESSION} --graphs ring --n 2 --seeds 1 --epochs 2 --batch-size 32"
         " --workers 1",

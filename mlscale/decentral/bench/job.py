@@ -5,6 +5,7 @@ Shape letters: N replicas; K parameter tensors.
 
 from __future__ import annotations
 
+import contextvars
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -166,7 +167,8 @@ class _RecordStream:
                 self._queue.put(error)
             self._queue.put(None)
 
-        threading.Thread(target=work, daemon=True).start()
+        # The context carries the outcomes of CUDA graphs to the job.
+        threading.Thread(target=contextvars.copy_context().run, args=(work,), daemon=True).start()
         while True:
             try:
                 message = self._queue.get(timeout=HEARTBEAT_INTERVAL_S if self.is_loading else None)

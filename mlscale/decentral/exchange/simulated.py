@@ -99,7 +99,8 @@ class SimulatedMixer:
         """Return a step's (N, N) mixing matrix with the dtype and device of `like`."""
         mixing = self._get_mixing(step)
         if self._last is None or self._last[0] is not mixing or self._last[1].dtype != like.dtype:
-            self._last = mixing, _as_tensor(mixing, like.dtype).to(like.device)
+            matrix = _as_tensor(mixing, like.dtype).to(like.device, non_blocking=like.is_cuda)
+            self._last = mixing, matrix
         return self._last[1]
 
 

@@ -134,7 +134,8 @@ class EpochLoop:
         """
         setup = self._setup
         config = self._setup.config
-        with BatchLoader(setup.task, self._device, config.loader_workers) as loader:
+        loader = BatchLoader(setup.task, self._device, config.loader_workers, keep_on_device=True)
+        with loader:
             self._batches = None
             for epoch in range(self.step_number // setup.steps_per_epoch, config.epochs):
                 trained = yield from self._train_epoch(epoch, loader)
@@ -190,7 +191,9 @@ class EpochLoop:
         num_steps = setup.steps_per_epoch
         first = trainer.step_number - epoch * num_steps
         if self._batches is None:
-            self._batches = setup.load_batches(loader, self._ranks, trainer.step_number)
+            self._batches = setup.load_batches(
+                loader, self._ranks, trainer.step_number, self._augment_rngs
+            )
         if not first:
             self._start_epoch(epoch)
         start_s = time.monotonic() - self._seconds
@@ -200,10 +203,7 @@ class EpochLoop:
                 self._save_step(time.monotonic() - start_s)
             if decision.stop:
                 return None
-            step_batches = [
-                setup.task.augment_batch(batch, rng)
-                for batch, rng in zip(next(self._batches), self._augment_rngs, strict=True)
-            ]
+            step_batches = next(self._batches)
             if self._graphs is not None:
                 self._graphs.schedule.advance(trainer.step_number)
                 self._graphs.check_ranks_agree()

@@ -20,7 +20,7 @@ from mlscale.decentral.exchange.mixer import GossipMixer
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.training.all_reduce import BucketedAllReduce, GlobalBatchAllReduce
 from mlscale.decentral.training.initial_weights import load_initial_weights
-from mlscale.decentral.training.optimizer import ReplicaOptimizer, make_optimizer
+from mlscale.decentral.training.optimizer import FlatOptimizer, ReplicaOptimizer, make_optimizer
 from mlscale.decentral.training.replica import ModuleReplicas
 from mlscale.decentral.training.setup import TrainingSetup
 from mlscale.decentral.training.stacked import StackedReplicas
@@ -113,9 +113,11 @@ def _make_algorithm(setup: TrainingSetup, replicas: Replicas, mixer: GossipMixer
     )
 
 
-def _build_trainer(setup: TrainingSetup, replicas: Replicas, algorithm: Algorithm) -> Trainer:
+def _build_optimizers(setup: TrainingSetup, replicas: Replicas) -> list[ReplicaOptimizer]:
     config = setup.config
-    optimizers = [
+    if isinstance(replicas, StackedReplicas) and replicas.x.is_cuda and config.decay_batch_norm:
+        return [FlatOptimizer(config, replicas.model, replicas.x, replicas.g)]
+    return [
         ReplicaOptimizer(
             parameters,
             setup.task.make_optimizer(parameters, config.lr)
@@ -125,6 +127,11 @@ def _build_trainer(setup: TrainingSetup, replicas: Replicas, algorithm: Algorith
         )
         for model, parameters in replicas.get_parameter_sets()
     ]
+
+
+def _build_trainer(setup: TrainingSetup, replicas: Replicas, algorithm: Algorithm) -> Trainer:
+    config = setup.config
+    optimizers = _build_optimizers(setup, replicas)
     # Built-in models learn no buffers, and the members of an elastic run share theirs themselves.
     if setup.task.is_custom and not config.elastic:
         models = [model for model, _ in replicas.get_parameter_sets()]

@@ -1,10 +1,14 @@
-"""The optimizer of a replica, and its checkpoint state."""
+"""The optimizer of a replica, and its checkpoint state.
+
+Shape letters: N replicas; P parameters.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -16,7 +20,7 @@ from mlscale.core.training.optimizers import (
 )
 from mlscale.core.training.step import ManagedOptimizer, build_optimizer, list_optimized_parameters
 from mlscale.decentral.algorithms.registry import find_algorithm
-from mlscale.decentral.exchange.flat import get_trainable_parameters
+from mlscale.decentral.exchange.flat import ParameterLayout, get_trainable_parameters
 from mlscale.decentral.training.config import TrainConfig
 
 
@@ -92,3 +96,42 @@ class ReplicaOptimizer(ManagedOptimizer):
 
     def _index_parameters(self) -> dict[str, Tensor]:
         return {str(index): parameter for index, parameter in enumerate(self.parameters)}
+
+
+class FlatOptimizer(ReplicaOptimizer):
+    """A built-in optimizer that updates all stacked replicas as one tensor, with one fused kernel.
+
+    A parameter's view of all replicas is not dense, so it would take several kernels of its own.
+    Checkpoints have the state of each parameter, as those of `ReplicaOptimizer` do.
+
+    Args:
+        config: The optimizer's settings. Weight decay must apply to all parameters.
+        model: The model of the replicas.
+        x_NP: (N, P) parameters.
+        g_NP: (N, P) gradients.
+    """
+
+    def __init__(self, config: TrainConfig, model: nn.Module, x_NP: Tensor, g_NP: Tensor) -> None:
+        self._layout = ParameterLayout.from_model(model)
+        x_NP = x_NP.detach().requires_grad_()
+        x_NP.grad = g_NP
+        super().__init__([x_NP], make_optimizer(config, [x_NP], model), model, config.dtype)
+
+    def collect_state(self) -> dict[str, Tensor]:
+        """Return the state of each parameter. They share scalars, such as the step count."""
+        tensors = {}
+        for key, value in super().collect_state().items():
+            parts = self._layout.views(value) if value.ndim else [value] * len(self._layout.names)
+            name = key.removesuffix("/0")
+            tensors |= {f"{name}/{index}": part for index, part in enumerate(parts)}
+        return tensors
+
+    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
+        """Restore the result of `collect_state`."""
+        flat = {key: value for key, value in tensors.items() if key.endswith("/0")}
+        for key, first in flat.items():
+            if first.ndim:
+                name = key.removesuffix("/0")
+                parts = (tensors[f"{name}/{index}"] for index in range(len(self._layout.names)))
+                flat[key] = torch.cat([part.reshape(len(first), -1) for part in parts], dim=1)
+        super().load_state(flat)

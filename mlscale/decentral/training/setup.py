@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
@@ -165,17 +166,26 @@ class TrainingSetup:
                 yield BatchRequest(indices[step], epoch_seed + step)
 
     def load_batches(
-        self, loader: BatchLoader, ranks: Sequence[int], first_step: int = 0
+        self,
+        loader: BatchLoader,
+        ranks: Sequence[int],
+        first_step: int = 0,
+        rngs: Sequence[torch.Generator] = (),
     ) -> Iterator[list[Batch]]:
-        """Yield the batches of the given replicas for each step, before built-in augmentation."""
+        """Yield the batches of the given replicas for each step.
+
+        Given a generator for each replica, a step's batches are augmented when it is requested.
+        """
         steps = zip(*(self.iter_batch_requests(rank, first_step) for rank in ranks), strict=True)
         if self.task.is_custom or self.task.has_random_transforms:
             batches = loader.iterate(request for requests in steps for request in requests)
-            yield from map(list, zip(*[batches] * len(ranks), strict=True))
+            for step in map(list, zip(*[batches] * len(ranks), strict=True)):
+                yield list(map(self.task.augment_batch, step, rngs)) if rngs else step
             return
-        # Built-in examples all have the same shape, so one request serves all replicas.
+        # Built-in examples all have the same shape, so one batch serves all replicas.
         merged = (BatchRequest(np.concatenate([item.indices for item in step])) for step in steps)
-        for batch in loader.iterate(merged):
+        for loaded in loader.iterate(merged):
+            batch = self.task.augment_batch(loaded, *rngs) if rngs else loaded
             pairs = zip(
                 batch.inputs.split(self.batch_size),
                 batch.targets.split(self.batch_size),

@@ -1,10 +1,11 @@
 """Simulated replicas of a built-in model, as the rows of one matrix with a single optimizer.
 
-Shape letters: N replicas; P parameters; B batch size.
+Shape letters: N replicas; P parameters; B batch size; K classes.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, cast
 
@@ -12,7 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
+from mlscale.core.training.graphs import GraphedStep
 from mlscale.decentral.exchange.flat import ParameterLayout
+from mlscale.decentral.training.grouped import GroupedModel, can_group
 from mlscale.supervised.tasks.batch import Batch
 
 if TYPE_CHECKING:
@@ -23,6 +26,9 @@ if TYPE_CHECKING:
 CONVOLUTION_TYPES = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 MAX_CPU_CHUNK_PARAMETERS = 1 << 21
 """Parameters of all replicas in one vmap call, so that their gradients fit in the CPU cache."""
+MAX_GPU_CHUNK_INPUTS = 1 << 22
+"""Input values of the replicas that a GPU computes at once. A ResNet keeps about 600 bytes for
+each. The limit does not depend on the free memory, because it affects the rounding."""
 
 
 class StackedReplicas:
@@ -31,8 +37,9 @@ class StackedReplicas:
     This is faster than one module per replica, but needs a float32 model without dropout that maps
     a tensor to logits, and batches of equal shape.
 
-    Dense models are vectorized with vmap. Convolutional models run one replica at a time, because
-    vmap turns per-replica convolutions into grouped convolutions, which are slower.
+    On CUDA, the replicas of an image model run as one `GroupedModel`, in a CUDA graph. Elsewhere,
+    dense models are vectorized with vmap, and the others run one replica at a time, because grouped
+    convolutions are slower on a CPU.
 
     Args:
         model: Provides the forward pass. It is moved to `device`.
@@ -59,7 +66,7 @@ class StackedReplicas:
         vmap_safe: bool = False,
     ) -> None:
         self.model = model.to(device)
-        self._loss = loss
+        self.loss = loss
         self.layout = ParameterLayout.from_model(self.model)
         self.x = self.layout.flatten(self.model).expand(num_replicas, -1).clone()
         self.g = torch.zeros_like(self.x)
@@ -79,9 +86,11 @@ class StackedReplicas:
             else self._forward_backward_loop
         )
         self._vmapped_grad = vmap(grad_and_value(self._compute_loss), randomness="different")
+        self._is_grouped = self.x.is_cuda and can_group(self.model)
+        self._grouped: GroupedGradients | None = None
 
     def _compute_loss(self, parameters: dict[str, Tensor], x_B: Tensor, y_B: Tensor) -> Tensor:
-        loss: Tensor = self._loss(functional_call(self.model, parameters, (x_B,)), y_B)
+        loss: Tensor = self.loss(functional_call(self.model, parameters, (x_B,)), y_B)
         return loss
 
     def get_parameter_sets(self) -> list[tuple[nn.Module, list[Tensor]]]:
@@ -95,7 +104,11 @@ class StackedReplicas:
         del step, backward  # there is no dropout to seed, and no loss to weight or scale
         x_NB = torch.stack([cast("Tensor", batch.inputs) for batch in batches])
         y_NB = torch.stack([cast("Tensor", batch.targets) for batch in batches])
-        return self._forward_backward(x_NB, y_NB)
+        if not self._is_grouped:
+            return self._forward_backward(x_NB, y_NB)
+        if self._grouped is None:
+            self._grouped = GroupedGradients(self, x_NB, y_NB)
+        return self._grouped(x_NB, y_NB)
 
     def _forward_backward_vmap(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
         num_replicas, num_parameters = self.x.shape
@@ -119,7 +132,7 @@ class StackedReplicas:
             state = dict(zip(self.layout.names, leaves, strict=True)) | self._get_replica_buffers(
                 replica
             )
-            loss = self._loss(functional_call(self.model, state, (x_B,)), y_B)
+            loss = self.loss(functional_call(self.model, state, (x_B,)), y_B)
             gradients = torch.autograd.grad(loss, leaves, allow_unused=True)
             for view, gradient in zip(self.layout.views(self.g[replica]), gradients, strict=True):
                 view.zero_() if gradient is None else view.copy_(gradient)
@@ -152,3 +165,52 @@ class StackedReplicas:
 
     def _get_replica_buffers(self, replica: int) -> dict[str, Tensor]:
         return {name: buffer[replica] for name, buffer in self._buffers.items()}
+
+
+class GroupedGradients:
+    """Computes the gradients of stacked replicas with one replay of a CUDA graph.
+
+    Args:
+        replicas: Their gradients and buffers are updated in place.
+        x_NB: (N, B, ...) the first inputs. All later ones must have this shape.
+        y_NB: (N, B) the first targets.
+    """
+
+    def __init__(self, replicas: StackedReplicas, x_NB: Tensor, y_NB: Tensor) -> None:
+        self._replicas = replicas
+        self._model = GroupedModel(replicas.model)
+        self._x_NB = torch.empty_like(x_NB)
+        self._y_NB = torch.empty_like(y_NB)
+        self._losses_N = replicas.x.new_zeros(len(x_NB))
+        max_chunk_size = max(1, MAX_GPU_CHUNK_INPUTS // x_NB[0].numel())
+        self._chunk_size = math.ceil(len(x_NB) / math.ceil(len(x_NB) / max_chunk_size))
+        written = [
+            *replicas.g.split(self._chunk_size),
+            self._losses_N,
+            *replicas.buffers().values(),
+        ]
+        self._step = GraphedStep(
+            self._compute, x_NB.device, name="backward pass of the replicas", state=lambda: written
+        )
+
+    def __call__(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
+        """Write each replica's batch gradient to `g`, and return the losses (N,)."""
+        self._x_NB.copy_(x_NB)
+        self._y_NB.copy_(y_NB)
+        self._step()
+        return self._losses_N.clone()  # the check of the loss reads it many steps later
+
+    def _compute(self) -> None:
+        replicas = self._replicas
+        for start in range(0, len(self._x_NB), self._chunk_size):
+            rows = slice(start, start + self._chunk_size)
+            views = replicas.layout.named_views(replicas.x.detach()[rows])
+            leaves = {
+                name: view.contiguous().detach().requires_grad_() for name, view in views.items()
+            }
+            buffers = {name: buffer[rows] for name, buffer in replicas.buffers().items()}
+            logits_NBK = self._model(leaves | buffers, self._x_NB[rows])
+            losses_N = vmap(replicas.loss)(logits_NBK, self._y_NB[rows])
+            gradients = torch.autograd.grad(losses_N.sum(), list(leaves.values()))
+            torch.cat([gradient.flatten(1) for gradient in gradients], dim=1, out=replicas.g[rows])
+            self._losses_N[rows] = losses_N.detach()

@@ -26,8 +26,9 @@ from mlscale.supervised.tasks.pretrained.causal_loss import ChunkedLoss
 from mlscale.supervised.tasks.user_optimizer import build_user_optimizer
 
 if TYPE_CHECKING:
-    Augment = Callable[[Tensor, torch.Generator], Tensor]
-    """Randomly augments inputs (*leading, ...), independently per example, preserving targets."""
+    Augment = Callable[[Tensor, *tuple[torch.Generator, ...]], Tensor]
+    """Randomly augments inputs (*leading, ...), independently per example, preserving targets.
+    Several generators each augment an equal part, as if it were a batch of its own."""
     Build = Callable[[], nn.Module]
     """Builds a model on the CPU, initializing its weights from torch's global CPU generator."""
     Derive = Callable[[float], dict[str, float]]
@@ -94,7 +95,7 @@ class IndexedDataset(Protocol):
         """Fetch the inputs and targets of the examples at `index` (B,), on the CPU."""
 
 
-def no_augmentation(x_B: Tensor, rng: torch.Generator) -> Tensor:
+def no_augmentation(x_B: Tensor, *rngs: torch.Generator) -> Tensor:
     """Return the inputs unchanged, without consuming random numbers."""
     return x_B
 
@@ -267,9 +268,9 @@ class TrainingTask:
         parts = [batch.select(slice(start, start + size)) for start in range(0, batch.size, size)]
         return [self.objective.make_batch(part.inputs, part.targets, part.size) for part in parts]
 
-    def augment_batch(self, batch: Batch, rng: torch.Generator) -> Batch:
+    def augment_batch(self, batch: Batch, *rngs: torch.Generator) -> Batch:
         """Apply a built-in task's data augmentation, on the device of the batch."""
-        return replace(batch, inputs=self.augment(batch.inputs, rng))
+        return replace(batch, inputs=self.augment(batch.inputs, *rngs))
 
     def forward(self, model: Callable[..., Any], batch: Batch) -> Any:
         """Return a model's raw outputs for a batch."""

@@ -9,18 +9,20 @@ width; V possible pixel values.
 
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
+from torch import Tensor
+from torch.nn import functional as F
 
 from mlscale.core.data.images import LabeledImages
+from mlscale.core.training.transfers import upload
 
 if TYPE_CHECKING:
-    import torch
-    from torch import Tensor
-
     from mlscale.supervised.tasks.base import IndexedDataset
 
 
@@ -42,11 +44,9 @@ class PixelNormalizer:
 
     def __call__(self, pixels_NCHW: Tensor) -> Tensor:
         """Normalize uint8 images of shape (..., C, H, W) to float32."""
-        import torch
-
         pixels = pixels_NCHW.to(torch.float32, copy=True)
         shift, scale = (
-            torch.from_numpy(values).to(pixels.device, non_blocking=True)[:, None, None]
+            upload(torch.from_numpy(values), pixels.device)[:, None, None]
             for values in (self.shift_C, self.scale_C)
         )
         return pixels.sub_(shift).div_(scale)
@@ -110,8 +110,6 @@ class InMemoryImageDataset:
     """
 
     def __init__(self, images: LabeledImages, scale: PixelNormalizer) -> None:
-        import torch
-
         self.x_N = torch.tensor(images.pixels_NCHW)  # Copy, since the source may be read-only.
         self.y_N = torch.tensor(images.labels_N)
         self._labels_N = images.labels_N
@@ -128,10 +126,20 @@ class InMemoryImageDataset:
 
     def take(self, index: NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return normalized images (*index.shape, C, H, W) and their labels (*index.shape)."""
-        import torch
-
-        rows = torch.from_numpy(np.asarray(index, np.int64))
+        rows = upload(torch.from_numpy(np.asarray(index, np.int64)), self.x_N.device)
         return self._scale(self.x_N[rows]), self.y_N[rows]
+
+    def select(self, indices: NDArray[np.int64]) -> InMemoryImageDataset:
+        """Return a dataset of some of the images."""
+        images = LabeledImages(self.x_N.numpy()[indices], self._labels_N[indices])
+        return InMemoryImageDataset(images, self._scale)
+
+    def to(self, device: str) -> InMemoryImageDataset:
+        """Return a copy whose images are on a device, where `take` then gathers them."""
+        moved = copy.copy(self)
+        moved.x_N = self.x_N.to(device)
+        moved.y_N = self.y_N.to(device)
+        return moved
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,16 +151,15 @@ class RandomCropAndFlip:
 
     padding: int
 
-    def __call__(self, x_B: Tensor, rng: torch.Generator) -> Tensor:
-        """Augment images of shape (..., C, H, W), preserving their size."""
-        import torch
-        from torch.nn import functional as F
-
+    def __call__(self, x_B: Tensor, *rngs: torch.Generator) -> Tensor:
+        """Augment images of shape (..., C, H, W), preserving their size. See `Augment`."""
         x_BCHW = x_B.reshape(-1, *x_B.shape[-3:])
         num_images, _, height, width = x_BCHW.shape
         device = x_BCHW.device
-        shifts_2B = _randint(2 * self.padding + 1, (2, num_images), rng).to(device)
-        flipped_B = _randint(2, (num_images,), rng).to(device, torch.bool)
+        size = num_images // len(rngs)
+        shifts = [_randint(2 * self.padding + 1, (2, size), rng) for rng in rngs]
+        shifts_2B = upload(torch.cat(shifts, dim=1), device)
+        flipped_B = upload(torch.cat([_randint(2, (size,), rng) for rng in rngs]).bool(), device)
         rows_BH = shifts_2B[0, :, None] + torch.arange(height, device=device)
         columns_BW = shifts_2B[1, :, None] + torch.arange(width, device=device)
         columns_BW = torch.where(flipped_B[:, None], columns_BW.flip(1), columns_BW)
@@ -164,6 +171,4 @@ class RandomCropAndFlip:
 
 
 def _randint(high: int, shape: tuple[int, ...], rng: torch.Generator) -> Tensor:
-    import torch
-
     return torch.randint(high, shape, generator=rng, device=rng.device)

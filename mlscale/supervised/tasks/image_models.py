@@ -114,6 +114,7 @@ class BasicBlock(nn.Module):
 
     def __init__(self, in_channels: int, out_channels: int) -> None:
         super().__init__()
+        self.in_channels = in_channels
         self.stride = 1 if in_channels == out_channels else 2
         self.num_new = out_channels - in_channels
         self.first = ConvBatchNorm(in_channels, out_channels, 3, self.stride)
@@ -121,10 +122,12 @@ class BasicBlock(nn.Module):
 
     def forward(self, x_BCHW: Tensor) -> Tensor:
         """Apply the residual block to feature maps of shape (B, C, H, W)."""
-        shortcut = F.pad(
-            x_BCHW[:, :, :: self.stride, :: self.stride], (0, 0, 0, 0, 0, self.num_new)
-        )
+        shortcut = self.pad_channels(x_BCHW[:, :, :: self.stride, :: self.stride])
         return F.relu(self.second(F.relu(self.first(x_BCHW))) + shortcut)
+
+    def pad_channels(self, x: Tensor) -> Tensor:
+        """Append the new channels, as zeros, to feature maps of shape (..., C, H, W)."""
+        return F.pad(x, (0, 0, 0, 0, 0, self.num_new))
 
 
 class Bottleneck(nn.Module):

@@ -29,7 +29,7 @@ from mlscale.core.system.interrupts import NOTIFICATION_SIGNALS, ignore_signals
 from mlscale.core.user_code.modules import user_code_scope
 from mlscale.supervised.tasks.base import Split, TrainingTask
 from mlscale.supervised.tasks.batch import Batch
-from mlscale.supervised.tasks.image_examples import NormalizedImages
+from mlscale.supervised.tasks.image_examples import InMemoryImageDataset, NormalizedImages
 
 MAX_DEFAULT_WORKERS = 4
 PREFETCHED_BATCHES_PER_WORKER = 4
@@ -57,6 +57,8 @@ class BatchLoader:
         num_workers: Number of loading processes. With 0, batches load in the calling thread. With
             None, see `choose_num_workers`.
         split: The dataset to load from.
+        keep_on_device: Whether to copy built-in images that are in memory to a CUDA device once,
+            unless there are workers. A batch then costs the host only its indices.
     """
 
     def __init__(
@@ -66,15 +68,21 @@ class BatchLoader:
         num_workers: int | None = 0,
         *,
         split: Split = "train",
+        keep_on_device: bool = False,
     ) -> None:
-        self._normalize = None
-        if isinstance(images := getattr(task, split), NormalizedImages):
-            raw: dict[str, Any] = {split: images.pixels}
-            task = replace(task, **raw)
-            self._normalize = images.normalize
-        self._dataset = _RequestedBatches(task, split)
-        self._device = device
         self.num_workers = choose_num_workers(task, device) if num_workers is None else num_workers
+        self._device = device
+        self._normalize = None
+        self._pins_memory = device.startswith("cuda")
+        keep_on_device = keep_on_device and device.startswith("cuda") and not self.num_workers
+        dataset = getattr(task, split)
+        if isinstance(dataset, NormalizedImages):
+            self._normalize = dataset.normalize
+            dataset = dataset.pixels
+        elif isinstance(dataset, InMemoryImageDataset) and keep_on_device:
+            self._pins_memory = False
+            dataset = dataset.to(device)
+        self._dataset = _RequestedBatches(replace(task, **{split: dataset}), split)
         self._requests = _RequestSampler()
         self._loader: DataLoader[Any] | None = None
         self._batches: Iterator[Any] | None = None
@@ -136,7 +144,7 @@ class BatchLoader:
             sampler=self._requests,
             collate_fn=_identity,
             num_workers=self.num_workers,
-            pin_memory=self._device.startswith("cuda"),
+            pin_memory=self._pins_memory,
             generator=torch.Generator(),  # otherwise each iteration advances the global generator
             **(worker_options if self.num_workers else {}),
         )

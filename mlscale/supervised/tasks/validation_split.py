@@ -20,7 +20,7 @@ from mlscale.core.seeding import make_rng
 from mlscale.supervised.tasks.base import IndexedDataset, TrainingTask, sample_subset_indices
 from mlscale.supervised.tasks.datasets import CollatedDataset
 from mlscale.supervised.tasks.example_digest import hash_examples, track_examples
-from mlscale.supervised.tasks.image_examples import NormalizedImages
+from mlscale.supervised.tasks.image_examples import InMemoryImageDataset, NormalizedImages
 
 BLOCK_SIZE = round(1 / HELD_OUT_FRACTION)
 MIN_VALIDATION_CAP = 500
@@ -113,6 +113,8 @@ def _select(dataset: IndexedDataset, indices: NDArray[np.int64]) -> IndexedDatas
         return replace(dataset, indices=dataset.indices[indices])
     if isinstance(dataset, NormalizedImages):
         return NormalizedImages(_select(dataset.pixels, indices), dataset.normalize)
+    if isinstance(dataset, InMemoryImageDataset):
+        return dataset.select(indices)
     return _Subset(dataset, indices)
 
 

@@ -122,8 +122,9 @@ def test_single_replica_keeps_batch_norm_statistics_of_plain_loop(tmp_path: Path
 def test_training_resumes_exactly_within_an_epoch(
     config: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def add_noise(x_B: torch.Tensor, rng: torch.Generator) -> torch.Tensor:
-        return x_B + 0.01 * torch.rand(x_B.shape, generator=rng)
+    def add_noise(x_B: torch.Tensor, *rngs: torch.Generator) -> torch.Tensor:
+        parts = zip(x_B.chunk(len(rngs)), rngs, strict=True)
+        return torch.cat([x + 0.01 * torch.rand(x.shape, generator=rng) for x, rng in parts])
 
     task, take_step = replace(load_task(config), augment=add_noise), Trainer.step
     monkeypatch.setattr(setup, "load_task", lambda config: task)
