@@ -13,6 +13,7 @@ from typing import Any
 from mlscale.core.streaming.chunked import MAX_UNCHUNKED_NUMEL
 from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN, NUM_SAVED_ACTIVATION_COPIES
 from mlscale.quant.calibration.examples import CalibrationData, estimate_num_tokens
+from mlscale.quant.schemes.gptq import MAX_HESSIAN_VALUES, choose_section_width
 from mlscale.quant.structure.linears import find_linears
 
 FLOAT32_BYTES = 4
@@ -66,6 +67,15 @@ class Workload:
         return replace(self.without_cache(), batch_tokens=1, logit_tokens=0)
 
 
+def count_allowed_hessian_values(model: Any) -> int:
+    """Return the size above which a layer's Hessian is divided into sections.
+
+    No Transformer has a Hessian larger than all of its weights. A CNN that flattens its feature
+    maps into a linear layer can have one that is thousands of times larger.
+    """
+    return max(MAX_HESSIAN_VALUES, sum(param.numel() for param in model.parameters()))
+
+
 def count_batch_tokens(examples: CalibrationData, max_tokens: int) -> int:
     """Return an upper bound on the number of tokens in a batch of the examples."""
     longest = max(map(estimate_num_tokens, examples.inputs), default=1)
@@ -79,7 +89,7 @@ class ModelSize:
     Args:
         num_weights: All parameters.
         largest_layer: Weights of the largest linear layer.
-        widest_input: Input features of the widest linear layer.
+        largest_hessian: Values in the Hessian of the widest linear layer.
         widest_layer: Input plus output features of the widest linear layer.
         hidden_size: Median number of input features of the linear layers.
         total_features: Input plus output features of all linear layers.
@@ -91,7 +101,7 @@ class ModelSize:
 
     num_weights: int
     largest_layer: int
-    widest_input: int
+    largest_hessian: int
     widest_layer: int
     hidden_size: int
     total_features: int
@@ -109,18 +119,20 @@ class ModelSize:
         """
         coverage = find_linears(model)
         shapes = [linear.weight.shape for linear in coverage.linears]
+        max_values = count_allowed_hessian_values(model)
+        hessians = {size: size * choose_section_width(size, max_values) for _, size in shapes}
         weights_by_block: Counter[str] = Counter()
         hessians_by_block: Counter[str] = Counter()
         for linear, (num_out, num_in) in zip(coverage.linears, shapes, strict=True):
             block = re.sub(r"(\.\d+)\..*", r"\1", linear.name)
             weights_by_block[block] += num_out * num_in
-            hessians_by_block[block] += num_in**2
+            hessians_by_block[block] += hessians[num_in]
         heads = [model.get_submodule(name).out_features for name in coverage.heads]
         tables = [weight.num_weights for weight in coverage.excluded]
         return cls(
             num_weights=sum(param.numel() for param in model.parameters()),
             largest_layer=max(num_out * num_in for num_out, num_in in shapes),
-            widest_input=max(num_in for _, num_in in shapes),
+            largest_hessian=max(hessians.values()),
             widest_layer=max(map(sum, shapes)),
             hidden_size=sorted(num_in for _, num_in in shapes)[len(shapes) // 2],
             total_features=sum(map(sum, shapes)),
@@ -136,7 +148,7 @@ class ModelSize:
         if not workload.uses_hessians:
             return forward_bytes
         # No batch runs while GPTQ processes a layer.
-        gptq = NUM_WEIGHT_COPIES * self.largest_layer + NUM_HESSIAN_COPIES * self.widest_input**2
+        gptq = NUM_WEIGHT_COPIES * self.largest_layer + NUM_HESSIAN_COPIES * self.largest_hessian
         return max(forward_bytes, FLOAT32_BYTES * gptq + self._estimate_part_bytes(workload))
 
     def estimate_forward_bytes(self, workload: Workload) -> int:

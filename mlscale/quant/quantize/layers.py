@@ -21,6 +21,7 @@ from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.equivalence import preserves_layer_output
 from mlscale.quant.formatting import format_name_list
+from mlscale.quant.planning.workload import count_allowed_hessian_values
 from mlscale.quant.quantize.blocks import BlockStore, QuantizedPart
 from mlscale.quant.quantize.config import GptqScales
 from mlscale.quant.quantize.sequential import SequentialCalibrator, split_into_blocks
@@ -107,7 +108,10 @@ def quantize_layers(
     if store is not None:
         begin_or_resume(store, [part for block in blocks for part in block.parts], schemes, run)
     quantizer = _PartQuantizer(prober, layers, schemes, alpha, run, on_progress, gptq_scales)
-    calibrator = SequentialCalibrator(prober, batches) if uses_hessians else None
+    calibrator = None
+    if uses_hessians:
+        max_values = count_allowed_hessian_values(prober.model)
+        calibrator = SequentialCalibrator(prober, batches, max_values=max_values)
     outcome = QuantizedLayers(unsmoothed=quantizer.unsmoothed)
     indices = itertools.count()
     for block in blocks:

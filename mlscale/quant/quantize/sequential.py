@@ -3,7 +3,7 @@
 To limit memory, Hessians are kept for one part of a block at a time, and only the output of the
 last finished block is kept for each calibration batch, on the host or on disk.
 
-Shape letters: T tokens; I input features.
+Shape letters: T tokens; I input features; S features per section of a Hessian.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.planning.workload import FLOAT32_BYTES, MAX_PART_BYTES
+from mlscale.quant.schemes.gptq import choose_section_width, iter_sections
 from mlscale.quant.structure.linears import LinearRef, is_expert
 
 HESSIAN_PANEL_ROWS = 256
@@ -107,6 +108,7 @@ class _HessianAccumulator:
         on_call: Receives each call that adds to a Hessian.
         initial: Sums (I, I) to continue in place, by layer name.
         dtype: The dtype of each call's product. The sums are in float32.
+        max_values: The size above which a Hessian is divided into sections; None for no limit.
     """
 
     def __init__(
@@ -116,7 +118,9 @@ class _HessianAccumulator:
         on_call: Callable[[MatmulCall], None],
         initial: Mapping[str, Tensor],
         dtype: torch.dtype,
+        max_values: int | None,
     ) -> None:
+        self._max_values = max_values
         self._dtype = dtype
         self._on_call = on_call
         self._leaders = leaders
@@ -135,8 +139,11 @@ class _HessianAccumulator:
             self._on_call(product)
             for x_TI in product.inputs.iter_tiles():
                 if name not in self._hessians:
-                    self._hessians[name] = x_TI.new_zeros(x_TI.shape[1], x_TI.shape[1])
-                _add_upper_triangle_(self._hessians[name], x_TI.to(self._dtype))
+                    size = x_TI.shape[1]
+                    width = choose_section_width(size, self._max_values or size**2)
+                    self._hessians[name] = x_TI.new_zeros(size, width)
+                for features, square_SS in iter_sections(self._hessians[name]):
+                    _add_upper_triangle_(square_SS, x_TI[:, features].to(self._dtype))
         self._num_calls += 1
         if self._num_calls == self._expected_calls:
             raise StopForward
@@ -144,13 +151,13 @@ class _HessianAccumulator:
 
     @torch.inference_mode()
     def pop_hessians(self) -> dict[str, Tensor]:
-        """Return the Hessian (I, I) of each layer that received any input, and keep none.
+        """Return the Hessian (I, S) of each layer that received any input, and keep none.
 
         A hook is part of a reference cycle, so it lives until the garbage collector finds it.
         """
         hessians, self._hessians = self._hessians, {}
-        for hessian_II in hessians.values():
-            _mirror_upper_triangle_(hessian_II)
+        for _, square_SS in itertools.chain(*map(iter_sections, hessians.values())):
+            _mirror_upper_triangle_(square_SS)
         return {
             name: hessians[leader] for name, leader in self._leaders.items() if leader in hessians
         }
@@ -179,11 +186,18 @@ class SequentialCalibrator:
         prober: Holds the model.
         batches: Calibration batches.
         uses_bfloat16: Whether the matmuls of the model and of the Hessians are in bfloat16.
+        max_values: The size above which a Hessian is divided into sections; None for no limit.
     """
 
     def __init__(
-        self, prober: Prober, batches: Sequence[CalibrationBatch], *, uses_bfloat16: bool = False
+        self,
+        prober: Prober,
+        batches: Sequence[CalibrationBatch],
+        *,
+        uses_bfloat16: bool = False,
+        max_values: int | None = None,
     ) -> None:
+        self._max_values = max_values
         self._dtype = torch.bfloat16 if uses_bfloat16 else torch.float32
         self._prober = prober
         self._runner = BlockRunner(prober.replayable_stacks, batches, prober.memory)
@@ -198,7 +212,7 @@ class SequentialCalibrator:
         on_call: Callable[[MatmulCall], None] = lambda product: None,
         initial: Mapping[str, Tensor] | None = None,
     ) -> dict[str, Tensor]:
-        """Return the Hessian (I, I) of each given layer of a block that received any input.
+        """Return the Hessian (I, S) of each given layer of a block that received any input.
 
         Args:
             block_name: Module name of the block. The blocks before it must be final.
@@ -220,6 +234,7 @@ class SequentialCalibrator:
             on_call,
             initial or {},
             self._dtype,
+            self._max_values,
         )
 
         def accumulate(batch: CalibrationBatch) -> None:

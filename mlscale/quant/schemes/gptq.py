@@ -14,7 +14,12 @@ Hessian. With H = U D U^T and U unit upper triangular, the weights w_k of featur
 
 Rounding feature k adds D_k (target_k - q_k)^2 to the squared output error.
 
-Shape letters: I input and O output features; G groups per row; E stacked weights.
+A very wide layer's Hessian would not fit in memory. It is then approximated by the squares of S
+consecutive features on its diagonal, which are stacked to a matrix (I, S). Errors are compensated
+only within such a section. For a whole Hessian, S equals I.
+
+Shape letters: I input and O output features; S features per section; G groups per row; E stacked
+weights.
 
 Source: Frantar et al. 2022 (GPTQ); Chee et al. 2023 (LDLQ). Static groups with act-order follow the
 GPTQ authors' code.
@@ -30,6 +35,7 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from mlscale.quant.schemes.gptq_panel import (
     GPTQ_PANEL_SIZE,
@@ -41,6 +47,8 @@ from mlscale.quant.schemes.gptq_panel import (
 MAX_JOINT_NUMEL = 1 << 27
 """Values of the weights and factors that a GPU rounds together: the gate and up projections of
 Llama 3 8B."""
+MAX_HESSIAN_VALUES = 2**25
+"""The whole Hessian of 5,792 features. Factoring it takes about 0.7 GB."""
 RELATIVE_DAMPING = 0.1
 """Each diagonal entry of a Hessian grows by this fraction of itself and of the median entry.
 
@@ -65,13 +73,13 @@ class HessianFactor:
 
     Args:
         order_I: The features in the order in which they are quantized.
-        feedback_II: U^T, with rows and columns in that order.
+        feedback_IS: U^T of each section, with rows and columns in that order.
         pivots_I: D in the original order: the output error per squared rounding error.
         diagonal_I: The damped diagonal in the original order: the same without compensation.
     """
 
     order_I: Tensor
-    feedback_II: Tensor
+    feedback_IS: Tensor
     pivots_I: Tensor
     diagonal_I: Tensor
 
@@ -87,7 +95,7 @@ class HessianFactor:
         columns_I = columns_I.to(self.order_I.device)
         return HessianFactor(
             columns_I.argsort()[self.order_I],
-            self.feedback_II,
+            self.feedback_IS,
             self.pivots_I[columns_I],
             self.diagonal_I[columns_I],
         )
@@ -103,20 +111,56 @@ def compute_mean_damping(diagonal_I: Tensor) -> Tensor:
     return HESSIAN_DAMPING * diagonal_I.mean()
 
 
+def choose_section_width(num_features: int, max_values: int) -> int:
+    """Return S: all features if their Hessian has at most `max_values`, or else a power of two."""
+    if num_features**2 <= max_values:
+        return num_features
+    return 1 << max(0, (max_values // num_features).bit_length() - 1)
+
+
+def iter_sections(hessian_IS: Tensor) -> Iterator[tuple[slice, Tensor]]:
+    """Yield the features of each section, and a view of its square. The last may be smaller."""
+    num_features, width = hessian_IS.shape[-2:]
+    for start in range(0, num_features, width):
+        size = min(width, num_features - start)
+        yield slice(start, start + size), hessian_IS[..., start : start + size, :size]
+
+
 def factor_hessian(
-    hessian_II: Tensor, compute_damping: Callable[[Tensor], Tensor] = compute_mean_damping
+    hessian_IS: Tensor, compute_damping: Callable[[Tensor], Tensor] = compute_mean_damping
 ) -> HessianFactor:
     """Damp and factor a Hessian. Features that were always zero are decoupled from the others.
 
     Args:
-        hessian_II: (I, I) sum or mean of x x^T over the inputs x.
+        hessian_IS: (I, S) sum or mean of x x^T over the inputs x.
         compute_damping: Maps the diagonal to the amount that is added to it.
 
     Raises:
         HessianError: The Hessian is not finite, or damping does not make it positive definite.
     """
-    if not bool(hessian_II.isfinite().all()):
+    if not bool(hessian_IS.isfinite().all()):
         raise HessianError("the Hessian is NaN or infinite in float32")
+    num_features, width = hessian_IS.shape
+    if width == num_features:
+        return _factor_square(hessian_IS, compute_damping)
+    sections = list(iter_sections(hessian_IS))
+    # A section of only zeros gets the scale of the others, so that their importances compare.
+    mean = torch.cat([square_SS.diagonal() for _, square_SS in sections]).mean()
+    factors = [
+        _factor_square(x_SS if x_SS.any() else mean.expand(len(x_SS)).diag(), compute_damping)
+        for _, x_SS in sections
+    ]
+    return HessianFactor(
+        torch.cat([x.order_I + index * width for index, x in enumerate(factors)]),
+        torch.cat([F.pad(x.feedback_IS, (0, width - len(x.order_I))) for x in factors]),
+        torch.cat([x.pivots_I for x in factors]),
+        torch.cat([x.diagonal_I for x in factors]),
+    )
+
+
+def _factor_square(
+    hessian_II: Tensor, compute_damping: Callable[[Tensor], Tensor]
+) -> HessianFactor:
     device = hessian_II.device
     order_I = hessian_II.diagonal().argsort(descending=True, stable=True)
     # The Cholesky factor in reverse order is the upper triangular factor in forward order
@@ -179,9 +223,9 @@ def select_levels_jointly(weights: Sequence[ScaledWeight]) -> list[Tensor]:
         by_factor[id(weight.factor), len(weight.scale_GO), weight.round_].append(index)
     by_shape: dict[Hashable, list[list[int]]] = defaultdict(list)
     for indices in by_factor.values():
-        w_IO, scale_GO, _, round_ = weights[indices[0]]
+        _, scale_GO, factor, round_ = weights[indices[0]]
         num_out = sum(weights[index].w_IO.shape[1] for index in indices)
-        by_shape[len(w_IO), num_out, len(scale_GO), round_].append(indices)
+        by_shape[factor.feedback_IS.shape, num_out, len(scale_GO), round_].append(indices)
     levels: dict[int, Tensor] = {}
     for stack in by_shape.values():
         wide = [_concatenate([weights[index] for index in indices]) for indices in stack]
@@ -240,7 +284,9 @@ def _select_stacked_levels(weights: Sequence[ScaledWeight]) -> Tensor:
     num_in, num_out = w_IO.shape
     # Each row turns from weights into errors when it is quantized.
     errors_IEO = _stack([weight.w_IO[weight.factor.order_I] for weight in weights], 1)
-    feedback_EII = _stack([weight.factor.feedback_II for weight in weights])
+    feedback_EIS = _stack([weight.factor.feedback_IS for weight in weights])
+    width = feedback_EIS.shape[2]
+    panel_size = min(GPTQ_PANEL_SIZE, width)  # no panel spans two sections
     # The rows of all weights are numbered consecutively, and so are their groups.
     rows_IE = _stack([item.factor.order_I + k * num_in for k, item in enumerate(weights)], 1)
     groups_IE = rows_IE // (num_in // len(scale_GO))
@@ -248,17 +294,20 @@ def _select_stacked_levels(weights: Sequence[ScaledWeight]) -> Tensor:
     inverses = invert_scales(scales)
     levels = errors_IEO.new_empty(len(weights) * num_in, num_out)
     panel = None
-    for first in range(0, num_in, GPTQ_PANEL_SIZE):
-        features = slice(first, first + GPTQ_PANEL_SIZE)
+    for first in range(0, num_in, panel_size):
+        features = slice(first, first + panel_size)
         errors_PEO = errors_IEO[features]
-        if panel is None or len(errors_PEO) < GPTQ_PANEL_SIZE:
+        if panel is None or len(errors_PEO) < panel_size:
             panel = get_panel((len(errors_PEO), len(weights), num_out), round_, w_IO.device)
         panel.errors_PEO.copy_(errors_PEO)
         panel.targets_PEO.copy_(errors_PEO)
-        if first:
-            earlier_EPI = feedback_EII[:, features, :first]
-            bind_error_feedback(panel.targets_PEO, earlier_EPI, errors_IEO[:first])()
-        panel.feedback_EPP.copy_(feedback_EII[:, features, features]).tril_(-1)
+        if column := first % width:
+            earlier_EPS = feedback_EIS[:, features, :column]
+            bind_error_feedback(
+                panel.targets_PEO, earlier_EPS, errors_IEO[first - column : first]
+            )()
+        own_EPP = feedback_EIS[:, features, column : column + len(errors_PEO)]
+        panel.feedback_EPP.copy_(own_EPP).tril_(-1)
         groups = groups_IE[features].flatten()
         torch.index_select(scales, 0, groups, out=panel.scales_PEO.flatten(0, 1))
         torch.index_select(inverses, 0, groups, out=panel.inverses_PEO.flatten(0, 1))

@@ -45,13 +45,13 @@ class ConvolutionInputs:
         self.inputs = [str(get_input(node, 0).name) for node in layer.nodes]
         self._shape = layer.shape
         self._num_groups = layer.nodes[0].attributes.get_int("group", 1)
-        self._moments = Moments()
+        self._moments = Moments(self._num_groups, math.prod(self._shape[1:]))
         self._rng = torch.Generator().manual_seed(0)
 
     @property
     def hessian_bytes(self) -> int:
         """The memory for the statistics."""
-        return 4 * self._num_groups * math.prod(self._shape[1:]) ** 2
+        return self._moments.num_bytes
 
     def observe(self, values: Mapping[str, Tensor], num_batches: int) -> None:
         """Add a sample of the patches of one calibration batch."""
@@ -75,7 +75,7 @@ class ConvolutionInputs:
             self._moments.factor(g, DAMPING, is_centered=True) for g in range(self._num_groups)
         ]
         mean_GI = torch.stack([self._moments.get_mean(g) for g in range(self._num_groups)])
-        self._moments = Moments()
+        self._moments.clear()
         results = []
         for node in self.layer.nodes:  # each call's input has its own scale and divisors
             x = maps[get_input(node, 0)]

@@ -43,6 +43,7 @@ from mlscale.quant.quantize.onnx.rounding import (
     RoundedWeight,
     round_weight,
 )
+from mlscale.quant.schemes.gptq import MAX_HESSIAN_VALUES
 
 SAMPLED_TOKENS = 512
 ZERO_POINTS = (128, 96, 160, 64, 32, 16, 8)
@@ -72,7 +73,9 @@ class LinearGroup:
     def __init__(self, layers: Sequence[GraphLayer]) -> None:
         self.layers = layers
         self.inputs = list(dict.fromkeys(_list_inputs(layers)))
-        self._moments = Moments()
+        self._moments = Moments(1, layers[0].shape[0])
+        # Of a very wide layer, the sample takes no more memory than the Hessian.
+        self._num_samples = min(SAMPLED_TOKENS, max(1, MAX_HESSIAN_VALUES // layers[0].shape[0]))
         self._samples: list[Tensor] = []
         self._extremes: list[Tensor] = []
         self._rng = torch.Generator().manual_seed(0)
@@ -80,11 +83,11 @@ class LinearGroup:
     @property
     def hessian_bytes(self) -> int:
         """The memory for the statistics."""
-        return 4 * self.layers[0].shape[0] ** 2
+        return self._moments.num_bytes
 
     def observe(self, values: Mapping[str, Tensor], num_batches: int) -> None:
         """Add the inputs of one of the calibration batches."""
-        count = -(-SAMPLED_TOKENS // (num_batches * len(self.inputs)))
+        count = -(-self._num_samples // (num_batches * len(self.inputs)))
         for name in self.inputs:
             x_TI = values[name].reshape(-1, values[name].shape[-1])
             if len(x_TI):
@@ -114,7 +117,7 @@ class LinearGroup:
         codes_OI, scale_O, _ = round_weight(w_OI, divisor_I, factor)
         sizes = [len(weight) for weight in weights]
         parts = zip(torch.split(codes_OI, sizes), torch.split(scale_O, sizes), strict=True)
-        self._moments = Moments()
+        self._moments.clear()
         self._samples = []
         self._extremes = []
         return transform, [RoundedWeight(*part, divisor_I) for part in parts], mean_I

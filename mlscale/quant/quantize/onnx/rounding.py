@@ -4,7 +4,7 @@ Without VNNI, ONNX Runtime adds two products of a uint8 activation and an int8 w
 and the sum saturates without an error. With weights in [-64, 64], it is at most 2 * 255 * 64 =
 32,640. GPTQ recovers most of the accuracy that the missing bit costs.
 
-Shape letters: T rows of inputs; I input and O output features.
+Shape letters: T rows of inputs; I input and O output features; S features per section of a Hessian.
 """
 
 from __future__ import annotations
@@ -14,7 +14,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from mlscale.quant.schemes.gptq import HessianFactor, factor_hessian, select_levels
+from mlscale.quant.schemes.gptq import (
+    MAX_HESSIAN_VALUES,
+    HessianFactor,
+    choose_section_width,
+    factor_hessian,
+    iter_sections,
+    select_levels,
+)
 
 MAX_WEIGHT_CODE = 64
 MAX_ACTIVATION_CODE = 255
@@ -26,24 +33,34 @@ class Moments:
     """Accumulates the mean and the covariance of a layer's inputs, for each of G groups.
 
     Sums are taken around the mean of the first batch, which keeps float32 accurate if a feature is
-    nearly constant.
+    nearly constant. A covariance with more than `MAX_HESSIAN_VALUES` is divided into sections.
+
+    Attributes:
+        num_bytes: The memory that it takes from the first `add` until `clear`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, num_groups: int, num_in: int) -> None:
+        width = choose_section_width(num_in, MAX_HESSIAN_VALUES // num_groups)
+        self._shape = (num_groups, num_in, width)
+        self.num_bytes = 4 * num_groups * num_in * width
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all rows."""
         self.count = 0
-        self._origin_G1I = self._sum_G1I = self._products_GII = torch.empty(0)
+        self._origin_G1I = self._sum_G1I = self._products_GIS = torch.empty(0)
 
     def add(self, x_GTI: Tensor) -> None:
         """Add T rows for each group."""
         if not self.count:
-            num_groups, _, num_in = x_GTI.shape
             self._origin_G1I = x_GTI.mean(dim=1, keepdim=True)
-            self._sum_G1I = torch.zeros(num_groups, 1, num_in)
-            self._products_GII = torch.zeros(num_groups, num_in, num_in)
+            self._sum_G1I = torch.zeros_like(self._origin_G1I)
+            self._products_GIS = torch.zeros(self._shape)
         x_GTI = x_GTI - self._origin_G1I
         self.count += x_GTI.shape[1]
         self._sum_G1I += x_GTI.sum(dim=1, keepdim=True)
-        self._products_GII.baddbmm_(x_GTI.mT, x_GTI)
+        for features, square_GSS in iter_sections(self._products_GIS):
+            square_GSS.baddbmm_(x_GTI[..., features].mT, x_GTI[..., features])
 
     def get_mean(self, group: int = 0) -> Tensor:
         """Return the mean (I,)."""
@@ -58,11 +75,14 @@ class Moments:
             HessianError: The inputs are not finite.
         """
         offset_I = self._sum_G1I[group, 0] / self.count
-        hessian_II = (self._products_GII[group] / self.count).addr_(offset_I, offset_I, alpha=-1)
-        hessian_II.diagonal().clamp_min_(0)
-        if not is_centered:
-            hessian_II.addr_(self.get_mean(group), self.get_mean(group))
-        return factor_hessian(hessian_II, lambda d_I: damping * (d_I + d_I.median()))
+        mean_I = self.get_mean(group)
+        hessian_IS = self._products_GIS[group] / self.count
+        for features, square_SS in iter_sections(hessian_IS):
+            square_SS.addr_(offset_I[features], offset_I[features], alpha=-1)
+            square_SS.diagonal().clamp_min_(0)
+            if not is_centered:
+                square_SS.addr_(mean_I[features], mean_I[features])
+        return factor_hessian(hessian_IS, lambda d_I: damping * (d_I + d_I.median()))
 
 
 class RoundedWeight(NamedTuple):

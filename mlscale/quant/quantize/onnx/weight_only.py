@@ -49,13 +49,13 @@ class WeightOnlyInputs:
         self._is_convolution = layer.op_type == "Conv"
         self._num_groups = layer.nodes[0].attributes.get_int("group", 1)
         self._num_in = math.prod(layer.shape[1:]) if self._is_convolution else layer.shape[0]
-        self._moments = Moments()
+        self._moments = Moments(self._num_groups, self._num_in)
         self._rng = torch.Generator().manual_seed(0)
 
     @property
     def hessian_bytes(self) -> int:
         """The memory for the statistics."""
-        return 4 * self._num_groups * self._num_in**2
+        return self._moments.num_bytes
 
     def observe(self, values: Mapping[str, Tensor], num_batches: int) -> None:
         """Add the inputs of one of the calibration batches."""
@@ -73,8 +73,7 @@ class WeightOnlyInputs:
         Raises:
             HessianError: The inputs are not finite.
         """
-        moments, self._moments = self._moments, Moments()
-        if not moments.count:  # e.g. a branch for objects that no example has
+        if not self._moments.count:  # e.g. a branch for objects that no example has
             return round_to_nearest(self.layer)
         weight = read_weight(self.layer)
         w_OI = weight.flatten(1) if self._is_convolution else weight.T
@@ -82,11 +81,12 @@ class WeightOnlyInputs:
             round_weight(
                 part_OI,
                 torch.ones(self._num_in),
-                moments.factor(group, RELATIVE_DAMPING, is_centered=False),
+                self._moments.factor(group, RELATIVE_DAMPING, is_centered=False),
                 max_code=MAX_CODE,
             )
             for group, part_OI in enumerate(w_OI.chunk(self._num_groups))
         ]
+        self._moments.clear()
         codes_OI = torch.cat([part.codes_OI for part in parts])
         scale_O = torch.cat([part.scale_O for part in parts])
         if self._is_convolution:

@@ -123,3 +123,19 @@ def test_find_standalone_blocks_returns_modules_outside_stacks() -> None:
     linears: Any = [SimpleNamespace(module_name=name) for name in names]
     stacks = [("model.encoder.layers.0", "model.encoder.layers.1")]
     assert find_standalone_blocks(stacks, linears) == ["model.backbone", "boxes"]
+
+
+def test_sequential_calibrator_sections_equal_those_of_the_whole_hessian(
+    make_model: Callable[[str], Any],
+) -> None:
+    prober = build_prober(make_model("gpt2"))
+    block = sequential.split_into_blocks(prober, prober.coverage.linears, uses_hessians=True)[0]
+    linear = block.parts[0][0]
+    whole_II, sections_IS = (
+        sequential.SequentialCalibrator(
+            prober, prober.list_batches(), max_values=max_values
+        ).compute_hessians(block.name, [linear])[linear.name]
+        for max_values in (None, 4 * linear.weight.shape[1])
+    )
+    squares = [whole_II[i : i + 4, i : i + 4] for i in range(0, len(whole_II), 4)]
+    torch.testing.assert_close(sections_IS, torch.cat(squares))

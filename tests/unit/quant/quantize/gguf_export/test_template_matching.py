@@ -81,7 +81,7 @@ def test_permuted_columns_get_the_permuted_hessian() -> None:
     hessian = torch.randn(64, 200).cov()
     actual = select_factor(piece, factor_hessian(hessian))
     expected = factor_hessian(hessian[ORDER][:, ORDER])
-    for name in ("order_I", "feedback_II", "pivots_I", "diagonal_I"):
+    for name in ("order_I", "feedback_IS", "pivots_I", "diagonal_I"):
         torch.testing.assert_close(getattr(actual, name), getattr(expected, name))
 
 
