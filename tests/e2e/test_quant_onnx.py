@@ -172,6 +172,46 @@ def test_factory_module_keeps_its_inputs_and_outputs(tmp_path, run_usage):
     assert relative_error(hidden["more_0"], expected["more"][0].numpy()) < 0.03
 
 
+def test_example_prints_both_outputs_of_question_answering(tmp_path, run_usage):
+    model = save_bert(tmp_path / "ckpt", "BertForQuestionAnswering")
+    quantize(tmp_path, *write_texts(tmp_path))
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "ckpt")
+    for text, row in zip(TEXTS, run_usage(tmp_path, "--pair", "w5 w6", *TEXTS), strict=True):
+        with torch.no_grad():
+            expected = model(**tokenizer("w5 w6", text, return_tensors="pt"))
+        assert list(row) == ["start_logits", "end_logits"]
+        assert all(relative_error(x, expected[name][0].numpy()) < 0.05 for name, x in row.items())
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("processor_name", ["DetrImageProcessor", "YolosImageProcessor"])
+def test_example_of_a_detector_takes_images_of_any_shape(processor_name, tmp_path, capsys):
+    torch.manual_seed(0)
+    config = transformers.YolosConfig(
+        image_size=[32, 48], num_detection_tokens=5, use_mid_position_embeddings=False, **SIZES
+    )
+    model = transformers.YolosForObjectDetection(config).eval()
+    model.save_pretrained(tmp_path / "ckpt")
+    size = {"shortest_edge": 48, "longest_edge": 80}
+    processor = getattr(transformers, processor_name)(size=size)
+    processor.save_pretrained(tmp_path / "ckpt")
+    paths = save_images(tmp_path / "images", 24)
+    quantize(tmp_path, "--images", tmp_path / "images", "--scheme", "w8")
+    # Pillow alone does not reproduce how YOLOS rounds the size to whole patches.
+    has_settings = (tmp_path / "run/model/preprocessing.json").exists()
+    assert has_settings == (processor_name == "DetrImageProcessor")
+    assert has_settings != ("needs Transformers" in " ".join(capsys.readouterr().err.split()))
+    Image.open(paths[0]).resize((151, 60)).save(paths[0])
+    command = [sys.executable, tmp_path / "run/model/usage.py", *paths[:2]]
+    for path, line in zip(paths[:2], subprocess.check_output(command).splitlines(), strict=True):
+        row = json.loads(line)[str(path)]
+        with torch.no_grad():
+            expected = model(processor(Image.open(path), return_tensors="pt")["pixel_values"])
+        assert row.pop("last_hidden_state") == {"shape": [*expected.last_hidden_state.shape[1:]]}
+        assert list(row) == ["logits", "pred_boxes"]
+        assert all(relative_error(x, expected[name][0].numpy()) < 0.05 for name, x in row.items())
+
+
 @pytest.mark.nightly
 def test_reranker_takes_pairs(tmp_path, run_usage):
     model = save_bert(tmp_path / "ckpt", "BertForSequenceClassification", num_labels=1)
@@ -226,8 +266,9 @@ def test_other_architecture_is_exported_with_its_padding(class_name, settings, t
     result = quantize(tmp_path, *write_texts(tmp_path))
     assert 0 < result["tables"]["model"]["quantization_error"] < 0.002
     (alone,) = run_usage(tmp_path, TEXTS[0])
+    is_exact = class_name.endswith("TokenClassification")
     assert run_usage(tmp_path, *TEXTS)[0] == {
-        name: row if class_name.endswith("TokenClassification") else pytest.approx(row, abs=0.02)
+        name: row if is_exact or "hidden_state" in name else pytest.approx(row, abs=0.02)
         for name, row in alone.items()
     }
 

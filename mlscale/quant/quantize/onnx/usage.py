@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from PIL import Image
 from tokenizers import Tokenizer
-from torch import nn
+from torch import Tensor, nn
 
 from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.core.runs.run import Run
@@ -39,8 +39,8 @@ from mlscale.quant.quantize.tasks.images import list_class_labels
 
 PREPROCESSING_TOLERANCE = 0.02
 """The libraries' resizing differs from Pillow's by rounding, which is 1% of a noise image."""
-TEST_IMAGE_SHAPES = ((301, 403, 3), (411, 297, 3), (300, 407, 3))
-"""Odd margins reveal how the offset of the crop is rounded."""
+TEST_IMAGE_SHAPES = ((301, 403, 3), (411, 297, 3), (300, 407, 3), (211, 601, 3))
+"""Odd margins reveal how the offset of the crop is rounded, and a panorama a limit on the size."""
 
 
 def build_usage_files(
@@ -55,6 +55,9 @@ def build_usage_files(
         if settings := describe_image_preprocessing(checkpoint):
             files[PREPROCESSING_FILE] = to_json(settings)
             example = "image"
+        elif checkpoint.module is None:
+            example = "image"
+            run.note(f"{USAGE_FILE} needs Transformers, as it cannot reproduce the preprocessing")
         else:
             run.note(f"{USAGE_FILE} takes arrays, because it cannot reproduce the preprocessing")
     elif backend := getattr(source, "backend_tokenizer", None):
@@ -115,23 +118,41 @@ def describe_image_preprocessing(checkpoint: Checkpoint) -> dict[str, Any] | Non
     std_C = 1 / (high_C - low_C)
     measured = {
         "mode": "RGB" if len(black) == 3 else "L",
-        "crop": [width, height],
         "mean": (-low_C * std_C).round(decimals=6).tolist(),
         "std": std_C.round(decimals=6).tolist(),
     }
     rng = np.random.default_rng(0)
     images = [rng.integers(0, 256, shape, np.uint8) for shape in TEST_IMAGE_SHAPES]
     expected = [original(image) for image in images]
+    if any(x.shape != black.shape for x in expected):  # e.g. DETR keeps the aspect ratio
+        size = (
+            getattr(None if checkpoint.module else load_processor(checkpoint), "size", None) or {}
+        )
+        measured |= {"crop": None, "max_side": size.get("longest_edge")}
+        candidates: list[Any] = [min(width, height), *_list_resize_candidates(checkpoint)]
+    else:
+        measured |= {"crop": [width, height], "max_side": None}
+        candidates = [
+            *_list_resize_candidates(checkpoint),
+            [width, height],
+            min(width, height),
+            None,
+        ]
     for resize, resample, rounding in itertools.product(
-        (*_list_resize_candidates(checkpoint), [width, height], min(width, height), None),
+        candidates,
         ("BILINEAR", "BICUBIC", "LANCZOS", "NEAREST"),
         ("down", "nearest"),
     ):
         settings = measured | {"resize": resize, "resample": resample, "crop_rounding": rounding}
         actual = (torch.from_numpy(preprocess(Image.fromarray(x), settings)) for x in images)
-        if all(error <= PREPROCESSING_TOLERANCE for error in map(relative_error, actual, expected)):
+        if all(map(_is_reproduced, actual, expected)):
             return settings
     return None
+
+
+def _is_reproduced(actual: Tensor, expected: Tensor) -> bool:
+    has_same_shape = actual.shape == expected.shape
+    return has_same_shape and relative_error(actual, expected) <= PREPROCESSING_TOLERANCE
 
 
 def _list_resize_candidates(checkpoint: Checkpoint) -> Iterator[int | list[int]]:

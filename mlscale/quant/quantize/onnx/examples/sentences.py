@@ -76,17 +76,27 @@ class Model:
 
     def __call__(self, texts: list[Any], mode: str | None = None) -> list[Any]:
         """Return an array for each text or pair: its embedding, its vectors or its scores."""
+        return [next(iter(outputs.values())) for outputs in self.run(texts, mode)]
+
+    def run(self, texts: list[Any], mode: str | None = None) -> list[dict[str, Any]]:
+        """Return the mode's result for each text or pair, followed by the backbone's outputs."""
         settings = self.settings["modes"][mode] if mode else self.settings
         inputs = tokenize(self.tokenizer, texts, settings)
         feeds = {item.name: inputs[item.name] for item in self.session.get_inputs()}
-        values, *masks = self.session.run(settings["outputs"], feeds)
+        modes = [self.settings, *self.settings["modes"].values()]
+        of_modes = {name for other in modes for name in other["outputs"]}
+        of_backbone = [x.name for x in self.session.get_outputs() if x.name not in of_modes]
+        names = [*settings["outputs"], *of_backbone]
+        outputs = dict(zip(names, self.session.run(names, feeds), strict=True))
+        result, *masks = settings["outputs"]
         if masks:  # a multi-vector model uses only some positions
-            return [row[mask] for row, mask in zip(values, masks[0], strict=True)]
-        return list(values)
+            pairs = zip(outputs[result], outputs.pop(masks[0]), strict=True)
+            outputs[result] = [row[mask] for row, mask in pairs]
+        return [{name: x[index] for name, x in outputs.items()} for index in range(len(texts))]
 
 
 def main() -> None:
-    """Print a line of JSON for each text."""
+    """Print a line of JSON for each text, with every output. Hidden states show their shape."""
     model = Model()
     parser = argparse.ArgumentParser()
     parser.add_argument("texts", nargs="+")
@@ -96,8 +106,13 @@ def main() -> None:
     if model.settings["takes_pairs"] != (args.pair is not None):
         parser.error("a reranker needs --pair, and an embedding model takes no pairs")
     texts = [text if args.pair is None else (args.pair, text) for text in args.texts]
-    for row in model(texts, args.mode):
-        print(json.dumps({model.settings["outputs"][0]: row.tolist()}))  # noqa: T201
+    for text in texts:  # one at a time, so that no output has padding
+        (outputs,) = model.run([text], args.mode)
+        results = {
+            name: {"shape": x.shape} if "hidden_state" in name else x.tolist()
+            for name, x in outputs.items()
+        }
+        print(json.dumps(results))  # noqa: T201
 
 
 if __name__ == "__main__":

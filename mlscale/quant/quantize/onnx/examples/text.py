@@ -63,7 +63,10 @@ class Model:
 
 
 def main() -> None:
-    """Print a line of JSON for each text: its embedding, its logits or its tokens' labels."""
+    """Print a line of JSON for each text, with every output.
+
+    A token classifier's logits are shortened to labels, and hidden states to their shape.
+    """
     parser = argparse.ArgumentParser()
     parser.add_argument("texts", nargs="+")
     parser.add_argument("--pair", help="the first text of each pair, such as a reranker's query")
@@ -72,24 +75,32 @@ def main() -> None:
     if args.pair and "prompt" in model.settings:
         parser.error("an embedding model takes no pairs")
     encodings = model.encode([(args.pair, text) if args.pair else text for text in args.texts])
-    name, values = next(iter(model(encodings).items()))
+    outputs = model(encodings)
+    shapes = {output.name: output.shape for output in model.session.get_outputs()}
     labels_file = DIRECTORY / "labels.json"
     labels = json.loads(labels_file.read_bytes()) if labels_file.exists() else None
     # An empty text has only the special tokens that the tokenizer adds.
     special_ids = model.tokenizer.encode_batch([("", "") if args.pair else ""])[0].ids
-    for encoding, row in zip(encodings, values, strict=True):
-        if labels and row.ndim == 2:
-            tagged = zip(encoding.ids, encoding.attention_mask, row.argmax(1), strict=True)
-            result: Any = [
-                [model.tokenizer.id_to_token(token_id), labels[index]]
-                for token_id, is_token, index in tagged
-                if is_token and token_id not in special_ids
-            ]
-        elif labels:
-            result = dict(zip(labels, row.tolist(), strict=True))
-        else:
-            result = row.tolist() if row.ndim == 1 else {"shape": row.shape}
-        print(json.dumps({name: result}))  # noqa: T201
+    for index, encoding in enumerate(encodings):
+        ids = encoding.ids[: sum(encoding.attention_mask)]
+        results: dict[str, Any] = {}
+        for name, values in outputs.items():
+            has_length = values.shape[1:2] == (len(encoding.ids),)
+            is_per_token = has_length and not isinstance(shapes[name][1], int)
+            row = values[index, : len(ids)] if is_per_token else values[index]
+            if labels and name == "logits" and row.ndim == 2:
+                results[name] = [
+                    [model.tokenizer.id_to_token(token_id), labels[label]]
+                    for token_id, label in zip(ids, row.argmax(1), strict=True)
+                    if token_id not in special_ids
+                ]
+            elif labels and name == "logits":
+                results[name] = dict(zip(labels, row.tolist(), strict=True))
+            elif "hidden_state" in name and len(outputs) > 1:
+                results[name] = {"shape": row.shape}
+            else:
+                results[name] = row.tolist()
+        print(json.dumps(results))  # noqa: T201
 
 
 if __name__ == "__main__":
