@@ -112,7 +112,7 @@ class VecEnv:
         """Return the observations, keyed by observation group."""
         from tensordict import TensorDict
 
-        observations = self._environment.observations_ND
+        observations = self._environment.observations_ND.clone()
         return TensorDict({"policy": observations}, batch_size=[self.num_envs])
 
     def step(self, actions: torch.Tensor) -> tuple[Any, torch.Tensor, torch.Tensor, dict[str, Any]]:

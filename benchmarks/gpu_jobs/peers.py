@@ -106,20 +106,21 @@ def search_with_qdax(batch_size: int) -> list[float]:
 
 def step_physics(num_robots: int) -> list[float]:
     """Simulate episodes of random actions in MuJoCo Warp's deterministic mode, as `qd run` does."""
-    import numpy as np
     import torch
 
-    from mlscale.rl.qd.tasks.quadruped import ACTION_SCALE_RAD, EPISODE_STEPS
+    from mlscale.rl.qd.tasks.quadruped_episodes import ACTION_SCALE_RAD, EPISODE_STEPS
     from mlscale.rl.robots.backends import make_physics
     from mlscale.rl.robots.robot import load_default_robot
 
     robot = load_default_robot()
     physics = make_physics(robot, num_robots, "cuda", deterministic=True)
     actions_TN12 = torch.randn(EPISODE_STEPS, num_robots, 12, device="cuda").tanh()
-    targets_TN12 = torch.from_numpy(robot.home_12).float().cuda() + ACTION_SCALE_RAD * actions_TN12
+    home_19 = torch.from_numpy(robot.home_19).float().cuda()
+    targets_TN12 = home_19[7:] + ACTION_SCALE_RAD * actions_TN12
+    all_N = torch.ones(num_robots, dtype=torch.bool, device="cuda")
 
     def run_episode() -> None:
-        physics.reset(np.arange(num_robots), robot.home_19, np.zeros(18))
+        physics.reset(all_N, home_19, home_19.new_zeros(18))
         for targets_N12 in targets_TN12:
             physics.step(targets_N12)
 

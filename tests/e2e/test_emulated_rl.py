@@ -1,10 +1,15 @@
 """The Atari, quality-diversity and locomotion commands on emulated CUDA and MPS devices."""
 
+import json
+
 import pytest
+import robot_counts
+import strict_device
 from emulated_cases import RL_CASES, write_inputs
 from emulated_runs import Step, list_checks, run_cases, run_steps, select_pairwise
+from runner import run_python
 
-from mlscale.rl.qd.tasks.quadruped import EPISODE_STEPS
+from mlscale.rl.qd.tasks.quadruped_episodes import EPISODE_STEPS
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +43,26 @@ def test_command_runs_on_both_devices_and_resumes_on_one(check, case, device, ou
 @pytest.mark.parametrize(("check", "case", "device"), list_checks(RL_CASES))
 def test_command_runs_and_resumes_on_device(check, case, device, all_outcomes):
     check(case, device, all_outcomes)
+
+
+@pytest.fixture(scope="module")
+def counts():
+    result = run_python(robot_counts.__file__, env=strict_device.make_env("cuda:1"))
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
+
+
+@pytest.mark.parametrize("name", robot_counts.WALK_SETTINGS)
+def test_ppo_iteration_is_replayed_and_matches_cpu(counts, name):
+    assert counts[name]["ops"] <= 200
+    assert counts[name]["waits"] <= 2
+    for record, expected in zip(counts[name]["records"], counts[name]["cpu_records"], strict=True):
+        assert record == pytest.approx(expected, rel=1e-3)
+
+
+def test_quadruped_control_steps_are_replayed(counts):
+    assert counts["quadruped"]["ops"] <= 5 * EPISODE_STEPS
+    assert counts["quadruped"]["waits"] == 1  # for the contact buffers, after the episode
 
 
 def test_quadruped_episodes_stay_on_the_gpu(outcomes):

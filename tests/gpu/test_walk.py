@@ -5,6 +5,7 @@ import dataclasses
 import numpy as np
 import pytest
 import torch
+from robot_masks import reset_physics, set_slopes
 
 from mlscale.core.runs.opening import open_run
 from mlscale.rl.robots.physics import CpuPhysics
@@ -28,8 +29,8 @@ def test_cuda_physics_matches_cpu_physics():
         if step == 10:  # the captured graph must see later writes
             for physics in engines:
                 physics.randomize(np.linspace(0.4, 1.2, 64), np.linspace(-1.5, 1.5, 64))
-                physics.set_slopes(np.arange(64), np.linspace(-0.2, 0.2, 64))
-                physics.reset(np.arange(0, 64, 2), robot.home_19, np.zeros(18))
+                set_slopes(physics, np.arange(64), np.linspace(-0.2, 0.2, 64))
+                reset_physics(physics, np.arange(0, 64, 2), robot.home_19, np.zeros(18))
         assert not engines[0].step(targets_N12.cuda()).any()
         engines[1].step(targets_N12)
     for on_cuda, on_cpu in zip(*(physics.states for physics in engines), strict=True):

@@ -29,6 +29,7 @@ from torch.optim import Optimizer
 
 from mlscale.core.errors import summarize_error
 from mlscale.core.resources.graph_outcomes import GraphOutcome, report_graph_outcome
+from mlscale.core.system.garbage_collection import pause_garbage_collection
 
 CHANGE_TOLERANCE = 0.05
 """How far a replay may be from an eager call, relative to what the step changed.
@@ -120,6 +121,7 @@ class GraphedStep:
             for generator in self._generators:
                 graph.register_generator_state(generator)  # type: ignore[attr-defined]
         with (
+            pause_garbage_collection(),  # Freeing another graph would invalidate the capture.
             _mark_capturable(self._optimizers),
             torch.cuda.stream(stream),  # A failed capture would not restore the current stream.
             # Other threads, such as the one that pins batches, may keep calling CUDA.

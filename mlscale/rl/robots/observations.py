@@ -35,7 +35,7 @@ def compute_body_frame_state(states: RobotStates, gravity_N3: Tensor) -> BodyFra
     """
     quaternion_N4 = states.quaternion_N4
     down_N3 = quaternion_N4.new_zeros(len(quaternion_N4), 3)
-    down_N3[:, 2] = -1.0
+    down_N3[:, 2].fill_(-1.0)
     return BodyFrameState(
         velocity_N3=rotate_to_body_frame(quaternion_N4, states.velocity_N3),
         angular_velocity_N3=states.angular_velocity_N3,
@@ -46,10 +46,10 @@ def compute_body_frame_state(states: RobotStates, gravity_N3: Tensor) -> BodyFra
 
 def rotate_to_body_frame(quaternion_N4: Tensor, vectors_N3: Tensor) -> Tensor:
     """Rotate (N, 3) world-frame vectors into body frames given by (N, 4) wxyz quaternions."""
-    real_N1 = quaternion_N4[:, :1]
-    axis_N3 = quaternion_N4[:, 1:]
-    twice_N3 = 2 * axis_N3.cross(vectors_N3, dim=1)
-    return vectors_N3 - real_N1 * twice_N3 + axis_N3.cross(twice_N3, dim=1)
+    real_N1 = quaternion_N4[..., :1]
+    axis_N3 = quaternion_N4[..., 1:]
+    twice_N3 = 2 * axis_N3.cross(vectors_N3, dim=-1)
+    return vectors_N3 - real_N1 * twice_N3 + axis_N3.cross(twice_N3, dim=-1)
 
 
 def scan_heights(

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 if TYPE_CHECKING:
@@ -126,15 +125,6 @@ class Terrain:
         )
         self.layout_ids_N = torch.arange(len(types), device=device) % NUM_LAYOUTS_PER_TYPE
         self.step_heights_N = torch.zeros(len(types), device=device)
-
-    def assign(
-        self, ids_K: NDArray[np.int64], layout_ids_K: NDArray[np.int64], step_heights_K: Floats
-    ) -> None:
-        """Give the selected robots a new layout and step height."""
-        device = self.step_heights_N.device
-        index_K = torch.from_numpy(ids_K).to(device)
-        self.layout_ids_N[index_K] = torch.from_numpy(layout_ids_K).to(device)
-        self.step_heights_N[index_K] = torch.from_numpy(step_heights_K).float().to(device)
 
     def get_heights(self, x_NP: Tensor, y_NP: Tensor) -> Tensor:
         """Look up the (N, P) ground heights at each robot's world-frame points."""

@@ -74,13 +74,13 @@ def gaussian_kl(
     return kl_BA.sum(dim=1).mean()
 
 
-def adapt_lr(lr: float, kl: float, target: float) -> float:
+def adapt_lr(lr: Tensor, kl: Tensor, target: float) -> Tensor:
     """Lower the learning rate if KL exceeds twice the target; raise it if KL is below half."""
-    if kl > 2 * target:
-        return max(MIN_LR, lr / ADAPTIVE_LR_FACTOR)
-    if 0 < kl < target / 2:
-        return min(MAX_LR, lr * ADAPTIVE_LR_FACTOR)
-    return lr
+    kl = kl.to(lr.dtype)
+    lowered = (lr / ADAPTIVE_LR_FACTOR).clamp(min=MIN_LR)
+    raised = (lr * ADAPTIVE_LR_FACTOR).clamp(max=MAX_LR)
+    lr = torch.where((kl > 0) & (kl < target / 2), raised, lr)
+    return torch.where(kl > 2 * target, lowered, lr)
 
 
 class RolloutBatch(NamedTuple):

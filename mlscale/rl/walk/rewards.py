@@ -25,6 +25,11 @@ CLEARANCE_SPEED_OFFSET_M_S = 0.5
 """Added to the sum of the foot speeds, so that feet at rest earn no clearance reward."""
 MAX_CLEARANCE_DEFICIT = 1.5
 """Limit of a foot's distance below its target height, relative to that height."""
+REWARD_TERM_NAMES = (
+    "tracking", "turning", "bouncing", "rolling", "tilt", "jerks", "changes", "torques", "strides",
+    "clearance", "slip", "base_height", "collisions",
+)  # fmt: skip
+"""The keys of `compute_reward_terms`."""
 
 
 class RewardInputs(NamedTuple):
@@ -58,13 +63,15 @@ def to_built_in_size(step: RewardInputs, speed_scale: float) -> RewardInputs:
     if speed_scale == 1:
         return step
     body = step.body_frame
-    factors = [1 / speed_scale, 1 / speed_scale, speed_scale]
+    commands_N3 = step.commands_N3.clone()
+    commands_N3[:, :2].mul_(1 / speed_scale)
+    commands_N3[:, 2].mul_(speed_scale)
     return step._replace(
         body_frame=body._replace(
             velocity_N3=body.velocity_N3 / speed_scale,
             angular_velocity_N3=body.angular_velocity_N3 * speed_scale,
         ),
-        commands_N3=step.commands_N3 * step.commands_N3.new_tensor(factors),
+        commands_N3=commands_N3,
         joint_accelerations_N12=step.joint_accelerations_N12 * speed_scale**2,
         air_N4=step.air_N4 / speed_scale,
         foot_speeds_N4=step.foot_speeds_N4 / speed_scale,

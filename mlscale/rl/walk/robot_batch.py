@@ -10,17 +10,18 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import ArrayLike
 from torch import Tensor
 
 from mlscale.rl.robots.backends import make_physics
+from mlscale.rl.robots.kinematics import FootKinematics, rotate_about_z
 from mlscale.rl.robots.observations import (
     BodyFrameState,
     compute_body_frame_state,
     has_fallen,
     scan_heights,
 )
-from mlscale.rl.robots.physics import GRAVITY, compute_gravity_direction
+from mlscale.rl.robots.physics import GRAVITY, compute_gravity_direction, copy_selected_rows
 from mlscale.rl.robots.terrain import Terrain
 from mlscale.rl.robots.terrain_boxes import TerrainBoxes
 from mlscale.rl.robots.terrain_model import GaitSensors, build_simulated_robot, parse_gait_sensors
@@ -34,7 +35,8 @@ from mlscale.rl.walk.terrains import MAX_START_OFFSET_M
 
 if TYPE_CHECKING:
     from mlscale.rl.robots.physics import SubstepHook
-    from mlscale.rl.robots.robot import Floats, Robot
+    from mlscale.rl.robots.robot import Robot
+    from mlscale.rl.walk.sampling import MaskedSampler
 
 ACTION_SCALE = 0.3
 """Joint target offset per unit of action, in radians."""
@@ -48,6 +50,9 @@ class RobotBatch:
 
     `threads` is the number of CPU physics threads (None uses all cores). `device` is "cpu" or a
     CUDA device, and also selects the physics backend. Without `terrain`, the ground is a plane.
+
+    `refresh` replaces `body_frame`, `base_height_N` and `fallen_N`. All other tensors are updated
+    in place, so that a CUDA graph can capture `begin_step`, `finish_step` and the resets.
 
     Attributes:
         commands_N3: Commanded forward velocity, leftward velocity and yaw rate.
@@ -84,12 +89,13 @@ class RobotBatch:
         if layout.scan_points_P2 is not None:
             self._scan_points_P2 = self._to_tensor(layout.scan_points_P2)
         self._boxes = TerrainBoxes(robot, terrain) if terrain else None
-        self._kinematics = robot.compute_kinematics(robot.home_19)
-        home_feet_42 = self._to_tensor(self._kinematics.geom_xpos[robot.foot_geoms, :2])
-        self.feet_N42 = home_feet_42.repeat(num_robots, 1, 1)
+        self._kinematics = FootKinematics(robot, device)
+        self._home_19 = torch.tensor(robot.home_19, device=device)
+        home_feet_142 = self._kinematics.compute_positions(self._home_19[None])[:, :, :2]
+        self.feet_N42 = home_feet_142.float().repeat(num_robots, 1, 1)
         self.standing_height = float(robot.home_19[2])
         self._ground_offsets_P2 = self.standing_height * self._to_tensor(GROUND_SAMPLE_OFFSETS)
-        self._foot_radius_4 = self._to_tensor(robot.foot_radius_4)
+        self._foot_radius_4 = torch.tensor(robot.foot_radius_4, device=device)
         self._home_12, self._stiffness_12, self._damping_12, self._torque_12 = (
             self._to_tensor(array)
             for array in (robot.home_12, robot.stiffness_12, robot.damping_12, robot.torque_12)
@@ -123,13 +129,23 @@ class RobotBatch:
 
     def step(self, actions_N12: Tensor) -> None:
         """Apply clipped actions and advance one control step."""
-        self.actions_N12 = actions_N12.clamp(-MAX_ACTION, MAX_ACTION)
+        self.begin_step(actions_N12)
+        self.physics.simulate(self.on_substep)
+        self.finish_step()
+
+    def begin_step(self, actions_N12: Tensor) -> None:
+        """Run the part of `step` that precedes the physics."""
+        self.actions_N12.copy_(actions_N12.detach().clamp(-MAX_ACTION, MAX_ACTION))
         if self._boxes is not None:
             base_N2 = self.physics.states.position_N3[:, :2]
             self.physics.set_mocap_positions(self._boxes.compute_positions(base_N2, self.feet_N42))
-        self.diverged_N = self.physics.step(self._targets(), self.on_substep)
+        self.physics.set_targets(self._targets())
+
+    def finish_step(self) -> None:
+        """Run the part of `step` that follows the physics."""
+        self.diverged_N.copy_(self.physics.finish_step())
         if self._boxes is not None:
-            self.feet_N42 = self.read_gait_sensors().foot_positions_N43[:, :, :2].clone()
+            self.feet_N42.copy_(self.read_gait_sensors().foot_positions_N43[:, :, :2])
         self.refresh()
 
     def read_gait_sensors(self) -> GaitSensors:
@@ -138,7 +154,7 @@ class RobotBatch:
 
     def compute_foot_heights(self, positions_N43: Tensor) -> Tensor:
         """Return the (N, 4) heights of the soles above the ground, given the foot centers."""
-        heights_N4 = positions_N43[:, :, 2] - self._foot_radius_4
+        heights_N4 = positions_N43[:, :, 2] - self._foot_radius_4.float()
         if self.terrain is None:
             return heights_N4
         return heights_N4 - self.terrain.get_heights(positions_N43[:, :, 0], positions_N43[:, :, 1])
@@ -187,62 +203,33 @@ class RobotBatch:
         scaled_ND = self._scales_D * raw_ND
         return scaled_ND.nan_to_num_().clamp_(-MAX_OBSERVATION, MAX_OBSERVATION)
 
-    def reset(self, ids_K: NDArray[np.int64], rng: np.random.Generator | None = None) -> None:
-        """Reset the given robots to the standing pose, randomly perturbed if `rng` is given.
+    def reset(self, mask_N: Tensor, sampler: MaskedSampler | None = None) -> None:
+        """Reset the selected robots to the standing pose, randomly perturbed if given a sampler.
 
         On terrain, the start position and the heading are random too, and the base is raised until
         no foot is below the start platform.
         """
-        if len(ids_K) == 0:
-            return
-        qpos_K19 = np.repeat(self.robot.home_19[None], len(ids_K), axis=0)
-        qvel_K18 = np.zeros((len(ids_K), 18))
-        if rng is not None:
-            qpos_K19[:, 7:] *= rng.uniform(0.7, 1.3, (len(ids_K), 12))
-            qvel_K18[:, :6] = rng.uniform(-0.3, 0.3, (len(ids_K), 6))
-            if self.terrain is not None:
-                qpos_K19[:, :2] = MAX_START_OFFSET_M * rng.uniform(-1, 1, (len(ids_K), 2))
-                qpos_K19[:, 3:7] = rotate_about_z(
-                    self.robot.home_19[3:7], rng.uniform(-np.pi, np.pi, len(ids_K))
-                )
-                soles_K4 = (
-                    self._compute_foot_positions(qpos_K19)[:, :, 2] - self.robot.foot_radius_4
-                )
-                qpos_K19[:, 2] -= soles_K4.min(axis=1).clip(max=0)
-        self.set_state(ids_K, qpos_K19, qvel_K18)
+        qpos_N19 = self._home_19.repeat(len(mask_N), 1)
+        qvel_N18 = qpos_N19.new_zeros(len(mask_N), 18)
+        if sampler is not None:
+            qpos_N19[:, 7:].mul_(sampler.sample_uniform(mask_N, 0.7, 1.3, 12))
+            qvel_N18[:, :6] = sampler.sample_uniform(mask_N, -0.3, 0.3, 6)
+        if self.terrain is not None:
+            if sampler is not None:
+                qpos_N19[:, :2] = MAX_START_OFFSET_M * sampler.sample_uniform(mask_N, -1, 1, 2)
+                headings_N = sampler.sample_uniform(mask_N, -np.pi, np.pi)
+                qpos_N19[:, 3:7] = rotate_about_z(qpos_N19[:, 3:7], headings_N)
+            feet_N43 = self._kinematics.compute_positions(qpos_N19)
+            copy_selected_rows(self.feet_N42, mask_N, feet_N43[:, :, :2])
+            if sampler is not None:
+                soles_N4 = feet_N43[:, :, 2] - self._foot_radius_4
+                qpos_N19[:, 2].sub_(soles_N4.amin(dim=1).clamp(max=0))
+        self.physics.reset(mask_N, qpos_N19, qvel_N18)
+        self.actions_N12.masked_fill_(mask_N[:, None], 0)
+        self.diverged_N.masked_fill_(mask_N, False)
 
-    def set_state(self, ids_K: NDArray[np.int64], qpos_K19: Floats, qvel_K18: Floats) -> None:
-        """Restart the given robots from generalized positions and velocities."""
-        self.physics.reset(ids_K, qpos_K19, qvel_K18)
-        index_K = self.to_index_tensor(ids_K)
-        if self._boxes is not None:
-            self.feet_N42[index_K] = self._to_tensor(
-                self._compute_foot_positions(qpos_K19)[:, :, :2]
-            )
-        self.actions_N12[index_K] = 0
-        self.diverged_N[index_K] = False
-
-    def _compute_foot_positions(self, qpos_K19: Floats) -> Floats:
-        """Compute the (K, 4, 3) foot centers of the given poses by forward kinematics."""
-        robot = self.robot
-        foot_geoms = self.robot.foot_geoms
-        poses = (robot.compute_kinematics(qpos_19, self._kinematics) for qpos_19 in qpos_K19)
-        return np.array([pose.geom_xpos[foot_geoms] for pose in poses])
-
-    def set_slopes(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
-        """Put the given robots on slopes, in radians, uphill along x."""
-        self.physics.set_slopes(ids_K, slopes_K)
-        gravity_K3 = torch.from_numpy(compute_gravity_direction(slopes_K)).float()
-        self.gravity_N3[self.to_index_tensor(ids_K)] = gravity_K3.to(self.device)
-
-    def to_index_tensor(self, ids_K: NDArray[np.int64]) -> Tensor:
-        """Convert NumPy robot indices to an index tensor on the simulation device."""
-        return torch.from_numpy(ids_K).to(self.device)
-
-
-def rotate_about_z(quaternion_4: Floats, angles_K: Floats) -> Floats:
-    """Return the (K, 4) wxyz quaternions of one orientation, turned about the world's z axis."""
-    w, x, y, z = quaternion_4
-    cos_K1, sin_K1 = np.cos(angles_K / 2)[:, None], np.sin(angles_K / 2)[:, None]
-    rotated_K4: Floats = cos_K1 * quaternion_4 + sin_K1 * np.array([-z, -y, x, w])
-    return rotated_K4
+    def set_slopes(self, mask_N: Tensor, slopes_N: Tensor) -> None:
+        """Put the selected robots on slopes, in radians, uphill along x."""
+        directions_N3 = compute_gravity_direction(slopes_N)
+        self.physics.set_gravity(mask_N, directions_N3)
+        copy_selected_rows(self.gravity_N3, mask_N, directions_N3)

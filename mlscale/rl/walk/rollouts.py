@@ -19,6 +19,7 @@ from mlscale.rl.robots.terrain import Terrain
 from mlscale.rl.walk.gait import GaitMetrics, GaitRecorder
 from mlscale.rl.walk.observations import FLAT_LAYOUT, ObservationLayout
 from mlscale.rl.walk.robot_batch import RobotBatch
+from mlscale.rl.walk.sampling import HostSampler
 
 if TYPE_CHECKING:
     Policy = Callable[[Tensor], Tensor]
@@ -71,9 +72,10 @@ def spawn_robots(
 ) -> RobotBatch:
     """Create standing robots with perturbed initial poses, divided evenly among the slopes."""
     robots = RobotBatch(robot, num_robots, threads, layout=layout, terrain=terrain)
-    all_ids = np.arange(num_robots)
-    robots.set_slopes(all_ids, np.repeat(np.asarray(slopes, np.float64), num_robots // len(slopes)))
-    robots.reset(all_ids, np.random.default_rng(seed) if num_robots > 1 else None)
+    all_N = torch.ones(num_robots, dtype=torch.bool)
+    slopes_N = np.repeat(np.asarray(slopes, np.float64), num_robots // len(slopes))
+    robots.set_slopes(all_N, torch.from_numpy(slopes_N))
+    robots.reset(all_N, HostSampler(np.random.default_rng(seed)) if num_robots > 1 else None)
     robots.refresh()
     return robots
 

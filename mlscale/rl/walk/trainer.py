@@ -1,11 +1,12 @@
 """On-policy PPO runner: collect a short rollout from every robot, then update.
 
-Shape suffixes are as in `ppo`.
+Shape suffixes are as in `ppo`, and E epochs.
 """
 
 from __future__ import annotations
 
 import copy
+import math
 import time
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -17,18 +18,26 @@ from torch import Tensor, nn
 from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.core.seeding import derive_seed, restore_rng_state
+from mlscale.core.training.graphs import GraphedStep
 from mlscale.core.training.optimizers import collect_training_state, load_training_state
+from mlscale.core.training.precision import allow_tf32
 from mlscale.rl.robots.robot import CONTROL_STEP_S, Robot
 from mlscale.rl.walk import ppo
+from mlscale.rl.walk.collector import RolloutCollector
 from mlscale.rl.walk.config import LocomotionConfig
-from mlscale.rl.walk.environment import LocomotionEnv, LocomotionStepResult, check_simulation_stable
+from mlscale.rl.walk.environment import LocomotionEnv, check_simulation_stable
 from mlscale.rl.walk.policy import make_actor_critic
+from mlscale.rl.walk.rewards import REWARD_TERM_NAMES
 from mlscale.rl.walk.symmetry import break_symmetry, make_symmetry_constraint
 from mlscale.rl.walk.trained import TrainedPolicy
 from mlscale.rl.walk.warm_start import copy_networks
 
 if TYPE_CHECKING:
+    from mlscale.rl.robots.robot import Floats
+
     Record = dict[str, Any]
+
+ENV_KEY_PREFIX = "environment/"
 
 
 class PpoTrainer:
@@ -50,7 +59,7 @@ class PpoTrainer:
         self._robot = robot
         self._config = config
         self._log = log
-        self._lr = config.learn.lr
+        self._device = device
         self.environment = LocomotionEnv(config, robot, threads, device)
         self._uses_critic_thread = device == "cpu" and (threads or count_usable_cpus()) > 1
         self.layout = self.environment.robots.layout
@@ -63,10 +72,31 @@ class PpoTrainer:
         if self._symmetry is not None:
             self._symmetry.initialize_weights()
         self._parameters = self.networks.parameters()
+        # The fused CUDA kernel reads the learning rate as float32.
+        lr_dtype = torch.float64 if device == "cpu" else torch.float32
+        self._lr = torch.tensor(config.learn.lr, dtype=lr_dtype, device=device)
         self._optimizer = torch.optim.Adam(self._parameters.values(), lr=self._lr, fused=True)
+        # As with a `GradScaler`, the optimizer skips its steps once this is 1.
+        self._has_diverged = torch.zeros((), device=device)
+        self._optimizer.found_inf = self._has_diverged  # type: ignore[attr-defined]
         self._generator = torch.Generator(device).manual_seed(derive_seed(config.seed, "actions"))
+        self._collector = RolloutCollector(config, self.environment, self.networks, self._generator)
+        num_samples = config.num_envs * config.num_steps_per_env
+        self._orders_EB = torch.zeros(
+            config.learn.epochs, num_samples, dtype=torch.long, device=device
+        )
+        self._update_step = self._make_update_step()
         self._start_time_s = time.monotonic()
         self._start_step = 0
+
+    def _make_update_step(self) -> GraphedStep:
+        return GraphedStep(
+            self._update,
+            self._device,
+            name="PPO update",
+            state=lambda: [self._lr, self._has_diverged],
+            optimizers=[self._optimizer],
+        )
 
     @property
     def is_symmetric(self) -> bool:
@@ -89,76 +119,25 @@ class PpoTrainer:
         Raises:
             WorkFailed: The simulation diverged for too many robots, or the loss is not finite.
         """
-        batch, results = self._collect_rollout()
-        self._update(batch)
-        self.step += self._config.num_envs * self._config.num_steps_per_env
-        check_simulation_stable(sum(result.diverged for result in results), self._config.num_envs)
-        self._log(self._build_record(results))
+        with allow_tf32(self._device):
+            self._collector.collect()
+            for order_B in self._orders_EB:
+                torch.randperm(
+                    len(order_B), generator=self._generator, device=self._device, out=order_B
+                )
+            self._update_step()
+        record = self._build_record(self.step + self._orders_EB.shape[1])
+        self.step = record["step"]
+        check_simulation_stable(record["diverged"], self._config.num_envs)
+        self._log(record)
 
-    def _collect_rollout(self) -> tuple[ppo.RolloutBatch, list[LocomotionStepResult]]:
-        """Step all environments for one rollout and compute advantages and returns."""
-        learn = self._config.learn
-        environment = self.environment
-        networks = self.networks
-        results = []
-        transitions = []
-        rewards = []
-        values = []
-        with torch.no_grad():
-            std_A = networks.log_std_12.exp()
-            for _ in range(self._config.num_steps_per_env):
-                observations_ND = environment.observations_ND
-                means_NA = networks.actor(self.layout.select_actor_observations(observations_ND))
-                noise_NA = torch.randn(
-                    means_NA.shape, generator=self._generator, device=means_NA.device
-                )
-                actions_NA = means_NA + std_A * noise_NA
-                values_N = networks.critic(observations_ND)[:, 0]
-                step = environment.step(actions_NA)
-                log_probabilities_N = ppo.gaussian_log_prob(
-                    means_NA, networks.log_std_12, actions_NA
-                )
-                transitions.append((observations_ND, actions_NA, log_probabilities_N, means_NA))
-                values.append(values_N)
-                rewards.append(
-                    ppo.bootstrap_time_outs(step.rewards_N, step.timed_out_N, values_N, learn.gamma)
-                )
-                results.append(step)
-            values_TN = torch.stack(values)
-            advantages_TN = ppo.compute_gae(
-                torch.stack(rewards),
-                torch.stack([step.done_N for step in results]),
-                values_TN,
-                networks.critic(environment.observations_ND)[:, 0],
-                gamma=learn.gamma,
-                gae_lambda=learn.trace,
-            )
-        advantages_B = advantages_TN.flatten()
-        values_B = values_TN.flatten()
-        observations_BD, actions_BA, log_probabilities_B, means_BA = (
-            torch.cat(parts) for parts in zip(*transitions, strict=True)
-        )
-        batch = ppo.RolloutBatch(
-            observations_BD=observations_BD,
-            actions_BA=actions_BA,
-            log_probabilities_B=log_probabilities_B,
-            means_BA=means_BA,
-            values_B=values_B,
-            advantages_B=(advantages_B - advantages_B.mean()) / (advantages_B.std() + 1e-8),
-            returns_B=advantages_B + values_B,
-        )
-        return batch, results
-
-    def _update(self, batch: ppo.RolloutBatch) -> None:
-        """Run the PPO epochs over a rollout batch, with one optimizer step per minibatch."""
-        learn = self._config.learn
+    def _update(self) -> None:
+        """Run the PPO epochs over the rollout, with one optimizer step per minibatch."""
+        batch = self._collector.build_batch()
         old_log_std_A = self.networks.log_std_12.detach().clone()
         with ThreadPoolExecutor(max_workers=1) as executor:
-            for _ in range(learn.epochs):
-                order_B = torch.randperm(
-                    len(batch.values_B), generator=self._generator, device=batch.values_B.device
-                )
-                for indices in order_B.chunk(learn.minibatches):
+            for order_B in self._orders_EB:
+                for indices in order_B.chunk(self._config.learn.minibatches):
                     self._update_on_minibatch(batch.select(indices), old_log_std_A, executor)
 
     def _update_on_minibatch(
@@ -178,11 +157,8 @@ class PpoTrainer:
         value_loss = (
             critic_future.result() if critic_future else self._backpropagate_critic(minibatch)
         )
-        if not torch.isfinite(policy_loss + value_loss):
-            raise WorkFailed("the PPO loss is NaN or infinite", "try a lower --lr")
-        self._lr = ppo.adapt_lr(self._lr, float(kl), learn.kl)
-        for group in self._optimizer.param_groups:
-            group["lr"] = self._lr
+        self._has_diverged.masked_fill_(~torch.isfinite(policy_loss + value_loss), 1)
+        self._lr.copy_(ppo.adapt_lr(self._lr, kl, learn.kl))
         if self._symmetry is not None:
             self._symmetry.project_gradients()
         torch.nn.utils.clip_grad_norm_(self._parameters.values(), learn.max_grad_norm)
@@ -209,28 +185,42 @@ class PpoTrainer:
         loss.backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
-    def _build_record(self, results: list[LocomotionStepResult]) -> Record:
-        """Build the log record of one update: tracking, fall rate and weighted reward terms."""
-        num = len(results)
-        rewards = torch.stack([result.rewards_N.mean() for result in results]).tolist()
-        means = {
-            name: sum(torch.stack([result.means[name] for result in results]).tolist()) / num
-            for name in results[0].means
-        }
-        spans_of_10_s = self._config.num_envs * num * CONTROL_STEP_S / 10
+    def _build_record(self, step: int) -> Record:
+        """Build the log record of one update: tracking, fall rate and weighted reward terms.
+
+        Raises:
+            WorkFailed: The loss was not finite.
+        """
+        num_steps = self._config.num_steps_per_env
+        values = _copy_to_host(
+            self._collector.get_statistics()
+            | {
+                "noise": self.networks.log_std_12.detach().exp().mean(),
+                "lr": self._lr,
+                "levels": self.environment.curriculum.levels_N,
+                "has_diverged": self._has_diverged,
+            }
+        )
+        if values["has_diverged"].item():
+            raise WorkFailed("the PPO loss is NaN or infinite", "try a lower --lr")
+
+        def average(name: str) -> float:
+            return math.fsum(values[name]) / num_steps
+
+        spans_of_10_s = self._config.num_envs * num_steps * CONTROL_STEP_S / 10
         record: Record = {
-            "step": self.step,
-            "tracking": means["tracking"],
-            "falls": sum(result.falls for result in results) / spans_of_10_s,
-            "reward": sum(rewards) / num / CONTROL_STEP_S,
+            "step": step,
+            "tracking": average("tracking"),
+            "falls": int(values["falls"].sum()) / spans_of_10_s,
+            "reward": average("reward") / CONTROL_STEP_S,
         }
-        record |= self.environment.get_mean_levels()
-        for name, mean in means.items():
+        record |= self.environment.compute_mean_levels(values["levels"])
+        for name in REWARD_TERM_NAMES:
             if name != "tracking":
-                record[name] = getattr(self._config.reward, name) * mean
-        record["noise"] = float(self.networks.log_std_12.detach().exp().mean())
-        record["lr"] = self._lr
-        record["diverged"] = sum(result.diverged for result in results)
+                record[name] = getattr(self._config.reward, name) * average(name)
+        record["noise"] = values["noise"].item()
+        record["lr"] = values["lr"].item()
+        record["diverged"] = int(values["diverged"].sum())
         return record
 
     def policy(self) -> nn.Sequential:
@@ -250,7 +240,7 @@ class PpoTrainer:
         tensors = {f"{ENV_KEY_PREFIX}{name}": tensor for name, tensor in tensors.items()}
         tensors |= collect_training_state(self._parameters, self._optimizer)
         tensors["draws"] = self._generator.get_state()
-        return tensors, {**state, "step": self.step, "lr": self._lr}
+        return tensors, {**state, "step": self.step, "lr": self._lr.item()}
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the environment, networks, optimizer and RNG from a checkpoint."""
@@ -264,9 +254,14 @@ class PpoTrainer:
         self._drop_unsatisfied_symmetry()
         restore_rng_state(self._generator, tensors["draws"])
         self.step = int(state["step"])
-        self._lr = float(state["lr"])
+        self._lr.fill_(state["lr"])
+        self._update_step = self._make_update_step()  # The optimizer has new tensors.
         self._start_time_s = time.monotonic()
         self._start_step = self.step
 
 
-ENV_KEY_PREFIX = "environment/"
+def _copy_to_host(tensors: dict[str, Tensor]) -> dict[str, Floats]:
+    """Return the flattened values of several tensors, and wait for the device only once."""
+    values = torch.cat([tensor.flatten() for tensor in tensors.values()]).cpu().double()
+    parts = values.split([tensor.numel() for tensor in tensors.values()])
+    return {name: part.numpy() for name, part in zip(tensors, parts, strict=True)}

@@ -1,44 +1,32 @@
-"""Quadruped task: evolve small MLP controllers that drive the robot for two seconds.
-
-Additional shape suffixes: I layer inputs; O layer outputs.
-"""
+"""Quadruped task: evolve small MLP controllers that drive the robot for two seconds."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Generator, Tensor
 
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import FLOAT32_BYTES
-from mlscale.core.resources.limits import get_thread_limit
 from mlscale.rl.qd.archive import Elites
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, EliteVisualization, QdTask, TaskEvaluation
-from mlscale.rl.robots.backends import check_warp, make_physics
-from mlscale.rl.robots.motion import MOTION_PLAYER_SCRIPT, MOTION_PLAYER_STYLE, pack_motion
-from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen
-from mlscale.rl.robots.physics import PhysicsBackend, RobotStates
-from mlscale.rl.robots.robot import CONTROL_STEP_S, NUM_FEET, NUM_JOINTS, load_default_robot
-
-EPISODE_STEPS = 100
-CONTROLLER_INPUT_SIZE = 36
-CONTROLLER_HIDDEN_SIZE = 32
-CONTROLLER_LAYER_SHAPES = (
-    (CONTROLLER_INPUT_SIZE, CONTROLLER_HIDDEN_SIZE),
-    (CONTROLLER_HIDDEN_SIZE, CONTROLLER_HIDDEN_SIZE),
-    (CONTROLLER_HIDDEN_SIZE, NUM_JOINTS),
+from mlscale.rl.qd.tasks.quadruped_episodes import (
+    CONTROLLER_LAYER_SHAPES,
+    EPISODE_STEPS,
+    EpisodeRunner,
+    EpisodeTotals,
 )
-ACTION_SCALE_RAD = 0.5
-"""Maximum offset of a joint target from the standing pose, in radians."""
-CLOCK_SIGNAL_HZ = 2.0
-SPEED_SCALE = 0.1
-ACTION_PENALTY = 0.1
+from mlscale.rl.robots.backends import check_warp
+from mlscale.rl.robots.motion import MOTION_PLAYER_SCRIPT, MOTION_PLAYER_STYLE, pack_motion
+from mlscale.rl.robots.physics import RobotStates
+from mlscale.rl.robots.robot import CONTROL_STEP_S, NUM_FEET, load_default_robot
+
 MAX_DISPLACEMENT_M = 1.0
 MAX_MOTION_BYTES = 2_000_000
 """Size budget for all robot motions embedded in the HTML report."""
@@ -58,16 +46,6 @@ function createViewer(element) {
   return ({ motion }) => player.show(motion, { title: "Motion of the selected elite" });
 }
 """
-
-
-class EpisodeStep(NamedTuple):
-    """The robots' states after a control step, and their totals up to that step."""
-
-    states: RobotStates
-    is_up_B: Tensor
-    reward_B: Tensor
-    contacts_B4: Tensor
-    end_B2: Tensor
 
 
 class QuadrupedTask(QdTask):
@@ -92,9 +70,7 @@ class QuadrupedTask(QdTask):
 
     def __init__(self, descriptor: str = "position") -> None:
         self._robot = load_default_robot()
-        self._physics: PhysicsBackend | None = None
-        self._physics_device = "cpu"
-        self._capacity = 0
+        self._runner: EpisodeRunner | None = None
         self.set_device("cpu")
         self._is_gait = descriptor == "gait"
         self.descriptors = (
@@ -138,7 +114,7 @@ class QuadrupedTask(QdTask):
 
     def warm_up(self, num: int, device: str) -> None:
         """Allocate `num` robots and take one control step, which compiles MuJoCo Warp's kernels."""
-        next(self._rollout(_to_sim_device(torch.zeros(num, self.num_genes, device=device))))
+        next(self._run_episode(_to_sim_device(torch.zeros(num, self.num_genes, device=device))))
 
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
         """Simulate one episode per controller and return its fitness and descriptors.
@@ -146,75 +122,32 @@ class QuadrupedTask(QdTask):
         Raises:
             WorkFailed: The simulation dropped contacts.
         """
-        (last,) = deque(self._run_episode(_to_sim_device(genomes_BD)), maxlen=1)
-        return TaskEvaluation(*(tensor.to(genomes_BD.device) for tensor in self._score(last)))
+        ((_, totals),) = deque(self._run_episode(_to_sim_device(genomes_BD)), maxlen=1)
+        return TaskEvaluation(*(tensor.to(genomes_BD.device) for tensor in self._score(totals)))
 
-    def _score(self, last: EpisodeStep) -> TaskEvaluation:
-        descriptors_BK = last.contacts_B4 / EPISODE_STEPS if self._is_gait else last.end_B2
-        return TaskEvaluation(last.reward_B / EPISODE_STEPS, descriptors_BK)
+    def _score(self, totals: EpisodeTotals) -> TaskEvaluation:
+        fitness_B = totals.reward_B / EPISODE_STEPS
+        if self._is_gait:
+            return TaskEvaluation(fitness_B, totals.contacts_B4 / EPISODE_STEPS)
+        return TaskEvaluation(fitness_B, totals.end_B2.clone())
 
-    def _run_episode(self, genomes_BD: Tensor) -> Iterator[EpisodeStep]:
-        """Yield every control step of an episode. The next step may overwrite its tensors."""
+    def _run_episode(self, genomes_BD: Tensor) -> Iterator[tuple[RobotStates, EpisodeTotals]]:
+        """Start an episode. On a GPU, a smaller batch reuses the buffers of a larger one."""
         num = len(genomes_BD)
-        zeros = genomes_BD.new_zeros
-        is_up_B = genomes_BD.new_ones(num, dtype=torch.bool)
-        down_B3 = zeros(num, 3)
-        down_B3[:, 2].fill_(-1.0)
-        reward_B = zeros(num)
-        contacts_B4 = zeros(num, NUM_FEET)
-        end_B2 = zeros(num, 2)
-        for states, actions_B12, diverged_B in self._rollout(genomes_BD):
-            body = compute_body_frame_state(states, down_B3)
-            is_up_B &= ~(has_fallen(states, body, self._robot.fallen_height) | diverged_B)
-            reward_B += is_up_B * (1 - ACTION_PENALTY * actions_B12.square().mean(dim=1))
-            contacts_B4 += states.contacts_N4
-            # A fallen robot keeps the position at which it fell.
-            end_B2 = states.position_N3[:, :2].where(is_up_B[:, None], end_B2)
-            yield EpisodeStep(states, is_up_B, reward_B, contacts_B4, end_B2)
-
-    def _rollout(self, genomes_BD: Tensor) -> Iterator[tuple[RobotStates, Tensor, Tensor]]:
-        """Yield the states, actions (B, 12) and divergence flags (B,) after each control step."""
-        num = len(genomes_BD)
-        physics = self._prepare_physics(num, str(genomes_BD.device))
-        physics.reset(np.arange(self._capacity), self._robot.home_19, np.zeros(18))
-        home_12 = torch.from_numpy(self._robot.home_12).float().to(genomes_BD.device)
-        targets_N12 = home_12.repeat(self._capacity, 1)  # robots without a controller stand still
-        layers = unpack_controller_layers(genomes_BD)
-        states = RobotStates(*(tensor[:num] for tensor in physics.states))
-        for step in range(EPISODE_STEPS):
-            clock = math.sin(2 * math.pi * CLOCK_SIGNAL_HZ * CONTROL_STEP_S * step)
-            actions_B12 = compute_actions(layers, build_observations(states, clock))
-            targets_N12[:num] = home_12 + ACTION_SCALE_RAD * actions_B12
-            diverged_N = physics.step(targets_N12)
-            states = RobotStates(*(tensor[:num] for tensor in physics.states))
-            yield states, actions_B12, diverged_N[:num]
-        if physics.has_overflowed():
-            raise WorkFailed(
-                "the physics simulation dropped contacts because a buffer was full",
-                "use a smaller --batch-size or another --device",
-            )
-
-    def _prepare_physics(self, num: int, device: str) -> PhysicsBackend:
-        """Return a simulation of at least `num` robots.
-
-        On a GPU, a smaller batch reuses the buffers and the CUDA graph of a larger one.
-        """
-        fits = num == self._capacity if device == "cpu" else num <= self._capacity
-        if self._physics is None or device != self._physics_device or not fits:
-            self._physics = None  # free the old buffers first
-            self._physics = make_physics(
-                self._robot, num, device, get_thread_limit(), deterministic=True
-            )
-            self._physics_device = device
-            self._capacity = num
-        return self._physics
+        device = str(genomes_BD.device)
+        if self._runner is not None and not self._runner.fits(num, device):
+            self._runner.close()
+            self._runner = None
+        if self._runner is None:
+            self._runner = EpisodeRunner(self._robot, num, device)
+        return self._runner.run(genomes_BD)
 
     def build_visualization(self, elites: Elites) -> EliteVisualization:
         """Replay the elites on their device, and return the motions with the player script."""
         max_frames = MAX_MOTION_BYTES // (BYTES_PER_FRAME * len(elites.cells_F))
         fitting = [stride for stride in FRAME_STRIDES if EPISODE_STEPS // stride < max_frames]
         stride = min(fitting, default=FRAME_STRIDES[-1])
-        size = max(self._capacity, MIN_REPLAY_BATCH_SIZE)
+        size = max(self._runner.capacity if self._runner else 0, MIN_REPLAY_BATCH_SIZE)
         motions = []
         for start in range(0, len(elites.cells_F), size):
             rows = slice(start, start + size)
@@ -233,14 +166,14 @@ class QuadrupedTask(QdTask):
         poses = [torch.from_numpy(self._robot.home_19).to(genomes_BD).expand(num, -1)]
         contacts = [genomes_BD.new_zeros(num, NUM_FEET, dtype=torch.bool)]
         upright = [genomes_BD.new_ones(num, dtype=torch.bool)]
-        for count, step in enumerate(self._run_episode(genomes_BD), start=1):
+        for count, (states, totals) in enumerate(self._run_episode(genomes_BD), start=1):
             if count % stride == 0:
-                poses.append(step.states.qpos())
-                contacts.append(step.states.contacts_N4.clone())
-                upright.append(step.is_up_B.clone())
+                poses.append(states.qpos())
+                contacts.append(states.contacts_N4.clone())
+                upright.append(totals.is_up_B.clone())
         replayed_BV, stored_BV = (
             np.column_stack([tensor.cpu().numpy() for tensor in evaluation])
-            for evaluation in (self._score(step), stored)
+            for evaluation in (self._score(totals), stored)
         )
         matches_B = (np.abs(replayed_BV - stored_BV) <= REPLAY_TOLERANCE).all(axis=1)
         qpos_BT19, contacts_BT4, is_up_BT = (
@@ -288,44 +221,3 @@ def _build_captions(is_up_T: NDArray[np.bool_], *, matches: bool) -> dict[int, s
     if not matches:
         return {0: "this replay differs from the evaluated episode"}
     return {} if is_up_T[-1] else {int(is_up_T.argmin()): "fallen"}
-
-
-def unpack_controller_layers(genomes_BD: Tensor) -> list[tuple[Tensor, Tensor]]:
-    """Split genomes into the weights (B, I, O) and biases (B, 1, O) of each layer."""
-    layers = []
-    start = 0
-    for num_in, num_out in CONTROLLER_LAYER_SHAPES:
-        middle = start + num_in * num_out
-        end = start + (num_in + 1) * num_out
-        # Copy to contiguous memory, because the weights are read at every control step.
-        weights_Bw = genomes_BD[:, start:middle].clone(memory_format=torch.contiguous_format)
-        biases_BO = genomes_BD[:, middle:end].clone(memory_format=torch.contiguous_format)
-        layers.append((weights_Bw.view(-1, num_in, num_out), biases_BO[:, None]))
-        start = end
-    return layers
-
-
-def build_observations(states: RobotStates, clock: float) -> Tensor:
-    """Build the (B, 36) controller observations from the robot states and the clock signal."""
-    speeds = (states.velocity_N3, states.angular_velocity_N3, states.joint_velocities_N12)
-    return torch.cat(
-        [
-            states.position_N3[:, 2:],
-            states.quaternion_N4,
-            states.joints_N12,
-            *(SPEED_SCALE * speed for speed in speeds),
-            states.joints_N12.new_full((len(states.joints_N12), 1), clock),
-        ],
-        dim=1,
-    )
-
-
-def compute_actions(layers: list[tuple[Tensor, Tensor]], inputs_BI: Tensor) -> Tensor:
-    """Run each controller on its own observation; return (B, O) actions in [-1, 1]."""
-    if len(inputs_BI) == 1:  # With MKL_CBWR, a single matmul rounds differently than a batch.
-        pair = [(weights.expand(2, -1, -1), bias.expand(2, -1, -1)) for weights, bias in layers]
-        return compute_actions(pair, inputs_BI.expand(2, -1))[:1]
-    x_B1I = inputs_BI[:, None]
-    for weights_BIO, bias_B1O in layers:
-        x_B1I = torch.baddbmm(bias_B1O, x_B1I, weights_BIO).tanh_()
-    return x_B1I[:, 0]

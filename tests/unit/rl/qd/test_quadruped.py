@@ -16,16 +16,17 @@ from mlscale.core.resources.devices import choose_device
 from mlscale.core.runs.opening import open_run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.run_config import RunConfig
-from mlscale.rl.qd.tasks import quadruped
+from mlscale.rl.qd.tasks import quadruped, quadruped_episodes
 from mlscale.rl.qd.tasks.devices import get_task_support
-from mlscale.rl.qd.tasks.quadruped import (
+from mlscale.rl.qd.tasks.quadruped import QuadrupedTask
+from mlscale.rl.qd.tasks.quadruped_episodes import (
     CONTROLLER_LAYER_SHAPES,
-    QuadrupedTask,
+    EpisodeRunner,
     compute_actions,
     unpack_controller_layers,
 )
-from mlscale.rl.robots import backends, warp_physics
-from mlscale.rl.robots.physics import RobotStates
+from mlscale.rl.robots import backends, warp_simulation
+from mlscale.rl.robots.physics import CpuPhysics, RobotStates
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.robots.warp_physics import WarpPhysics
 
@@ -74,8 +75,8 @@ def test_quadruped_fitness_is_zero_when_tipped_over(monkeypatch: pytest.MonkeyPa
         joint_velocities_N12=torch.zeros(2, 12),
         contacts_N4=torch.ones(2, 4, dtype=torch.bool),
     )
-    steps = [(states, torch.zeros(2, 12), torch.zeros(2, dtype=torch.bool))] * 100
-    monkeypatch.setattr(task, "_rollout", lambda _: steps)
+    monkeypatch.setattr(CpuPhysics, "simulate", lambda _: None)
+    monkeypatch.setattr(CpuPhysics, "_read_states", lambda *_: states)
     fitness, ends = task.evaluate(torch.zeros(2, task.num_genes))
     assert fitness.tolist() == [1.0, 0.0]
     assert ends.tolist() == [[0.5, 0.0], [0.0, 0.0]]
@@ -100,16 +101,14 @@ def test_quadruped_evaluation_is_independent_of_batch() -> None:
 def warp_simulations(monkeypatch: pytest.MonkeyPatch) -> list[WarpPhysics]:
     """Make the task treat the CPU as a GPU, and return the simulations that it creates."""
     pytest.importorskip("mujoco_warp")
-    simulations, prepare = [], QuadrupedTask._prepare_physics
+    simulations = []
 
     def make_physics(robot, num, device, threads, **options):
         simulations.append(WarpPhysics(robot, num, "cpu", **options))
         return simulations[-1]
 
-    monkeypatch.setattr(quadruped, "make_physics", make_physics)
-    monkeypatch.setattr(
-        QuadrupedTask, "_prepare_physics", lambda task, num, _: prepare(task, num, "cuda")
-    )
+    monkeypatch.setattr(quadruped_episodes, "make_physics", make_physics)
+    monkeypatch.setattr(EpisodeRunner, "fits", lambda runner, num, _: num <= runner.capacity)
     return simulations
 
 
@@ -133,8 +132,8 @@ def test_quadruped_on_warp_matches_mujoco(request: pytest.FixtureRequest) -> Non
 
 @pytest.mark.nightly
 def test_quadruped_on_warp_fails_if_contacts_are_dropped(warp_simulations, monkeypatch) -> None:
-    rows = warp_physics.compute_contact_capacity(load_default_robot().model)[1]
-    monkeypatch.setattr(warp_physics, "compute_contact_capacity", lambda _: (2, rows))
+    rows = warp_simulation.compute_contact_capacity(load_default_robot().model)[1]
+    monkeypatch.setattr(warp_simulation, "compute_contact_capacity", lambda _: (2, rows))
     with pytest.raises(WorkFailed, match="dropped contacts"):
         QuadrupedTask().evaluate(torch.zeros(2, QuadrupedTask.num_genes))
 

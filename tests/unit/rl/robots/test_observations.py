@@ -1,5 +1,6 @@
 import numpy as np
 import torch
+from robot_masks import reset_physics
 from scipy.spatial.transform import Rotation
 
 from mlscale.rl.robots.observations import (
@@ -24,7 +25,9 @@ def test_has_fallen_detects_tilted_and_low_robots(robot):
     lying_19[3:7] = [np.cos(0.6), np.sin(0.6), 0, 0]  # rolled by 1.2 rad, 69 degrees
     low_19[2] = 0.15
     still_18 = np.zeros(18)
-    physics.reset(np.array([1, 2]), np.stack([lying_19, low_19]), np.stack([still_18, still_18]))
+    reset_physics(
+        physics, np.array([1, 2]), np.stack([lying_19, low_19]), np.stack([still_18, still_18])
+    )
     body = compute_body_frame_state(physics.states, torch.tensor([[0.0, 0.0, -1.0]]).expand(3, 3))
     assert has_fallen(physics.states, body, robot.fallen_height).tolist() == [False, True, True]
     assert torch.allclose(body.gravity_N3[0], torch.tensor([0.0, 0.0, -1.0]))

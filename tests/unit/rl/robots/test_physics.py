@@ -2,6 +2,7 @@ import mujoco
 import numpy as np
 import pytest
 import torch
+from robot_masks import reset_physics, set_slopes
 
 from mlscale.rl.robots.physics import GRAVITY, CpuPhysics, compute_gravity_direction
 
@@ -36,7 +37,7 @@ def test_cpu_physics_resumes_bitwise_from_state_dict(robot):
     uninterrupted, interrupted = CpuPhysics(robot, 4), CpuPhysics(robot, 4)
     for physics in (uninterrupted, interrupted):
         physics.randomize(np.array([0.5, 0.8, 1.0, 1.2]), np.array([-1.0, 0.0, 1.0, 2.0]))
-        physics.set_slopes(np.arange(4), np.array([0.0, 0.1, 0.2, -0.1]))
+        set_slopes(physics, np.arange(4), np.array([0.0, 0.1, 0.2, -0.1]))
         for targets_N12 in steps[:15]:
             physics.step(targets_N12)
     resumed = CpuPhysics(robot, 4)
@@ -51,7 +52,7 @@ def test_cpu_physics_resumes_bitwise_from_state_dict(robot):
 def test_tilted_gravity_matches_tilted_floor(robot):
     slope = np.radians(12)
     physics = CpuPhysics(robot, 1)
-    physics.set_slopes(np.array([0]), np.array([slope]))
+    set_slopes(physics, np.array([0]), np.array([slope]))
 
     # The same scene rotated by the slope: the floor rises along x and gravity points down.
     spec = mujoco.MjSpec.from_string(robot.xml)
@@ -72,9 +73,9 @@ def test_tilted_gravity_matches_tilted_floor(robot):
 
 
 def test_gravity_direction_on_slope_rising_along_x():
-    assert compute_gravity_direction([0.0, np.pi / 6]) == pytest.approx(
-        np.array([[0, 0, -1], [-0.5, 0, -np.sqrt(0.75)]])
-    )
+    assert compute_gravity_direction(
+        torch.tensor([0.0, np.pi / 6]).double()
+    ).numpy() == pytest.approx(np.array([[0, 0, -1], [-0.5, 0, -np.sqrt(0.75)]]))
     assert GRAVITY == 9.81
 
 
@@ -83,9 +84,9 @@ def test_cpu_physics_flags_only_diverged_robot_and_recovers_on_reset(robot):
     targets_N12 = sample_joint_targets(robot, 3, 1)[0]
     speeds_18 = np.zeros(18)
     speeds_18[2] = 1e20
-    physics.reset(np.array([1]), robot.home_19, speeds_18)
+    reset_physics(physics, np.array([1]), robot.home_19, speeds_18)
     assert physics.step(targets_N12).tolist() == [False, True, False]
-    physics.reset(np.array([1]), robot.home_19, np.zeros(18))
+    reset_physics(physics, np.array([1]), robot.home_19, np.zeros(18))
     assert physics.step(targets_N12).tolist() == [False, False, False]
     assert physics.states.position_N3[1, 2] == pytest.approx(0.31, abs=0.01)
 
@@ -93,7 +94,7 @@ def test_cpu_physics_flags_only_diverged_robot_and_recovers_on_reset(robot):
 def test_cpu_physics_applies_per_robot_friction_and_mass(robot):
     physics = CpuPhysics(robot, 3)
     physics.randomize(np.array([1.0, 1.0, 0.2]), np.array([0.0, 3.0, 0.0]))
-    physics.set_slopes(np.arange(3), np.full(3, 0.3))
+    set_slopes(physics, np.arange(3), np.full(3, 0.3))
     home_N12 = torch.from_numpy(robot.home_12).float().expand(3, 12)
     for _ in range(50):
         physics.step(home_N12)

@@ -6,6 +6,7 @@ import mujoco
 import numpy as np
 import pytest
 import torch
+from robot_masks import reset_physics, set_robot_states
 
 from mlscale.rl.robots.observations import scan_heights
 from mlscale.rl.robots.physics import CpuPhysics, compute_gravity_direction
@@ -14,6 +15,7 @@ from mlscale.rl.robots.terrain import Terrain, TerrainShape, generate_layout
 from mlscale.rl.robots.terrain_boxes import TerrainBoxes
 from mlscale.rl.robots.warp_physics import WarpPhysics
 from mlscale.rl.walk.robot_batch import RobotBatch
+from mlscale.rl.walk.sampling import HostSampler
 
 SHAPE = TerrainShape(cell_size=0.3, platform_radius=0.4, max_step_height=0.1)
 TYPES = ("stairs_up", "stairs_down", "rough", "obstacles")
@@ -57,7 +59,7 @@ def place_on_first_steps(robots):
     """Put each robot slightly above the ground, with its front feet beyond the platform."""
     qpos = np.tile(robots.robot.home_19, (len(TYPES), 1))
     qpos[:, :3] = [0.43, 0.07, 0.4]
-    robots.set_state(np.arange(len(TYPES)), qpos, np.zeros(18))
+    set_robot_states(robots, np.arange(len(TYPES)), qpos, np.zeros(18))
     return qpos
 
 
@@ -92,7 +94,7 @@ def test_height_scan_matches_ray_casts_on_static_boxes(robot):
         rng.normal(size=(4, 4)),
     )
     qpos[:, 3:7] /= np.linalg.norm(qpos[:, 3:7], axis=1, keepdims=True)
-    physics.reset(np.arange(4), qpos, np.zeros(18))
+    reset_physics(physics, np.arange(4), qpos, np.zeros(18))
     gravity = torch.tensor([[0.0, 0, -1]] * 4)
     scan = scan_heights(physics.states, gravity, SCAN_POINTS, terrain)
     for index in range(4):
@@ -124,8 +126,8 @@ def test_height_scan_with_tilted_gravity_matches_ray_casts_on_a_real_slope(robot
     mujoco.mju_rotVecQuat(rotated[:3], qpos[:3], rotation)
     mujoco.mju_mulQuat(rotated[3:7], rotation, qpos[3:7])
     physics = CpuPhysics(robot, 1, threads=1)
-    physics.reset(np.arange(1), qpos, np.zeros(18))
-    gravity = torch.from_numpy(compute_gravity_direction([slope])).float()
+    reset_physics(physics, np.arange(1), qpos, np.zeros(18))
+    gravity = compute_gravity_direction(torch.tensor([slope]))
     scan = scan_heights(physics.states, gravity, SCAN_POINTS, None)
     assert scan[0].tolist() == pytest.approx(cast_rays(spec.compile(), rotated), abs=1e-5)
 
@@ -173,7 +175,7 @@ def test_soft_feet_on_level_terrain_behave_as_on_a_plane(robot):
     final = []
     for terrain in (None, make_terrain(step_height=0.0)):
         robots = RobotBatch(robot, len(TYPES), threads=1, terrain=terrain)
-        robots.set_state(np.arange(len(TYPES)), qpos, np.zeros(18))
+        set_robot_states(robots, np.arange(len(TYPES)), qpos, np.zeros(18))
         for actions_N12 in sample_actions(8):
             robots.step(0.2 * actions_N12)
         final.append(robots.physics.states.qpos())
@@ -182,7 +184,7 @@ def test_soft_feet_on_level_terrain_behave_as_on_a_plane(robot):
 
 def test_robots_start_on_the_platform_without_penetrating_it(robot):
     robots = RobotBatch(robot, 64, threads=1, terrain=make_terrain(["stairs_up"] * 64))
-    robots.reset(np.arange(64), np.random.default_rng(0))
+    robots.reset(torch.ones(64, dtype=torch.bool), HostSampler(np.random.default_rng(0)))
     poses = robots.physics.states.qpos().double().numpy()
     feet = np.array([robot.compute_kinematics(pose).geom_xpos[robot.foot_geoms] for pose in poses])
     assert robots.compute_foot_heights(torch.from_numpy(feet)).min() == pytest.approx(0, abs=1e-6)
@@ -198,7 +200,7 @@ def test_collision_sensor_detects_shanks_and_trunk_but_not_feet(robot):
     qpos[1, 2] = 0.19  # the front shanks rest on the first step
     qpos[2, 2:7] = [0.049, 0, 1, 0, 0]  # on its back
     qpos[0, 2] = 0.31
-    robots.set_state(np.arange(3), qpos, np.zeros(18))
+    set_robot_states(robots, np.arange(3), qpos, np.zeros(18))
     robots.step(torch.from_numpy((qpos[:, 7:] - robot.home_12) / 0.3).float())
     assert robots.physics.states.contacts_N4[0].all()
     assert robots.read_gait_sensors().collisions_N.tolist() == [False, True, True]
@@ -209,7 +211,7 @@ def test_fall_detection_uses_height_above_the_terrain(robot):
     robots = RobotBatch(robot, 2, threads=1, terrain=terrain)
     qpos = np.tile(robot.home_19, (2, 1))
     qpos[:, 0], qpos[:, 2] = 1.8, [-0.5 + 0.3, 0.5 + 0.1]  # on the fifth step
-    robots.set_state(np.arange(2), qpos, np.zeros(18))
+    set_robot_states(robots, np.arange(2), qpos, np.zeros(18))
     robots.refresh()
     assert robots.base_height_N.tolist() == pytest.approx([0.3, 0.1], abs=1e-6)
     assert robots.fallen_N.tolist() == [False, True]

@@ -4,11 +4,13 @@ import mujoco
 import numpy as np
 import pytest
 import torch
+from robot_masks import push, reset_physics, set_slopes
 
 from mlscale.core.errors import UserError
 from mlscale.rl.robots.physics import CpuPhysics
 from mlscale.rl.robots.robot import load_default_robot, parse_robot
-from mlscale.rl.robots.warp_physics import WarpPhysics, compute_contact_capacity
+from mlscale.rl.robots.warp_physics import WarpPhysics
+from mlscale.rl.robots.warp_simulation import WarpSimulation, compute_contact_capacity
 
 ALL_IDS = np.arange(4)
 TOLERANCES = {"joint_velocities_N12": 1e-4, "angular_velocity_N3": 1e-4, "velocity_N3": 1e-5}
@@ -66,7 +68,7 @@ def assert_states_close(physics, reference):
 @pytest.mark.nightly
 @pytest.mark.parametrize("is_captured", [True, False])
 def test_warp_physics_matches_mujoco(converged_robot, engines, is_captured, monkeypatch):
-    monkeypatch.setattr(WarpPhysics, "_can_capture", lambda _: is_captured)
+    monkeypatch.setattr(WarpSimulation, "_can_capture", lambda _: is_captured)
     for targets_N12 in sample_joint_targets(converged_robot, 20):
         diverged = [physics.step(targets_N12).tolist() for physics in engines]
         assert diverged == [[False] * 4] * 2
@@ -79,15 +81,15 @@ def test_warp_physics_matches_mujoco_with_slopes_randomization_and_pushes(conver
     before = engines[0].states.position_N3.clone()
     for physics in engines:
         physics.randomize(np.array([0.3, 0.8, 1.0, 1.2]), np.array([-1.5, 0.0, 1.0, 1.5]))
-        physics.set_slopes(ALL_IDS, np.array([0.3, 0.1, 0.0, -0.1]))
+        set_slopes(physics, ALL_IDS, np.array([0.3, 0.1, 0.0, -0.1]))
         lying = np.tile(converged_robot.home_19, (2, 1))
         lying[:, 2:7] = [0.2, 0, 1, 0, 0]
-        physics.reset(ALL_IDS[2:], lying, np.full((2, 18), 0.1))
+        reset_physics(physics, ALL_IDS[2:], lying, np.full((2, 18), 0.1))
     assert_states_close(*engines)
     for step, targets_N12 in enumerate(sample_joint_targets(converged_robot, 20)):
         for physics in engines:
             if step == 10:
-                physics.push(np.array([1]), np.array([[0.0, 0.7]]))
+                push(physics, np.array([1]), np.array([[0.0, 0.7]]))
             physics.step(targets_N12)
     assert_states_close(*engines)
     moved = engines[0].states.position_N3 - before
@@ -100,7 +102,7 @@ def test_physics_state_dict_is_portable_between_backends(converged_robot, engine
     steps = sample_joint_targets(converged_robot, 15)
     for physics in engines:
         physics.randomize(np.array([0.5, 0.8, 1.0, 1.2]), np.array([-1.0, 0.0, 1.0, 2.0]))
-        physics.set_slopes(ALL_IDS, np.array([0.0, 0.1, 0.2, -0.1]))
+        set_slopes(physics, ALL_IDS, np.array([0.0, 0.1, 0.2, -0.1]))
         for targets_N12 in steps[:10]:
             physics.step(targets_N12)
     resumed, crossed = (
@@ -126,11 +128,11 @@ def test_warp_physics_flags_only_diverged_robot_and_recovers_on_reset(converged_
     for speed in (1e20, np.nan):
         speeds_18 = np.zeros(18)
         speeds_18[2] = speed
-        physics.reset(np.array([1]), converged_robot.home_19, speeds_18)
+        reset_physics(physics, np.array([1]), converged_robot.home_19, speeds_18)
         assert physics.step(targets_N12).tolist() == [False, True, False, False]
         assert all(tensor.isfinite().all() for tensor in physics.states)
     for backend in engines:
-        backend.reset(ALL_IDS, converged_robot.home_19, np.zeros(18))
+        reset_physics(backend, ALL_IDS, converged_robot.home_19, np.zeros(18))
         assert not backend.step(targets_N12).any()
     assert_states_close(physics, other)
 

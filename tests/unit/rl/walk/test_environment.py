@@ -4,6 +4,7 @@ import mujoco
 import numpy as np
 import pytest
 import torch
+from robot_masks import reset_physics
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.robots.robot import parse_robot
@@ -88,21 +89,21 @@ def test_env_ends_episode_and_resets_fallen_robot(robot):
     environment = make_env(robot)
     lying = robot.home_19.copy()
     lying[2:7] = [0.2, 0, 1, 0, 0]  # on its back
-    environment.robots.physics.reset(np.array([2]), lying, np.zeros(18))
+    reset_physics(environment.robots.physics, np.array([2]), lying, np.zeros(18))
     result = environment.step(ZERO_ACTIONS)
     assert result.done_N.tolist() == [False, False, True, False]
-    assert result.falls == 1
+    assert result.fell_N.sum() == 1
     assert not result.timed_out_N.any()
     assert not environment.robots.fallen_N.any()
 
 
 def test_slope_curriculum_promotes_and_demotes_by_distance_traveled(robot):
     environment = make_env(robot, slopes=True)
-    environment.curriculum.levels_N = np.array([2, 2, 0, 10])
-    environment._uphill_N = np.array([1.0, -1.0, 1.0, 1.0])
-    environment.curriculum.commanded_distance_N = np.full(4, 2.0)
-    environment.curriculum.traveled_distance_N = np.array([1.9, 0.1, 0.1, 1.9])
-    environment._episode_steps_N = np.full(4, COMMAND_INTERVAL_STEPS - 1)
+    environment.curriculum.levels_N[:] = torch.tensor([2, 2, 0, 10])
+    environment._uphill_N[:] = torch.tensor([1.0, -1.0, 1.0, 1.0])
+    environment.curriculum.commanded_distance_N[:] = 2.0
+    environment.curriculum.traveled_distance_N[:] = torch.tensor([1.9, 0.1, 0.1, 1.9])
+    environment._episode_steps_N[:] = COMMAND_INTERVAL_STEPS - 1
     environment.step(ZERO_ACTIONS)
     assert environment.curriculum.levels_N.tolist() == [3, 1, 0, 10]
     slopes = np.array([3, -1]) * SLOPE_PER_LEVEL_RAD
@@ -121,22 +122,22 @@ def test_terrain_curriculum_sets_step_heights_and_recycles_the_top_level(robot):
         "obstacles": 8,
         "slope": 4,
     }
-    curriculum.levels_N = np.array([2, 2, 2, 0, *[10] * 32, 3, 3, 3, 3])
+    curriculum.levels_N[:] = torch.tensor([2, 2, 2, 0, *[10] * 32, 3, 3, 3, 3])
     curriculum.commanded_distance_N[:] = 2.0
-    curriculum.traveled_distance_N = np.array([1.9, 1.0, 0.1, 0.1, *[1.9] * 36])
+    curriculum.traveled_distance_N[:] = torch.tensor([1.9, 1.0, 0.1, 0.1, *[1.9] * 36])
     environment._episode_steps_N[:] = COMMAND_INTERVAL_STEPS - 1
     assert environment.step(torch.zeros(40, 12)).timed_out_N.all()
     assert curriculum.levels_N[:4].tolist() == [3, 2, 1, 0]
-    assert terrain.step_heights_N.numpy() == pytest.approx(0.0125 * curriculum.levels_N)
-    assert len(set(curriculum.levels_N[4:36])) > 5
+    assert terrain.step_heights_N.numpy() == pytest.approx(0.0125 * curriculum.levels_N.numpy())
+    assert len(curriculum.levels_N[4:36].unique()) > 5
     tilts = environment.robots.gravity_N3[:, 0].abs().asin().rad2deg()
     assert tilts.tolist() == pytest.approx([0] * 36 + [10] * 4)
-    assert environment.get_mean_levels()["terrain_level/slope"] == 4
+    assert environment.compute_mean_levels(curriculum.levels_N.numpy())["terrain_level/slope"] == 4
 
 
 def test_terrain_without_curriculum_starts_at_all_levels(robot):
     environment = make_env(robot, num_envs=100, terrain="stairs", curriculum=False)
-    assert set(environment.curriculum.levels_N) == set(range(11))
+    assert set(environment.curriculum.levels_N.tolist()) == set(range(11))
     assert environment.robots.terrain.step_heights_N.max() == 0.125
 
 
@@ -165,7 +166,7 @@ def test_domain_randomization_differs_per_robot(robot):
     frictions = saved["geom_friction"][:, feet, 0]
     assert len(frictions[:, 0].unique()) == 4
     assert ((saved["body_mass"][:, 1] - 6).abs() <= 1.5).all()
-    environment._episode_steps_N[:] = [499, 0, 0, 0]
+    environment._episode_steps_N[:] = torch.tensor([499, 0, 0, 0])
     before = environment.robots.physics.states.velocity_N3.clone()
     environment.step(ZERO_ACTIONS)
     moved = (environment.robots.physics.states.velocity_N3 - before)[:, :2].norm(dim=1)

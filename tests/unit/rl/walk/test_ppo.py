@@ -57,7 +57,9 @@ def test_gaussian_log_prob_and_kl_match_torch_distributions():
     ],
 )
 def test_adapt_lr_follows_kl_divergence_within_bounds(lr, kl, expected):
-    assert ppo.adapt_lr(lr, kl, target=0.01) == pytest.approx(expected)
+    assert ppo.adapt_lr(torch.tensor(lr), torch.tensor(kl), target=0.01).item() == pytest.approx(
+        expected
+    )
 
 
 def test_ppo_loss_matches_reference_values():

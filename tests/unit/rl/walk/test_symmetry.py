@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from robot_masks import set_robot_states
 
 from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.robots.terrain import Terrain, TerrainShape
@@ -59,7 +60,7 @@ def test_trained_networks_act_symmetrically_in_mirrored_simulations(robot, asymm
     robots = RobotBatch(robot, 2, threads=1, layout=trainer.layout, terrain=terrain)
     qpos = np.tile(robot.home_19, (2, 1))
     qpos[:, 1], qpos[:, 3], qpos[:, 6] = [0.11, -0.11], np.cos(0.4), [np.sin(0.4), -np.sin(0.4)]
-    robots.set_state(np.arange(2), qpos, np.zeros(18))
+    set_robot_states(robots, np.arange(2), qpos, np.zeros(18))
     robots.commands_N3[:] = torch.tensor([[0.5, 0.3, 0.7], [0.5, -0.3, -0.7]])
     for actions in torch.randn(5, 12, generator=torch.Generator().manual_seed(0)):
         robots.step(torch.stack([actions, mirror_actions(actions)]))

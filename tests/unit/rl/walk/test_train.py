@@ -3,7 +3,6 @@
 import json
 from statistics import mean
 
-import numpy as np
 import pytest
 import torch
 from matrix import nightly
@@ -86,7 +85,7 @@ def test_resumed_ppo_training_matches_uninterrupted_bitwise(robot, changes, tmp_
     for trainer in (uninterrupted, interrupted):
         # Start near the interval boundaries, so that commands, pushes and resets all occur.
         environment = trainer.environment
-        steps_N = np.array([990, 995, 240, 245, 488, 490, 740, 230])
+        steps_N = torch.tensor([990, 995, 240, 245, 488, 490, 740, 230])
         environment._episode_steps_N[:] = steps_N % environment._max_episode_steps
         environment.curriculum.levels_N[:] = 4 * bool(changes)
     for _ in range(2):
@@ -118,7 +117,9 @@ def test_ppo_trainer_on_warp_backend_matches_cpu_and_resumes(monkeypatch, tmp_pa
     )
     warp_trainer = PpoTrainer(make_config(**changes), robot, records["warp"].append)
     for trainer in (cpu_trainer, warp_trainer):
-        trainer.environment._episode_steps_N[:] = [990, 995, 240, 245, 488, 490, 740, 0]
+        trainer.environment._episode_steps_N[:] = torch.tensor(
+            [990, 995, 240, 245, 488, 490, 740, 0]
+        )
         trainer.advance()
     assert_records_close(records["warp"][0], records["cpu"][0])
 
