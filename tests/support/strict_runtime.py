@@ -101,7 +101,11 @@ def _seed_all(seed: int) -> None:
 def _get_device_properties(device=None) -> types.SimpleNamespace:
     major, minor = COMPUTE_CAPABILITY
     return types.SimpleNamespace(
-        name="Emulated GPU", major=major, minor=minor, total_memory=DEVICE_MEMORY_BYTES
+        name="Emulated GPU",
+        major=major,
+        minor=minor,
+        total_memory=DEVICE_MEMORY_BYTES,
+        multi_processor_count=40,
     )
 
 

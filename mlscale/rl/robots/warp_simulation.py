@@ -25,6 +25,14 @@ SHARED_DATA_FIELDS = (
 PER_ROBOT_MODEL_FIELDS = tuple(name for name in PER_ROBOT_FIELDS if name != "opt.gravity")
 MASS_DERIVED_FIELDS = ("body_subtreemass", "body_invweight0", "dof_invweight0", "actuator_acc0")
 """Model fields that MuJoCo derives from body masses, so they also differ between robots."""
+BYTES_PER_ROBOT_ON_PLANE, BYTES_PER_ROBOT_ON_TERRAIN = 38_000, 61_000
+"""Warp's model and data for one built-in robot, at the initial capacity."""
+DETERMINISM_BYTES_PER_ROBOT = 97_000
+"""The scatter buffers that the deterministic kernels sort, and keep as long as their graph."""
+CONVEX_SCRATCH_BYTES_PER_CONTACT = 3_100
+CONVEX_THREADS_PER_MULTIPROCESSOR = 1_024
+"""Collisions with boxes take scratch memory for each contact, but at most for each thread."""
+NUM_INITIAL_TERRAIN_CONTACTS = 40
 
 
 class ContactCapacity(NamedTuple):
@@ -170,6 +178,19 @@ class WarpSimulation:
         state = self._warp.from_torch(state_NS.to(self.tensors["qpos"]))
         with self._scope():
             self._engine.set_state(self._model, self._data, state, self._state_bits)
+
+
+def estimate_warp_bytes(num_robots: int, device: str, *, has_terrain: bool) -> int:
+    """Estimate the GPU memory of a simulation of built-in robots that is not deterministic."""
+    if not has_terrain:
+        return num_robots * BYTES_PER_ROBOT_ON_PLANE
+    num_multiprocessors: int = torch.cuda.get_device_properties(device).multi_processor_count
+    num_scratch_rows = min(
+        num_robots * NUM_INITIAL_TERRAIN_CONTACTS,
+        num_multiprocessors * CONVEX_THREADS_PER_MULTIPROCESSOR,
+    )
+    scratch_bytes = num_scratch_rows * CONVEX_SCRATCH_BYTES_PER_CONTACT
+    return num_robots * BYTES_PER_ROBOT_ON_TERRAIN + scratch_bytes
 
 
 def select_initial_capacity(model: Any) -> ContactCapacity:

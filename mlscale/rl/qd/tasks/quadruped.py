@@ -26,6 +26,7 @@ from mlscale.rl.robots.backends import check_warp
 from mlscale.rl.robots.motion import MOTION_PLAYER_SCRIPT, MOTION_PLAYER_STYLE, pack_motion
 from mlscale.rl.robots.physics import RobotStates
 from mlscale.rl.robots.robot import CONTROL_STEP_S, NUM_FEET, load_default_robot
+from mlscale.rl.robots.warp_simulation import BYTES_PER_ROBOT_ON_PLANE, DETERMINISM_BYTES_PER_ROBOT
 
 MAX_DISPLACEMENT_M = 1.0
 MAX_MOTION_BYTES = 2_000_000
@@ -38,7 +39,10 @@ REPLAY_TOLERANCE = 0.01
 """Difference from an elite's stored fitness or descriptors above which its motion is labeled."""
 MUJOCO = "MuJoCo"
 MUJOCO_WARP = "MuJoCo Warp"
-PHYSICS_BYTES_PER_ROBOT = {MUJOCO: 1_500, MUJOCO_WARP: 37_000}
+PHYSICS_BYTES_PER_ROBOT = {
+    MUJOCO: 1_500,
+    MUJOCO_WARP: BYTES_PER_ROBOT_ON_PLANE + DETERMINISM_BYTES_PER_ROBOT,
+}
 """Lower bounds of the simulation state. MuJoCo Warp allocates contact buffers for every robot."""
 ELITE_VIEWER_SCRIPT = """
 function createViewer(element) {

@@ -1,5 +1,7 @@
 """Parity tests of the MuJoCo Warp backend (on Warp's CPU device) against MuJoCo."""
 
+import dataclasses
+
 import mujoco
 import numpy as np
 import pytest
@@ -7,8 +9,11 @@ import torch
 from robot_masks import push, reset_physics, set_slopes
 
 from mlscale.core.errors import UserError
+from mlscale.rl.robots import warp_simulation
 from mlscale.rl.robots.physics import CpuPhysics
 from mlscale.rl.robots.robot import load_default_robot, parse_robot
+from mlscale.rl.robots.terrain import TerrainShape
+from mlscale.rl.robots.terrain_model import build_simulated_robot
 from mlscale.rl.robots.warp_physics import WarpPhysics
 from mlscale.rl.robots.warp_simulation import WarpSimulation, compute_contact_capacity
 
@@ -144,3 +149,22 @@ def test_warp_physics_rejects_unsupported_solver(robot):
     with pytest.raises(UserError, match=r"on a GPU: .*PGS") as caught:
         WarpPhysics(other, 1, "cpu")
     assert "--device cpu" in caught.value.hint
+
+
+def count_array_bytes(value) -> int:
+    if dataclasses.is_dataclass(value):
+        return sum(count_array_bytes(getattr(value, x.name)) for x in dataclasses.fields(value))
+    return getattr(value, "capacity", 0)
+
+
+@pytest.mark.nightly
+def test_memory_constants_match_warp_arrays(robot):
+    pytest.importorskip("mujoco_warp")
+    for shape, expected in (
+        (None, warp_simulation.BYTES_PER_ROBOT_ON_PLANE),
+        (TerrainShape(0.3, 0.5, 0.125), warp_simulation.BYTES_PER_ROBOT_ON_TERRAIN),
+    ):
+        simulation = WarpPhysics(build_simulated_robot(robot, shape), 32, "cpu")._simulation
+        num_bytes = count_array_bytes(simulation._model) + count_array_bytes(simulation._data)
+        assert num_bytes / 32 == pytest.approx(expected, rel=0.05)
+    assert simulation.capacity.num_contacts == warp_simulation.NUM_INITIAL_TERRAIN_CONTACTS
