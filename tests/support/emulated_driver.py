@@ -114,6 +114,8 @@ def summarize_weights(directory: Path) -> dict[str, float]:
     projections = {}
     for file in files:
         for name, tensor in safetensors.deserialize(file.read_bytes()):
+            if name.startswith("environment/physics/"):  # float64 in MuJoCo, and float32 in Warp
+                continue
             # CMA-MAE's thresholds are float32 only on MPS, which has no float64.
             is_double = tensor["dtype"] == "F64" and name == "search/thresholds"
             if (tensor["dtype"] == "F32" or is_double) and tensor["data"]:
