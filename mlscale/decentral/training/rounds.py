@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.seeding import derive_seed
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.decentral.algorithms.outer_sync import OuterSync
 from mlscale.decentral.exchange.timed_rounds import gather_values
 from mlscale.decentral.training.checkpoints import ReplicaCheckpoints, ResumePoint
@@ -19,7 +20,6 @@ from mlscale.decentral.training.setup import TrainingSetup
 from mlscale.decentral.training.trainer import Trainer
 from mlscale.supervised.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.supervised.tasks.loader import BatchLoader, BatchRequest
-from mlscale.supervised.training.deferred import DeferredValues
 from mlscale.supervised.training.sampler import EpochSampler
 
 

@@ -19,6 +19,7 @@ from mlscale.core.runs.checkpoints import load_checkpoint
 from mlscale.core.runs.migration.checkpoint_keys import get_stored_parameters
 from mlscale.core.seeding import RNG_KEY_PREFIX, derive_seed, get_rng_states, set_rng_states
 from mlscale.core.streaming.tensor import LazyTensor, materialize
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.core.training.modes import TrainingModes
 from mlscale.core.training.optimizers import (
     PARAMETER_KEY_PREFIX,
@@ -36,7 +37,6 @@ from mlscale.interlock.training.setup import PartitionedNetwork, PipelineSetup
 from mlscale.supervised.distributed.tensor_specs import check_same_tensors, find_new_parameter
 from mlscale.supervised.tasks.continuation import copy_weights
 from mlscale.supervised.tasks.user_optimizer import restrict_optimizer
-from mlscale.supervised.training.deferred import DeferredValues
 from mlscale.supervised.training.divergence import LossMonitor
 from mlscale.supervised.training.partial_loading import materialize_part
 

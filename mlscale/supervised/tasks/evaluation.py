@@ -13,13 +13,13 @@ from torch import Tensor
 
 from mlscale.core.errors import DivergenceError, UserError
 from mlscale.core.seeding import derive_seed
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.core.training.precision import autocast
 from mlscale.supervised.tasks.base import TrainingTask
 from mlscale.supervised.tasks.batch import Batch
 from mlscale.supervised.tasks.loader import BatchLoader, BatchRequest
 from mlscale.supervised.tasks.metric_accumulator import MAX_STORED_OUTPUTS, MetricAccumulator
 from mlscale.supervised.tasks.objective import IGNORE_INDEX, Objective, ScoredTargets, get_logits
-from mlscale.supervised.training.deferred import DeferredValues
 
 MAX_EVAL_LOGITS = 1 << 25
 """Maximum number of logits per evaluation batch, which bounds memory for large vocabularies."""

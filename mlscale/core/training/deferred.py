@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from mlscale.supervised.training.divergence import CHECK_INTERVAL_STEPS
+MAX_PENDING_VALUES = 50
 
 
 class DeferredValues:
@@ -15,9 +15,13 @@ class DeferredValues:
 
     On the CPU, they are read at once. A small tensor that outlives its step fragments the heap, so
     a list of them makes the process grow by about one activation per step.
+
+    Args:
+        max_pending: The number of unread tensors at which all are read; None to read on request.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_pending: int | None = MAX_PENDING_VALUES) -> None:
+        self._max_pending = max_pending
         self._pending: list[Tensor] = []
         self._values: list[Any] = []
 
@@ -27,7 +31,7 @@ class DeferredValues:
     def append(self, value: Tensor) -> None:
         """Add a tensor."""
         self._pending.append(value)
-        if value.device.type == "cpu" or len(self._pending) >= CHECK_INTERVAL_STEPS:
+        if value.device.type == "cpu" or len(self._pending) == self._max_pending:
             self.tolist()
 
     def tolist(self) -> list[Any]:
@@ -36,3 +40,8 @@ class DeferredValues:
             self._values += torch.stack(self._pending).tolist()
             self._pending = []
         return self._values
+
+    def pop_all(self, *, wait: bool) -> list[Any]:
+        """Remove and return the values in order: all with `wait`, or else those already read."""
+        values, self._values = (self.tolist() if wait else self._values), []
+        return values
