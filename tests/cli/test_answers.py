@@ -73,6 +73,24 @@ def test_atari_answer_states_hand_computed_scores(run_cli, rows, expected):
     assert expected in result.answer
 
 
+@pytest.mark.parametrize(
+    ("rows", "arguments", "expected"),
+    [
+        ("a,freeway,1,0 b,freeway,2,1", "", "they played Freeway in different modes"),
+        ("a,freeway,1,1 b,freeway,2,2 b,pong,3,2", "", "they played Freeway in different modes"),
+        ("a,freeway,1,1 b,freeway,2,2", "rainbow", "they played Freeway in different modes"),
+        ("a,freeway,1,1", "rainbow", "they played Freeway in different modes"),
+        ("a,freeway,1,1 b,freeway,2,1", "", "b is ahead of a in 1 of 1 common game"),
+        ("a,freeway,1,1 b,freeway,2,1", "--metric saber", "no common game has a SABER score"),
+        ("a,freeway,1,1 b,pong,2,0", "", "no game has scores of all"),
+    ],
+)
+def test_atari_comparison_says_why_agents_are_not_comparable(run_cli, rows, arguments, expected):
+    Path("scores.csv").write_text("\n".join(["agent,game,score,mode", *rows.split()]))
+    _, result = run_cli(f"atari compare scores.csv {arguments} --no-report")
+    assert expected in result.answer
+
+
 def test_result_is_saved_if_its_answer_fails(run_cli, monkeypatch):
     monkeypatch.setattr("mlscale.rl.atari.answer.answer_scores", lambda document: document["x"])
     with pytest.warns(UserWarning, match="KeyError"):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from mlscale.core.errors import format_truncated_list
 from mlscale.core.report.answers import format_estimate, format_names, join_sentences
@@ -13,7 +13,7 @@ from mlscale.rl.atari.episode_notes import get_variant
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics.origins import is_own_agent
 from mlscale.rl.atari.metrics.rows import AgentScoreRow
-from mlscale.rl.atari.metrics.scales import ScoreScale, get_metric_scales
+from mlscale.rl.atari.metrics.scales import SABER_SCALE, ScoreScale, get_metric_scales
 from mlscale.rl.atari.metrics.verdict import Verdict
 from mlscale.rl.atari.report.labels import shorten_agent_labels
 from mlscale.rl.atari.report.tables import has_truncation_mark
@@ -46,6 +46,8 @@ def answer_scores(document: Document) -> str:
         comment = ""
     else:
         text, comment = f"None of the games has a score of the {scale.full} to compare with", ""
+    if document["config"].get("select_checkpoint") == "all":  # The summary lists the others too.
+        text = f"At {_name_last_checkpoint(document)}, {text[0].lower()}{text[1:]}"
     return join_sentences(text, _describe_caveats(agents, is_subject=len(agents) == 1) or comment)
 
 
@@ -60,13 +62,33 @@ def answer_comparison(document: Document) -> str:
     if len(own) == 1:
         text, comment = _describe_standing(own[0], [item for item in agents if item is not own[0]])
     elif verdict is None:
-        text = "The data cannot tell which agent is better, because no game has scores of all"
+        reason = _explain_missing_verdict(own or agents)
+        text = f"The data cannot tell which agent is better, because {reason}"
         comment = ""
     else:
         text, comment = _describe_verdict(verdict, len(own or agents))
     if caveats := _describe_caveats(agents, is_subject=False):
         comment = f"{comment}; {caveats[0].lower()}{caveats[1:]}" if comment else caveats
     return join_sentences(text, comment)
+
+
+def _name_last_checkpoint(document: Document) -> str:
+    files = {line.partition(": ")[2] for line in document["protocol"]["policy_files"]}
+    if len(files) > 1:
+        return "the last checkpoint of each training run"
+    return f"the last checkpoint ({PurePosixPath(files.pop()).name})"
+
+
+def _explain_missing_verdict(agents: Sequence[AgentScoreRow]) -> str:
+    """Say why no game can be compared between all of the agents."""
+    variants = [{row["name"]: get_variant(row) for row in agent["games"]} for agent in agents]
+    games = sorted(set.intersection(*map(set, variants)))
+    if not games:
+        return "no game has scores of all"
+    if all(len({by_game[game] for by_game in variants}) > 1 for game in games):
+        return f"they played {format_names(games)} in different modes or difficulties"
+    # The other scales compare raw scores, which every game has.
+    return f"no common game has a {SABER_SCALE.title} score"
 
 
 def _describe_caveats(agents: Sequence[AgentScoreRow], *, is_subject: bool) -> str:
@@ -111,6 +133,12 @@ def _describe_standing(agent: AgentScoreRow, others: Sequence[AgentScoreRow]) ->
         )
     }
     if not margins_by_name:
+        names = {row["name"] for row in agent["games"]}
+        for other in others:
+            if any(row["name"] in names for row in other["games"]):
+                reason = _explain_missing_verdict([agent, other])
+                pair = f"{agent['agent']} or {other['agent']}"
+                return f"The data cannot tell whether {pair} is better, because {reason}", ""
         return f"{agent['agent']} shares no game with the other agents", ""
     comment = "Published and bundled scores have no seeds, so the data cannot tell which is better"
     names_by_relation: dict[str, list[str]] = {"ahead of": [], "level with": [], "behind": []}

@@ -1,5 +1,6 @@
 """A directory of checkpoints is one agent, whose seeds are its training runs."""
 
+import itertools
 import json
 import zipfile
 from pathlib import Path
@@ -10,6 +11,8 @@ from inline_engine import InlineEngine
 from torch import nn
 from torch_features import requires_refused_legacy_format, requires_safe_legacy_format
 
+import mlscale
+from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
 from mlscale.core.runs.migration.documents import migrate_result
 from mlscale.core.runs.opening import open_run
@@ -197,6 +200,21 @@ def test_select_checkpoint_all_gives_each_checkpoints_own_score():
     migrated = migrate_result({"study": "atari.eval", "tables": earlier}, Path("result.json"))
     assert migrated["tables"]["learning_curves"]["games"] == [{"steps": [100, 200]}]
     assert scores[1] > scores[2] == result.metrics["score_freeway"].value
+
+
+@pytest.mark.parametrize(
+    ("seeds", "expected"),
+    [
+        ((1,), "At the last checkpoint (freeway_seed1_200_steps.pt), the agent"),
+        ((1, 2), "At the last checkpoint of each training run, the agent"),
+    ],
+)
+def test_select_checkpoint_all_names_the_checkpoint_of_its_answer(seeds, expected):
+    for seed, step in itertools.product(seeds, (100, 200)):
+        save_policy(f"logs/freeway_seed{seed}_{step}_steps.pt", 1)
+    flags = "--select-checkpoint all --episodes 1 --max-frames 40 --no-report --out all"
+    assert run_command(f"atari eval --agent ./logs {flags}".split()) == 0
+    assert mlscale.load_result("all").answer.startswith(expected)
 
 
 @requires_refused_legacy_format
