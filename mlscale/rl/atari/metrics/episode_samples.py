@@ -8,20 +8,22 @@ from __future__ import annotations
 import functools
 import statistics
 from collections.abc import Hashable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from mlscale.core.gates.episode_noise import EpisodeSample, EpisodeSamples
 from mlscale.core.statistics.bootstrap import FloatArray, game_means_rows
 from mlscale.rl.atari.metrics import atari5
-from mlscale.rl.atari.metrics.agent_runs import AgentRuns
+from mlscale.rl.atari.metrics.agent_runs import AgentRuns, RunEpisodes
 from mlscale.rl.atari.metrics.aggregates import compute_aggregate_rows
 from mlscale.rl.atari.stored_agents import read_result_agents
 
 if TYPE_CHECKING:
     Document = Mapping[str, Any]
-    Groups = list[tuple[Hashable, Sequence[float]]]
+    Group = tuple[Hashable, Sequence[float]]
+
+NoiseSource = Literal["episodes of the same weights", "episodes", "training runs"]
 
 
 def read_episode_samples(run: Document, baselines: Sequence[Document]) -> EpisodeSamples | None:
@@ -33,55 +35,63 @@ def read_episode_samples(run: Document, baselines: Sequence[Document]) -> Episod
     documents = [run, *baselines]
     by_document = [_index_agents(document) for document in documents]
     runs = [
-        {
-            (name, game): listed
-            for name, agent in agents.items()
-            for game, listed in agent.episodes.items()
-        }
+        {(name, game): listed for name in agents for game, listed in agents[name].episodes.items()}
         for agents in by_document
     ]
-    groups: list[dict[tuple[str, str], Groups]] = [{} for _ in documents]
-    sources = set()
+    sources: dict[tuple[str, str], NoiseSource] = {}
     for key in runs[0]:
-        if not all(key in by_key for by_key in runs):
-            continue
-        firsts = [[episodes[0] for episodes in by_key[key]] for by_key in runs]
-        if run["study"] != "atari.eval" and not all(e.policy for listed in firsts for e in listed):
-            return None  # A score file does not say whether its seeds are training runs.
-        if any(episode.episode is None for listed in firsts for episode in listed):
-            raise LookupError("only the means of the runs are known")
-        # Each list has a hash of the weights of each seed. The first is the run's.
-        policies = [[episode.policy for episode in listed] for listed in firsts]
-        is_known = all(None not in listed for listed in policies[1:])
-        distinct = [set(listed) for listed in policies]
-        do_baselines_agree = is_known and all(other == distinct[1] for other in distinct[2:])
-        if len(baselines) > 1 and not do_baselines_agree:  # Their own spread shows the noise.
-            return None
-        is_same = is_known and distinct[0] == distinct[1]
-        uses_episodes = is_same or max(map(len, distinct)) == 1
-        # Seeds that share their weights are not independent training runs.
-        repeats_policy = any(len(set(listed)) < len(listed) for listed in policies)
-        if not uses_episodes and (len(baselines) > 1 or repeats_policy):
-            return None
-        sources.add("episodes" if uses_episodes else "training runs")
-        for by_key, own_groups in zip(runs, groups, strict=True):
-            own_groups[key] = []
-            for episodes in by_key[key]:
-                scores = [episode.score for episode in episodes]
-                identity = key, episodes[0].policy if is_same else None
-                own_groups[key].append(
-                    (identity, scores if uses_episodes else [statistics.fmean(scores)])
-                )
+        if all(key in by_key for by_key in runs):
+            source = _choose_noise_source([by_key[key] for by_key in runs], run["study"])
+            if source is None:
+                return None
+            sources[key] = source
     if not sources:
         return None
     samples = [
         EpisodeSample(
-            [group for listed in own_groups.values() for group in listed],
-            functools.partial(_compute_metrics, document, agents, list(own_groups)),
+            [_make_group(key, seed, sources[key]) for key in sources for seed in by_key[key]],
+            functools.partial(_compute_metrics, document, agents, list(sources)),
         )
-        for document, agents, own_groups in zip(documents, by_document, groups, strict=True)
+        for document, agents, by_key in zip(documents, by_document, runs, strict=True)
     ]
-    return EpisodeSamples(samples[0], samples[1:], " and ".join(sorted(sources)))
+    names = {source.removesuffix(" of the same weights") for source in sources.values()}
+    return EpisodeSamples(samples[0], samples[1:], " and ".join(sorted(names)))
+
+
+def _choose_noise_source(sides: Sequence[Sequence[RunEpisodes]], study: str) -> NoiseSource | None:
+    """Decide what varies between the results of a game, or return None if episodes cannot show it.
+
+    Args:
+        sides: The game's seeds in the run, and then in each baseline.
+        study: The command that produced the run.
+
+    Raises:
+        LookupError: The single episodes were not stored.
+    """
+    firsts = [[episodes[0] for episodes in seeds] for seeds in sides]
+    policies = [[episode.policy for episode in side] for side in firsts]  # hashes of the weights
+    if study != "atari.eval" and not all(map(all, policies)):
+        return None  # A score file does not say whether its seeds are training runs.
+    if any(episode.episode is None for side in firsts for episode in side):
+        raise LookupError("only the means of the runs are known")
+    own, baseline, *other_baselines = map(set, policies)
+    is_known = None not in baseline
+    if other_baselines and not (is_known and all(other == baseline for other in other_baselines)):
+        return None  # Their own spread shows the noise.
+    if is_known and own == baseline:
+        return "episodes of the same weights"
+    if len(own) == len(baseline) == 1:
+        return "episodes"
+    # Seeds that share their weights are not independent training runs.
+    repeats_policy = any(len(set(side)) < len(side) for side in policies)
+    return None if other_baselines or repeats_policy else "training runs"
+
+
+def _make_group(key: tuple[str, str], episodes: RunEpisodes, source: NoiseSource) -> Group:
+    """Return one seed's scores, under an identity that it shares with interchangeable seeds."""
+    scores = [episode.score for episode in episodes]
+    policy = episodes[0].policy if source == "episodes of the same weights" else None
+    return (key, policy), [statistics.fmean(scores)] if source == "training runs" else scores
 
 
 def _index_agents(document: Document) -> dict[str, AgentRuns]:

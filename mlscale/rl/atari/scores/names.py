@@ -193,33 +193,51 @@ def parse_score_path(
         is_log: Whether `path` is a training run's directory, to which Stable-Baselines3 appends
             a run number.
     """
+    if root is None:
+        return _parse_given_path(path, is_log=is_log)
+    return _parse_found_path(path, len(path.relative_to(root).parts), is_log=is_log)
+
+
+def _split_path(path: Path, depth: int) -> tuple[list[str], str | None]:
+    """Return the last `depth` names of a path after those of its parents, and an export's tag."""
     absolute = Path(os.path.abspath(path))  # noqa: PTH100 (symlinks keep their own names)
-    depth = len(path.relative_to(root).parts) if root else 1
     parts = [clean_name(_ENDINGS.sub("", part)) for part in absolute.parts[1:]] or [""]
     parts = parts[-(depth + MAX_RUN_PATH_PARENT_DIRS + 1) :]
     parts = ["" if part == "ALE" else part for part in parts]  # ALE/Pong-v5 in a run name
-    export = _TENSORBOARD_EXPORT.fullmatch(_COPY.sub("", parts[-1]))
-    tag = export["tag"] if export else None
-    if export:
-        parts[-1] = export["run"]
+    if export := _TENSORBOARD_EXPORT.fullmatch(_COPY.sub("", parts[-1])):
+        return [*parts[:-1], export["run"]], export["tag"]
+    return parts, None
+
+
+def _find_innermost_game(parts: list[str], *, is_log: bool) -> str | None:
+    """Return the last game in the names. A training run may also name another environment."""
     game = next(filter(None, map(find_game_in_name, parts[::-1])), None)
     if game is None and is_log:
-        game = next((match[0] for part in parts[::-1] if (match := _OTHER_ENV.search(part))), None)
-    if root is None:
-        parts = [_UUID_SUFFIX.sub("", part) for part in parts]
-        if not is_log:
-            given = parts[-len(path.parts) :]
-            game = next(filter(None, map(find_game_in_name, given[::-1])), None)
-            parts = given[-MAX_RUN_PATH_PARENT_DIRS - 1 :]
-        return ParsedRunPath(agent=_infer_agent_name(parts) or parts[-1], game=game, tag=tag)
+        return next((match[0] for part in parts[::-1] if (match := _OTHER_ENV.search(part))), None)
+    return game
 
-    name = ParsedRunPath(agent="", game=game, tag=tag)
+
+def _parse_given_path(path: Path, *, is_log: bool) -> ParsedRunPath:
+    """Parse the agent and game of a path that the user gave."""
+    parts, tag = _split_path(path, depth=1)
+    names = [_UUID_SUFFIX.sub("", part) for part in parts]
+    if is_log:
+        game = _find_innermost_game(parts, is_log=True)
+    else:  # The directories that the user has not typed say nothing about a file.
+        names = names[-len(path.parts) :]
+        game = _find_innermost_game(names, is_log=False)
+        names = names[-MAX_RUN_PATH_PARENT_DIRS - 1 :]
+    return ParsedRunPath(agent=_infer_agent_name(names) or names[-1], game=game, tag=tag)
+
+
+def _parse_found_path(path: Path, depth: int, *, is_log: bool) -> ParsedRunPath:
+    """Parse a path whose last `depth` names distinguish it from the other runs of a directory."""
+    parts, tag = _split_path(path, depth)
+    name = ParsedRunPath(agent="", game=_find_innermost_game(parts, is_log=is_log), tag=tag)
     stripped = parts[:-depth]
     for index, part in enumerate(parts[-depth:], 1):
         is_last = index == depth
-        name, rest = _add_path_component(
-            name, part, is_run=is_last and (is_log or export is not None)
-        )
+        name, rest = _add_path_component(name, part, is_run=is_last and (is_log or tag is not None))
         stripped.append("" if part.startswith(".") else rest)
         if is_log or not is_last:
             name = replace(name, directory_words=name.words)

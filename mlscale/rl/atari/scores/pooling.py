@@ -198,13 +198,15 @@ def _check_columns(subject: str, runs: Sequence[ScoredRun]) -> None:
         if key == TRUNCATED_COLUMN:  # a measurement, which is collected to mark the score
             continue
         column_runs = [run for run in runs if key in run.columns]
-        values = find_column_conflict(
-            [run.columns[key] for run in column_runs], has_steps=has_steps
-        )
+        columns = [run.columns[key] for run in column_runs]
+        if has_steps:
+            columns = [column.without_gaps() for column in columns]
+        values = find_column_conflict(columns, has_steps=has_steps)
         if values is None:
             continue
         first, second = (
-            next(run for run in column_runs if value in run.columns[key].counts) for value in values
+            column_runs[[value in column.counts for column in columns].index(True)]
+            for value in values
         )
         name = first.columns[key].name
         raise UserError(

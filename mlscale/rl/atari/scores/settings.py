@@ -18,7 +18,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -176,6 +176,13 @@ class ColumnValues:
             self.last = segment.last_frames, value
             self.counts[value] += segment.num_rows - 1
 
+    def without_gaps(self) -> ColumnValues:
+        """Omit the cells that a logger of numbers leaves empty at steps without an update."""
+        if not any(isinstance(value, float) for value in self.counts):
+            return self
+        counts = Counter({value: count for value, count in self.counts.items() if value != ""})
+        return replace(self, counts=counts)
+
 
 def collect_setting_columns(
     table: InputTable, layout: TableLayout, agents: Sequence[str], ignore_columns: Collection[str]
@@ -285,31 +292,42 @@ def find_column_conflict(
         runs: The column's values in each run of one agent and game.
         has_steps: Whether rows are identified by their training step.
     """
-    kind = classify_column(runs[0].name)
-    for run in runs if has_steps else ():
-        if any(isinstance(value, float) for value in run.counts):
-            run.counts.pop("", None)  # a logger leaves cells empty at steps without an update
+    values = _list_settings(runs, has_steps=has_steps)
+    return (values[0], values[1]) if len(values) > 1 else None
+
+
+def _list_settings(runs: Sequence[ColumnValues], *, has_steps: bool) -> list[CellValue]:
+    """Return the distinct values of a column that are settings. A measurement has none."""
     values = list(dict.fromkeys(value for run in runs for value in run.counts))
     varying = [run for run in runs if len(run.counts) > 1]
     is_numeric = all(isinstance(value, float) or not value for value in values)
     if len(values) < 2 or (is_numeric and not runs[0].name):  # an unnamed row index
-        return None
-    if kind == "run":
-        values = list(varying[0].counts) if varying else []
-    elif kind == "progress" and has_steps:
-        follows_steps = all(
-            not run.changes_within_step and (is_numeric or run.is_ordered) for run in varying
-        )
-        if follows_steps and (varying or len({run.first_frames for run in runs}) > 1):
-            return None
-    elif kind == "scheduled" and is_numeric and varying:
-        if all(_is_schedule(run, has_steps=has_steps) for run in varying):
-            # Schedules are comparable only at the same training step
-            starts = (run for run in runs if run.first_frames == runs[0].first_frames >= 0)
-            values = list(dict.fromkeys(next(iter(run.counts)) for run in starts))
-    elif kind == "unknown" and not _looks_like_setting(runs, values, is_numeric=is_numeric):
-        return None
-    return (values[0], values[1]) if len(values) > 1 else None
+        return []
+    match classify_column(runs[0].name):
+        case "run":  # It may differ between runs, but not within one.
+            return list(varying[0].counts) if varying else []
+        case "progress" if has_steps and _follows_steps(runs, is_numeric=is_numeric):
+            return []
+        case "scheduled" if is_numeric and varying:
+            if all(_is_schedule(run, has_steps=has_steps) for run in varying):
+                return _list_initial_values(runs)
+        case "unknown" if not _looks_like_setting(runs, values, is_numeric=is_numeric):
+            return []
+    return values
+
+
+def _follows_steps(runs: Sequence[ColumnValues], *, is_numeric: bool) -> bool:
+    """Return whether a column such as `epoch` differs only between training steps."""
+    varying = [run for run in runs if len(run.counts) > 1]
+    if not varying:
+        return len({run.first_frames for run in runs}) > 1
+    return all(not run.changes_within_step and (is_numeric or run.is_ordered) for run in varying)
+
+
+def _list_initial_values(runs: Sequence[ColumnValues]) -> list[CellValue]:
+    """Return where schedules start. They are comparable only at the same training step."""
+    starts = (run for run in runs if run.first_frames == runs[0].first_frames >= 0)
+    return list(dict.fromkeys(next(iter(run.counts)) for run in starts))
 
 
 def _is_schedule(run: ColumnValues, *, has_steps: bool) -> bool:
