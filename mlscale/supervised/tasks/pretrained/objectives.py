@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.data.corpus.formats import get_content_suffix
 from mlscale.core.data.header import normalize_column_name
@@ -20,11 +20,14 @@ from mlscale.core.errors import UserError
 from mlscale.core.inputs.decisions import decide
 from mlscale.core.runs.reporter import WarningNote, restore_note
 from mlscale.core.system.shell import quote_argument
-from mlscale.supervised.data.kinds import infer_data_kind
+from mlscale.supervised.data.kinds import DataKind, infer_data_kind
 from mlscale.supervised.tasks.options import TaskOptions
 
 if TYPE_CHECKING:
     from mlscale.supervised.tasks.pretrained.models import PretrainedModel
+
+LabelRole = Literal["labels", "probably labels", "probably metadata", "metadata"]
+"""What a column is that could hold labels."""
 
 ANSWER_FLAGS = "--objective causal-lm --text-column PROMPT --label-column ANSWER"
 ENCODER_DECODER_HINT = (
@@ -109,31 +112,14 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
     if kind.name == "conversations" and not is_generative and options.objective == "auto":
         as_table = infer_data_kind(data, columns, reads_records=False)
         kind = as_table if as_table.name == "labeled" else kind
-    is_certain = options.label_column or match_column(UNAMBIGUOUS_LABEL_COLUMNS, kind.labels)
-    is_classifier = kind.name == "labeled" and bool(is_certain or not is_generative)
     language_modeling = "causal-lm" if is_decoder else "masked-lm"
+    is_certain = bool(options.label_column or match_column(UNAMBIGUOUS_LABEL_COLUMNS, kind.labels))
+    is_classifier = kind.name == "labeled" and (is_certain or not is_generative)
     notes = [kind.question_note] if kind.question_note else []
     if kind.labels and options.objective == "auto" and not is_certain:
-        labels = ",".join(kind.labels)
-        label_flag = f"--label-column {quote_argument(labels)}"
-        looks_labeled = not is_generative and _has_labeled_layout(
-            kind.columns, get_content_suffix(Path(data)), options.text_column
-        )
-        # A CSV file of `text,lang` is a dataset for language identification.
-        is_identifier = looks_labeled and kind.name == "text" and is_attribute(labels)
-        if is_identifier or (is_classifier and kind.columns and not looks_labeled):
-            is_classifier = True
-            notes.append(
-                WarningNote(
-                    f"training a classifier on the column {labels}; confirm this with "
-                    f"{label_flag}, or pass --objective {language_modeling} if it is metadata"
-                )
-            )
-        elif not is_classifier:
-            note = f"to train a classifier instead, pass {label_flag}"
-            warning = WarningNote(f"the column {labels} is taken for metadata; {note}")
-            is_doubtful = looks_labeled or (is_attribute(labels) and not is_generative)
-            notes.append(warning if is_doubtful else note)
+        role = "metadata" if is_generative else _infer_label_role(kind, data, options.text_column)
+        is_classifier = role in ("labels", "probably labels")
+        notes += _describe_label_role(role, ",".join(kind.labels), language_modeling)
     if options.label_column and is_generative and "causal-lm" in model.objectives:
         notes.append(
             f"training a classifier; to generate the text of {options.label_column} instead, add "
@@ -142,6 +128,37 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str
     if is_classifier:
         return "text-classification", False, notes
     return language_modeling, kind.name == "conversations", notes
+
+
+def _infer_label_role(kind: DataKind, data: str, text_column: str | None) -> LabelRole:
+    """Decide whether an encoder or a classifier should learn a column with an ambiguous name."""
+    looks_labeled = _has_labeled_layout(kind.columns, get_content_suffix(Path(data)), text_column)
+    if kind.name == "labeled":
+        return "labels" if looks_labeled or not kind.columns else "probably labels"
+    has_attribute = is_attribute(",".join(kind.labels))
+    if kind.name == "text" and looks_labeled and has_attribute:
+        return "probably labels"  # A CSV file of `text,lang` is for language identification.
+    return "probably metadata" if looks_labeled or has_attribute else "metadata"
+
+
+def _describe_label_role(role: LabelRole, column: str, language_modeling: str) -> list[str]:
+    """Return a note on how to override the role of a column. It warns if the role is in doubt."""
+    flag = f"--label-column {quote_argument(column)}"
+    alternative = f"to train a classifier instead, pass {flag}"
+    match role:
+        case "labels":
+            return []
+        case "probably labels":
+            return [
+                WarningNote(
+                    f"training a classifier on the column {column}; confirm this with {flag}, or "
+                    f"pass --objective {language_modeling} if it is metadata"
+                )
+            ]
+        case "probably metadata":
+            return [WarningNote(f"the column {column} is taken for metadata; {alternative}")]
+        case "metadata":
+            return [alternative]
 
 
 def _has_labeled_layout(names: Sequence[str], suffix: str, text_column: str | None) -> bool:
