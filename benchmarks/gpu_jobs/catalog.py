@@ -47,9 +47,10 @@ def make_rl_jobs() -> dict[str, Job]:
     robots, batch_size, num_envs = (4, 2, 2) if IS_TINY else (4_096, 4_096, 128)
     walk = f"walk train --preset paper --num-envs {robots} --device cuda --samples"
     search = f"qd run --batch-size {batch_size} --device cuda"
+    # Epsilon starts at its final value, as in most of a long run.
     atari = (
         "atari train --game pong --learner parallel --network nature_norm --device cuda"
-        f" --num-envs {num_envs} --frames"
+        f" --explore.linear-steps 1 --num-envs {num_envs} --frames"
     )
 
     def run(arguments: str, unit: int, count: int) -> Callable[[], list[float]]:

@@ -40,10 +40,10 @@ class Autofire:
         )
         self._is_pressed_L = np.zeros(num_envs, np.bool_)
 
-    def apply(self, a_L: NDArray[np.integer[Any]]) -> NDArray[np.int64]:
-        """Return the action indices (L,) to send to the emulators, given the chosen ones."""
-        sent_L = np.where(self._is_pressed_L, self._released_A[a_L], a_L)
-        self._is_pressed_L = self._presses_fire_A[sent_L]
+    def apply(self, a_L: NDArray[np.integer[Any]], envs: slice = slice(None)) -> NDArray[np.int64]:
+        """Return the action indices to send to some emulators, given the chosen ones."""
+        sent_L = np.where(self._is_pressed_L[envs], self._released_A[a_L], a_L)
+        self._is_pressed_L[envs] = self._presses_fire_A[sent_L]
         return sent_L
 
     def reset(self, env_indices: Sequence[int]) -> None:

@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 
 LATENT_COVARIANCE_RIDGE = 0.1
 NUM_NOVELTY_NEIGHBORS = 10
+NUM_CUDA_GROUPS = 2
+"""The GPU evaluates one group of environments while the other is emulated."""
 
 
 class NumpyQFunction:
@@ -94,8 +96,12 @@ def make_replay_components(
     )
 
 
-def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
+def make_pqn_components(
+    config: AtariTrainConfig, device: str, num_processes: int | None = None
+) -> PqnComponents:
     """Create the trainer components of the Atari PQN learner.
+
+    The emulators run in `num_processes` processes, by default `config.threads`.
 
     Raises:
         UserError: The agent requires a replay buffer.
@@ -112,7 +118,8 @@ def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
         config.num_envs,
         config.seed,
         size,
-        num_processes=config.threads,
+        num_processes=num_processes or config.threads,
+        num_groups=NUM_CUDA_GROUPS if device.startswith("cuda") else 1,
         terminal_on_life_loss=config.rollout.terminal_on_life_loss,
     )
     num_actions = len(screens.action_ids)
@@ -138,11 +145,11 @@ def _choose_q_function(
             return functools.partial(DeduplicatedQFunction, network)
         if config.network != "impala":  # its first convolution is padded
             return functools.partial(DeduplicatedFirstLayerQFunction, network)
-    return functools.partial(_make_q_function, network, device)
+    return functools.partial(_make_q_function, network)
 
 
-def _make_q_function(network: AtariQNetwork, device: str, frames_NFHW: Tensor) -> BatchQFunction:
-    return lambda index_B: network.training_head(network.features(frames_NFHW[index_B].to(device)))
+def _make_q_function(network: AtariQNetwork, frames_NFHW: Tensor) -> BatchQFunction:
+    return lambda index_B: network.training_head(network.features(frames_NFHW[index_B]))
 
 
 def _make_network(config: AtariTrainConfig, num_actions: int, device: str) -> AtariQNetwork:

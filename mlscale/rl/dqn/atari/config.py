@@ -103,7 +103,10 @@ class AtariAgentConfig(SeededConfig):
     num_envs: int = opt(8, help="Number of parallel Atari environments.", ge=1, le=256)
     threads: int = opt(
         1,
-        help="Number of PyTorch CPU threads per training run, and of PQN's emulator processes.",
+        help=(
+            "Number of PyTorch CPU threads per training run, and of PQN's emulator processes. With "
+            "1, `atari train` on CUDA has an emulator process per core."
+        ),
         ge=1,
     )
     learn: LearnerConfig = opt(

@@ -160,14 +160,16 @@ class EmulatorShard:
         return frame_SS
 
     def step(
-        self, actions: Sequence[int], sticks_LK: Sequence[Sequence[bool]]
+        self, first: int, actions: Sequence[int], sticks_LK: Sequence[Sequence[bool]]
     ) -> tuple[list[EmulatorStep], NDArray[np.uint8]]:
-        """Step every emulator with an ALE action ID; return the outcomes and frames (L, S, S)."""
+        """Step L emulators from index `first` with ALE action IDs; return outcomes and frames."""
+        members = slice(first, first + len(actions))
+        screens_2LHW = self._screens_2LHW[:, members]
         steps = [
-            emulator.step(actions[index], sticks_LK[index], self._screens_2LHW[:, index])
-            for index, emulator in enumerate(self._emulators)
+            emulator.step(actions[index], sticks_LK[index], screens_2LHW[:, index])
+            for index, emulator in enumerate(self._emulators[members])
         ]
-        return steps, self._downscale(self._screens_2LHW.max(axis=0))
+        return steps, self._downscale(screens_2LHW.max(axis=0))
 
     def state_dict(self) -> list[EmulatorState]:
         """Return the state of each emulator."""

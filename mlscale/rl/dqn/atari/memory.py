@@ -45,7 +45,7 @@ def estimate_training(
     if config.learner == "parallel":
         batch_size = min(config.rollout.batch_size, config.steps_at_once)
         key = "rollout.batch_size"
-        yield from _estimate_rollout(config)
+        yield from _estimate_rollout(config, device)
     else:
         batch_size = config.learn.batch_size if config.learn.batch_size <= config.steps else 0
         key = "learn.batch_size"
@@ -62,13 +62,18 @@ def estimate_training(
     yield from max(explorers, key=lambda items: sum(item.num_bytes for item in items))
 
 
-def _estimate_rollout(config: AtariAgentConfig) -> Iterator[Allocation]:
+def _estimate_rollout(config: AtariAgentConfig, device: str) -> Iterator[Allocation]:
     stack_bytes = FRAME_STACK_SIZE * ENCODER_SPECS[config.network].frame_size ** 2
-    feature_bytes = get_transition_bytes(ENCODER_SPECS[config.network].num_features)
-    num_bytes = config.steps_at_once * (stack_bytes + feature_bytes)
-    held_bytes = (config.explore.hold_steps - 1) * config.num_envs * feature_bytes
+    yield Allocation(
+        "a rollout", config.steps_at_once * stack_bytes, ("rollout.steps", "num_envs"), device
+    )
+    num_features = ENCODER_SPECS[config.network].num_features
+    num_bytes = config.steps_at_once * num_features * FLOAT32_BYTES
+    # Only dqn_mbe writes to the buffer of transitions.
+    num_transitions = config.steps_at_once + (config.explore.hold_steps - 1) * config.num_envs
+    reserved_bytes = num_bytes + num_transitions * get_transition_bytes(num_features)
     settings = ("rollout.steps", "explore.hold_steps", "num_envs")
-    yield Allocation("a rollout", num_bytes, settings, reserved_bytes=num_bytes + held_bytes)
+    yield Allocation("a rollout's features", num_bytes, settings, reserved_bytes=reserved_bytes)
 
 
 def _estimate_replay_learner(config: AtariAgentConfig, batch_size: int) -> Iterator[Allocation]:

@@ -6,6 +6,7 @@ ale-py holds the GIL while it emulates, so parallel emulation needs processes.
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -22,15 +23,15 @@ class LocalShard:
 
     def __init__(self, *arguments: Any) -> None:
         self._shard = EmulatorShard(*arguments)
-        self._request: tuple[str, tuple[Any, ...]] = ("", ())
+        self._requests: deque[tuple[str, tuple[Any, ...]]] = deque()
 
     def send(self, method: str, *arguments: Any) -> None:
         """Request a method call, which runs in `receive`, while the workers run theirs."""
-        self._request = method, arguments
+        self._requests.append((method, arguments))
 
     def receive(self) -> Any:
-        """Return the result of the requested call."""
-        method, arguments = self._request
+        """Return the result of the oldest requested call."""
+        method, arguments = self._requests.popleft()
         return getattr(self._shard, method)(*arguments)
 
     def close(self) -> None:
@@ -49,7 +50,7 @@ class WorkerShard(PipeWorker):
         self.send_request((method, arguments))
 
     def receive(self) -> Any:
-        """Wait for the result of the call.
+        """Wait for the result of the oldest call.
 
         Raises:
             WorkFailed: The call failed, or the worker died.

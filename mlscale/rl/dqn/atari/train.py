@@ -17,11 +17,13 @@ from mlscale.core.resources.devices import (
     resolve_dtype,
     set_torch_threads,
 )
+from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result, RunStatus
 from mlscale.core.runs.run import Run
 from mlscale.core.system.shell import format_shell_command
+from mlscale.core.training.precision import allow_tf32
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.components import make_pqn_components, make_replay_components
@@ -39,8 +41,10 @@ LONG_EPISODE_RATIO = 3
 """Ratio of the lengths of unfinished and finished episodes above which the returns get a note."""
 
 
-def run(config: AtariTrainConfig, run: Run) -> Result:
+def run(config: AtariTrainConfig, run: Run, *, shares_cores: bool = False) -> Result:
     """Train for `config.frames` emulator frames, resuming from the latest checkpoint if any.
+
+    On CUDA, PQN's emulators use all cores by default, unless the run `shares_cores` with others.
 
     Raises:
         UserError: The game or device is unknown, or the replay buffer does not fit in memory.
@@ -75,7 +79,9 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
 
     trainer: EpisodeTrainer
     if config.learner == "parallel":
-        trainer = PqnTrainer(config, make_pqn_components(config, run.device))
+        fills_cores = run.device.startswith("cuda") and config.threads == 1 and not shares_cores
+        num_processes = count_usable_cpus() if fills_cores else config.threads
+        trainer = PqnTrainer(config, make_pqn_components(config, run.device, num_processes))
     else:
         components = make_replay_components(config, run.device, report)
         trainer = DqnTrainer(config, config.agent, components)
@@ -91,7 +97,7 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
             trained["divergence"] = why
         return build_result(config, run, status, trained)
 
-    with limit_training_threads(config.threads):
+    with limit_training_threads(config.threads), allow_tf32(run.device):
         return train_agent(trainer, budget, run, make_result)
 
 

@@ -136,7 +136,7 @@ class FusedAdam:
         self._lr = lr
         self._eps = eps
 
-    def step(self, gradients: Sequence[Tensor], lr: float | None = None) -> None:
+    def step(self, gradients: Sequence[Tensor], lr: float | Tensor | None = None) -> None:
         """Take one Adam step, given one gradient per parameter; `lr` overrides the default rate."""
         import torch
 
@@ -161,7 +161,7 @@ class FusedAdam:
             maximize=False,
         )
 
-    def _step_unfused(self, gradients: Sequence[Tensor], lr: float) -> None:
+    def _step_unfused(self, gradients: Sequence[Tensor], lr: float | Tensor) -> None:
         step = self._step_views[0]
         step_size = lr / (1 - ADAM_BETA1**step)
         correction = (1 - ADAM_BETA2**step).sqrt()

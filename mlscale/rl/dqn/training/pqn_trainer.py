@@ -1,10 +1,12 @@
 """The PQN trainer: collects rollouts from parallel Atari emulators, without a replay buffer.
 
-Shape suffixes: T rollout steps; L environments; A actions; D features; S state dimensions.
+Shape suffixes: T rollout steps; L environments; A actions; D features.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -12,9 +14,10 @@ from numpy.typing import NDArray
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import make_rng
+from mlscale.rl.dqn.atari.actor import RolloutActor
 from mlscale.rl.dqn.atari.autofire import Autofire
 from mlscale.rl.dqn.atari.config import FRAME_SKIP, AtariTrainConfig
-from mlscale.rl.dqn.exploration.base import ExplorationStrategy
+from mlscale.rl.dqn.exploration.base import ExplorationStrategy, UniformExplorer
 from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
 from mlscale.rl.dqn.learning.rollouts import PqnLearner, compute_lambda_returns
 from mlscale.rl.dqn.learning.value_range import ValueRange
@@ -26,9 +29,12 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.dqn.atari.networks import AtariQNetwork
-    from mlscale.rl.dqn.atari.screens import RolloutStep, SyncAtariVectorEnv
+    from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
 
     FloatArray = NDArray[np.float32]
+
+GREEDY = -1
+"""Stands for the action of an environment that does not explore."""
 
 
 class PqnComponents(NamedTuple):
@@ -49,6 +55,22 @@ class PqnComponents(NamedTuple):
     explorer: ExplorationStrategy
     num_features: int
     device: str
+
+
+@dataclass(slots=True)
+class _Rollout:
+    """The outcomes of a rollout's steps. `RolloutActor` has its states.
+
+    Attributes:
+        buffer: The transitions between features, on which the explorer trains.
+        num_observed: The number of steps that the explorer and the buffer have received.
+    """
+
+    a_TL: NDArray[np.int64]
+    r_TL: FloatArray
+    ended_TL: NDArray[np.bool_]
+    buffer: ReplayBuffer
+    num_observed: int = 0
 
 
 class PqnTrainer:
@@ -73,6 +95,13 @@ class PqnTrainer:
             Autofire(components.envs.action_ids, config.num_envs)
             if config.rollout.autofire
             else None
+        )
+        self._actor = RolloutActor(
+            components.envs,
+            components.network,
+            config.rollout.steps,
+            components.num_features,
+            components.device,
         )
         self.only_steps = config.explore.get_exploration_only_steps(config.agent)
         self.first_update = config.steps_at_once
@@ -102,50 +131,31 @@ class PqnTrainer:
             background.copy_(torch.from_numpy(median_frame))
 
         # Collect the rollout.
+        actor = self._actor
         num_steps = self._rollout.steps
-        shape = (self._rollout.steps, self._num_envs)
-        states_TLS = np.empty((num_steps, *self._components.envs.states.shape), np.uint8)
+        shape = (num_steps, self._num_envs)
         a_TL = np.empty(shape, np.int64)
         r_TL = np.empty(shape, np.float32)
         ended_TL = np.empty(shape, np.bool_)
-        value_TL = np.empty(shape, np.float32)
-        buffer = self._make_feature_buffer()
-        episodes = []
-        q_LA, z_LD = self._run_network(self._components.envs.states)
-        for t in range(num_steps):
-            states_TLS[t] = self._components.envs.states
-            a_TL[t] = self._act(q_LA, z_LD)
-            result = self._step_envs(a_TL[t])
-            r_TL[t] = result.r_L
-            ended_TL[t] = result.ended_L
-            for env_index, final_obs_S in result.truncated_obs.items():  # bootstrap at truncations
-                r_TL[t, env_index] += (
-                    self._rollout.gamma * self._run_network(final_obs_S[None])[0].max()
-                )
-                ended_TL[t, env_index] = True
-            self.step += self._num_envs
-            self._repeats.cancel([finished.env_index for finished in result.ended])
-            episodes += [self._make_episode_record(finished) for finished in result.ended]
-            z_tm1_LD = z_LD
-            q_LA, z_LD = self._run_network(self._components.envs.states)
-            value_TL[t] = q_LA.max(axis=1)
-            self._components.explorer.observe(z_tm1_LD, z_LD)
-            buffer.add(z_tm1_LD, a_TL[t], r_TL[t], z_LD, ended_TL[t], ended_TL[t])
-
-        self._check_values(q_LA)
+        rollout = _Rollout(a_TL, r_TL, ended_TL, self._make_feature_buffer())
+        actor.start_rollout()
+        episodes = [episode for t in range(num_steps) for episode in self._step_envs(rollout, t)]
+        actor.evaluate_all(num_steps)
+        self._observe_until(rollout, num_steps)
+        self._check_values(actor.q_TLA[-1])
 
         # Update the Q-network and the explorer.
+        value_TL = actor.q_TLA[1:].max(axis=2)
         target_TL = compute_lambda_returns(
             r_TL, ended_TL, value_TL, gamma=self._rollout.gamma, trace=self._rollout.trace
         )
-        states_NS = torch.from_numpy(states_TLS).flatten(0, 1).permute(0, 3, 1, 2)
         phase = SchedulePhase(self.step - a_TL.size, self._last_step, self._rollout.cooldown_steps)
         self._phases = begin_phase(self._phases, phase, self._rollout, a_TL.size)
         progress, lr_scale = phase.get_position(self.step, a_TL.size)
         self._loss = self._components.learner.learn(
-            states_NS, a_TL.reshape(-1), target_TL.reshape(-1), progress, lr_scale
+            actor.states_NFSS, a_TL.reshape(-1), target_TL.reshape(-1), progress, lr_scale
         )
-        self._components.explorer.learn(buffer, self.step)
+        self._components.explorer.learn(rollout.buffer, self.step)
         return episodes
 
     def _check_values(self, q_LA: FloatArray) -> None:
@@ -185,32 +195,63 @@ class PqnTrainer:
             n_step=self._explore.hold_steps,
         )
 
-    def _run_network(self, frames_LSSF: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
-        """Compute the Q-values (L, A) and encoder features (L, D) of observations."""
-        import torch
+    def _step_envs(self, rollout: _Rollout, t: int) -> list[EpisodeRecord]:
+        """Take step `t` in all environments, and return the episodes that finished."""
 
-        frames = torch.from_numpy(frames_LSSF).to(self._components.device).permute(0, 3, 1, 2)
-        with torch.inference_mode():
-            z_LD = self._components.network.features(frames)
-            q_LA = self._components.network.head(z_LD)
-        return q_LA.cpu().numpy(), z_LD.cpu().numpy()
+        def prepare(group: int) -> None:
+            self._actor.evaluate(t + 1, group)
+            self._observe_until(rollout, t)
 
-    def _act(self, q_LA: FloatArray, z_LD: FloatArray) -> NDArray[np.int64]:
-        """Choose an epsilon-greedy action (L,) for every environment."""
+        rollout.a_TL[t] = self._choose_exploratory_actions(rollout, t)
+        act = partial(self._act, t, rollout.a_TL[t])
+        result = self._components.envs.step_in_groups(act, prepare)
+        rollout.r_TL[t] = result.r_L
+        rollout.ended_TL[t] = result.ended_L
+        for env_index, final_obs_S in result.truncated_obs.items():  # bootstrap at truncations
+            value = self._actor.compute_value(final_obs_S)
+            rollout.r_TL[t, env_index] += self._rollout.gamma * value
+            rollout.ended_TL[t, env_index] = True
+        self.step += self._num_envs
+        finished_envs = [finished.env_index for finished in result.ended]
+        self._repeats.cancel(finished_envs)
+        if self._autofire is not None:
+            self._autofire.reset(finished_envs)
+        return [self._make_episode_record(finished) for finished in result.ended]
+
+    def _observe_until(self, rollout: _Rollout, t: int) -> None:
+        """Give the explorer the steps before `t`. Until it acts, that can wait for an idle time."""
+        explorer = self._components.explorer
+        if isinstance(explorer, UniformExplorer):
+            return
+        self._actor.evaluate_all(t)
+        for k in range(rollout.num_observed, t):
+            z_tm1_LD, z_LD = self._actor.z_TLD[k : k + 2]
+            ended_L = rollout.ended_TL[k]
+            explorer.observe(z_tm1_LD, z_LD)
+            rollout.buffer.add(z_tm1_LD, rollout.a_TL[k], rollout.r_TL[k], z_LD, ended_L, ended_L)
+        rollout.num_observed = t
+
+    def _choose_exploratory_actions(self, rollout: _Rollout, t: int) -> NDArray[np.int64]:
+        """Return the action (L,) of each environment that explores, and `GREEDY` for the others."""
         starts_L = self._repeats.sample_starts(self.epsilon)
         if starts_L.any():
+            self._observe_until(rollout, t)
+            z_LD = self._actor.z_TLD[t]
             self._repeats.start(starts_L, self._components.explorer.act(z_LD[starts_L]))
-        a_L: NDArray[np.int64] = q_LA.argmax(axis=1)
+        a_L = np.full(self._num_envs, GREEDY, np.int64)
         self._repeats.advance(a_L)
         return a_L
 
-    def _step_envs(self, a_L: NDArray[np.int64]) -> RolloutStep:
-        """Step the environments. The learner treats autofire as a part of the environment."""
-        if self._autofire is None:
-            return self._components.envs.step(a_L)
-        result = self._components.envs.step(self._autofire.apply(a_L))
-        self._autofire.reset([finished.env_index for finished in result.ended])
-        return result
+    def _act(self, t: int, a_L: NDArray[np.int64], group: int) -> NDArray[np.int64]:
+        """Fill in a group's greedy actions in `a_L`, and return those to send to its emulators.
+
+        The learner treats autofire as a part of the environment.
+        """
+        self._actor.evaluate(t, group)
+        members = self._components.envs.groups[group]
+        greedy = self._actor.q_TLA[t, members].argmax(axis=1)
+        a_L[members] = chosen = np.where(a_L[members] == GREEDY, greedy, a_L[members])
+        return chosen if self._autofire is None else self._autofire.apply(chosen, members)
 
     def _make_episode_record(self, ended: Any) -> EpisodeRecord:
         episode = EpisodeRecord(

@@ -6,6 +6,7 @@ summary, which has an `outcome` field.
 
 from __future__ import annotations
 
+import contextvars
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -91,7 +92,8 @@ def train_job(
     reporter = BufferedReporter(count_training_frames(config))
     training_run = Run("atari.train", config, Path(payload["folder"]), reporter)
     with ThreadPoolExecutor(1) as pool:
-        training = pool.submit(_train, config, training_run)
+        # The context carries the outcomes of CUDA graphs to the job.
+        training = pool.submit(contextvars.copy_context().run, _train, config, training_run)
         while wait([training], PROGRESS_POLL_INTERVAL_S).not_done:
             yield from reporter.drain()
     yield from reporter.drain()
@@ -113,7 +115,7 @@ def _train(config: AtariTrainConfig, training_run: Run) -> Result:
         training_run.path.mkdir(exist_ok=True)
     begin_nested_run(training_run)
     try:
-        result = run(config, training_run)
+        result = run(config, training_run, shares_cores=True)
     except UserError:
         training_run.withdraw()
         raise

@@ -78,10 +78,11 @@ def test_training_never_holds_fire_even_across_a_checkpoint(monkeypatch):
 
     def make_trainer():
         components = make_pqn_components(config, "cpu")
-        step = components.envs.step
-        monkeypatch.setattr(components.envs, "step", lambda a_L: sent.append(a_L[0]) or step(a_L))
+        (emulator,) = components.envs._shards[0]._shard._emulators
+        step = emulator.step
+        monkeypatch.setattr(emulator, "step", lambda *args: sent.append(args[0]) or step(*args))
         trainer = PqnTrainer(config, components)
-        monkeypatch.setattr(trainer, "_act", lambda *_: np.array([1]))
+        monkeypatch.setattr(trainer, "_choose_exploratory_actions", lambda *_: np.array([1]))
         return trainer
 
     first, resumed = make_trainer(), make_trainer()

@@ -80,6 +80,16 @@ def test_pqn_training_is_deterministic_given_seed(tmp_path: Path) -> None:
     assert not np.array_equal(first[0]["stacks"].numpy(), other[0]["stacks"].numpy())
 
 
+def record_rates(monkeypatch):
+    """Return a list that receives the rate of each update, without RAdam's rectification."""
+    monkeypatch.setattr("mlscale.rl.dqn.learning.rollouts.compute_radam_rectification", lambda _: 1)
+    rates, update = [], PqnLearner._update
+    monkeypatch.setattr(
+        PqnLearner, "_update", lambda *args: rates.append(float(args[-1])) or update(*args)
+    )
+    return rates
+
+
 def make_cooldown_config(frames, cooldown_steps):
     rollout = dataclasses.replace(make_config().rollout, epochs=1, cooldown_steps=cooldown_steps)
     return make_config(frames=frames, rollout=dataclasses.replace(rollout, batch_size=128))
@@ -88,6 +98,7 @@ def make_cooldown_config(frames, cooldown_steps):
 @pytest.mark.nightly
 @pytest.mark.slow
 def test_cooldown_added_to_finished_run_equals_one_run(tmp_path, monkeypatch):
+    rates = record_rates(monkeypatch)
     short = make_cooldown_config(frames=1_000, cooldown_steps=0)  # rounded up to two rollouts
     run = open_run("atari.train", short, out=tmp_path / "extended")
     train(short, run)
@@ -95,10 +106,7 @@ def test_cooldown_added_to_finished_run_equals_one_run(tmp_path, monkeypatch):
     config = make_cooldown_config(frames=2_048, cooldown_steps=262)
     extended = train_and_load_checkpoint(tmp_path / "extended", config)
 
-    rates, update = [], PqnLearner._update
-    monkeypatch.setattr(
-        PqnLearner, "_update", lambda *arguments: rates.append(arguments[-1]) or update(*arguments)
-    )
+    rates.clear()
     assert_runs_equal(extended, train_and_load_checkpoint(tmp_path / "whole", config))
     factors = [1 - 0.9 * 128 / 250, 0.1, 0.1 * 256 / 262, 0.1 * 128 / 262]
     assert rates == pytest.approx([5e-4 * factor for factor in factors])
@@ -109,10 +117,7 @@ def test_cooldown_added_to_finished_run_equals_one_run(tmp_path, monkeypatch):
 def test_extended_run_records_the_learning_rates_that_it_used(
     records_phases, tmp_path, monkeypatch
 ):
-    rates, update = [], PqnLearner._update
-    monkeypatch.setattr(
-        PqnLearner, "_update", lambda *arguments: rates.append(arguments[-1]) or update(*arguments)
-    )
+    rates = record_rates(monkeypatch)
     protocols = []
     for frames in (1_024, 2_048, 2_048):
         config = make_cooldown_config(frames, cooldown_steps=0)

@@ -63,6 +63,33 @@ def test_sync_env_continues_identically_from_state_dict_in_two_processes() -> No
     second.close()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("num_processes", [1, nightly(2), nightly(5)])
+def test_sync_env_in_groups_plays_the_same_episodes(num_processes: int) -> None:
+    protocol = dataclasses.replace(SABER, max_frames=60)  # No-ops stagger the resets.
+    plain = SyncAtariVectorEnv("breakout", protocol, 3 if num_processes == 1 else 5, 0)
+    num_envs = len(plain.states)
+    grouped = SyncAtariVectorEnv("breakout", protocol, num_envs, 0, 42, num_processes, num_groups=2)
+    first, _ = grouped.groups
+    rng = np.random.default_rng(0)
+    num_overlapped = 0
+    for _ in range(30):
+        a_L = rng.integers(0, 18, num_envs)
+        expected = plain.step(a_L)
+        prepared = []
+        result = grouped.step_in_groups(
+            lambda group, a_L=a_L: a_L[grouped.groups[group]],
+            lambda _, prepared=prepared: prepared.append(grouped.states[first].copy()),
+        )
+        np.testing.assert_equal(result, expected)
+        np.testing.assert_equal(grouped.states, plain.states)
+        assert all(np.array_equal(states, plain.states[first]) for states in prepared)
+        num_overlapped += len(prepared)
+    assert 20 < num_overlapped < 30
+    assert grouped.state_dict()[1] == plain.state_dict()[1]
+    grouped.close()
+
+
 def test_sync_env_worker_survives_sigterm_and_reports_failures() -> None:
     envs = SyncAtariVectorEnv("pong", SABER, 2, 0, num_processes=4)
     (worker,) = (shard.process for shard in envs._shards[1:])

@@ -90,6 +90,29 @@ def test_pqn_learner_fits_q_values_to_targets() -> None:
     assert values[1].item() == pytest.approx(-2, abs=0.1)
 
 
+@pytest.mark.parametrize("max_replays", [64, 3])
+def test_pqn_learner_matches_a_plain_loop(max_replays, monkeypatch) -> None:
+    monkeypatch.setattr("mlscale.rl.dqn.learning.rollouts.MAX_REPLAYS", max_replays)
+    pqn = make_learner(batch_size=4, epochs=2, max_grad_norm=None)
+    network = make_learner().network
+    adam = torch.optim.Adam(network.parameters())
+    states, rng, num_updates = torch.empty(14, 2), np.random.default_rng(0), 0
+    for _ in range(2):
+        actions, targets, losses = torch.randint(3, (14,)), torch.randn(14), []
+        loss = pqn.learn(states.normal_(), actions.numpy(), targets.numpy(), 0.0)
+        for _ in range(2):
+            for index in torch.from_numpy(rng.permutation(14)).split(4):
+                num_updates += 1
+                adam.param_groups[0]["lr"] = 1e-2 * compute_radam_rectification(num_updates)
+                errors = network(states)[index, actions[index]] - targets[index]
+                losses.append(0.5 * errors.square().mean())
+                adam.zero_grad()
+                losses[-1].backward()
+                adam.step()
+        assert loss == pytest.approx(torch.stack(losses).mean().item())
+    torch.testing.assert_close(pqn.network.state_dict(), network.state_dict())
+
+
 def test_pqn_learning_rate_decays_with_progress() -> None:
     states, actions = torch.ones(32, 2), np.zeros(32, np.int64)
     targets = np.ones(32, np.float32)
