@@ -5,8 +5,9 @@ import json
 import numpy as np
 import pytest
 import torch
-from counted_commands import Command, run_on_emulated_gpu
+from counted_commands import Command, make_small_resnet, run_on_emulated_gpu
 from matrix import nightly
+from PIL import Image
 
 from mlscale.core.data.cifar10 import TEST_BATCH_FILE, TRAIN_BATCH_FILES
 
@@ -63,6 +64,28 @@ def test_simulated_step_takes_few_operators_and_no_wait(options, num_replicas, f
     counts = long.count_beyond(short)
     assert 0 < counts["ops"] <= 100 * EXTRA_STEPS
     assert counts["syncs"] == counts["blocking_copies"] == counts["host_copies"] == 0
+
+
+@pytest.mark.nightly
+def test_loading_of_decoded_images_takes_no_operator_per_replica(tmp_path):
+    for split, count in (("train", 48), ("val", 1)):
+        for name in ("cat", "dog"):
+            (tmp_path / split / name).mkdir(parents=True)
+            for index in range(count):
+                Image.new("RGB", (9, 9), (index, 0, 0)).save(
+                    tmp_path / split / name / f"{index}.png"
+                )
+    patches = {
+        "mlscale.decentral.training.mean_model.BATCH_NORM_CALIBRATION_EXAMPLES": 8,
+        "mlscale.supervised.tasks.imagenet.MODEL_INPUT_SIZE": 8,
+        "mlscale.supervised.tasks.imagenet.make_resnet50": make_small_resnet,
+    }
+    options = "--task imagenet --data-dir . --loader-workers 0"
+    commands = {f"run-{k}": Command(train(options, 16, k), patches=patches) for k in (2, 3)}
+    short, long = run_on_emulated_gpu(commands, tmp_path).values()
+    counts = long.count_beyond(short)
+    assert 0 < counts["ops"] < 2 * 16
+    assert counts["syncs"] == counts["blocking_copies"] == 0
 
 
 @pytest.mark.parametrize(

@@ -48,6 +48,13 @@ class Outcome(NamedTuple):
         return load_checkpoint(checkpoints, list_checkpoint_steps(checkpoints)[-1])
 
 
+def make_small_resnet(num_classes: int, **options: Any) -> Any:
+    """Stand in for ResNet-50. A patch cannot refer to a function of a test file."""
+    from mlscale.supervised.tasks.image_models import make_cifar_resnet
+
+    return make_cifar_resnet(1, 3, num_classes)
+
+
 def run_on_emulated_gpu(commands: dict[str, Command], folder: Path) -> dict[str, Outcome]:
     exchange = folder / "commands.pickle"
     exchange.write_bytes(pickle.dumps(commands))

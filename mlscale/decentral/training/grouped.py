@@ -29,8 +29,8 @@ class _GroupedConv2d(nn.Conv2d):
 
 class _GroupedLinear(nn.Linear):
     def forward(self, x: Tensor) -> Tensor:
-        x_NBI = x.unflatten(1, (-1, self.in_features)).transpose(0, 1)
-        weight_NIO = self.weight.unflatten(0, (-1, self.out_features)).mT
+        x_NBI = torch.unflatten(x, 1, (-1, self.in_features)).transpose(0, 1)
+        weight_NIO = torch.unflatten(self.weight, 0, (-1, self.out_features)).mT
         y_NBO = torch.baddbmm(self.bias.view(-1, 1, self.out_features), x_NBI, weight_NIO)
         return y_NBO.transpose(0, 1).flatten(1)
 
@@ -39,7 +39,7 @@ class _GroupedBasicBlock(BasicBlock):
     def pad_channels(self, x: Tensor) -> Tensor:
         if not self.num_new:
             return x
-        x_BNCHW = x.unflatten(1, (-1, self.in_channels))
+        x_BNCHW = torch.unflatten(x, 1, (-1, self.in_channels))
         return super().pad_channels(x_BNCHW).flatten(1, 2)
 
 
@@ -87,4 +87,4 @@ class GroupedModel:
         """
         wide = {name: value.flatten(0, min(1, value.ndim - 1)) for name, value in state.items()}
         logits: Tensor = functional_call(self._model, wide, x_NBCHW.transpose(0, 1).flatten(1, 2))
-        return logits.unflatten(1, (len(x_NBCHW), -1)).transpose(0, 1)
+        return torch.unflatten(logits, 1, (len(x_NBCHW), -1)).transpose(0, 1)

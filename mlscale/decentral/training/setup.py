@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import statistics
 import time
@@ -177,14 +178,19 @@ class TrainingSetup:
         Given a generator for each replica, a step's batches are augmented when it is requested.
         """
         steps = zip(*(self.iter_batch_requests(rank, first_step) for rank in ranks), strict=True)
-        if self.task.is_custom or self.task.has_random_transforms:
-            batches = loader.iterate(request for requests in steps for request in requests)
-            for step in map(list, zip(*[batches] * len(ranks), strict=True)):
+        requests = itertools.chain.from_iterable(steps)
+        if self.task.is_custom:
+            for step in map(list, zip(*[loader.iterate(requests)] * len(ranks), strict=True)):
                 yield list(map(self.task.augment_batch, step, rngs)) if rngs else step
             return
         # Built-in examples all have the same shape, so one batch serves all replicas.
-        merged = (BatchRequest(np.concatenate([item.indices for item in step])) for step in steps)
-        for loaded in loader.iterate(merged):
+        if self.task.has_random_transforms:  # which need each replica's seed
+            batches = loader.iterate(requests, num_joined=len(ranks))
+        else:
+            batches = loader.iterate(
+                BatchRequest(np.concatenate([item.indices for item in step])) for step in steps
+            )
+        for loaded in batches:
             batch = self.task.augment_batch(loaded, *rngs) if rngs else loaded
             pairs = zip(
                 batch.inputs.split(self.batch_size),

@@ -185,7 +185,7 @@ class GroupedGradients:
         max_chunk_size = max(1, MAX_GPU_CHUNK_INPUTS // x_NB[0].numel())
         self._chunk_size = math.ceil(len(x_NB) / math.ceil(len(x_NB) / max_chunk_size))
         written = [
-            *replicas.g.split(self._chunk_size),
+            *torch.split(replicas.g, self._chunk_size),
             self._losses_N,
             *replicas.buffers().values(),
         ]

@@ -13,7 +13,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, Self
 
@@ -99,8 +99,13 @@ class BatchLoader:
         """Stop the worker processes, which end with the last reference to the `DataLoader`."""
         self._loader = self._batches = None
 
-    def iterate(self, requests: Iterable[BatchRequest]) -> Iterator[Batch]:
+    def iterate(self, requests: Iterable[BatchRequest], num_joined: int = 1) -> Iterator[Batch]:
         """Yield the requested batches in order. This replaces any earlier, unfinished iteration.
+
+        Args:
+            requests: The batches to load.
+            num_joined: How many consecutive batches of plain tensors to concatenate into each one
+                that is yielded, which then takes one copy to the device.
 
         Raises:
             UserError: The dataset raised an exception.
@@ -110,9 +115,18 @@ class BatchLoader:
         if self._loader is None:
             self._loader = self._build_data_loader()
         self._batches = iter(self._loader)
-        while (batch := self._read_next()) is not None:
-            batch = batch.to(self._device)
+        for parts in zip(*[iter(self._read_next, None)] * num_joined, strict=True):
+            batch = (parts[0] if num_joined == 1 else self._join(parts)).to(self._device)
             yield replace(batch, inputs=self._normalize(batch.inputs)) if self._normalize else batch
+
+    def _join(self, parts: Sequence[Batch]) -> Batch:
+        batch = Batch(
+            torch.cat([part.inputs for part in parts]),
+            torch.cat([part.targets for part in parts]),
+            sum(part.size for part in parts),
+            sum(part.num_targets for part in parts),
+        )
+        return batch.pin_memory() if self._pins_memory else batch
 
     def _read_next(self) -> Batch | None:
         try:
