@@ -20,6 +20,10 @@ STEP_BYTES_PER_TOKEN = 48
 """Memory for the IDs, word indices, masks and targets of a step's tokens."""
 MIN_TOKENS_PER_CHAR = 1 / 8
 """Assumed for a corpus that is not tokenized yet. Subword tokenizers give about twice as many."""
+MAX_DEFAULT_MICRO_TOKENS = 65_536
+"""A step of the scale `high` has about this many tokens."""
+ACTIVATION_MEMORY_FRACTION = 1 / 4
+"""The share of a GPU's memory for the estimated activations, which is a lower bound."""
 NUM_MEASURED_EXAMPLES = 256
 """Examples that are tokenized to estimate the sequence length of a fine-tuning batch."""
 
@@ -61,6 +65,19 @@ class EncoderSize(NamedTuple):
         return num_values * self.width * (FLOAT32_BYTES if dtype == "float32" else 2)
 
 
+def choose_micro_tokens(config: RunConfig, size: EncoderSize, dtype: str, gpu_bytes: int) -> int:
+    """Double the default micro-batch while it fits into a GPU with `gpu_bytes` of total memory.
+
+    The free memory would make a resumed run differ from an uninterrupted one.
+    """
+    budget = ACTIVATION_MEMORY_FRACTION * (gpu_bytes - size.num_params * ADAM_BYTES_PER_PARAM)
+    token_bytes = size.count_token_bytes(dtype)
+    num_tokens = config.micro_batch_tokens
+    while num_tokens < MAX_DEFAULT_MICRO_TOKENS and 0 < 2 * num_tokens * token_bytes <= budget:
+        num_tokens *= 2
+    return num_tokens
+
+
 def estimate_pretraining(
     config: RunConfig,
     size: EncoderSize,
@@ -72,7 +89,7 @@ def estimate_pretraining(
 ) -> list[Allocation]:
     """Estimate one rank's memory for the model, a step's tokens and a micro-batch."""
     step_tokens = config.step_chars * round(1000 * tokens_per_char) // 1000
-    num_tokens = min(config.micro_tokens, step_tokens // world_size)
+    num_tokens = min(config.micro_batch_tokens, step_tokens // world_size)
     model_bytes = size.num_params * ADAM_BYTES_PER_PARAM // (world_size if config.sharded else 1)
     activation_bytes = num_tokens * size.count_token_bytes(
         dtype, gradient_checkpointing=config.gradient_checkpointing

@@ -161,9 +161,9 @@ class ManagedOptimizer:
         """Set the gradients to None."""
         self.optimizer.zero_grad(set_to_none=True)
 
-    def check_loss_scale(self) -> None:
-        """Raise `DivergenceError` if steps keep overflowing. This synchronizes the device."""
-        if self.scaler.get_scale() < MIN_LOSS_SCALE:
+    def check_loss_scale(self, scale: float | None = None) -> None:
+        """Raise `DivergenceError` if steps keep overflowing. Without `scale`, it synchronizes."""
+        if (self.scaler.get_scale() if scale is None else scale) < MIN_LOSS_SCALE:
             raise DivergenceError(
                 "training diverged: the float16 gradients overflow at every loss scale",
                 f"try {suggest_wider_dtype(self._params[0].device)}, or a lower --lr",

@@ -201,7 +201,7 @@ class StepLoader:
             sizes=doc_tokens.sizes,
         )
         begin_S, length_S = split_into_sequences(doc_tokens.sizes, config.max_text_tokens)
-        slices = slice_micro_batches_for_ranks(length_S + 2, config.micro_tokens, world_size)
+        slices = slice_micro_batches_for_ranks(length_S + 2, config.micro_batch_tokens, world_size)
         rank_slice = slice(rank, None, world_size)
         begin_S = begin_S[rank_slice]
         length_S = length_S[rank_slice]

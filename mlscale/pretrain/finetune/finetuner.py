@@ -27,9 +27,11 @@ from mlscale.core.training.optimizers import (
 )
 from mlscale.core.training.schedules import compute_warmup_decay_factor
 from mlscale.core.training.step import ManagedOptimizer, build_optimizer
+from mlscale.core.training.transfers import upload
 from mlscale.pretrain.data.model_inputs import IntArray, TokenizedInput
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.model import get_task_head, make_task_model, save_finetuned_model
+from mlscale.pretrain.model.padding_masks import assume_padding
 from mlscale.pretrain.trained import LoadedEncoder
 
 IGNORE_INDEX = -100
@@ -144,8 +146,8 @@ class Finetuner:
         optimizer = build_optimizer("adamw", groups, lr=self._lr, fused=True)
         self._optimizer = ManagedOptimizer(optimizer, [self.model.train()])
 
-    def advance(self) -> float:
-        """Take one optimizer step and return its mean loss, which may be NaN or infinite."""
+    def advance(self) -> Tensor:
+        """Take one optimizer step, and return its mean loss without waiting for the device."""
         epoch, batch_index = divmod(self.step, self.steps_per_epoch)
         if epoch not in self._batches:
             self._batches = {epoch: self._make_epoch_batches(epoch)}
@@ -161,7 +163,7 @@ class Finetuner:
         lr = self._lr * compute_warmup_decay_factor(self.step / end, warmup=warmup, decay="linear")
         self._optimizer.step(lr)
         self._optimizer.zero_grad()
-        return float(loss.detach())
+        return loss.detach()
 
     def _make_epoch_batches(self, epoch: int) -> list[IntArray]:
         """Return the example indices of each batch of an epoch, shuffled and grouped by length."""
@@ -182,12 +184,12 @@ class Finetuner:
         logits = self._logits(self._train_data, indices_B)
         targets = [self._train_data.targets[index] for index in indices_B]
         if self._task.kind == "number":
-            targets_B = torch.tensor(targets, dtype=torch.float32, device=self._device)
+            targets_B = upload(torch.tensor(targets, dtype=torch.float32), self._device)
             return F.mse_loss(logits[:, 0], (targets_B - self._mean) / self._std)
         if self._task.kind == "classes":
-            return F.cross_entropy(logits, torch.tensor(targets, device=self._device))
+            return F.cross_entropy(logits, upload(torch.tensor(targets), self._device))
         if self._task.kind == "labels":
-            targets_BC = torch.tensor(targets, dtype=torch.float32, device=self._device)
+            targets_BC = upload(torch.tensor(targets, dtype=torch.float32), self._device)
             return F.binary_cross_entropy_with_logits(logits, targets_BC)
         targets_BT = np.full(logits.shape[:2], IGNORE_INDEX)
         for row, (index, target_W) in enumerate(zip(indices_B, targets, strict=True)):
@@ -195,16 +197,19 @@ class Finetuner:
             has_token_W = first_token_W >= 0
             targets_BT[row, first_token_W[has_token_W]] = np.array(target_W)[has_token_W]
         return F.cross_entropy(
-            logits.flatten(0, 1), torch.from_numpy(targets_BT).flatten().to(self._device)
+            logits.flatten(0, 1), upload(torch.from_numpy(targets_BT).flatten(), self._device)
         )
 
     def _logits(self, texts: TokenizedExamples, indices_B: IntArray) -> Tensor:
         selected = [texts.texts[index] for index in indices_B]
         batch = self._trained.collate(selected, multiple=PAD_TO_MULTIPLE)
-        inputs = {key: tensor.to(self._device) for key, tensor in batch.items()}
+        inputs = {key: upload(tensor, self._device) for key, tensor in batch.items()}
         device_type = self._device.partition(":")[0]
         use_bfloat16 = self._config.dtype == "bfloat16"
-        with torch.autocast(device_type, torch.bfloat16, enabled=use_bfloat16):
+        with (
+            torch.autocast(device_type, torch.bfloat16, enabled=use_bfloat16),
+            assume_padding(self._device),
+        ):
             logits: Tensor = self.model(**inputs).logits
         return logits.float()
 

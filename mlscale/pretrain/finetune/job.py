@@ -24,6 +24,7 @@ from mlscale.core.inputs.fingerprints import ChangedInputError
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import set_torch_threads
 from mlscale.core.seeding import make_rng
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.coverage import describe_class_coverage
@@ -189,16 +190,22 @@ def _run_finetune_loop(
     test = tuner.tokenize(task.test)
     # Train, and evaluate on the validation split after each epoch.
     heartbeat_s = saved_s = time.monotonic()
+    losses = DeferredValues(max_pending=None)
     while tuner.step < config.epochs * tuner.steps_per_epoch:
-        loss = tuner.advance()
-        if not math.isfinite(loss):
-            yield {"outcome": "diverged", "why": f"the loss is {loss} at step {tuner.step}"}
-            return
-        state["loss"] += loss / tuner.steps_per_epoch
-        if tuner.step % tuner.steps_per_epoch == 0:
+        losses.append(tuner.advance())
+        ends_epoch = tuner.step % tuner.steps_per_epoch == 0
+        is_save_due = time.monotonic() - saved_s >= config.checkpoint_every_s
+        first_step = tuner.step - len(losses) + 1
+        for step, loss in enumerate(losses.pop_all(wait=ends_epoch or is_save_due), first_step):
+            if not math.isfinite(loss):
+                yield {"outcome": "diverged", "why": f"the loss is {loss} at step {step}"}
+                return
+            state["loss"] += loss / tuner.steps_per_epoch
+        if ends_epoch:
             yield (yield from _end_epoch(tuner, task, dev, state))
-        if checkpoint_dir is not None and time.monotonic() - saved_s >= config.checkpoint_every_s:
-            tuner.save_checkpoint(checkpoint_dir, state)
+        if is_save_due:  # without a directory, it is still the time to look for a divergence
+            if checkpoint_dir is not None:
+                tuner.save_checkpoint(checkpoint_dir, state)
             saved_s = time.monotonic()
         if time.monotonic() - heartbeat_s > HEARTBEAT_INTERVAL_S:
             heartbeat_s = time.monotonic()

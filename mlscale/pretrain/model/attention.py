@@ -27,6 +27,8 @@ from torch.nn import functional as F
 from torch.nn.attention.varlen import varlen_attn
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
+from mlscale.core.training.transfers import upload
+
 SequenceLengthGroups = tuple[tuple[int, int], ...]
 HEAD_DIM_MULTIPLE = 8
 """The variable-length kernel requires a head dimension that is a multiple of this."""
@@ -100,7 +102,7 @@ def varlen_attention(
 def _cumulative_lengths(groups: SequenceLengthGroups, device: torch.device) -> Tensor:
     """Return the (S + 1,) cumulative sequence lengths, starting at 0."""
     lengths = chain.from_iterable(repeat(length, count) for count, length in groups)
-    return torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device)
+    return upload(torch.tensor([0, *accumulate(lengths)], dtype=torch.int32), device)
 
 
 def block_diagonal_attention(
@@ -153,7 +155,7 @@ def _arrange_rows(
     sequences = np.full(num_slots, -1)
     tokens[slots] = np.arange(len(slots))
     sequences[slots] = np.repeat(range(len(lengths)), lengths)
-    indices = torch.from_numpy(np.concatenate([tokens, sequences, slots])).to(device)
+    indices = upload(torch.from_numpy(np.concatenate([tokens, sequences, slots])), device)
     tokens_N, sequences_N, slots_P = indices.tensor_split([num_slots, 2 * num_slots])
     is_visible_B1TT = sequences_N.view(-1, 1, width, 1) == sequences_N.view(-1, 1, 1, width)
     if (window_TT := _sliding_window_mask(width, window, device)) is not None:

@@ -18,6 +18,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.core.training.transfers import upload
+
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 
 MAX_LOGITS_PER_CHUNK = 2**22
 """Maximum number of logits per chunk: 16 MiB in float32."""
+MAX_CUDA_LOGITS_PER_CHUNK = 2**26
+"""A GPU would finish a smaller chunk before Python has launched the next one."""
 LOSS_ROW_MULTIPLE = 64
 """Loss rows are padded to a multiple of this, because bfloat16 matmuls are slow on new shapes."""
 PACKED_TOKEN_MULTIPLE = 256
@@ -52,16 +56,14 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         grad_w_VD = torch.zeros_like(weight_VD)
         grad_b_V = torch.zeros_like(bias_V)
         nll_M, correct_M = _allocate_outputs(targets_M)
-        chunk_rows = (
-            max(1, MAX_LOGITS_PER_CHUNK // len(weight_VD) // LOSS_ROW_MULTIPLE) * LOSS_ROW_MULTIPLE
-        )
+        chunk_rows = max(1, _count_chunk_rows(weight_VD) // LOSS_ROW_MULTIPLE) * LOSS_ROW_MULTIPLE
         for first in range(0, len(x_MD), chunk_rows):
             rows = slice(first, first + chunk_rows)
             x_RD = x_MD[rows]
             targets_R1 = targets_M[rows, None]
             p_RV = _score_chunk(x_RD, w_VD, bias_V, targets_R1, nll_M[rows], correct_M[rows])
             p_RV.scatter_add_(1, targets_R1, torch.full_like(targets_R1, -1, dtype=p_RV.dtype))
-            p_RV[max(0, num_targets - first) :] = 0
+            p_RV[max(0, num_targets - first) :].zero_()
             grad_b_V += p_RV.sum(0)
             p_RV = p_RV.to(x_MD.dtype)
             grad_x_MD[rows] = p_RV @ w_VD
@@ -78,6 +80,11 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
         """Return the saved gradients, scaled by the upstream gradient."""
         return *(saved * grad.to(saved.dtype) for saved in ctx.saved_tensors), None
+
+
+def _count_chunk_rows(weight_VD: Tensor) -> int:
+    num_logits = MAX_CUDA_LOGITS_PER_CHUNK if weight_VD.is_cuda else MAX_LOGITS_PER_CHUNK
+    return max(1, num_logits // len(weight_VD))
 
 
 def _allocate_outputs(targets_M: Tensor) -> tuple[Tensor, Tensor]:
@@ -126,7 +133,7 @@ def compute_token_losses(
     """Return each target's (M,) cross-entropy and top-1 correctness, without gradients."""
     nll_M, correct_M = _allocate_outputs(targets_M)
     w_VD = weight_VD.to(x_MD.dtype)
-    chunk_rows = max(1, MAX_LOGITS_PER_CHUNK // len(weight_VD))
+    chunk_rows = _count_chunk_rows(weight_VD)
     with torch.autocast(x_MD.device.type, enabled=False):
         for first in range(0, len(x_MD), chunk_rows):
             rows = slice(first, first + chunk_rows)
@@ -155,7 +162,9 @@ def move_batch_to_device(
     num_padding = -len(batch.ids_P) % multiple
 
     def pad(array_P: NDArray[np.int64], value: int = 0) -> Tensor:
-        return torch.from_numpy(np.pad(array_P, (0, num_padding), constant_values=value)).to(device)
+        return upload(
+            torch.from_numpy(np.pad(array_P, (0, num_padding), constant_values=value)), device
+        )
 
     return PackedTensors(
         ids_P=pad(batch.ids_P),
@@ -163,8 +172,8 @@ def move_batch_to_device(
         boundary_ids_P=None if batch.boundary_ids_P is None else pad(batch.boundary_ids_P),
         starts_P=pad(batch.starts_P, -1),
         groups=(*batch.groups, (1, num_padding)) if num_padding else batch.groups,
-        masked_M=torch.from_numpy(batch.masked_M).to(device),
-        targets_M=torch.from_numpy(batch.targets_M).to(device),
+        masked_M=upload(torch.from_numpy(batch.masked_M), device),
+        targets_M=upload(torch.from_numpy(batch.targets_M), device),
     )
 
 
@@ -263,10 +272,11 @@ class PretrainingObjective(MaskedLMObjective):
     def _boundary_loss(head: nn.Module, hidden_PD: Tensor, inputs: PackedTensors) -> Tensor:
         """Return the word-start head's binary cross-entropy, summed over non-space tokens."""
         logits_P = head(hidden_PD)[:, 0].float()
-        is_word_P = inputs.starts_P >= 0
-        return F.binary_cross_entropy_with_logits(
-            logits_P[is_word_P], inputs.starts_P[is_word_P].float(), reduction="sum"
+        losses_P = F.binary_cross_entropy_with_logits(
+            logits_P, inputs.starts_P.clamp_min(0).float(), reduction="none"
         )
+        # Indexing with the mask would wait for the device.
+        return torch.where(inputs.starts_P >= 0, losses_P, 0).sum()
 
     @torch.no_grad()
     def score_tokens(self, inputs: PackedTensors) -> tuple[Tensor, Tensor]:

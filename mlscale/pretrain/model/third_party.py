@@ -31,6 +31,7 @@ from mlscale.pretrain.model.objective import (
     compute_token_losses,
     move_batch_to_device,
 )
+from mlscale.pretrain.model.padding_masks import assume_padding
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -142,7 +143,7 @@ class ThirdPartyObjective(MaskedLMObjective):
             features.append(args[0][0])
             return args[0][:, :0].detach()  # the output layer computes nothing
 
-        with contextlib.ExitStack() as hooks:
+        with assume_padding(rows_M.device), contextlib.ExitStack() as hooks:
             if self.plan.selects_masked:
                 module = self._find_last_mixing_module()
                 hooks.enter_context(module.register_forward_hook(select_masked))
@@ -197,7 +198,7 @@ class ThirdPartyObjective(MaskedLMObjective):
         ids_BT = inputs.ids_P.new_full(shape, self._pad_id)
         mask_BT = inputs.ids_P.new_zeros(shape)
         ids_BT[rows_P, columns_P] = inputs.ids_P
-        mask_BT[rows_P, columns_P] = 1
+        mask_BT[rows_P, columns_P] = torch.ones_like(inputs.ids_P)
         arguments = {"input_ids": ids_BT, "attention_mask": mask_BT}
         return arguments, rows_P[inputs.masked_M], columns_P[inputs.masked_M]
 

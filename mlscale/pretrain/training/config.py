@@ -83,6 +83,8 @@ INHERITED_FIELDS = ("scale", "boundary", "architecture", "length", "dropout")
 # The defaults of the Transformers example `run_mlm.py`, with batches of about 8 x 512 tokens.
 CONTINUED_LR = 5e-5
 CONTINUED_BATCH_CHARS = 16_384
+CONTINUED_MICRO_TOKENS = 4_096
+DEFAULT_MICRO_TOKENS = 8_192
 DEFAULT_SEQUENCE_LENGTH = 512
 
 
@@ -222,9 +224,12 @@ class RunConfig(CorpusConfig):
         ge=6,
         flag=False,
     )
-    micro_tokens: int = opt(
-        8_192,
-        help="Maximum number of tokens per micro-batch.",
+    micro_tokens: int | None = opt(
+        None,
+        help=(
+            "Maximum number of tokens per micro-batch. Default: 8192, or 4096 with --init-from; "
+            "on a CUDA device with enough memory, up to 65536."
+        ),
         ge=1,
         flag=False,
         may_change=True,
@@ -306,6 +311,12 @@ class RunConfig(CorpusConfig):
         return self.batch_chars or MODEL_SCALES[self.scale].batch_chars
 
     @property
+    def micro_batch_tokens(self) -> int:
+        """Effective size of a micro-batch, unless it is enlarged for a GPU."""
+        default = DEFAULT_MICRO_TOKENS if self.init_from is None else CONTINUED_MICRO_TOKENS
+        return self.micro_tokens or default
+
+    @property
     def largest_lr(self) -> float:
         """Effective peak learning rate."""
         if self.init_from is not None or self.scale is None:
@@ -327,7 +338,6 @@ def get_run_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
         "lr": CONTINUED_LR,
         "batch_chars": CONTINUED_BATCH_CHARS,
         "mask_frac": 0.15,
-        "micro_tokens": 4_096,
         "num_validations": 3,
     }
 

@@ -60,8 +60,16 @@ class TrainingGroup:
         return contextlib.nullcontext()
 
     def all_reduce(self, values: Sequence[float]) -> list[float]:
-        """Sum values across all ranks."""
+        """Sum values across all ranks, on the host."""
         return list(values)
+
+    def all_reduce_on_device(self, values: Tensor) -> Tensor:
+        """Sum a tensor across all ranks, without waiting for the device."""
+        return values
+
+    def find_minimum(self, number: int) -> int:
+        """Return the smallest number of any rank, during the setup."""
+        return number
 
     def broadcast(self, text: str) -> str:
         """Broadcast a string from rank 0 to all ranks."""
@@ -119,12 +127,21 @@ class DdpGroup(TrainingGroup):
         return context
 
     def all_reduce(self, values: Sequence[float]) -> list[float]:
-        """Sum values across all ranks."""
-        device = self.device if self.device.startswith("cuda") else "cpu"
-        sums = torch.tensor(values, dtype=torch.float64, device=device)
+        """Sum values across all ranks, on the host."""
+        sums = torch.tensor(values, dtype=torch.float64)
         dist.all_reduce(sums)
         summed: list[float] = sums.tolist()
         return summed
+
+    def all_reduce_on_device(self, values: Tensor) -> Tensor:
+        """Sum a tensor across all ranks, without waiting for the device."""
+        sums = values.double() if values.is_cuda else values.cpu().double()
+        dist.all_reduce(sums)
+        return sums
+
+    def find_minimum(self, number: int) -> int:
+        """Return the smallest number of any rank, during the setup."""
+        return int(min(self._session.all_gather(number)))
 
     def broadcast(self, text: str) -> str:
         """Broadcast a string from rank 0 to all ranks."""

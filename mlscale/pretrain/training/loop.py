@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +25,7 @@ from mlscale.pretrain.training.config import RunConfig
 
 if TYPE_CHECKING:
     from mlscale.pretrain.data.steps import StepLoader
-    from mlscale.pretrain.training.trainer import MaskedLMTrainer, StepStats
+    from mlscale.pretrain.training.trainer import MaskedLMTrainer, StepLoss, StepStats
     from mlscale.pretrain.training.validate import Validation
 
 
@@ -56,8 +57,6 @@ class RunningTrainingStats:
 
     def add(self, stats: StepStats, seconds: float) -> None:
         """Add one training step's statistics to the totals."""
-        self.loss_sum += stats.loss_sum
-        self.num_right += stats.num_correct
         self.num_asked += stats.num_masked
         self.num_tokens += stats.num_tokens
         self.flops += stats.flops
@@ -65,13 +64,21 @@ class RunningTrainingStats:
         self.all_tokens += stats.num_tokens
         self.all_chars += stats.num_chars
 
+    def add_losses(self, losses: Sequence[StepLoss], seconds: float) -> None:
+        """Add the losses of some steps, and the time that the device took to finish them."""
+        for loss in losses:
+            self.loss_sum += loss.loss_sum
+            self.num_right += loss.num_correct
+        self.seconds += seconds
+
     def pop_record(
-        self, stats: StepStats, step: int, steps_per_epoch: int, peak_flops: float
+        self, lr: float, grad_norm: float, step: int, steps_per_epoch: int, peak_flops: float
     ) -> dict[str, Any]:
         """Return the log record for the interval ending at `step`, and reset the interval's sums.
 
         Args:
-            stats: Statistics of the last step.
+            lr: Learning rate of the last step.
+            grad_norm: Its gradient norm.
             step: Number of completed steps.
             steps_per_epoch: Number of steps per epoch.
             peak_flops: Peak FLOP/s of all devices combined.
@@ -84,8 +91,8 @@ class RunningTrainingStats:
             "tokens": self.all_tokens,
             "loss": self.loss_sum / max(1, self.num_asked),
             "accuracy": self.num_right / max(1, self.num_asked),
-            "lr": stats.lr,
-            "grad_norm": stats.grad_norm,
+            "lr": lr,
+            "grad_norm": grad_norm,
             "tokens_per_s": self.num_tokens / seconds,
             "flops_utilisation": self.flops / seconds / peak_flops,
         }
@@ -189,18 +196,29 @@ class PretrainingLoop:
         )
         self._totals.add(stats, time.perf_counter() - start_s)
         self._should_stop = stats.wants_stop
-        if self.step % self._record_every == 0 or self.step == self._steps.total:
-            self._record(stats)
+        is_record_due = self.step % self._record_every == 0 or self.step == self._steps.total
+        losses = self._collect_losses(wait=is_record_due)
+        if is_record_due:
+            self._record(stats.lr, losses[-1].grad_norm)
         self._run.reporter.progress(self.step, self._steps.total, self._progress_text)
         if stats.wants_save:
             self._save()
             self._saved_s = time.monotonic()
 
-    def _record(self, stats: StepStats) -> None:
+    def _collect_losses(self, *, wait: bool) -> list[StepLoss]:
+        """Add the losses of the latest steps to the totals, or raise a `DivergenceError`."""
+        start_s = time.perf_counter()
+        losses = self._trainer.pop_losses(wait=wait)
+        self._totals.add_losses(losses, time.perf_counter() - start_s)
+        return losses
+
+    def _record(self, lr: float, grad_norm: float) -> None:
         """Log the statistics since the last record, with validation metrics if they are due."""
         step = self.step
         total = self._steps.total
-        record = self._totals.pop_record(stats, step, self._steps.per_epoch, self._peak_flops)
+        record = self._totals.pop_record(
+            lr, grad_norm, step, self._steps.per_epoch, self._peak_flops
+        )
         num_validations_due = step * self._config.num_validations // total
         num_validations_before = (
             max(0, step - self._record_every) * self._config.num_validations // total
@@ -233,7 +251,8 @@ class PretrainingLoop:
         self._totals = RunningTrainingStats(**state["tally"])
 
     def _save(self) -> None:
-        """Save a checkpoint, unless this step already has one."""
+        """Save a checkpoint, unless this step already has one or training has diverged."""
+        self._collect_losses(wait=True)
         if self._run.path is not None:
             self._checkpoints.save(self)
         elif self._config.sharded and self.step != self._saved_at:

@@ -32,7 +32,12 @@ from mlscale.pretrain.data.distributed import load_tokenizer_and_corpus
 from mlscale.pretrain.data.steps import MAX_UNSPACED_WORD_TOKENS, StepLoader
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
 from mlscale.pretrain.export import MODEL_DIR_NAME, export_model
-from mlscale.pretrain.memory import MIN_TOKENS_PER_CHAR, EncoderSize, estimate_pretraining
+from mlscale.pretrain.memory import (
+    MIN_TOKENS_PER_CHAR,
+    EncoderSize,
+    choose_micro_tokens,
+    estimate_pretraining,
+)
 from mlscale.pretrain.model.batches import PackedBatch
 from mlscale.pretrain.model.build import (
     MAX_SEQUENCE_LENGTHS,
@@ -46,6 +51,7 @@ from mlscale.pretrain.model.objective import (
     PretrainingObjective,
 )
 from mlscale.pretrain.model.third_party import (
+    PACKED_MODEL_TYPES,
     ThirdPartyObjective,
     make_third_party_objective,
     supports_bfloat16,
@@ -113,18 +119,18 @@ def run(config: RunConfig, run: Run) -> Result:
         if config.init_from is not None:
             config, initial = _load_initial_model(config, run, group)
         boundary = initial.boundary if initial else get_boundary_method(str(config.boundary))
+        config = _resolve_micro_tokens(config, initial, group, dtype)
         # Tokenizing can take long, so the memory is checked before it and, more exactly, after it.
         _check_memory(config, initial, group, dtype, 0, MIN_TOKENS_PER_CHAR)
         tokenizer, corpus = load_tokenizer_and_corpus(
             config, boundary, run, group, corpus_dir, initial=initial
         )
         run.note(corpus.source.format_summary())
-        specials = initial.specials if initial else find_special_token_ids(tokenizer)
         steps = StepLoader(
             corpus,
             config,
             boundary,
-            specials=specials,
+            specials=initial.specials if initial else find_special_token_ids(tokenizer),
             text_ids=get_regular_token_ids(tokenizer),
             maskable_space_ids=tokenizer.space_ids if initial and initial.library else (),
         )
@@ -176,6 +182,30 @@ def run(config: RunConfig, run: Run) -> Result:
         return build_pretraining_result(run, protocol, "complete")
 
 
+def _measure_encoder(
+    config: RunConfig, initial: LoadedEncoder | None, vocab_size: int
+) -> EncoderSize:
+    if initial:
+        return EncoderSize.from_model(initial.model)
+    return EncoderSize.from_scale(config.scale or "very-low", vocab_size)
+
+
+def _resolve_micro_tokens(
+    config: RunConfig, initial: LoadedEncoder | None, group: TrainingGroup, dtype: str
+) -> RunConfig:
+    """Return the config with the size of the micro-batch, which by default fills a GPU."""
+    num_tokens = config.micro_batch_tokens
+    # The estimate lacks the padding and the logits of other architectures.
+    is_packed = initial is None or initial.model.config.model_type in PACKED_MODEL_TYPES
+    if config.micro_tokens is None and is_packed and group.device.startswith("cuda"):
+        size = _measure_encoder(config, initial, config.vocab_size)
+        gpu_bytes = torch.cuda.get_device_properties(group.device).total_memory
+        num_tokens = choose_micro_tokens(config, size, dtype, gpu_bytes)
+    if group.is_sharded:  # all ranks must then run the same number of micro-batches
+        num_tokens = group.find_minimum(num_tokens)
+    return dataclasses.replace(config, micro_tokens=num_tokens)
+
+
 def _check_memory(
     config: RunConfig,
     initial: LoadedEncoder | None,
@@ -185,11 +215,7 @@ def _check_memory(
     tokens_per_char: float,
 ) -> None:
     """Check that the ranks on this machine fit in its memory, or each in that of its GPU."""
-    size = (
-        EncoderSize.from_model(initial.model)
-        if initial
-        else EncoderSize.from_scale(config.scale or "very-low", vocab_size)
-    )
+    size = _measure_encoder(config, initial, vocab_size)
     world = torchrun_world()
 
     def estimate(sizes: RunConfig) -> list[Allocation]:

@@ -11,13 +11,14 @@ import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import DivergenceError
 from mlscale.core.seeding import derive_seed
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.core.training.optimizers import build_weight_decay_groups, collect_training_state
 from mlscale.core.training.schedules import compute_warmup_decay_factor
 from mlscale.core.training.step import ManagedOptimizer, build_optimizer
@@ -94,31 +95,39 @@ def measure_peak_flops(device: str, dtype: torch.dtype) -> float:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepStats:
-    """Statistics of one optimizer step, across all ranks.
+    """Statistics of one optimizer step across all ranks, as far as the host knows them at once.
 
     Attributes:
-        loss_sum: Summed loss of the masked tokens, in nats.
-        num_correct: Number of masked tokens predicted correctly.
         num_masked: Number of masked tokens.
         num_tokens: Number of tokens, excluding special tokens.
         num_chars: Number of characters.
-        grad_norm: Global gradient norm before clipping.
         lr: Learning rate.
         flops: Matmul FLOPs.
         wants_save: Whether any rank requested a checkpoint.
         wants_stop: Whether any rank was interrupted.
     """
 
-    loss_sum: float
-    num_correct: float
     num_masked: int
     num_tokens: int
     num_chars: int
-    grad_norm: float
     lr: float
     flops: float
     wants_save: bool
     wants_stop: bool
+
+
+class StepLoss(NamedTuple):
+    """Statistics of one optimizer step across all ranks, which the device computes.
+
+    Attributes:
+        loss_sum: Summed loss of the masked tokens, in nats.
+        num_correct: Number of masked tokens predicted correctly.
+        grad_norm: Global gradient norm before clipping.
+    """
+
+    loss_sum: float
+    num_correct: float
+    grad_norm: float
 
 
 class MaskedLMTrainer:
@@ -165,6 +174,7 @@ class MaskedLMTrainer:
         )
         self._optimizer = ManagedOptimizer(optimizer, [objective.train()])
         self._dtype = dtype
+        self._losses = DeferredValues(max_pending=None)
 
     def autocast(self) -> contextlib.AbstractContextManager[Any]:
         """Return the autocast context for the training dtype."""
@@ -174,7 +184,7 @@ class MaskedLMTrainer:
     def advance(
         self, *, wants_save: bool = False, is_stopped: Callable[[], bool] = lambda: False
     ) -> StepStats:
-        """Take one optimizer step.
+        """Take one optimizer step, without waiting for the device. See also `pop_losses`.
 
         Args:
             wants_save: Whether this rank requests a checkpoint after the step. Shared with all
@@ -183,7 +193,6 @@ class MaskedLMTrainer:
                 with all ranks.
 
         Raises:
-            DivergenceError: The loss or gradient is not finite. The weights are unchanged.
             MissingRankError: Another rank has exited or timed out. The weights are unchanged.
         """
         # Compute this rank's gradients and reduce the statistics.
@@ -191,42 +200,55 @@ class MaskedLMTrainer:
         torch.manual_seed(derive_seed(self._config.seed, "dropout", self.step, self.group.rank))
         self._optimizer.train()
         with self.group.translate_comm_errors():
-            sums = self._accumulate_gradients(step)
-            loss_sum, num_correct, flops, num_saving, num_stopped = self.group.all_reduce(
-                [*sums, wants_save, is_stopped()]
+            sums_2 = self.group.all_reduce_on_device(self._accumulate_gradients(step))
+            own_flops = sum(map(self._flop_counter.count_flops, step.batches))
+            flops, num_saving, num_stopped = self.group.all_reduce(
+                [own_flops, wants_save, is_stopped()]
             )
             norm = self._clip_gradients()
-        # Fail before a non-finite step can change the weights.
-        for name, value in (("loss", loss_sum), ("gradient", norm)):
-            if not math.isfinite(value):
-                raise DivergenceError(
-                    f"training diverged: the {name} became {value}", "try a lower --lr"
-                )
+        self._losses.append(torch.cat([sums_2, norm.to(sums_2.device)[None]]))
         lr = compute_learning_rate(self._config, (self.step + 1) / (self._steps.total + 1))
         self._optimizer.step(lr)
         self._optimizer.zero_grad()
         self.step += 1
         return StepStats(
-            loss_sum=loss_sum,
-            num_correct=num_correct,
             num_masked=step.num_masked,
             num_tokens=step.num_tokens,
             num_chars=step.num_chars,
-            grad_norm=norm,
             lr=lr,
             flops=flops,
             wants_save=num_saving > 0,
             wants_stop=num_stopped > 0,
         )
 
-    def _clip_gradients(self) -> float:
+    def pop_losses(self, *, wait: bool) -> list[StepLoss]:
+        """Return the losses of the steps since the last call. An accelerator needs `wait`.
+
+        Call this with `wait` before the weights are saved or evaluated.
+
+        Raises:
+            DivergenceError: A loss or a gradient was not finite, so the weights are useless. `step`
+                is then the number of steps before that one.
+        """
+        first_step = self.step - len(self._losses)
+        losses = [StepLoss(*row) for row in self._losses.pop_all(wait=wait)]
+        for step, loss in enumerate(losses, start=first_step):
+            for name, value in (("loss", loss.loss_sum), ("gradient", loss.grad_norm)):
+                if not math.isfinite(value):
+                    self.step = step
+                    raise DivergenceError(
+                        f"training diverged: the {name} became {value}", "try a lower --lr"
+                    )
+        return losses
+
+    def _clip_gradients(self) -> Tensor:
         """Clip the gradients and return their global norm before clipping."""
         parameters = self._parameters.values()
         max_norm = self._config.max_grad_norm
-        return float(self.group.full_tensor(self._optimizer.unscale_and_clip(max_norm, parameters)))
+        return self.group.full_tensor(self._optimizer.unscale_and_clip(max_norm, parameters))
 
-    def _accumulate_gradients(self, step: StepBatches) -> list[float]:
-        """Accumulate gradients and return this rank's loss sum, correct count and FLOPs."""
+    def _accumulate_gradients(self, step: StepBatches) -> Tensor:
+        """Accumulate gradients and return this rank's loss sum and correct count."""
         sums = torch.zeros(2, device=self.device)
         last = len(step.batches) - 1
         for index, batch in enumerate(step.batches):
@@ -236,8 +258,7 @@ class MaskedLMTrainer:
                     loss, batch_sums = self._wrapped(inputs, step.num_masked, step.num_word_tokens)
                 torch.autograd.backward(loss * self.group.size)  # gradients are averaged
             sums += batch_sums
-        flops = sum(map(self._flop_counter.count_flops, step.batches))
-        return [*sums.tolist(), flops]
+        return sums
 
     def gather_weights(self) -> dict[str, Tensor]:
         """Gather the objective's full parameters by name. All ranks must call this together."""

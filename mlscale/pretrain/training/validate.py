@@ -214,7 +214,7 @@ def _pack(
     begin_S, length_S = split_into_sequences(tokens.sizes, config.max_text_tokens)
     return tuple(
         pack_sequences(tokens, begin_S[span], length_S[span], specials, boundary.table)
-        for span in slice_micro_batches(length_S + 2, config.micro_tokens)
+        for span in slice_micro_batches(length_S + 2, config.micro_batch_tokens)
     )
 
 

@@ -22,7 +22,7 @@ from mlscale.quant.recipe.conditions import parse_condition
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization
 from mlscale.quant.recipe.text import TokenizedCorpus, load_tokens, read_tokens
-from mlscale.quant.recipe.trainer import RecipeTrainer
+from mlscale.quant.recipe.trainer import RecipeTrainer, StepMetrics
 
 HEARTBEAT_INTERVAL_S = 0.5
 """Minimum time between progress updates, since small models take many steps per second."""
@@ -112,16 +112,14 @@ def _train(
     records = [] if directory is None else trainer.restore(directory)
     yield from records
     last_heartbeat_s = time.monotonic()
-    losses: list[float] = []
-    norms: list[float | None] = []
+    steps: list[StepMetrics] = []
     while trainer.step < config.steps:
-        step = trainer.train_step()
-        losses.append(step.loss)
-        norms.append(step.grad_norm)
-        if trainer.step % config.record_steps == 0 or trainer.step == config.steps:
-            records.append({"step": trainer.step, **_summarize_steps(losses, norms)})
-            losses = []
-            norms = []
+        trainer.train_step()
+        is_record_due = trainer.step % config.record_steps == 0 or trainer.step == config.steps
+        steps += trainer.pop_metrics(wait=is_record_due)
+        if is_record_due:
+            records.append({"step": trainer.step, **_summarize_steps(steps)})
+            steps = []
             if directory is not None and trainer.step < config.steps:
                 trainer.save(directory, records)
             yield records[-1]
@@ -130,17 +128,17 @@ def _train(
             yield Progress({"step": trainer.step})
 
 
-def _summarize_steps(losses: Sequence[float], norms: Sequence[float | None]) -> Record:
+def _summarize_steps(steps: Sequence[StepMetrics]) -> Record:
     """Average the loss and gradient norm over a logging window, and count overflowed steps."""
-    finite_norms = [norm for norm in norms if norm is not None]
-    finite_losses = [loss for loss in losses if math.isfinite(loss)]
+    finite_norms = [step.grad_norm for step in steps if step.grad_norm is not None]
+    finite_losses = [step.loss for step in steps if math.isfinite(step.loss)]
     return {
-        "steps": len(norms),
+        "steps": len(steps),
         "train_loss": sum(finite_losses) / len(finite_losses) if finite_losses else None,
         "grad_norm": sum(finite_norms) / len(finite_norms) if finite_norms else None,
         "largest_grad_norm": max(finite_norms, default=None),
         "large": sum(norm > LARGE_GRAD_NORM for norm in finite_norms),
-        "skipped": len(norms) - len(finite_norms),
+        "skipped": len(steps) - len(finite_norms),
     }
 
 

@@ -20,12 +20,18 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
-from transformers import GPT2Config, GPT2LMHeadModel
+from transformers import AttentionInterface, GPT2Config, GPT2LMHeadModel
+from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
 from mlscale.core.resources.devices import detect_cpu_features
 from mlscale.core.seeding import derive_seed
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.quant.recipe.config import RecipeConfig
+
+UNMASKED_ATTENTION_NAME = "mlscale_causal"
+"""SDPA, which is causal by itself. Under its own name, Transformers would first read the positions
+from the GPU, to see whether several sequences share a row and need a mask."""
+AttentionInterface.register(UNMASKED_ATTENTION_NAME, sdpa_attention_forward)
 
 
 def make_model(config: RecipeConfig, vocab_size: int, *, dropout: float, seed: int) -> nn.Module:
@@ -60,7 +66,9 @@ def set_attention_backend(model: nn.Module, device: str) -> None:
     On a CPU, eager attention is faster for short sequences: twice as fast in bfloat16.
     """
     any_model: Any = model
-    any_model.set_attn_implementation("sdpa" if device.startswith("cuda") else "eager")
+    any_model.set_attn_implementation(
+        UNMASKED_ATTENTION_NAME if device.startswith("cuda") else "eager"
+    )
 
 
 def compute_next_token_logits(model: nn.Module, ids_BT: Tensor) -> Tensor:

@@ -8,6 +8,7 @@ Shape letters: B batch size; T sequence length; V vocabulary size.
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,12 +23,14 @@ from mlscale.core.engine.jobs import Record
 from mlscale.core.errors import DivergenceError
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed
+from mlscale.core.training.deferred import DeferredValues
 from mlscale.core.training.optimizers import (
     build_weight_decay_groups,
     collect_training_state,
     load_training_state,
 )
 from mlscale.core.training.step import ManagedOptimizer, build_optimizer
+from mlscale.core.training.transfers import upload
 from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.model import (
@@ -99,6 +102,8 @@ class RecipeTrainer:
         )
         self._optimizer = ManagedOptimizer(optimizer, [self._master.model.train()], condition.dtype)
         self._scaler = self._optimizer.scaler
+        self._unread = DeferredValues(max_pending=None)
+        self._loss_weights: list[float] = []  # of the micro-batches, which are equal in all steps
 
     def _build_model(self) -> nn.Module:
         with quiet_transformers():
@@ -108,51 +113,67 @@ class RecipeTrainer:
             set_attention_backend(model, self._device)
         return model.to(self._device)
 
-    def train_step(self) -> StepMetrics:
-        """Run one optimizer step, with gradient accumulation over micro-batches.
-
-        Raises:
-            DivergenceError: The loss is not finite, or gradients overflow at every scale.
-        """
+    def train_step(self) -> None:
+        """Run one optimizer step over micro-batches, without waiting for the device."""
         config = self._config
         ids = self._tokens.sample_batch(
             self.step, seed=self._seed, batch_size=config.batch_size, seq_len=config.seq_len
         )
-        ids_BT = torch.from_numpy(ids).to(self._device)
+        ids_BT = upload(torch.from_numpy(ids), self._device)
         torch.manual_seed(derive_seed(self._seed, "dropout", self.step))
         self._optimizer.train()
-        loss = 0.0
-        for micro_batch_BT in torch.split(ids_BT, config.micro_batch_size or config.batch_size):
-            loss_weight = len(micro_batch_BT) / len(ids_BT)
-            loss += loss_weight * self._backward(micro_batch_BT, loss_weight)
-        self._check_divergence(loss)
+        micro_batches = torch.split(ids_BT, config.micro_batch_size or config.batch_size)
+        self._loss_weights = [len(micro_batch_BT) / len(ids_BT) for micro_batch_BT in micro_batches]
+        losses = list(map(self._backward, micro_batches, self._loss_weights))
+        loss_scale = self._scaler.scale(torch.ones_like(losses[0]))
         grad_norm = self._optimizer_step()
+        self._unread.append(torch.stack([loss_scale, grad_norm, *losses]))
         self.step += 1
-        return StepMetrics(loss, grad_norm)
 
-    def _backward(self, ids_BT: Tensor, loss_weight: float) -> float:
+    def pop_metrics(self, *, wait: bool) -> list[StepMetrics]:
+        """Return the metrics of the steps since the last call. An accelerator needs `wait`.
+
+        Call this with `wait` before the weights are saved or evaluated.
+
+        Raises:
+            DivergenceError: A loss was not finite, or gradients overflowed at every scale. `step`
+                is then the number of steps before that one.
+        """
+        first_step = self.step - len(self._unread)
+        metrics: list[StepMetrics] = []
+        try:
+            for loss_scale, grad_norm, *losses in self._unread.pop_all(wait=wait):
+                loss = sum(map(operator.mul, self._loss_weights, losses))
+                self._check_divergence(loss, loss_scale)
+                metrics.append(StepMetrics(loss, grad_norm if math.isfinite(grad_norm) else None))
+        except DivergenceError:
+            self.step = first_step + len(metrics)
+            raise
+        return metrics
+
+    def _backward(self, ids_BT: Tensor, loss_weight: float) -> Tensor:
         """Accumulate the weighted gradients of a micro-batch and return its mean loss."""
         with get_matmul_context(self._condition.dtype, self._device):
             logits_BTV = compute_next_token_logits(self._master.model, ids_BT[:, :-1])
         loss = F.cross_entropy(logits_BTV.float().flatten(0, 1), ids_BT[:, 1:].flatten())
         torch.autograd.backward(self._scaler.scale(loss_weight * loss))
         self._master.accumulate_gradients()
-        return float(loss.detach())
+        return loss.detach()
 
-    def _check_divergence(self, loss: float) -> None:
+    def _check_divergence(self, loss: float, loss_scale: float) -> None:
         if self._scaler.is_enabled():
-            self._optimizer.check_loss_scale()
+            self._optimizer.check_loss_scale(loss_scale)
         elif not math.isfinite(loss):
             raise DivergenceError(f"the training loss is {loss}")
 
-    def _optimizer_step(self) -> float | None:
+    def _optimizer_step(self) -> Tensor:
         """Step the optimizer unless the gradients overflowed, and return the gradient norm."""
         max_norm = self._condition.max_grad_norm or math.inf
-        norm = float(self._optimizer.unscale_and_clip(max_norm, self._parameters))
+        norm = self._optimizer.unscale_and_clip(max_norm, self._parameters)
         self._optimizer.step(compute_learning_rate(self._config, self.step))
         self._optimizer.zero_grad()
         self._master.sync_model()
-        return norm if math.isfinite(norm) else None
+        return norm
 
     def get_trained_model(self) -> nn.Module:
         """Return the model in its training dtype, in eval mode."""

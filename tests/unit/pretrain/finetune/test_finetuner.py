@@ -170,9 +170,9 @@ def test_finetuner_trains_boundary_embeddings_of_modernbert(
     plain = make_finetuner(make_encoder("none", "modernbert"), make_synthetic_task("classes"))
     plain.model.load_state_dict(finetuner.model.state_dict(), strict=False)
     assert not weight.any()
-    assert finetuner.advance() == pytest.approx(plain.advance())
+    assert finetuner.advance().item() == pytest.approx(plain.advance().item())
     assert weight.any()
-    assert finetuner.advance() != pytest.approx(plain.advance())
+    assert finetuner.advance().item() != pytest.approx(plain.advance().item())
 
 
 def test_random_start_baseline_discards_pretrained_weights(

@@ -23,6 +23,7 @@ from mlscale.pretrain.training.distributed import TrainingGroup
 from mlscale.pretrain.training.trainer import (
     FlopCounter,
     MaskedLMTrainer,
+    StepLoss,
     compute_learning_rate,
     measure_peak_flops,
 )
@@ -72,6 +73,12 @@ def make_trainer(
     return MaskedLMTrainer(config, objective, steps, TrainingGroup(), "float32"), steps
 
 
+def take_step(trainer: MaskedLMTrainer) -> StepLoss:
+    trainer.advance()
+    (loss,) = trainer.pop_losses(wait=False)
+    return loss
+
+
 def test_dropout_is_seeded_per_step_and_enabled_after_validation(
     config: RunConfig,
     make_tokenizer: Callable[[str], Tokenizer],
@@ -83,24 +90,23 @@ def test_dropout_is_seeded_per_step_and_enabled_after_validation(
     first = steps.load_step(0)
     monkeypatch.setattr(steps, "load_step", lambda *_, **__: first)
     trainer.objective.eval()
-    losses = [trainer.advance().loss_sum for _ in range(2)]
+    losses = [take_step(trainer).loss_sum for _ in range(2)]
     trainer.step = 0
-    assert trainer.advance().loss_sum == pytest.approx(losses[0], rel=1e-6)
+    assert take_step(trainer).loss_sum == pytest.approx(losses[0], rel=1e-6)
     assert losses[1] != pytest.approx(losses[0], rel=1e-6)
 
 
-def test_non_finite_gradient_leaves_weights_unchanged(
+def test_pop_losses_reports_the_first_step_with_a_non_finite_gradient(
     config: RunConfig, make_tokenizer: Callable[[str], Tokenizer], tmp_path: Path
 ) -> None:
     trainer, _ = make_trainer(config, make_tokenizer("prime"), tmp_path / "text")
-    before = {name: weight.clone() for name, weight in trainer.gather_weights().items()}
+    trainer.advance()
     next(trainer.objective.parameters()).register_hook(lambda g: g * float("inf"))
+    trainer.advance()
+    trainer.advance()
     with pytest.raises(DivergenceError, match="training diverged: the gradient became"):
-        trainer.advance()
-    assert all(
-        torch.equal(weight, before[name]) for name, weight in trainer.gather_weights().items()
-    )
-    assert trainer.step == 0
+        trainer.pop_losses(wait=True)
+    assert trainer.step == 1
 
 
 def test_measure_peak_flops_counts_two_operations_per_multiply_add(
@@ -122,7 +128,7 @@ def test_first_step_matches_adamw_with_warmup_and_clipping(
     before = {name: tensor.clone() for name, tensor in trainer.gather_weights().items()}
     stats = trainer.advance()
     assert stats.lr == pytest.approx(1 / (steps.total + 1))  # the peak of 0.5 is reached halfway
-    assert stats.grad_norm > 0.01
+    assert trainer.pop_losses(wait=True)[0].grad_norm > 0.01
 
     saved = trainer.state_dict()
     g = {name: saved[f"exp_avg/{name}"] / (1 - config.beta1) for name in before}

@@ -62,11 +62,7 @@ def test_train_job_record_summarizes_steps_since_previous_record(
 ) -> None:
     steps = iter([StepMetrics(float(k), None if k == 2 else 0.5 * k) for k in range(7)])
 
-    def train_step(trainer: RecipeTrainer) -> StepMetrics:
-        trainer.step += 1
-        return next(steps)
-
-    monkeypatch.setattr(RecipeTrainer, "train_step", train_step)
+    monkeypatch.setattr(RecipeTrainer, "pop_metrics", lambda *_, **__: [next(steps)])
     monkeypatch.setattr(RecipeConfig, "record_steps", property(lambda _: 3))
     config = dataclasses.replace(config, steps=7)
     first, second, third, _ = run_job(make_payload(config))
@@ -98,13 +94,12 @@ def test_train_job_resumes_to_identical_records(config: RecipeConfig, tmp_path: 
 def test_train_job_records_divergence_as_outcome(
     config: RecipeConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def train_step(trainer: RecipeTrainer) -> StepMetrics:
-        trainer.step += 1
+    def pop_metrics(trainer: RecipeTrainer, *, wait: bool) -> list[StepMetrics]:
         if trainer.step == 3:
             raise DivergenceError("the loss is nan")
-        return StepMetrics(5.0, 1.5)
+        return [StepMetrics(5.0, 1.5)]
 
-    monkeypatch.setattr(RecipeTrainer, "train_step", train_step)
+    monkeypatch.setattr(RecipeTrainer, "pop_metrics", pop_metrics)
     records = run_job(make_payload(config))
     assert [record.get("step") for record in records] == [1, 2, None]
     assert records[-1] == {**CONTROL, "outcome": "diverged", "why": "the loss is nan at step 3"}

@@ -15,7 +15,7 @@ from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.model import compute_next_token_logits
 from mlscale.quant.recipe.plan import compute_learning_rate, sum_learning_rates
 from mlscale.quant.recipe.text import TokenizedCorpus
-from mlscale.quant.recipe.trainer import RecipeTrainer
+from mlscale.quant.recipe.trainer import RecipeTrainer, StepMetrics
 
 UNREGULARIZED = RecipeCondition(0.0, 0.0, 0.0, "float32")
 
@@ -27,6 +27,12 @@ def make_trainer(
     seed: int = 0,
 ) -> RecipeTrainer:
     return RecipeTrainer(config, condition, seed=seed, tokens=tokens, vocab_size=256, device="cpu")
+
+
+def take_step(trainer: RecipeTrainer) -> StepMetrics:
+    trainer.train_step()
+    (metrics,) = trainer.pop_metrics(wait=False)
+    return metrics
 
 
 def copy_weights(trainer: RecipeTrainer) -> dict[str, torch.Tensor]:
@@ -64,7 +70,7 @@ def test_first_train_step_matches_adamw_and_decays_only_matrices(
         compute_next_token_logits(model, ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten()
     )
     loss.backward()
-    step = trainer.train_step()
+    step = take_step(trainer)
     assert step.loss == pytest.approx(float(loss.detach()), rel=1e-6)
     norms = [param.grad.norm() ** 2 for param in model.parameters() if param.grad is not None]
     assert step.grad_norm == pytest.approx(float(torch.stack(norms).sum().sqrt()), rel=1e-5)
@@ -86,13 +92,13 @@ def test_gradient_clipping_changes_updates_only_above_threshold(
         make_trainer(config, tokens, RecipeCondition(0.0, clip, 0.0, "float32"))
         for clip in (0.0, 0.05)
     )
-    norms = [[trainer.train_step().grad_norm for _ in range(3)] for trainer in (unclipped, clipped)]
+    norms = [[take_step(trainer).grad_norm for _ in range(3)] for trainer in (unclipped, clipped)]
     assert norms[0][0] == norms[1][0]  # reported before clipping
     assert not weights_equal(copy_weights(unclipped), copy_weights(clipped))
     # A limit that no gradient reaches changes nothing.
     loose = make_trainer(config, tokens, RecipeCondition(0.0, 1e6, 0.0, "float32"))
     for _ in range(3):
-        loose.train_step()
+        take_step(loose)
     assert weights_equal(copy_weights(unclipped), copy_weights(loose))
 
 
@@ -107,7 +113,7 @@ def test_16_bit_training_tracks_float32_loss(
     losses = {}
     for name in ("float32", dtype):
         trainer = make_trainer(config, tokens, RecipeCondition(0.1, 1.0, 0.0, name))
-        losses[name] = [trainer.train_step().loss for _ in range(30)]
+        losses[name] = [take_step(trainer).loss for _ in range(30)]
     assert losses[dtype][-1] < losses[dtype][0] - 1
     assert losses[dtype] == pytest.approx(losses["float32"], rel=0.02)
     assert dtype == "float32" or losses[dtype] != losses["float32"]
@@ -119,7 +125,7 @@ def test_micro_batches_match_full_batch_gradient(
     full_batch = make_trainer(config, tokens)
     micro_batched = make_trainer(dataclasses.replace(config, micro_batch_size=3), tokens)
     for _ in range(2):
-        first, second = full_batch.train_step(), micro_batched.train_step()
+        first, second = take_step(full_batch), take_step(micro_batched)
         assert second.loss == pytest.approx(first.loss, rel=1e-5)
         assert second.grad_norm == pytest.approx(first.grad_norm, rel=1e-4)
 
@@ -145,15 +151,15 @@ def test_trainer_resume_matches_uninterrupted_training(
     config: RecipeConfig, tokens: TokenizedCorpus, tmp_path: Path, condition: RecipeCondition
 ) -> None:
     uninterrupted = make_trainer(config, tokens, condition)
-    steps = [uninterrupted.train_step() for _ in range(6)]
+    steps = [take_step(uninterrupted) for _ in range(6)]
     first = make_trainer(config, tokens, condition)
     for _ in range(3):
-        first.train_step()
+        take_step(first)
     first.save(tmp_path, [{"step": 3}])
     second = make_trainer(config, tokens, condition)
     assert second.restore(tmp_path) == [{"step": 3}]
     assert second.step == 3
-    assert [second.train_step() for _ in range(3)] == steps[3:]
+    assert [take_step(second) for _ in range(3)] == steps[3:]
     assert weights_equal(copy_weights(uninterrupted), copy_weights(second))
 
 
@@ -173,7 +179,7 @@ def test_train_step_raises_divergence_error_on_nan_loss(
     with torch.no_grad():
         next(trainer.get_trained_model().parameters()).fill_(math.nan)
     with pytest.raises(DivergenceError, match="training loss is nan"):
-        trainer.train_step()
+        take_step(trainer)
 
 
 def test_float16_trainer_skips_overflowed_steps_until_loss_scale_collapses(
@@ -188,9 +194,9 @@ def test_float16_trainer_skips_overflowed_steps_until_loss_scale_collapses(
         trainer._master._copies = []  # keep the master weights from repairing the NaNs
         trainer._master.accumulate_gradients = lambda: _move_gradients(trainer, copies)  # type: ignore[method-assign]
     for _ in range(27):
-        assert trainer.train_step().grad_norm is None
+        assert take_step(trainer).grad_norm is None
     with pytest.raises(DivergenceError, match="gradients overflow"):
-        trainer.train_step()
+        take_step(trainer)
     assert weights_equal(before, copy_weights(trainer))
 
 
@@ -204,7 +210,7 @@ def test_dropout_applies_only_during_training(
     config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     trainer = make_trainer(config, tokens, RecipeCondition(0.0, 0.0, 0.5, "float32"))
-    trainer.train_step()
+    take_step(trainer)
     ids = torch.zeros(1, 4, dtype=torch.long)
     for model in (trainer.get_trained_model(), trainer.build_float32_model()):
         assert torch.equal(
@@ -212,6 +218,6 @@ def test_dropout_applies_only_during_training(
         )
     plain = make_trainer(config, tokens)
     assert (
-        plain.train_step().loss
-        != make_trainer(config, tokens, RecipeCondition(0.0, 0.0, 0.5, "float32")).train_step().loss
+        take_step(plain).loss
+        != take_step(make_trainer(config, tokens, RecipeCondition(0.0, 0.0, 0.5, "float32"))).loss
     )
