@@ -111,6 +111,7 @@ nav:
           - docs/reference/quant_gguf.md
           - docs/reference/quant_onnx.md
           - docs/reference/quant_onnx_files.md
+          - docs/reference/quant_outputs.md
           - docs/reference/quant_sentence_transformers.md
           - docs/reference/quant_large_models.md
           - docs/reference/quant_training.md

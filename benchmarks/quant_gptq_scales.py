@@ -22,7 +22,7 @@ from helpers.tiny_inputs import write_tiny_model
 from helpers.tiny_mode import IS_TINY, parse_arguments
 
 from mlscale.core.runs.run import Run
-from mlscale.quant.analysis.output_error import make_output_comparison
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.loading.load import read_checkpoint
@@ -83,7 +83,7 @@ class Experiment:
             gptq_scales=scales,
         )
         round_unquantized_weights(prober.model)
-        comparison = make_output_comparison(prober.kind)
+        comparison = ModelComparison(prober.kind)
         with torch.inference_mode():
             outputs = prober.iter_outputs(self.batches)
             for batch, reference, output in zip(self.batches, self.reference, outputs, strict=True):

@@ -43,7 +43,7 @@ from torch.nn import functional as F
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.statistics.comparison import spearman_correlation
 from mlscale.quant.analysis.intercept import intercept_matmuls
-from mlscale.quant.analysis.output_error import make_error_accumulator
+from mlscale.quant.analysis.model_error import make_error_accumulator
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import sample_fisher_noise
 from mlscale.quant.analysis.sweep import SweepRunner

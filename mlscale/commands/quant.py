@@ -138,10 +138,24 @@ QUANTIZE_METRICS = MetricSet(
     },
 )
 DIFF_METRICS = MetricSet(
-    higher=("mean_sqnr_change", "least_sqnr_change"),
-    lower=("relative_change",),
-    neither=("same", "changed", "added", "removed", "reshaped"),
-    conditions=read_conditions("protocol", "compared", "headline_scheme"),
+    higher=("mean_sqnr_change", "least_sqnr_change", "top1", "hidden_sqnr_db"),
+    lower=(
+        *("relative_change", "kl", "score_error", "box_error", "variation_error"),
+        *("output_bytes", "size_ratio"),
+    ),
+    neither=(
+        *("same", "changed", "added", "removed", "reshaped", "original_bytes"),
+        *("latency_ms", "latency_ms_before", "latency_ratio", "task_{task_metric}"),
+    ),
+    placeholders=_list_own_metrics,
+    conditions={
+        **read_conditions("protocol", "compared", "headline_scheme"),
+        "data": _identify_data("protocol.compared_on.text"),
+        "offset": "config.eval_offset",
+        "task": "tables.task.source",
+        "length": "config.seq_len",
+    },
+    worst_values={"top1": 0.0},
 )
 SURVEY_METRICS = MetricSet(
     lower=prefix_names("{model}/", "outlier_features", "max_activation", "kl"),
@@ -219,8 +233,11 @@ QUANT_QUANTIZE_COMMAND = Command(
 )
 QUANT_DIFF_COMMAND = Command(
     name="quant.diff",
-    summary="Compare two checkpoints or two probe runs.",
-    examples=("mlscale quant diff before.safetensors after.safetensors",),
+    summary="Compare two checkpoints, two ONNX files or two probe runs.",
+    examples=(
+        "mlscale quant diff before.safetensors after.safetensors",
+        "mlscale quant diff model.onnx model_int8.onnx --inputs examples.npz",
+    ),
     config_type=DiffConfig,
     run="mlscale.quant.diff.run:run",
     summarize="mlscale.quant.diff.terminal:summarize_diff",

@@ -124,11 +124,12 @@ def test_embedding_model_is_served_with_its_pooling(tmp_path, run_usage, capsys)
     assert metrics["output_bytes"] == (tmp_path / "run/model/model.onnx").stat().st_size
     assert {"latency_ms", "latency_ms_before", "latency_ms_onnx_float32"} <= metrics.keys()
     table = result["tables"]["onnx"]
-    assert table["float_layers"] == {"kept": [kept]}
+    assert kept in table["float_layers"]["kept"]
     assert table["token_passes"]["skip_padding"] == "applied"
     assert table["inputs"]["input_ids"] == ["batch", "sequence"]
     assert result["tables"]["float_compute"] == []
-    assert f"in float32 (kept): {kept}" in " ".join(capsys.readouterr().out.split())
+    listed = ", ".join(table["float_layers"]["kept"])
+    assert f"in float32 (kept): {listed}" in " ".join(capsys.readouterr().out.split())
     assert str(tmp_path).encode() not in (tmp_path / "run/model/model.onnx").read_bytes()
 
 

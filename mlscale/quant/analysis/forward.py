@@ -34,12 +34,12 @@ if TYPE_CHECKING:
     ForwardBinder = Callable[[nn.Module], Callable[[ModelInputs], "ForwardOutput"]]
     """Returns the function that runs an instance of a model, like `make_forward`."""
 
-OutputKind = Literal["words", "classes", "scores", "hidden states"]
+OutputKind = Literal["words", "classes", "scores", "hidden states", "labels"]
 """Kind of model output.
 
 "words": vocabulary logits. "classes": logits of mutually exclusive classes. "scores": independent
 values, as in ranking, regression and multi-label classification. "hidden states": the final
-activations of a headless model.
+activations of a headless model. "labels": integers or booleans, such as actions or a mask.
 """
 SCORE_PROBLEM_TYPES = ("regression", "multi_label_classification")
 """Transformers `problem_type` values whose outputs are not normalized by a softmax."""
@@ -68,12 +68,38 @@ class ForwardOutput:
         boxes_BQ4: Bounding boxes relative to the image size; None unless the model is a detector.
         has_token_vectors: False if the values at a position are no embedding, like the channels of
             a pixel. Only a whole example has a meaningful direction then.
+        name: The key of the output in the model's result, if it has one.
+        shape: The shape that the model returns, if its channels may have different scales.
+        others: The model's further outputs.
     """
 
     kind: OutputKind
     values: Tensor
     boxes_BQ4: Tensor | None = None
     has_token_vectors: bool = True
+    name: str = ""
+    shape: torch.Size | None = None
+    others: tuple[ForwardOutput, ...] = ()
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of the values of all outputs."""
+        return sum(output.values.nbytes for output in (self, *self.others))
+
+    def map_tensors(self, function: Callable[[Any], Any]) -> ForwardOutput:
+        """Return a copy with a function applied to the tensors of all outputs."""
+        return replace(
+            self,
+            values=function(self.values),
+            boxes_BQ4=None if self.boxes_BQ4 is None else function(self.boxes_BQ4),
+            others=tuple(output.map_tensors(function) for output in self.others),
+        )
+
+    def unflatten(self) -> Tensor:
+        """Return the values with the axes of `shape`."""
+        if self.shape is None or len(self.shape) < 4:
+            return self.values
+        return self.values.transpose(1, 2).reshape(self.shape)
 
     @property
     def rows(self) -> Tensor:
@@ -238,8 +264,7 @@ def run_on_device(
             inputs = {name: value.to(device) for name, value in inputs.items()}
         with autocast(dtype, device):
             output = forward(inputs)
-        boxes_BQ4 = None if output.boxes_BQ4 is None else output.boxes_BQ4.float()
-        return replace(output, values=output.values.float(), boxes_BQ4=boxes_BQ4)
+        return output.map_tensors(Tensor.float)
 
     return run
 

@@ -1,4 +1,4 @@
-"""End-to-end quantization error, measured batch by batch.
+"""The quantization error of one output of a model, measured batch by batch.
 
 Shape letters: R rows (positions); N positions; V vocabulary, classes or features; B examples; Q
 object queries of a detector.
@@ -6,20 +6,21 @@ object queries of a detector.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple, Protocol, TypeGuard, cast
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.quant.analysis.detection import NO_OBJECT, find_objects
 from mlscale.quant.analysis.forward import (
     ForwardOutput,
     LazyLogitsOutput,
     OutputKind,
     check_same_shape,
 )
-from mlscale.quant.analysis.rows import OutputMetrics
+from mlscale.quant.analysis.rows import MAX_CHANGED_DECISIONS, OutputMetrics
 from mlscale.quant.analysis.variation import VariationAccumulator
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY, CalibrationBatch
 from mlscale.quant.metrics.outputs import (
@@ -29,6 +30,7 @@ from mlscale.quant.metrics.outputs import (
     mean_confidence_interval,
     nll_per_position,
     perplexity_change,
+    power_ratio_db,
     top1_agreement_per_position,
 )
 from mlscale.quant.metrics.tiled_logits import PositionMetrics, compare_logits
@@ -38,6 +40,10 @@ OUTPUT_METRIC_NAMES = (
     "hidden_sqnr_db", "hidden_cosine", "score_error", "score_spread", "box_error",
     "variation_error", "quantization_error",
 )  # fmt: skip
+NEGLIGIBLE_KL = 0.005
+"""Nats per position. It raises the perplexity of a calibrated model by about 0.5%."""
+NEGLIGIBLE_RELATIVE_ERROR = 0.001
+"""Squared error of hidden states or scores, relative to their energy or variance (30 dB)."""
 
 
 def _make_shared_metrics(accumulator: VariationAccumulator) -> OutputMetrics:
@@ -75,6 +81,10 @@ class OutputComparison(ErrorAccumulator, Protocol):
 
     variation: VariationAccumulator
 
+    @property
+    def negligible_error(self) -> float:
+        """The scalar error below which an output is good enough."""
+
     def row(self) -> OutputMetrics:
         """Return all of `OUTPUT_METRIC_NAMES`, with None for metrics that do not apply."""
 
@@ -92,20 +102,6 @@ def _select(rows: Sequence[Tensor], numbers: Sequence[int], wanted: Container[in
     return [row for row, number in zip(rows, numbers, strict=True) if number in wanted]
 
 
-def make_output_comparison(kind: OutputKind) -> OutputComparison:
-    """Create an accumulator of all error metrics for the given kind of model output."""
-    return NON_LOGIT_COMPARISONS[kind]() if kind in NON_LOGIT_COMPARISONS else LogitsComparison()
-
-
-def make_error_accumulator(kind: OutputKind) -> ErrorAccumulator:
-    """Create an accumulator of only the scalar error for the given kind of model output."""
-    return (
-        NON_LOGIT_COMPARISONS[kind]()
-        if kind in NON_LOGIT_COMPARISONS
-        else KLDivergenceAccumulator()
-    )
-
-
 class KLDivergenceAccumulator:
     """Accumulates the mean KL divergence of token or class predictions, in nats per position."""
 
@@ -117,7 +113,7 @@ class KLDivergenceAccumulator:
     ) -> None:
         """Accumulate the KL divergence of one batch."""
         check_same_shape(reference, quantized)
-        if tiled := _compare_in_tiles(batch, reference, [quantized]):
+        if tiled := compare_in_tiles(batch, reference, [quantized]):
             self._kl.append(tiled[0].kl[1])
             return
         for index in range(len(reference.values)):
@@ -146,12 +142,17 @@ class LogitsComparison(KLDivergenceAccumulator):
         self._nll: list[Tensor] = []
         self._box_errors: list[Tensor] = []
 
+    @property
+    def negligible_error(self) -> float:
+        """The KL divergence below which an output is good enough."""
+        return NEGLIGIBLE_KL
+
     def add(
         self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
     ) -> None:
         """Accumulate the logit metrics of one batch."""
         check_same_shape(reference, quantized)
-        if tiled := _compare_in_tiles(batch, reference, [quantized]):
+        if tiled := compare_in_tiles(batch, reference, [quantized]):
             self.add_positions(batch, *tiled, 1)
             return
         self._numbers += _list_row_numbers(batch, reference)
@@ -161,16 +162,18 @@ class LogitsComparison(KLDivergenceAccumulator):
             p_NV = reference.get_example(index)
             q_NV = quantized.get_example(index)
             self._kl.append(kl_divergence_per_position(p_NV, q_NV))
-            self._agrees.append(top1_agreement_per_position(p_NV, q_NV))
+            if reference.boxes_BQ4 is None:
+                self._agrees.append(top1_agreement_per_position(p_NV, q_NV))
             if reference.kind == "words":
                 self._reference_nll.append(compute_example_nll(p_NV, batch, index))
                 self._nll.append(compute_example_nll(q_NV, batch, index))
             del q_NV  # free it before the next example's logits are computed
         if reference.boxes_BQ4 is not None and quantized.boxes_BQ4 is not None:
-            # The last class is "no object".
-            is_object_BQ = reference.values.argmax(dim=2) < reference.values.shape[2] - 1
-            errors_BQ = (reference.boxes_BQ4 - quantized.boxes_BQ4).abs().mean(dim=2)
-            self._box_errors.append(errors_BQ[is_object_BQ].cpu())
+            p_BQ, q_BQ = (find_objects(reference.values, x.values) for x in (reference, quantized))
+            self._agrees.append((p_BQ == q_BQ)[(p_BQ != NO_OBJECT) | (q_BQ != NO_OBJECT)].cpu())
+            if reference.boxes_BQ4.max() <= 1:  # others are in pixels of an unknown image size
+                errors_BQ = (reference.boxes_BQ4 - quantized.boxes_BQ4).abs().mean(dim=2)
+                self._box_errors.append(errors_BQ[p_BQ != NO_OBJECT].cpu())
 
     def add_positions(
         self, batch: CalibrationBatch, metrics: PositionMetrics, targets_BN: Tensor, index: int
@@ -192,11 +195,12 @@ class LogitsComparison(KLDivergenceAccumulator):
 
     def row(self) -> OutputMetrics:
         """Return the logit metrics as a row of the `model` table."""
+        agrees = torch.cat(self._agrees)  # a detector may have found no object
         metrics = _make_shared_metrics(self.variation)
         metrics |= {
             "kl": self.quantization_error,
             "kl_ci95": mean_confidence_interval(self._kl, log_scale=True),
-            "top1": float(torch.cat(self._agrees).double().mean()),
+            "top1": float(agrees.double().mean()) if len(agrees) else None,
             "quantization_error": self.quantization_error,
         }
         if sum(map(len, self._nll)):
@@ -242,19 +246,23 @@ class HiddenStateComparison:
 
     def estimate_error(self, numbers: Container[int]) -> ErrorEstimate:
         """Return the relative squared error on some of the examples."""
-        noise, signal = torch.stack(_select(self._energies, self._numbers, numbers)).double().sum(0)
-        return ErrorEstimate(float(noise / signal))
+        return ErrorEstimate(_divide_sums(_select(self._energies, self._numbers, numbers)))
+
+    @property
+    def negligible_error(self) -> float:
+        """The relative squared error below which an output is good enough."""
+        return NEGLIGIBLE_RELATIVE_ERROR
 
     @property
     def quantization_error(self) -> float:
         """Squared error of the hidden states divided by their squared norm."""
-        return self._sqnr.noise / self._sqnr.signal
+        return self._sqnr.noise / (self._sqnr.signal or self._sqnr.noise or 1)
 
     def row(self) -> OutputMetrics:
         """Return the hidden-state metrics as a row of the `model` table."""
         return _make_shared_metrics(self.variation) | {
-            "hidden_sqnr_db": self._sqnr.db,
-            "hidden_cosine": self._compute_mean_cosine(),
+            "hidden_sqnr_db": power_ratio_db(1.0, self.quantization_error),
+            "hidden_cosine": self._compute_mean_cosine() if self._sqnr.noise else 1.0,
             "quantization_error": self.quantization_error,
         }
 
@@ -264,22 +272,6 @@ class HiddenStateComparison:
             expected, actual = torch.cat(self._scalars).T.contiguous()
             cosines = [cosine_per_position(expected[None], actual[None])]
         return float(torch.cat(cosines).double().mean())
-
-
-class UnknownOutputComparison(HiddenStateComparison):
-    """Compares outputs as hidden states, and also as the logits that `to_logits` returns."""
-
-    def __init__(self, to_logits: Callable[[ForwardOutput], ForwardOutput]) -> None:
-        super().__init__()
-        self._to_logits = to_logits
-        self.as_logits = LogitsComparison()
-
-    def add(
-        self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
-    ) -> None:
-        """Accumulate the metrics of both readings of one batch."""
-        super().add(batch, reference, quantized)
-        self.as_logits.add(batch, self._to_logits(reference), self._to_logits(quantized))
 
 
 class ScoreComparison:
@@ -312,22 +304,83 @@ class ScoreComparison:
         """Mean squared error of the scores."""
         return float(torch.cat(self._errors).square().mean())
 
+    @property
+    def negligible_error(self) -> float:
+        """The mean squared error below which an output is good enough."""
+        return NEGLIGIBLE_RELATIVE_ERROR * (self._compute_spread() or 0.0) ** 2
+
+    def _compute_spread(self) -> float | None:
+        reference_RV = torch.cat(self._reference)
+        return float(reference_RV.std(dim=0).mean()) if len(reference_RV) > 1 else None
+
     def row(self) -> OutputMetrics:
         """Return the score RMSE, and the scores' standard deviation as a scale for it."""
-        reference_RV = torch.cat(self._reference)
-        spread = reference_RV.std(dim=0).mean() if len(reference_RV) > 1 else None
         return _make_shared_metrics(self.variation) | {
             "score_error": float(self.quantization_error**0.5),
-            "score_spread": None if spread is None else float(spread),
+            "score_spread": self._compute_spread(),
             "quantization_error": self.quantization_error,
         }
 
 
-NON_LOGIT_COMPARISONS: dict[OutputKind, type[HiddenStateComparison | ScoreComparison]] = {
+class LabelComparison(HiddenStateComparison):
+    """Compares integers or booleans by the fraction that changes.
+
+    That fraction grows with the amplitude of the noise, so the scalar error is its square. Integers
+    can also be levels, like the pixels of an 8-bit image, of which half change by one step. The
+    scalar error is therefore never worse than that of the same values as hidden states.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._counts: list[Tensor] = []
+
+    def add(
+        self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
+    ) -> None:
+        """Count the changed values of one batch."""
+        super().add(batch, reference, quantized)
+        is_changed = (reference.values != quantized.values).flatten(1).cpu()
+        num_changed_B = is_changed.sum(1)
+        sizes_B = torch.full_like(num_changed_B, is_changed.shape[1])
+        self._counts += torch.stack([num_changed_B, sizes_B], 1).unbind()
+
+    @property
+    def negligible_error(self) -> float:
+        """The square of the fraction of decisions that may change."""
+        return MAX_CHANGED_DECISIONS**2
+
+    def estimate_error(self, numbers: Container[int]) -> ErrorEstimate:
+        """Return the scalar error on some of the examples."""
+        as_levels = super().estimate_error(numbers).value / NEGLIGIBLE_RELATIVE_ERROR
+        changed = _divide_sums(_select(self._counts, self._numbers, numbers))
+        return ErrorEstimate(min(changed**2, as_levels * self.negligible_error))
+
+    @property
+    def quantization_error(self) -> float:
+        """The scalar error on all examples."""
+        return self.estimate_error(set(self._numbers)).value
+
+    def row(self) -> OutputMetrics:
+        """Return the fraction of unchanged values as the top-1 agreement."""
+        metrics = cast("OutputMetrics", dict.fromkeys(OUTPUT_METRIC_NAMES))
+        metrics["top1"] = 1 - _divide_sums(self._counts)
+        metrics["quantization_error"] = self.quantization_error
+        return metrics
+
+
+def _divide_sums(pairs: Sequence[Tensor]) -> float:
+    """Divide the summed errors by the summed totals. Any error of an all-zero output is 1."""
+    error, total = torch.stack(list(pairs)).double().sum(0).tolist() if pairs else (0.0, 0.0)
+    return float(error / (total or error or 1))
+
+
+COMPARISONS: dict[OutputKind, Callable[[], OutputComparison]] = {
+    "words": LogitsComparison,
+    "classes": LogitsComparison,
     "hidden states": HiddenStateComparison,
     "scores": ScoreComparison,
+    "labels": LabelComparison,
 }
-"""Comparison class for each kind of output that is not a distribution's logits."""
 
 
 def can_tile_logits(head: object) -> TypeGuard[nn.Linear]:
@@ -336,7 +389,7 @@ def can_tile_logits(head: object) -> TypeGuard[nn.Linear]:
 
 
 @torch.inference_mode()
-def _compare_in_tiles(
+def compare_in_tiles(
     batch: CalibrationBatch, reference: ForwardOutput, outputs: Sequence[ForwardOutput]
 ) -> tuple[PositionMetrics, Tensor] | None:
     """Return the metrics of lazy logits and their targets (B, N), or None if tiles do not apply."""
@@ -353,30 +406,6 @@ def _compare_in_tiles(
         first.head, hidden_KRH, targets_BN.flatten(), first.transform, reference.head
     )
     return (metrics, targets_BN) if bool(metrics.kl.isfinite().all()) else None
-
-
-@torch.inference_mode()
-def add_to_comparisons(
-    comparisons: Sequence[OutputComparison],
-    batch: CalibrationBatch,
-    reference: ForwardOutput,
-    outputs: Iterable[ForwardOutput],
-    on_freed: Callable[[], None],
-) -> None:
-    """Add the output of each quantized model on one batch to its comparison.
-
-    `on_freed` is called after each output that was held whole.
-    """
-    if comparisons and isinstance(reference, LazyLogitsOutput):
-        outputs = list(outputs)
-        if tiled := _compare_in_tiles(batch, reference, outputs):
-            for index, comparison in enumerate(comparisons, 1):
-                cast("LogitsComparison", comparison).add_positions(batch, *tiled, index)
-            return
-    remaining = iter(outputs)
-    for comparison in comparisons:  # each output is freed before the next one is computed
-        comparison.add(batch, reference, next(remaining))
-        on_freed()
 
 
 def compute_example_nll(logits_NV: Tensor, batch: CalibrationBatch, index: int) -> Tensor:

@@ -138,7 +138,7 @@ class ReferenceCache:
     def add_output(self, output: ForwardOutput, *, is_reusable: bool) -> None:
         """Keep the output of a batch. If it is not reusable, discard everything."""
         self.outputs.append(output)
-        self._reserve(output.values.nbytes if is_reusable else self._free_bytes)
+        self._reserve(output.num_bytes if is_reusable else self._free_bytes)
 
     def _reserve(self, num_bytes: int) -> None:
         self._free_bytes -= num_bytes

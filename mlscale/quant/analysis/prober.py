@@ -40,14 +40,12 @@ from mlscale.quant.analysis.forward import (
 from mlscale.quant.analysis.heatmaps import HeatmapRecorder
 from mlscale.quant.analysis.inputs import InputStatisticsPass, ResidualStreamMonitor
 from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler, intercept_matmuls
-from mlscale.quant.analysis.output_error import (
-    ErrorAccumulator,
-    OutputComparison,
+from mlscale.quant.analysis.model_error import (
+    ModelComparison,
     add_to_comparisons,
-    can_tile_logits,
     make_error_accumulator,
-    make_output_comparison,
 )
+from mlscale.quant.analysis.output_error import ErrorAccumulator, can_tile_logits
 from mlscale.quant.analysis.outputs import (
     OutputSqnrPass,
     QuantizingHandler,
@@ -114,7 +112,7 @@ class Candidate(NamedTuple):
 
     name: str
     outputs: Iterator[ForwardOutput]
-    comparison: OutputComparison
+    comparison: ModelComparison
 
 
 class Prober:
@@ -317,7 +315,7 @@ class Prober:
 
     def measure(
         self, calibration: CalibrationStats, *, schemes: Sequence[str], end_to_end: Sequence[str]
-    ) -> tuple[OutputSqnrPass, dict[str, OutputComparison]]:
+    ) -> tuple[OutputSqnrPass, dict[str, ModelComparison]]:
         """Run the second pass and return the per-layer SQNR and the end-to-end error.
 
         Args:
@@ -360,7 +358,7 @@ class Prober:
         batches: Sequence[CalibrationBatch],
         handlers: Mapping[str, Handler],
         references: Iterable[ForwardOutput] | None = None,
-    ) -> dict[str, OutputComparison]:
+    ) -> dict[str, ModelComparison]:
         """Measure the end-to-end error under each handler, in one progress step per batch of each.
 
         Args:
@@ -369,7 +367,7 @@ class Prober:
             references: The unquantized model's outputs on the batches. Default: compute them.
         """
         candidates = [
-            Candidate(name, self.iter_outputs(batches, handler), make_output_comparison(self.kind))
+            Candidate(name, self.iter_outputs(batches, handler), ModelComparison(self.kind))
             for name, handler in handlers.items()
         ]
         unquantized = self.iter_outputs(batches) if references is None else references
@@ -402,7 +400,7 @@ class Prober:
                 if not isinstance(references, Sequence):
                     trim_heap()
 
-    def compare_outputs(self, calibration: CalibrationStats, scheme: str) -> OutputComparison:
+    def compare_outputs(self, calibration: CalibrationStats, scheme: str) -> ModelComparison:
         """Measure the end-to-end error of one scheme, without the per-layer SQNR of `measure`."""
         handler = self.make_quantizing_handler(calibration, scheme)
         return self.compare(self.list_batches(), {scheme: handler})[scheme]

@@ -6,7 +6,23 @@ replaces every non-finite number with None, such as the infinite SQNR of a lossl
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NotRequired, TypedDict
+
+MAX_CHANGED_DECISIONS = 0.02
+"""The fraction of decisions that a model that is good enough may change."""
+WORST_METRICS = {
+    "kl": ("kl_ci95",),
+    "top1": (),
+    "hidden_sqnr_db": (),
+    "hidden_cosine": (),
+    "score_error": ("score_spread",),
+    "box_error": (),
+    "variation_error": (),
+}
+"""The metrics that a model takes from its worst output, and the values that come with each."""
+HIGHER_IS_BETTER = ("top1", "hidden_sqnr_db", "hidden_cosine")
 
 
 class InputMetrics(TypedDict):
@@ -62,6 +78,9 @@ class OutputMetrics(TypedDict):
     `quantization_error` is the KL divergence for logits, the mean squared error for scores, and
     the relative squared error for hidden states. `variation_error` is the RMSE divided by the
     outputs' standard deviation between examples.
+
+    With several outputs or groups of channels, each metric is the worst in `outputs`.
+    `reshaped_outputs` names the outputs whose shape changes on some examples, which are skipped.
     """
 
     kl: float | None
@@ -77,6 +96,25 @@ class OutputMetrics(TypedDict):
     box_error: float | None
     variation_error: float | None
     quantization_error: float | None
+    outputs: NotRequired[list[OutputRow]]
+    reshaped_outputs: NotRequired[list[str]]
+
+
+class OutputRow(OutputMetrics):
+    """The error of one output, or of a group of its channels."""
+
+    name: str
+    kind: str
+
+
+def find_worst_output(rows: Sequence[Mapping[str, Any]], metric: str) -> Mapping[str, Any] | None:
+    """Return the row with the worst value of a metric, or None if no output has that metric."""
+    sign = -1 if metric in HIGHER_IS_BETTER else 1
+    return max(
+        (row for row in rows if row[metric] is not None),
+        key=lambda row: math.inf if math.isnan(row[metric]) else sign * row[metric],
+        default=None,
+    )
 
 
 class SchemeErrorRow(OutputMetrics):
@@ -232,7 +270,7 @@ class RecommendationTable(TypedDict):
     `unsupported` names the layers that w8a8 leaves in 16 bits in any case, and `weight_only` the
     parameters that are stored in int8 but multiplied in floating point. `weight_only_fraction` is
     their fraction of the matmul weights. `compares_schemes` is false if an export would differ from
-    the simulation in the `model` table.
+    the simulation in the `model` table. `outputs` has the error of each output under plain int8.
     """
 
     keep: list[str]
@@ -247,3 +285,4 @@ class RecommendationTable(TypedDict):
     weight_only: list[str]
     weight_only_fraction: float
     compares_schemes: bool
+    outputs: NotRequired[list[OutputRow]]

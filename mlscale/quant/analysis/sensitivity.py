@@ -15,7 +15,8 @@ confident predictions that estimate is dominated by tokens that are rarely sampl
 
 Hidden states and scores are projected onto independent Gaussian noise instead, and the same sum
 predicts their squared error: relative to the signal for hidden states, absolute for scores. The
-sequences are short, because the backward pass stores all activations.
+sequences are short, because the backward pass stores all activations. The projections of a
+model's further outputs are added, so a layer's sensitivity is the sum over all of them.
 
 Shape letters: B examples; R rows (positions); N positions; V vocabulary, classes or features; O
 output features; K outlier features; S schemes; T rows of a tile; I input features.
@@ -37,9 +38,12 @@ from torch import Tensor, nn
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.streaming.files import ScratchFile, load_unless_chunked
 from mlscale.core.streaming.tensor import LazyTensor, materialize
+from mlscale.quant.analysis.channels import ChannelAccumulator
+from mlscale.quant.analysis.detection import list_other_outputs
 from mlscale.quant.analysis.forward import ForwardOutput, LazyLogitsOutput, OutputKind
 from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler, intercept_matmuls
 from mlscale.quant.analysis.layer_inputs import ConvPatches, LayerInput
+from mlscale.quant.analysis.output_error import NEGLIGIBLE_KL, NEGLIGIBLE_RELATIVE_ERROR
 from mlscale.quant.analysis.outputs import simulate_uncalibrated
 from mlscale.quant.analysis.weight_cache import Int8WeightCache
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY, CalibrationData, ModelInputs
@@ -144,8 +148,10 @@ class GradientPass:
                 intercept_matmuls(self._model, self._linears, handler),
             ):
                 output = self._forward(inputs)
-                gradient = self._sample_output_gradient(output, num_examples)
-                output.rows.backward(gradient)  # type: ignore[no-untyped-call]
+                previous_scale = self.scale
+                pairs = [(output.rows, self._sample_output_gradient(output, num_examples))]
+                pairs += self._project_other_outputs(output, self.scale - previous_scale)
+                torch.autograd.backward(*zip(*pairs, strict=True))
         finally:
             for param in trainable:
                 param.requires_grad_(True)
@@ -195,17 +201,46 @@ class GradientPass:
         examples = output.rows.detach().chunk(num_examples)
         return torch.cat([self._sample_direction(values_NV, output.kind) for values_NV in examples])
 
+    def _project_other_outputs(
+        self, output: ForwardOutput, main_scale: float
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the rows of each further output and group of channels, with their gradients.
+
+        They are weighted so that a negligible error counts as much as one of the main output.
+        """
+        parts = [x for x in list_other_outputs(output, output) if x.values.requires_grad]
+        for part in (output, *parts):
+            if part.shape is not None and part.values.numel():
+                values = part.unflatten()
+                channels = ChannelAccumulator()
+                channels.add(values, values)
+                for group in channels.find_groups():
+                    selected = values.movedim(group.axis, -1)[..., group.channels]
+                    parts.append(ForwardOutput("hidden states", selected))
+        for part in parts:
+            rows_RV = part.rows.detach()
+            if part.kind != "classes":
+                rows_RV = rows_RV.nan_to_num(0, 0, 0)
+            direction_RV, scale = self._sample_projection(rows_RV, part.kind)
+            if scale:
+                ratio = _estimate_negligible_error(output) / _estimate_negligible_error(part)
+                yield part.rows, direction_RV * (ratio * main_scale / scale) ** 0.5
+
     def _sample_direction(self, reference_RV: Tensor, kind: OutputKind) -> Tensor:
-        """Sample the vector (R, V) onto which a model output is projected."""
+        """Sample the vector (R, V) onto which the main output is projected."""
+        direction_RV, scale = self._sample_projection(reference_RV, kind)
+        self.scale += scale
+        return direction_RV
+
+    def _sample_projection(self, reference_RV: Tensor, kind: OutputKind) -> tuple[Tensor, float]:
+        """Return a random vector (R, V), and the divisor that turns its changes into the error."""
         random_RV = torch.randn(reference_RV.shape, generator=self._rng).to(reference_RV.device)
         if kind == "hidden states":
-            self.scale += float(reference_RV.square().sum())
-        elif kind == "scores":
-            self.scale += reference_RV.numel()
-        else:
-            self.scale += 2 * len(reference_RV)  # KL = dz F dz / 2, averaged over the positions
-            random_RV = sample_fisher_noise(reference_RV, random_RV)
-        return random_RV
+            return random_RV, float(reference_RV.square().sum())
+        if kind == "scores":
+            return random_RV, reference_RV.numel()
+        # KL = dz F dz / 2, averaged over the positions
+        return sample_fisher_noise(reference_RV, random_RV), 2 * len(reference_RV)
 
 
 class SensitivityEstimator(GradientPass):
@@ -306,6 +341,14 @@ class SensitivityEstimator(GradientPass):
             return weight.add_outlier_matmul_(inliers_TO, x_TI, outliers_K)
 
         return [inputs.map_rows(weight.matmul), inputs.map_rows(multiply_as_bitsandbytes)]
+
+
+def _estimate_negligible_error(output: ForwardOutput) -> float:
+    if output.kind != "scores":
+        return NEGLIGIBLE_KL if output.kind == "classes" else NEGLIGIBLE_RELATIVE_ERROR
+    rows_RV = output.rows.detach()
+    spread = rows_RV.std(dim=0).mean() if len(rows_RV) > 1 else rows_RV.abs().mean()
+    return NEGLIGIBLE_RELATIVE_ERROR * float(spread) ** 2
 
 
 def sum_by_token(changes: Tensor, linear: LinearRef) -> Tensor:

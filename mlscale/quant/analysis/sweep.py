@@ -23,7 +23,8 @@ from mlscale.quant.analysis.block_replay import (
 )
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.intercept import MatmulHandler, intercept_matmuls
-from mlscale.quant.analysis.output_error import ErrorAccumulator, make_error_accumulator
+from mlscale.quant.analysis.model_error import make_error_accumulator
+from mlscale.quant.analysis.output_error import ErrorAccumulator
 from mlscale.quant.analysis.prober import CalibrationStats, Prober
 from mlscale.quant.analysis.rows import ErrorAdditivityTable, LayerRow
 from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs

@@ -129,8 +129,8 @@ class VariationAccumulator:
             p, q = p.double(), q.double()
         if not self._by_shape:
             self._are_scores = reference.kind == "scores"
-            self._are_logits = reference.kind == "classes" or _is_distribution(p.double().exp())
-            self._are_probabilities = not self._are_logits and _is_distribution(p.double())
+            self._are_logits = reference.kind == "classes" or is_distribution(p.double().exp())
+            self._are_probabilities = not self._are_logits and is_distribution(p.double())
         self._add_decisions(p.flatten(0, -2), q.flatten(0, -2))
         p_offset = q_offset = p.new_zeros(*p.shape[:-1], 1)
         if self._are_logits:  # a softmax ignores their mean
@@ -241,7 +241,8 @@ def _sample_positions(values: Tensor) -> Tensor:
     return values.detach().cpu().to(torch.promote_types(values.dtype, torch.float32))
 
 
-def _is_distribution(values: Tensor) -> bool:
+def is_distribution(values: Tensor) -> bool:
+    """Return whether the last axis holds the probabilities of mutually exclusive classes."""
     if values.shape[-1] == 1 or not (values >= 0).all():
         return False
     return bool(((values.sum(dim=-1) - 1).abs() <= DISTRIBUTION_TOLERANCE).all())

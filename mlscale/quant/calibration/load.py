@@ -8,6 +8,7 @@ from pathlib import Path
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import Reporter
 from mlscale.quant.calibration.audio import load_calibration_audio
+from mlscale.quant.calibration.classifier_columns import select_classifier_columns
 from mlscale.quant.calibration.columns import select_columns
 from mlscale.quant.calibration.decoder_targets import add_generated_targets, is_encoder_decoder
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY, CalibrationData
@@ -110,17 +111,17 @@ def _load_for_modality(
         )
     ):
         return pairs
-    elif is_sequence_classifier(checkpoint) and (
-        pairs := load_sentence_pairs(
+    elif is_sequence_classifier(checkpoint):
+        columns, notes = select_classifier_columns(config.text, checkpoint, columns)
+        examples = load_sentence_pairs(
             config.text,
             checkpoint,
             config.seq_len,
             config.num_sequences,
             columns,
             is_spread=is_spread,
-        )
-    ):
-        examples = pairs
+        ) or load_text_calibration_data(config, checkpoint, reporter, mixed=mixed, columns=columns)
+        examples = replace(examples, notes=(*notes, *examples.notes))
     else:
         examples = load_text_calibration_data(config, checkpoint, reporter, mixed=mixed)
     return add_generated_targets(examples, model) if needs_targets else examples

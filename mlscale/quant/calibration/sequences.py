@@ -68,10 +68,11 @@ def load_text_calibration_data(
     reporter: Reporter | None = None,
     *,
     mixed: bool = False,
+    columns: ColumnSelection | None = None,
 ) -> CalibrationData:
     """Load the calibration sequences for a text model, masked if it is a masked language model.
 
-    With `mixed`, the default text is that of `load_mixed_text`.
+    With `mixed`, the default text is that of `load_mixed_text`. `columns` replaces the config's.
 
     Raises:
         UserError: The calibration text is invalid.
@@ -98,7 +99,7 @@ def load_text_calibration_data(
         seq_len=seq_len,
         num_sequences=config.num_sequences,
         pad_id=settings.get("pad_token_id"),
-        columns=select_columns(config),
+        columns=columns or select_columns(config),
         seed=config.seed,
         sampling=config.sampling,
         per_record=is_sequence_classifier(checkpoint) and not config.pack_rows,

@@ -40,10 +40,11 @@ POSITIONAL_PARAMETER_KINDS = (
 
 @dataclass(frozen=True, slots=True)
 class ForwardArguments:
-    """The arguments of one forward pass."""
+    """The arguments of one forward pass, and whether the batch's labels, if any, are integers."""
 
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
+    has_integer_labels: bool | None = None
 
     @property
     def tensors(self) -> list[Tensor]:
@@ -232,7 +233,7 @@ def to_forward_arguments(batch: Any, model: nn.Module, notes: list[str]) -> Forw
             return ForwardArguments((batch,), {})
         if ignored := [str(key) for key in batch if key not in params]:
             notes.append(f"batch keys that forward() does not accept are ignored: {ignored}")
-        return ForwardArguments((), kwargs)
+        return ForwardArguments((), kwargs, _are_integers([batch.get(key) for key in ignored]))
     if not isinstance(batch, tuple | list):
         return ForwardArguments((batch,), {})
     num_inputs = len(batch) if inspect.Parameter.VAR_POSITIONAL in kinds else len(positional)
@@ -243,4 +244,9 @@ def to_forward_arguments(batch: Any, model: nn.Module, notes: list[str]) -> Forw
             f"only the first {num_inputs} of the {len(batch)} items in each batch are passed to "
             "forward(); use a dict of keyword arguments to choose them"
         )
-    return ForwardArguments(tuple(batch[:num_inputs]), {})
+    return ForwardArguments(tuple(batch[:num_inputs]), {}, _are_integers(batch[num_inputs:]))
+
+
+def _are_integers(labels: Sequence[Any]) -> bool | None:
+    tensors = list_tensors(labels)
+    return not any(tensor.is_floating_point() for tensor in tensors) if tensors else None

@@ -1,15 +1,13 @@
-"""Run a custom module and interpret its output.
-
-Shape letters: B examples; C classes or features.
-"""
+"""Run a custom module and interpret its outputs."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import is_dataclass, replace
+import re
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -22,9 +20,16 @@ from mlscale.core.trees import list_tensors, map_tensors
 from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.analysis.block_replay import StopForward
 from mlscale.quant.analysis.forward import ForwardOutput, OutputShapeError
-from mlscale.quant.analysis.variation import MAX_PREDICTION_WIDTH
 from mlscale.quant.calibration.examples import CalibrationData, ModelInputs, to_truncated_batch
 from mlscale.quant.custom.batches import ForwardArguments, UserBatches
+from mlscale.quant.custom.outputs import (
+    OutputReader,
+    find_encoding,
+    find_main_output,
+    flatten_positions,
+    list_outputs,
+)
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.options import ModelOutput
 
 if TYPE_CHECKING:
@@ -40,9 +45,11 @@ OUTPUT_METRIC_DESCRIPTIONS = {
     "scores": "root mean square error",
     "features": "signal-to-noise ratio",
 }
-CLASSIFIER_NAMES = frozenset({"fc", "classifier", "head", "heads", "lm_head"})
-"""Top-level modules that produce logits in torchvision, timm and most language models."""
-PREFERRED_OUTPUT_KEYS = ("logits", "out", "output", "last_hidden_state")
+CLASSIFIER_NAMES = ("classifier", "lm_head")
+HEAD_NAMES = ("fc", "head", "heads")
+"""The last modules of torchvision's and timm's classifiers, and of many regressors."""
+AUXILIARY_OUTPUT = re.compile(r"(?:^|[._])loss$|^present[._]|^past_key_values")
+"""A training loss and the key-value cache of Transformers and Optimum, which are no predictions."""
 
 
 class ModuleForward(NamedTuple):
@@ -68,7 +75,7 @@ def inspect_module_output(
     *,
     allows_detections: bool = False,
 ) -> ModuleForward:
-    """Run a module to determine which of its outputs to compare, and by which metric.
+    """Run a module to determine by which metric to compare each of its outputs.
 
     Args:
         model: The module.
@@ -78,7 +85,7 @@ def inspect_module_output(
         allows_detections: Whether another metric, such as the user's own, measures the module.
 
     Raises:
-        UserError: The forward pass fails, or returns detections or no floating-point tensor.
+        UserError: The forward pass fails, or returns detections or no tensor.
         WorkFailed: The unquantized output is not finite.
     """
     name = type(model).__name__
@@ -90,73 +97,146 @@ def inspect_module_output(
         with _find_token_tables(model, arguments) as vocab_sizes:
             result = _call_module(model, examples, inputs)
         has_detections = _has_detections(result, arguments.size)
-        if allows_detections and (has_detections or not _find_tensor(result)):
+        outputs = list_outputs(result)
+        main = find_main_output(outputs)
+        if allows_detections and (has_detections or main is None):
             return ModuleForward(_bind_concatenated(examples), is_comparable=False)
         if has_detections:
             raise OutputShapeError(f"{name} returns a list of detections")
-        key, first = _select_tensor(result, name)
-        _, second = _select_tensor(_call_module(model, examples, inputs), name)
-    if not first.isfinite().all():
-        raise WorkFailed(f"the output of {name} is NaN or infinite before any quantization")
-    if first.shape != second.shape or not torch.allclose(first, second, rtol=1e-4, atol=1e-6):
-        raise UserError(
-            f"{name} returns different outputs for the same batch",
-            "quantization error cannot be measured while forward() keeps state between calls",
+        if main is None:
+            raise UserError(f"{name} returned {type(result).__name__} without a tensor")
+        first = outputs[main]
+        if not first.isfinite().all():
+            raise WorkFailed(f"the output of {name} is NaN or infinite before any quantization")
+        again = list_outputs(_call_module(model, examples, inputs))
+        unstable = [key for key, x in outputs.items() if not _is_repeated(x, again.get(key))]
+        if main in unstable:
+            raise UserError(
+                f"{name} returns different outputs for the same batch",
+                "quantization error cannot be measured while forward() keeps state between calls",
+            )
+        skipped = [key for key in outputs if key != main and AUXILIARY_OUTPUT.search(key)]
+        if skipped := list(dict.fromkeys([*skipped, *unstable])):
+            run.note(
+                "these outputs are losses, caches or not repeatable, and are not compared: "
+                f"{format_name_list(skipped)}"
+            )
+        samples = _Samples(model, examples, outputs)
+        reader = OutputReader(
+            main=main,
+            kind="hidden states",
+            encodings={},
+            skipped=skipped,
+            takes_tokens=isinstance(examples, UserBatches) and examples.takes_tokens,
         )
-    if key:
-        run.note(f"{name} returns a container; its item {key} is compared")
-    width = _flatten(first).shape[-1]
-    is_unknown = False
+        reader = _choose_readings(reader, samples, output, vocab_sizes, run)
+
+    def forward(instance: nn.Module, inputs: ModelInputs) -> ForwardOutput:
+        result = _call_module(instance, examples, inputs)
+        named = list_outputs(result)
+        if reader.main in named and named[reader.main].numel():
+            return reader.read(named)
+        if allows_detections:  # e.g. no object was found in this batch
+            return _concatenate_outputs(result)
+        raise OutputShapeError(f"{type(instance).__name__} returns no values for some inputs")
+
+    may_be_logits = reader.kind == "hidden states" and reader.main in reader.encodings
+    return ModuleForward(
+        lambda instance: functools.partial(forward, instance),
+        reader.to_logits if may_be_logits else None,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Samples:
+    """The outputs of a module on its examples. Those after the first are computed when read."""
+
+    model: nn.Module
+    examples: CalibrationData
+    first: Mapping[str, Tensor]
+
+    def __iter__(self) -> Iterator[Mapping[str, Tensor]]:
+        yield self.first
+        for inputs in self.examples.inputs[1:]:
+            yield list_outputs(
+                _call_module(self.model, self.examples, to_truncated_batch(inputs, 1))
+            )
+
+
+def _choose_readings(
+    reader: OutputReader,
+    samples: _Samples,
+    requested: ModelOutput,
+    vocab_sizes: Container[int],
+    run: Run,
+) -> OutputReader:
+    """Complete a reader with the kind of the main output, and with the outputs that are logits."""
+    outputs = {key: x for key, x in samples.first.items() if key not in reader.skipped}
+    floats = [key for key, x in outputs.items() if x.is_floating_point() and x.numel()]
+    logits = [key for key in floats if key.endswith("logits") and outputs[key].dim() > 1]
+    if requested == "logits" and reader.main in floats:
+        logits.append(reader.main)
+    if requested in ("auto", "logits") and not reader.takes_tokens:
+        reader = _find_detector(reader, samples, floats, logits)
+    main = reader.main
+    first = outputs[main]
+    width = flatten_positions(first).shape[-1]
+    output = requested
     if output == "auto":
         predicts_tokens = first.dim() in (2, 3) and width in vocab_sizes
-        is_unknown = not (key == "logits" or predicts_tokens or _is_classifier(model, first))
-        output = "features" if is_unknown else "logits"
+        is_classifier = main in logits or _predicts_classes(samples.model, samples.examples, first)
+        output = "logits" if is_classifier or predicts_tokens else "features"
         if output == "logits" and width == 1:
             output = "scores"  # the head of a regressor has the same name
-        example = " (logits for a classifier, scores for a regressor)" if output != "logits" else ""
-        run.note(
-            f"the output of {name} is treated as {output} and compared by "
-            f"{OUTPUT_METRIC_DESCRIPTIONS[output]}; --model-output changes this{example}"
-        )
-    reader = _OutputReader(examples, output, _is_distribution(_flatten(first)), allows_detections)
-    may_be_logits = is_unknown and width > 1
-    return ModuleForward(reader.bind, reader.to_logits if may_be_logits else None)
+        output = "logits" if reader.boxes else output
+    # A further output with one value may be a regressor's too.
+    names = [key for key in logits if outputs[key].shape[-1] > 1 and key != reader.boxes]
+    may_be_logits = requested == "auto" and output == "features" and width > 1 and main in floats
+    names += [main] if output == "logits" or may_be_logits else []
+    encodings = {key: find_encoding(samples, key) for key in names}
+    kind = OUTPUT_KINDS[output] if main in floats else "labels"
+    reader = replace(reader, kind=kind, encodings=encodings)
+    if note := _describe_reading(reader, output, requested, type(samples.model).__name__):
+        run.note(note)
+    return reader
 
 
-class _OutputReader(NamedTuple):
-    """Runs a module, and reads its main output as "logits", "scores" or "features"."""
+def _describe_reading(reader: OutputReader, output: str, requested: str, model_name: str) -> str:
+    key = f" {sanitize_for_display(reader.main, 160)!r}" if reader.main else ""
+    subject = f"the output{key} of {model_name}"
+    if reader.kind == "labels":
+        return "" if requested == "auto" else "--model-output is not used for integer outputs"
+    if reader.kind == "classes" and reader.encodings[reader.main] != "logits":
+        return f"{subject} is within [0, 1], so it is treated as probabilities"
+    if requested != "auto":
+        return ""
+    example = " (logits for a classifier, scores for a regressor)" if output != "logits" else ""
+    return (
+        f"{subject} is treated as {output} and compared by "
+        f"{OUTPUT_METRIC_DESCRIPTIONS[output]}; --model-output changes this{example}"
+    )
 
-    examples: CalibrationData
-    reading: str
-    are_probabilities: bool
-    allows_detections: bool
 
-    def bind(self, instance: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:
-        return functools.partial(self._run, instance)
+def _find_detector(
+    reader: OutputReader, samples: _Samples, floats: Sequence[str], logits: Container[str]
+) -> OutputReader:
+    """Make class scores the main output, if another output has a box for each of their slots."""
+    shapes = {key: samples.first[key].shape for key in floats if samples.first[key].dim() == 3}
+    for boxes, classes in itertools.permutations(shapes, 2):
+        are_boxes = shapes[boxes][2] == 4 and ("box" in boxes.lower() or boxes.isdigit())
+        if (
+            are_boxes
+            and shapes[boxes][:2] == shapes[classes][:2]
+            and (classes in logits or find_encoding(samples, classes) != "logits")
+        ):
+            return replace(reader, main=classes, boxes=boxes)
+    return reader
 
-    def _run(self, instance: nn.Module, inputs: ModelInputs) -> ForwardOutput:
-        name = type(instance).__name__
-        result = _call_module(instance, self.examples, inputs)
-        if not _find_tensor(result):  # e.g. no object was found in this batch
-            if self.allows_detections:
-                return _concatenate_outputs(result)
-            raise OutputShapeError(f"{name} returns no values for some inputs")
-        output = _select_tensor(result, name)[1]
-        values = _flatten(output).float()
-        has_token_vectors = output.dim() < 4 and values.shape[-1] > MAX_PREDICTION_WIDTH
-        read = ForwardOutput(
-            OUTPUT_KINDS[self.reading], values, has_token_vectors=has_token_vectors
-        )
-        return self.to_logits(read) if self.reading == "logits" else read
 
-    def to_logits(self, output: ForwardOutput) -> ForwardOutput:
-        values = output.values
-        if values.shape[-1] == 1:
-            # The sigmoid of z is the softmax of (0, z), so a decision changes with the sign of z.
-            values = torch.cat([torch.zeros_like(values), values], dim=-1)
-        elif self.are_probabilities:
-            values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
-        return replace(output, kind="classes", values=values)
+def _is_repeated(first: Tensor, second: Tensor | None) -> bool:
+    if second is None or first.shape != second.shape:
+        return False
+    return torch.allclose(first, second, rtol=1e-4, atol=1e-6, equal_nan=True)
 
 
 def _has_detections(result: Any, batch_size: int) -> bool:
@@ -248,51 +328,22 @@ def _find_weight(model: nn.Module) -> Tensor | None:
     return next((tensor for tensor in tensors if tensor.is_floating_point()), None)
 
 
-def _select_tensor(result: Any, name: str) -> tuple[str, Tensor]:
-    """Return the main output tensor and its key; the key is empty for a bare tensor."""
-    if selected := _find_tensor(result, allow_scalar=False) or _find_tensor(result):
-        return selected
-    raise UserError(f"{name} returned {type(result).__name__} without a floating-point tensor")
+def _predicts_classes(model: nn.Module, examples: CalibrationData, values: Tensor) -> bool:
+    """Return whether an output has class scores, by the model's head and the batches' labels.
 
-
-def _find_tensor(value: Any, *, allow_scalar: bool = True) -> tuple[str, Tensor] | None:
-    if isinstance(value, Tensor):
-        is_usable = value.is_floating_point() and value.numel() and (allow_scalar or value.dim())
-        return ("", value) if is_usable else None
-    items: list[tuple[Any, Any]] = []
-    if isinstance(value, Mapping) or is_dataclass(value):
-        fields = value if isinstance(value, Mapping) else vars(value)
-        items = sorted(fields.items(), key=lambda item: item[0] not in PREFERRED_OUTPUT_KEYS)
-    elif isinstance(value, tuple | list):
-        items = list(enumerate(value))
-    for key, item in items:
-        if inner := _find_tensor(item, allow_scalar=allow_scalar):
-            return ".".join(filter(None, (str(key), inner[0]))), inner[1]
-    return None
-
-
-def _is_classifier(model: nn.Module, values: Tensor) -> bool:
-    """Return whether the output comes from a layer that is named like a classifier."""
-    if values.dim() not in (2, 3) or values.shape[-1] == 1:
-        return False
-    return (
-        any(
-            isinstance(module, nn.Linear)
-            and module.out_features == values.shape[-1]
-            and name.partition(".")[0] in CLASSIFIER_NAMES
-            for name, module in model.named_modules()
-        )
-        or getattr(model, "num_classes", None) == values.shape[-1]
+    A regressor's head is called `fc` too, so such a name counts only with integer labels, or in an
+    architecture of torchvision or timm. Nothing counts with floating-point labels.
+    """
+    width = values.shape[-1] if values.dim() in (2, 3) else 1
+    has_classes = (
+        examples.calls[0].has_integer_labels if isinstance(examples, UserBatches) else True
     )
-
-
-def _is_distribution(values: Tensor) -> bool:
-    sums = values.sum(dim=-1)
-    return bool((values >= 0).all()) and torch.allclose(sums, torch.ones_like(sums), atol=1e-4)
-
-
-def _flatten(values: Tensor) -> Tensor:
-    """Reshape an output to (B, C) or (B, positions, C); images and volumes are channels first."""
-    if values.dim() < 2:
-        return values.reshape(-1, 1)
-    return values.flatten(2).transpose(1, 2) if values.dim() > 3 else values
+    if width == 1 or has_classes is False:
+        return False
+    names = (*CLASSIFIER_NAMES, *HEAD_NAMES) if has_classes else CLASSIFIER_NAMES
+    return getattr(model, "num_classes", None) == width or any(
+        isinstance(module, nn.Linear)
+        and module.out_features == width
+        and name.partition(".")[0] in names
+        for name, module in model.named_modules()
+    )

@@ -10,12 +10,16 @@ from mlscale.core.report.answers import (
 )
 from mlscale.core.report.numbers import format_count, format_magnitude
 from mlscale.core.report.summary import Document
+from mlscale.quant.quantize.answer import describe_outputs, describe_size
+from mlscale.quant.quantize.tasks.wording import describe_task
 
 
 def answer_diff(document: Document) -> str:
-    """Say how much two checkpoints, or the layers of two probe runs, differ."""
+    """Say how much two checkpoints, two ONNX files, or the layers of two probe runs differ."""
     if document["protocol"]["compared"] == "probes":
         return _answer_probes(document)
+    if document["protocol"]["compared"] == "outputs":
+        return _answer_onnx_files(document)
     values = get_metric_values(document)
     num_shared = values["same"] + values["changed"]
     if not num_shared:
@@ -37,6 +41,14 @@ def answer_diff(document: Document) -> str:
         if values[status]
     ]
     return join_sentences(text, f"The second one {format_names(unmatched)}" if unmatched else "")
+
+
+def _answer_onnx_files(document: Document) -> str:
+    size = describe_size(document, "The second file")
+    task = document["tables"]["task"]
+    return join_sentences(
+        *((describe_task(task), size) if task else (size, describe_outputs(document)))
+    )
 
 
 def _answer_probes(document: Document) -> str:

@@ -1,13 +1,15 @@
-"""`mlscale quant diff`: compare two checkpoints or two probe runs."""
+"""`mlscale quant diff`: compare two checkpoints, two probe runs or two ONNX files."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
+from dataclasses import fields
 from typing import Any
 
 import torch
 
+from mlscale.core.config.fields import get_display_name
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.errors import UserError
 from mlscale.core.resources.allocations import format_bytes
@@ -22,7 +24,7 @@ from mlscale.core.runs.reporter import WarningNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.run import Run
 from mlscale.quant.diff.checkpoints import CheckpointTensors, read_checkpoint_pair
-from mlscale.quant.diff.config import DiffConfig
+from mlscale.quant.diff.config import ONNX_HELP_SECTION, DiffConfig
 from mlscale.quant.diff.probes import compare_probes, is_probe_run, read_probe_result
 from mlscale.quant.diff.rows import TensorDiffRow
 from mlscale.quant.diff.tensors import (
@@ -32,6 +34,8 @@ from mlscale.quant.diff.tensors import (
 )
 from mlscale.quant.options import parse_memory_size
 from mlscale.quant.planning.placement import RESERVED_BYTES
+from mlscale.quant.quantize.config import QuantizeConfig
+from mlscale.quant.quantize.onnx.source.options import find_onnx_file, is_onnx_file
 from mlscale.quant.streaming.pairs import count_unchunked_values
 
 CHUNK_MEMORY_BYTES = 200 * 10**6
@@ -41,12 +45,19 @@ UNCHUNKED_BYTES_PER_VALUE = 8
 
 
 def run(config: DiffConfig, run: Run) -> Result:
-    """Compare two checkpoints tensor by tensor, or two probe runs layer by layer.
+    """Compare two checkpoints by tensor, two probe runs by layer, or two ONNX files by output.
 
     Raises:
         UserError: An input cannot be read, only one of the inputs is a probe run, the device is
             not available, or the memory does not suffice.
     """
+    is_onnx = [is_onnx_file(path) for path in (config.first, config.second)]
+    if any(is_onnx):
+        return _diff_onnx_files(config, run, is_onnx)
+    for option in fields(config):
+        is_given = getattr(config, option.name) != option.default
+        if is_given and option.metadata.get("section") == ONNX_HELP_SECTION:
+            raise UserError(f"{get_display_name(option)} requires two ONNX files", "remove it")
     probes = [is_probe_run(path) for path in (config.first, config.second)]
     if all(probes):
         return _diff_probe_runs(config, run)
@@ -57,6 +68,22 @@ def run(config: DiffConfig, run: Run) -> Result:
             "pass two probe runs or two checkpoints",
         )
     return _diff_checkpoints(config, run)
+
+
+def _diff_onnx_files(config: DiffConfig, run: Run, is_onnx: list[bool]) -> Result:
+    if not all(is_onnx):
+        graph, other = (config.first, config.second)[:: 1 if is_onnx[0] else -1]
+        problem = "is not an ONNX file" if other.exists() else "does not exist"
+        raise UserError(
+            f"cannot compare the ONNX file {graph} with {other}, which {problem}",
+            "pass two ONNX files, such as model/model.onnx in the run directory of an export",
+        )
+    shared = {x.name for x in fields(config)} & {x.name for x in fields(QuantizeConfig)}
+    settings = QuantizeConfig(ckpt=config.first, **{x: getattr(config, x) for x in shared})
+    find_onnx_file(settings, run)  # it checks the options and the extra
+    from mlscale.quant.diff.onnx_files import diff_onnx_files
+
+    return diff_onnx_files(settings, config.first, config.second, run)
 
 
 def _diff_checkpoints(config: DiffConfig, run: Run) -> Result:

@@ -7,6 +7,7 @@ from typing import Any
 
 from mlscale.core.report.summary import Document, SummaryBlock, named_table
 from mlscale.quant.diff.rows import TensorDiffRow
+from mlscale.quant.quantize.terminal import summarize_degradation, summarize_evaluation
 
 MODEL_METRIC_TITLES = {
     "kl": "KL, nats",
@@ -22,6 +23,10 @@ def summarize_diff(document: Document) -> Iterator[SummaryBlock]:
         yield from _summarize_tensor_diff(document)
     elif "layers" in document["tables"]:
         yield from _summarize_probe_diff(document)
+    elif "severe_degradation" in document["tables"]:
+        yield from summarize_evaluation(document)
+        if findings := document["tables"]["severe_degradation"]:
+            yield from summarize_degradation(findings)
 
 
 def _summarize_tensor_diff(document: Document) -> Iterator[SummaryBlock]:

@@ -41,6 +41,7 @@ KEEP_FILE = "advice/keep.json"
 NON_LOGIT_ERROR_METRICS = {
     "hidden states": "the relative squared error of the hidden states",
     "scores": "the mean squared error of the scores",
+    "labels": "the squared fraction of changed values",
 }
 """Error metric that replaces KL divergence for outputs that are not probabilities."""
 

@@ -25,8 +25,16 @@ from mlscale.quant.probe.report.recommendation import (
 )
 from mlscale.quant.probe.report.schemes import MIN_WHOLE_MODEL_FRACTION
 from mlscale.quant.probe.terminal import summarize_export_commands, summarize_probe
+from mlscale.quant.quantize.output_wording import (
+    PLAIN_INT8_LABEL,
+    describe_effects,
+    summarize_outputs,
+)
 from mlscale.quant.schemes.declarations import PRIMARY_SCHEME
 from mlscale.quant.terminal import describe_examples, summarize_identification
+
+MIN_CERTAIN_GAIN = 0.9
+"""The choice of examples does not explain an error that is ten times lower."""
 
 
 def answer_probe(document: Document) -> str:
@@ -45,7 +53,8 @@ def answer_probe(document: Document) -> str:
         if best["bytes"] and (extra_bytes := best["bytes"] - (plain["bytes"] or 0)):
             verdict += f"; the kept layers add {format_bytes(extra_bytes)}"
         is_gain_clear = plain["ci95"] and best["ci95"] and best["ci95"][1] < plain["ci95"][0]
-        if status == "not good enough" and not is_gain_clear:
+        is_gain_large = get_error(best) <= (1 - MIN_CERTAIN_GAIN) * get_error(plain)
+        if status == "not good enough" and not (is_gain_clear or is_gain_large):
             examples = format_count(table["examples"], "example")
             gain = "their gain" if best["bytes"] else "the gain"
             verdict += f", and {gain} is uncertain with {examples}"
@@ -56,6 +65,9 @@ def _describe_change(document: Document) -> str:
     """Return a sentence on the top predictions, or else on the error of the plain int8 export."""
     scheme_errors: list[SchemeErrorRow] = document["tables"]["model"]
     recommendation: RecommendationTable = document["tables"]["recommendation"]
+    if "outputs" in recommendation:
+        examples = format_count(recommendation["examples"], "example")
+        return f"With int8 on {examples}, {describe_effects(recommendation)}. "
     (row,) = (row for row in scheme_errors if row["scheme"] == PRIMARY_SCHEME)
     if row["top1"] is None or not recommendation["compares_schemes"]:
         return f"{_describe_error(document)}{_describe_weight_only_part(recommendation)}. "
@@ -103,7 +115,9 @@ def summarize_probe_briefly(document: Document) -> Iterator[SummaryBlock]:
         yield from summarize_probe(document)
         return
     table = build_recommendation_table(tables["recommendation"], protocol)
-    yield from (short_table(table), table.caption, "")
+    yield from (short_table(table), table.caption)
+    yield from summarize_outputs(tables["recommendation"].get("outputs"), PLAIN_INT8_LABEL)
+    yield ""
     yield f"model: {protocol['model']}, probed on {_describe_data(document)}"
     yield from summarize_identification(protocol)
     yield describe_outliers(tables)

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 from mlscale.quant.analysis.forward import ForwardOutput, LazyLogitsOutput
-from mlscale.quant.analysis.output_error import OutputComparison
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.prober import Candidate, Prober
 from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
 from mlscale.quant.probe.evaluation_data import are_inputs_equal
@@ -49,7 +49,7 @@ class KnownOutputs:
                     kept = dataclasses.replace(output, head=copy_head(output.head))
                 self._pairs.append((batch.inputs, kept))
         self._latest: tuple[list[ModelInputs], Sequence[ForwardOutput]] = [], []
-        self.num_bytes = sum(output.values.nbytes for _, output in self._pairs)
+        self.num_bytes = sum(output.num_bytes for _, output in self._pairs)
 
     def find_or_compute(self, batches: Sequence[CalibrationBatch]) -> Sequence[ForwardOutput]:
         """Return the original's output on each batch."""
@@ -82,7 +82,7 @@ class SimulatedExport(NamedTuple):
 
     scheme: str
     simulate: Callable[[], AbstractContextManager[None]]
-    comparison: OutputComparison
+    comparison: ModelComparison
 
 
 def compare_exports(

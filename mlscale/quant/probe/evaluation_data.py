@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.quant.analysis.output_error import OutputComparison
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
@@ -57,7 +57,7 @@ def select_evaluation_data(
     checkpoint: Checkpoint,
     examples: CalibrationData,
     num_used: int,
-    probed: OutputComparison,
+    probed: ModelComparison,
 ) -> EvaluationData:
     """Return examples after the first `num_used`, loading further ones if there are none.
 
@@ -104,7 +104,7 @@ def are_inputs_equal(first: ModelInputs, second: ModelInputs) -> bool:
 
 
 def _extend_with_reserve(
-    data: EvaluationData, num_used: int, probed: OutputComparison
+    data: EvaluationData, num_used: int, probed: ModelComparison
 ) -> EvaluationData:
     """Return enough batches of a factory for `quant quantize` to rely on, or all that it has."""
     examples = data.examples

@@ -30,6 +30,8 @@ from mlscale.quant.probe.recommendation import list_quantize_arguments
 from mlscale.quant.probe.results import build_output_metrics, rank_layers
 from mlscale.quant.probe.weights import build_weight_row, build_weights_result
 from mlscale.quant.quantize.config import DEFAULT_NUM_SEQUENCES, QuantizeConfig
+from mlscale.quant.quantize.degradation import measure_severity
+from mlscale.quant.quantize.fallback import MAX_SEVERITY
 from mlscale.quant.quantize.onnx.convert import QuantizedGraph
 from mlscale.quant.quantize.onnx.graph import FloatGraph, read_weight
 from mlscale.quant.quantize.onnx.parts import SplitGraph
@@ -127,11 +129,14 @@ def _probe_export(
         session = split.open_variant(name, plain.isolate)
         errors[name] = source.reference.compare(session, ranking).quantization_error
     layout = _GraphLayout(plain)
-    keep = layout.select_layers(errors, layout.compute_budget(errors, config.keep_budget))
+    budget = layout.compute_budget(errors, config.keep_budget)
+    keep = layout.select_layers(errors, budget)
     run.write(KEEP_FILE, to_json({"keep": keep}) + "\n")
     if keep:
         models.append(measure(source.quantize_file(set(keep)), "int8 with keep.json"))
     is_keep_better = models[-1]["quantization_error"] < models[0]["quantization_error"]
+    if min(map(measure_severity, models)) > MAX_SEVERITY:
+        run.note("the error is large, so `quant quantize` may keep layers beyond --keep-budget")
 
     rows = [
         {
@@ -166,7 +171,12 @@ def _probe_export(
             "ranking": RANKING_DESCRIPTION,
             "quantize_command": _format_command(config, source, measured, has_keep=is_keep_better),
         },
-        tables={"layers": rows, "model": models, "advice": {"keep": keep}, **tables},
+        tables={
+            "layers": rows,
+            "model": models,
+            "advice": {"keep": keep, "budget_bytes": budget},
+            **tables,
+        },
     )
 
 

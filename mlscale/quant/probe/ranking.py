@@ -8,15 +8,19 @@ from typing import NamedTuple
 from mlscale.core.errors import UserError
 from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.run import Run
+from mlscale.quant.analysis.model_error import ModelComparison
+from mlscale.quant.analysis.output_error import LabelComparison
 from mlscale.quant.analysis.outputs import OutputSqnrPass
 from mlscale.quant.analysis.prober import CalibrationStats, Prober
 from mlscale.quant.analysis.sensitivity import GRADIENT_RANKING_DESCRIPTION, select_gradient_inputs
 from mlscale.quant.calibration.examples import describe_sequences
 from mlscale.quant.custom.batches import UserBatches
+from mlscale.quant.quantize.evaluation import ReferenceOutputs
 from mlscale.quant.schemes.declarations import BITSANDBYTES, PRIMARY_SCHEME
 from mlscale.quant.schemes.llm_int8 import find_outlier_features
 
 SQNR_RANKING_DESCRIPTION = "output SQNR under w8a8"
+MEASURED_RANKING_DESCRIPTION = "the output error with only that layer quantized"
 RANKED_SCHEMES = (PRIMARY_SCHEME, BITSANDBYTES.name)
 
 
@@ -64,6 +68,27 @@ def rank_by_gradients(
     if not isinstance(prober.examples, UserBatches):
         run.note(InfoNote(f"the ranking uses {describe_sequences(inputs)}"))
     return Ranking(GRADIENT_RANKING_DESCRIPTION, errors[PRIMARY_SCHEME], errors)
+
+
+def needs_measured_ranking(probed: ModelComparison) -> bool:
+    """Return whether integer outputs matter, since no gradient passes through them."""
+    labels = (x for x in probed.others.values() if isinstance(x, LabelComparison))
+    return isinstance(probed.main, LabelComparison) or any(x.quantization_error for x in labels)
+
+
+def rank_by_measurement(prober: Prober, calibration: CalibrationStats) -> Ranking:
+    """Rank the layers by the end-to-end error of quantizing each on its own."""
+    batches = prober.list_batches()
+    references = ReferenceOutputs(prober, batches)
+    scores = {}
+    for name in prober.linears:
+        prober.report_status(f"measuring {name}")
+        kept = prober.linears.keys() - {name}
+        handler = prober.make_quantizing_handler(calibration, PRIMARY_SCHEME, kept)
+        comparison = ModelComparison(prober.kind)
+        prober.accumulate_error(comparison, batches, references, handler)
+        scores[name] = comparison.quantization_error
+    return Ranking(MEASURED_RANKING_DESCRIPTION, scores, dict.fromkeys(RANKED_SCHEMES, scores))
 
 
 def rank_by_sqnr(outputs: OutputSqnrPass) -> Ranking:

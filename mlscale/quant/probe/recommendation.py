@@ -16,11 +16,7 @@ from mlscale.core.report.numbers import format_percent
 from mlscale.core.runs.run import Run
 from mlscale.core.system.shell import format_shell_command
 from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.analysis.output_error import (
-    OutputComparison,
-    UnknownOutputComparison,
-    make_output_comparison,
-)
+from mlscale.quant.analysis.model_error import ModelComparison, UnknownOutputComparison
 from mlscale.quant.analysis.prober import CalibrationStats, Candidate, Prober
 from mlscale.quant.analysis.rows import MeasuredModelRow, RecommendationTable, VerdictRow
 from mlscale.quant.calibration.examples import CalibrationData
@@ -32,11 +28,13 @@ from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.comparison import KnownOutputs, SimulatedExport, compare_exports
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.evaluation_data import EvaluationData, have_same_inputs
-from mlscale.quant.probe.simulation import simulate_export, unfuse_layers
 from mlscale.quant.probe.verdict import judge_plain_int8
 from mlscale.quant.quantize.config import DEFAULT_NUM_EVAL_SEQUENCES
+from mlscale.quant.quantize.degradation import measure_severity
+from mlscale.quant.quantize.fallback import MAX_SEVERITY
 from mlscale.quant.quantize.layer_schemes import assign_schemes
 from mlscale.quant.quantize.module_plan import WeightOnlyParameter
+from mlscale.quant.quantize.simulation import simulate_export, unfuse_layers
 from mlscale.quant.schemes.declarations import (
     DEFAULT_SCHEMES,
     EXPORT_SCHEMES,
@@ -54,10 +52,6 @@ FULL_EXPORT_SCHEMES = tuple(
     name for name in FULL_SCHEMES if name in EXPORT_SCHEMES and name not in DEFAULT_SCHEMES
 )
 """The export schemes that only `--full` measures."""
-NEGLIGIBLE_KL = 0.005
-"""Nats per position. It raises the perplexity of a calibrated model by about 0.5%."""
-NEGLIGIBLE_RELATIVE_ERROR = 0.001
-"""Squared error of hidden states or scores, relative to their energy or variance (30 dB)."""
 SEVERE_ERROR_FACTOR = 20
 """Beyond this multiple of the negligible error, integer computation is not worth its speed."""
 MAX_W8_ERROR_FRACTION = 0.25
@@ -106,11 +100,11 @@ class RecommendationEvaluator:
     prober: Prober
     calibration: CalibrationStats
     layout: Int8Layout
-    probed: OutputComparison
+    probed: ModelComparison
     weight_bytes: int
     references: KnownOutputs
     to_logits: Callable[[ForwardOutput], ForwardOutput] | None
-    _plain_results: list[tuple[CalibrationData, OutputComparison]] = dataclasses.field(
+    _plain_results: list[tuple[CalibrationData, ModelComparison]] = dataclasses.field(
         default_factory=list
     )
 
@@ -148,7 +142,7 @@ class RecommendationEvaluator:
             }
             for name, error in errors.items()
         }
-        acceptable_error = config.target_kl or self._get_negligible_error()
+        acceptable_error = config.target_kl or self.probed.negligible_error
         verdict: VerdictRow = {"status": "not good enough", "reason": None}
         if errors[PRIMARY_SCHEME].value <= acceptable_error:
             is_known = self._is_exported_as_probed and layout.module_plan is None
@@ -161,7 +155,7 @@ class RecommendationEvaluator:
             verdict = self._reconcile_readings(config, checkpoint, data, verdict, as_logits)
         weight_only = layout.module_plan.weight_only if layout.module_plan else ()
         is_transformers_export = layout.is_exportable and layout.module_plan is None
-        return {
+        table: RecommendationTable = {
             "keep": list(kept),
             "unsupported": layout.unsupported,
             "examples": selected.num_examples,
@@ -175,6 +169,9 @@ class RecommendationEvaluator:
             "weight_only_fraction": self._compute_weight_only_fraction(weight_only),
             "compares_schemes": self._is_exported_as_probed,
         }
+        if outputs := comparisons[Export(PRIMARY_SCHEME)].row().get("outputs"):
+            table["outputs"] = outputs
+        return table
 
     def format_commands(
         self, config: ProbeConfig, table: RecommendationTable, data: EvaluationData, run: Run
@@ -208,7 +205,7 @@ class RecommendationEvaluator:
             The verdict on it as features, or "undecided" if that differs.
         """
 
-        def compare(examples: CalibrationData) -> OutputComparison:
+        def compare(examples: CalibrationData) -> ModelComparison:
             return cast("UnknownOutputComparison", self._compare_plain(examples)).as_logits
 
         probed = compare(prober.examples)
@@ -217,7 +214,7 @@ class RecommendationEvaluator:
         else:
             error = compare(data.examples.select(data.indices)).quantization_error
         as_logits: VerdictRow = {"status": "not good enough", "reason": None}
-        if error <= (config.target_kl or NEGLIGIBLE_KL):
+        if error <= (config.target_kl or probed.negligible_error):
             as_logits = judge_plain_int8(config, checkpoint, prober, probed, compare)
         # Embeddings and regressors often have one largest value, which withholds only this reading.
         if as_logits["status"] in (as_features["status"], "withheld"):
@@ -254,7 +251,7 @@ class RecommendationEvaluator:
         # Convolutions compute in floating point under every scheme, so w8 costs little speed.
         if 2 * sum(work[layer] for layer in work if layer.is_convolution) > sum(work.values()):
             return error
-        is_severe = error > SEVERE_ERROR_FACTOR * self._get_negligible_error()
+        is_severe = error > SEVERE_ERROR_FACTOR * self.probed.negligible_error
         return MAX_W8_ERROR_FRACTION * error if is_severe else None
 
     def _calibrate(self, examples: CalibrationData) -> CalibrationStats:
@@ -266,8 +263,8 @@ class RecommendationEvaluator:
         return self.prober.with_examples(examples).calibrate()
 
     def _compare_plain(
-        self, examples: CalibrationData, known: OutputComparison | None = None
-    ) -> OutputComparison:
+        self, examples: CalibrationData, known: ModelComparison | None = None
+    ) -> ModelComparison:
         """Measure the plain int8 export. `known` is its result on the calibration data, if any."""
         if examples is self.prober.examples and known is not None:
             return known
@@ -279,12 +276,12 @@ class RecommendationEvaluator:
 
     def _compare(
         self, examples: CalibrationData, exports: Sequence[Export], calibration: CalibrationStats
-    ) -> dict[Export, OutputComparison]:
+    ) -> dict[Export, ModelComparison]:
         """Measure each export once, in the batches that `quant quantize` forms."""
         prober = self.prober
         batches = prober.list_batches(examples)
         references = self.references.find_or_compute(batches)
-        comparisons = {export: make_output_comparison(prober.kind) for export in exports}
+        comparisons = {export: ModelComparison(prober.kind) for export in exports}
         plain = Export(PRIMARY_SCHEME)
         if self.to_logits is not None and plain in comparisons:
             comparisons[plain] = UnknownOutputComparison(self.to_logits)
@@ -329,21 +326,19 @@ class RecommendationEvaluator:
         count = sum(weight.parameter.numel() for weight in weights if weight.name not in tables)
         return count / (coverage.covered_weights + coverage.unsupported_weights)
 
-    def _get_negligible_error(self) -> float:
-        if self.prober.kind == "scores":
-            spread = self.probed.row()["score_spread"] or 0.0
-            return NEGLIGIBLE_RELATIVE_ERROR * spread**2
-        return NEGLIGIBLE_RELATIVE_ERROR if self.prober.kind == "hidden states" else NEGLIGIBLE_KL
-
     def _format_command(
         self, config: ProbeConfig, data: EvaluationData, export: Export, run_dir: Path | None
     ) -> str:
         """Return the command that writes an export and evaluates it on `data`."""
         arguments = list_quantize_arguments(config)
-        # By default, convolutions would get w8.
+        # By default, convolutions would get w8, and a large error would keep further layers.
         quantized = self.prober.linears.keys() - set(self.layout.unsupported)
         has_convolutions = any(self.prober.linears[name].is_convolution for name in quantized)
-        if export.scheme != PRIMARY_SCHEME or has_convolutions:
+        is_large = self.prober.kind != "words" and any(
+            measure_severity(comparison.row()) > MAX_SEVERITY
+            for _, comparison in self._plain_results
+        )
+        if export.scheme != PRIMARY_SCHEME or has_convolutions or is_large:
             arguments += ["--scheme", export.scheme]
         if export.format != "auto":
             arguments += ["--format", export.format]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, cast
 
 from mlscale.core.report.numbers import format_count
@@ -51,6 +51,7 @@ from mlscale.quant.metrics.values import (
 )
 from mlscale.quant.probe.advice import choose_remedy
 from mlscale.quant.probe.weights import SPECTRAL_NORM_TOLERANCE
+from mlscale.quant.quantize.results import build_error_metrics, name_worst_output
 from mlscale.quant.schemes.declarations import BITSANDBYTES, DEFAULT_GROUP_SIZE, PRIMARY_SCHEME
 from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
 from mlscale.quant.schemes.smoothquant import DEFAULT_SMOOTHQUANT_ALPHA
@@ -255,25 +256,19 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
 
 def build_output_metrics(row: Mapping[str, Any], num_sequences: int) -> dict[str, Metric]:
     """Convert a row of the `model` table to metrics."""
-    metrics = {}
-    if row["kl"] is not None:
-        metrics["kl"] = Metric(row["kl"], "nats per position", num_sequences, row["kl_ci95"])
-    if row["top1"] is not None:
-        metrics["top1"] = Metric(row["top1"], "fraction of positions", num_sequences)
+    metrics = build_error_metrics(row, num_sequences)
+    metrics.pop("box_error", None)
+    if "kl" in metrics:
+        metrics["kl"] = replace(metrics["kl"], ci95=row["kl_ci95"])
     if row["perplexity_change"] is not None:
         change = row["perplexity_change"]
         metrics["perplexity_change"] = Metric(
             change["value"], "relative", num_sequences, change["ci95"]
         )
-    if row["score_error"] is not None:
-        unit = "root mean square, in units of the score"
-        metrics["score_error"] = Metric(row["score_error"], unit, num_sequences)
-    if row["variation_error"] is not None:
-        unit = "fraction of the standard deviation between examples"
-        metrics["variation_error"] = Metric(row["variation_error"], unit, num_sequences)
-    if row["hidden_sqnr_db"] is not None:
-        metrics["hidden_cosine"] = Metric(row["hidden_cosine"], "", num_sequences)
-        metrics["hidden_sqnr"] = Metric(row["hidden_sqnr_db"], "dB", num_sequences)
+    if "hidden_sqnr_db" in metrics:
+        unit = name_worst_output("", row, "hidden_cosine")
+        metrics["hidden_cosine"] = Metric(row["hidden_cosine"], unit, num_sequences)
+        metrics["hidden_sqnr"] = metrics.pop("hidden_sqnr_db")
     return metrics
 
 

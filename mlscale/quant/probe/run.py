@@ -16,7 +16,7 @@ from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.analysis.output_error import OutputComparison
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.prober import CalibrationStats, Prober
 from mlscale.quant.analysis.progress import ProgressCounter
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
@@ -35,7 +35,13 @@ from mlscale.quant.probe.budget import Int8Layout
 from mlscale.quant.probe.comparison import KnownOutputs
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.evaluation_data import EvaluationData, select_evaluation_data
-from mlscale.quant.probe.ranking import Ranking, rank_by_gradients, rank_by_sqnr
+from mlscale.quant.probe.ranking import (
+    Ranking,
+    needs_measured_ranking,
+    rank_by_gradients,
+    rank_by_measurement,
+    rank_by_sqnr,
+)
 from mlscale.quant.probe.recommendation import RecommendationEvaluator
 from mlscale.quant.probe.results import (
     ProbeCoverageTable,
@@ -270,6 +276,7 @@ def probe_model(
         protocol=build_probe_protocol(
             checkpoint, examples, selector, ranking=ranking.description, schemes=schemes
         )
+        | {"selects_by_sqnr": config.min_sqnr_db is not None}
         | evaluator.format_commands(config, recommendation, held_out, run),
         tables=tables,
     )
@@ -289,12 +296,15 @@ def _rank_and_split(
     checkpoint: Checkpoint,
     prober: Prober,
     calibration: CalibrationStats,
-    probed: OutputComparison,
+    probed: ModelComparison,
     run: Run,
     batch_bytes: int,
 ) -> tuple[Ranking | None, Prober, EvaluationData]:
-    """Return the ranking by gradients, if there is one, and the result of `_split_examples`."""
+    """Return the ranking by output error, if there is one, and the result of `_split_examples`."""
     examples = prober.examples
+    if needs_measured_ranking(probed):
+        split = _split_examples(config, checkpoint, prober, probed, len(examples.inputs))
+        return rank_by_measurement(split[0], calibration), *split
     used = select_gradient_inputs(examples) if config.uses_budget else examples.inputs
     selector, held_out = _split_examples(config, checkpoint, prober, probed, len(used))
     ranking = rank_by_gradients(selector, calibration, run, config.seed, batch_bytes)
@@ -308,7 +318,7 @@ def _split_examples(
     config: ProbeConfig,
     checkpoint: Checkpoint,
     prober: Prober,
-    probed: OutputComparison,
+    probed: ModelComparison,
     num_used: int,
 ) -> tuple[Prober, EvaluationData]:
     """Return a prober of the examples that may select the layers, and those that measure them."""

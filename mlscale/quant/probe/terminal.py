@@ -34,6 +34,7 @@ from mlscale.quant.probe.report.weights import (
     NOT_MEASURED_STATEMENT,
     build_lowest_sqnr_table,
 )
+from mlscale.quant.quantize.output_wording import PLAIN_INT8_LABEL, summarize_outputs
 from mlscale.quant.terminal import (
     MAX_LISTED_NAMES,
     TOKEN_KIND_PREFIXES,
@@ -181,6 +182,7 @@ def _summarize_recommendation(
         yield StyledText(to_plain_text(f"{label}: {text}"), styles.get(label, ""))
     table = build_recommendation_table(tables["recommendation"], protocol)
     yield from ("", short_table(table), table.caption)
+    yield from summarize_outputs(tables["recommendation"].get("outputs"), PLAIN_INT8_LABEL)
     yield from summarize_export_commands(tables, protocol)
 
 

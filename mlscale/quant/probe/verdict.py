@@ -15,9 +15,10 @@ from torch import nn
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.core.runs.run import Run
-from mlscale.quant.analysis.output_error import OutputComparison
+from mlscale.quant.analysis.model_error import ModelComparison
+from mlscale.quant.analysis.output_error import LabelComparison
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.analysis.rows import VerdictRow
+from mlscale.quant.analysis.rows import MAX_CHANGED_DECISIONS, VerdictRow
 from mlscale.quant.analysis.variation import OutputVariation
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.calibration.load import load_calibration_data
@@ -36,16 +37,14 @@ MAX_VARIATION_ERROR = 0.05
 """RMSE relative to the standard deviation between examples. It lowers R^2 by up to 0.0025. At
 twice as much, nearest-neighbor retrieval with small embeddings loses two points of accuracy."""
 MIN_COSINE_SIMILARITY = 0.999
-MAX_CHANGED_DECISIONS = 0.02
-"""Fraction of decisions. A single one is always tolerated, because any error can flip a tie."""
 
 
 def judge_plain_int8(
     config: ProbeConfig,
     checkpoint: Checkpoint,
     prober: Prober,
-    probed: OutputComparison,
-    measure: Callable[[CalibrationData], OutputComparison],
+    probed: ModelComparison,
+    measure: Callable[[CalibrationData], ModelComparison],
 ) -> VerdictRow:
     """Judge a plain int8 model whose scalar error is acceptable.
 
@@ -74,7 +73,7 @@ def judge_plain_int8(
     weakness = find_weak_evidence(config, examples, variation)
     # A KL target replaces the default limits. Relative to the outputs' energy, one hides errors.
     has_own_limit = config.target_kl is not None and prober.kind != "hidden states"
-    harm = "" if has_own_limit else _find_harm(variation, comparison.row()["hidden_cosine"])
+    harm = "" if has_own_limit else _find_any_harm(comparison)
     if harm and not (weakness and variation.hardly_varies):
         return {"status": "not good enough", "reason": harm}
     if weakness:
@@ -83,7 +82,7 @@ def judge_plain_int8(
 
 
 def note_few_predictions(
-    config: ProbeConfig, examples: CalibrationData, probed: OutputComparison, run: Run
+    config: ProbeConfig, examples: CalibrationData, probed: ModelComparison, run: Run
 ) -> None:
     """Note if the metrics rest on a few of the user's examples, with one prediction each."""
     variation = probed.variation.summarize()
@@ -124,6 +123,21 @@ def _load_enough_examples(
         return examples
 
 
+def _find_any_harm(comparison: ModelComparison) -> str:
+    """Describe the first output whose error matters. The scalar error covers integer outputs."""
+    parts = {"": comparison.main, **comparison.others}
+    for name, part in parts.items():
+        variation = part.variation.summarize()
+        if variation is None or isinstance(part, LabelComparison):
+            continue
+        if harm := _find_harm(variation, part.row()["hidden_cosine"]):
+            if not name:
+                return harm
+            if not variation.hardly_varies:  # unlike e.g. the learned variance of a policy
+                return f"for {name}, {harm}"
+    return ""
+
+
 def _find_harm(variation: OutputVariation, cosine: float | None) -> str:
     """Describe the error that matters for this kind of output, or return "" if it is small."""
     if variation.error is not None and not variation.error <= MAX_VARIATION_ERROR:
@@ -131,6 +145,7 @@ def _find_harm(variation: OutputVariation, cosine: float | None) -> str:
             f"its error is {variation.error:.0%} of the outputs' standard deviation between "
             "examples"
         )
+    # A single change is always tolerated, because any error can flip a tie.
     if variation.num_changed > max(1, MAX_CHANGED_DECISIONS * variation.num_decisions):
         return f"it changes {variation.num_changed:,} of {variation.num_decisions:,} decisions"
     if variation.is_embedding and cosine is not None and not cosine >= MIN_COSINE_SIMILARITY:

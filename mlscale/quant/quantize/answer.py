@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from mlscale.core.report.answers import (
-    format_estimate,
-    format_names,
-    format_signed_percent,
-    get_metric_values,
-    join_sentences,
-)
-from mlscale.core.report.numbers import format_fixed, format_magnitude, format_percent
+from mlscale.core.report.answers import get_metric_values, join_sentences
+from mlscale.core.report.numbers import format_magnitude
 from mlscale.core.report.summary import Document
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.choice_wording import describe_scheme_choice
+from mlscale.quant.quantize.output_wording import describe_effects
 from mlscale.quant.quantize.rows import SpeedTable, UnusedTensorsTable
 from mlscale.quant.quantize.tasks.wording import describe_task
 from mlscale.quant.quantize.terminal import describe_runtime, is_within_noise
@@ -22,25 +17,30 @@ from mlscale.quant.terminal import MIN_PREDICTIONS, describe_compared_examples
 
 def answer_quantize(document: Document) -> str:
     """Give the change in the task's metric and the size, or the size and the outputs' change."""
-    values = get_metric_values(document)
     tables = document["tables"]
-    original = values.get("original_bytes", values["input_bytes"])
-    size = (
-        f"The quantized model takes {format_bytes(values['output_bytes'])}, "
-        f"{values['size_ratio']:.0%} of the original {format_bytes(original)}"
-    )
-    size += _describe_speed(tables.get("speed"))
-    if tables["severe_degradation"]:
-        size += ", but it is severely degraded"
+    size = describe_size(document, "The quantized model")
     if choice := tables.get("scheme_choice"):
         is_onnx_file = document["protocol"]["checkpoint"] == "onnx"
         flag = "--images or --inputs" if is_onnx_file else "--images"
-        size += f"; {describe_scheme_choice(choice, flag)}"
+        size += f"; {describe_scheme_choice(choice, flag, len(tables['layers']))}"
     task = tables["task"]
-    first, second = (describe_task(task), size) if task else (size, _describe_outputs(document))
+    first, second = (describe_task(task), size) if task else (size, describe_outputs(document))
     if document["protocol"]["ignores_custom_code"]:
         second += "; the checkpoint's custom code was not run"
     return join_sentences(first, second + _describe_unused_tensors(tables["unused_tensors"]))
+
+
+def describe_size(document: Document, subject: str) -> str:
+    """Return a sentence on the size and the speed of a model, and on any severe degradation."""
+    values = get_metric_values(document)
+    tables = document["tables"]
+    original = values.get("original_bytes") or values["input_bytes"]
+    size = (
+        f"{subject} takes {format_bytes(values['output_bytes'])}, "
+        f"{values['size_ratio']:.0%} of the original {format_bytes(original)}"
+    )
+    size += _describe_speed(tables.get("speed"))
+    return f"{size}, but it is severely degraded" if tables["severe_degradation"] else size
 
 
 def _describe_unused_tensors(table: UnusedTensorsTable | None) -> str:
@@ -65,28 +65,13 @@ def _describe_speed(table: SpeedTable | None) -> str:
     return f", and {runtime} it is {format_magnitude(speedup)} times as fast{baseline}"
 
 
-def _describe_outputs(document: Document) -> str:
+def describe_outputs(document: Document) -> str:
+    """Return a sentence on how the outputs change, and how much that says."""
     row = document["tables"]["model"]
     if row is None:
         return "Its error was not measured"
     data = document["protocol"]["compared_on"]
-    effects = []
-    if row["top1"] is not None:
-        changed = "none" if row["top1"] == 1 else format_percent(1 - row["top1"], 2)
-        effects.append(f"{changed} of the top predictions change")
-    perplexity = row["perplexity_change"]
-    if perplexity and perplexity["value"] is not None:
-        change = format_estimate(perplexity["value"], perplexity["ci95"], format_signed_percent)
-        effects.append(f"the perplexity changes by {change}")
-    if row["box_error"] is not None:
-        effects.append(f"the box error is {format_percent(row['box_error'], 2)} of the image size")
-    if row["score_error"] is not None:
-        effects.append(f"the scores have an RMSE of {format_magnitude(row['score_error'], 2)}")
-    if row["hidden_sqnr_db"] is not None:
-        sqnr = format_fixed(row["hidden_sqnr_db"], 1)
-        effects.append(f"the outputs have a signal-to-noise ratio (SQNR) of {sqnr} dB")
-    examples = describe_compared_examples(data)
-    text = f"On {examples}, {format_names(effects) or 'the outputs have no finite SQNR'}"
+    text = f"On {describe_compared_examples(data)}, {describe_effects(row)}"
     if not (reason := data["weak_evidence"]):
         return text
     count = data["examples"] if data["is_per_example"] else data["num_tokens"]

@@ -18,8 +18,16 @@ REASONS: dict[WeightOnlyReason, str] = {
 }
 
 
-def describe_scheme_choice(table: SchemeChoiceTable, flag: str = "--images") -> str:
-    """Return a clause for the answer, given the flag that supplies examples."""
+def describe_scheme_choice(
+    table: SchemeChoiceTable, flag: str = "--images", num_layers: int = 0
+) -> str:
+    """Return a clause for the answer.
+
+    Args:
+        table: The choice.
+        flag: The flag that supplies examples.
+        num_layers: The number of quantized layers, if that includes embeddings.
+    """
     groups = table["weight_only"]
     count = sum(map(len, groups.values()))
     total = count + table["num_integer_layers"]
@@ -29,7 +37,8 @@ def describe_scheme_choice(table: SchemeChoiceTable, flag: str = "--images") -> 
         return "it has int8 activations (w8a8), because its layers are large enough to gain speed"
     layers = "it computes"
     if count < total:
-        layers = f"{count:,} of its {total:,} layers {'computes' if count == 1 else 'compute'}"
+        verb = "computes" if count == 1 else "compute"
+        layers = f"{count:,} of its {max(total, num_layers):,} quantized layers {verb}"
     phrases = (phrase for reason, phrase in REASONS.items() if reason in groups)
     reasons = " or ".join(phrases).format(flag=flag)
     return f"{layers} in floating point (w8), because int8 activations would {reasons}"

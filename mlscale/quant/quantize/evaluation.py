@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -13,7 +13,7 @@ from torch import nn
 
 from mlscale.core.streaming.tensor import LazyTensor, to_lazy
 from mlscale.quant.analysis.forward import ForwardOutput, LazyLogitsOutput
-from mlscale.quant.analysis.output_error import make_output_comparison
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.analysis.variation import OutputVariation
@@ -55,7 +55,7 @@ class ReferenceOutputs(Sequence[ForwardOutput]):
         with prober.memory.cache_weights(batches):
             for output in prober.iter_outputs(batches):
                 prober.report_status(f"original model, batch {len(self) + 1} of {len(batches)}")
-                saved = _map_tensors(output, store.save)
+                saved = output.map_tensors(store.save)
                 if isinstance(saved, LazyLogitsOutput):
                     saved = replace(saved, head=copy_head(saved.head))
                 self._outputs.append(saved)
@@ -65,15 +65,11 @@ class ReferenceOutputs(Sequence[ForwardOutput]):
 
     def __getitem__(self, index: Any) -> Any:
         """Return the output of one batch, on the model's device."""
-        return _map_tensors(self._outputs[index], load_activations)
+        return self._outputs[index].map_tensors(load_activations)
 
     def clear(self) -> None:
         """Free the outputs."""
         self._outputs.clear()
-
-
-def _map_tensors(output: ForwardOutput, function: Callable[[Any], Any]) -> ForwardOutput:
-    return replace(output, values=function(output.values), boxes_BQ4=function(output.boxes_BQ4))
 
 
 def copy_without_weight(head: nn.Linear) -> nn.Linear:
@@ -141,7 +137,7 @@ class Evaluator:
         """
         if not self._is_comparable:
             return Comparison(None, [])
-        comparison = make_output_comparison(self._prober.kind)
+        comparison = ModelComparison(self._prober.kind)
         logit_error = None
         batches = self.compared_batches or self._sample_batches
         outputs = self._prober.iter_outputs(batches)

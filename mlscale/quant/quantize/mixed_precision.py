@@ -18,7 +18,8 @@ from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.analysis.intercept import MatmulCall
-from mlscale.quant.analysis.output_error import ErrorAccumulator, make_error_accumulator
+from mlscale.quant.analysis.model_error import make_error_accumulator
+from mlscale.quant.analysis.output_error import ErrorAccumulator
 from mlscale.quant.analysis.outputs import simulate_uncalibrated
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationBatch

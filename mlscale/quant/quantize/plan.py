@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 from mlscale.core.streaming.tensor import has_lazy_tensors
 from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.analysis.output_error import make_output_comparison
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.formatting import format_name_list
+from mlscale.quant.quantize.fallback import select_module_fallback
 from mlscale.quant.quantize.formats.base import (
     ExportFormat,
     QuantizationJob,
@@ -38,6 +40,7 @@ from mlscale.quant.schemes.declarations import (
     W8A8,
 )
 from mlscale.quant.structure.experts import build_experts_table
+from mlscale.quant.structure.fused import split_into_fused_units
 from mlscale.quant.structure.linears import LinearRef
 
 NUM_VERIFICATION_STEPS = 2
@@ -85,7 +88,10 @@ def plan_quantization(requested: ExportFormat, job: QuantizationJob) -> Quantiza
                 schemes[layer.name] = get_default_scheme(layer)
     else:
         layers, schemes, _, small = assign_schemes(config.scheme, layers)
-        kept += small
+        fallback = _select_fallback(requested, job, layers, schemes)
+        layers = [layer for layer in layers if layer.name not in fallback]
+        schemes = {layer.name: schemes[layer.name] for layer in layers}
+        kept += [*small, *fallback]
     restore_kept_experts(job.unfused, layers)
     export_plan = requested.plan_export(job, schemes, reference)
     if export_plan.scheme != config.main_scheme:
@@ -162,6 +168,20 @@ def _select_supported_layers(
     return [layer for layer in layers if layer.name not in excluded], kept + excluded, skipped
 
 
+def _select_fallback(
+    requested: ExportFormat,
+    job: QuantizationJob,
+    layers: Sequence[LinearRef],
+    schemes: Mapping[str, str],
+) -> list[str]:
+    def evaluate(names: Collection[str], *arguments: Any) -> None:
+        selected = {name: scheme for name, scheme in schemes.items() if name in names}
+        evaluate_fake_quantized(job.prober, selected, *arguments)
+
+    groups = requested.group_layers(layers, job.prober.wiring.fused)
+    return select_module_fallback(requested, job, split_into_fused_units(schemes, groups), evaluate)
+
+
 def _evaluate_rtn_baseline(
     prober: Prober,
     schemes: Mapping[str, str],
@@ -171,6 +191,6 @@ def _evaluate_rtn_baseline(
     """Return the metrics of round-to-nearest as a baseline for GPTQ; None without GPTQ."""
     if not batches or not any(scheme in HESSIAN_SCHEMES for scheme in schemes.values()):
         return None
-    comparison = make_output_comparison(prober.kind)
+    comparison = ModelComparison(prober.kind)
     evaluate_fake_quantized(prober, schemes, batches, reference_outputs, comparison)
     return comparison.row()

@@ -14,6 +14,7 @@ from mlscale.core.runs.run import Run
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.choice_wording import summarize_scheme_choice
 from mlscale.quant.quantize.gguf.report import build_gguf_sections
+from mlscale.quant.quantize.output_wording import build_output_table
 from mlscale.quant.quantize.tasks import wording
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows
 from mlscale.quant.quantize.terminal import (
@@ -37,6 +38,8 @@ def write_report(run: Run, result: Result) -> None:
         sections += build_gguf_sections(run, result)
     else:
         sections.append(Section("Model", [KeyValueList(_describe_model(result))]))
+        outputs = (tables["model"] or {}).get("outputs")
+        sections.append(Section("Outputs", [build_output_table(outputs)]))
         sections.append(Section("Layers", [_build_layer_table(tables)], keep_empty=True))
     subject = "GGUF quantization" if result.protocol["format"] == "gguf" else "Quantization"
     write_page(run, result, f"{subject} of {result.protocol['model']}", sections)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.run import Run
+from mlscale.quant.analysis.rows import find_worst_output
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.evidence import predicts_per_token
 from mlscale.quant.loading.checkpoint import Checkpoint, count_tensor_bytes
@@ -21,7 +23,7 @@ from mlscale.quant.quantize.evaluation import Comparison
 from mlscale.quant.quantize.formats.base import QuantizationSummary
 from mlscale.quant.quantize.onnx.support import is_worth_suggesting
 from mlscale.quant.quantize.publish import UNUSED_TENSORS_DIR
-from mlscale.quant.quantize.rows import SpeedTable, TaskTable, VerificationTable
+from mlscale.quant.quantize.rows import SchemeChoiceTable, SpeedTable, TaskTable, VerificationTable
 from mlscale.quant.quantize.speed import build_speed_metrics
 from mlscale.quant.quantize.tasks.metrics import get_metric_name, list_styled_rows
 from mlscale.quant.runtime.convert import get_half_precision_params
@@ -45,6 +47,8 @@ ERROR_METRIC_UNITS = {
     "box_error": "fraction of the image size",
     "variation_error": "fraction of the standard deviation between examples",
 }
+MAX_SQNR_DB = 144.5
+"""The resolution of float32. Equal outputs get this value, because a metric must be finite."""
 MIXED_PRECISION_SCHEME = "mixed precision"
 """Scheme name stored in results when a target selects the bit width of each layer."""
 
@@ -101,7 +105,7 @@ def build_result(
         verification: Result of reloading the export, or None if nothing was written.
         speed: The latencies, if they were measured.
     """
-    model_row, degradation, variation = comparison
+    model_row, degradation, _ = comparison
     num_weights, num_bytes_before, num_input_bytes, num_original_bytes = input_size
     size = summary.export_format.measure(summary, num_weights)
     worst_first = sorted(summary.replaced, key=lambda layer: layer.weight_sqnr_db)
@@ -143,16 +147,7 @@ def build_result(
             "identification": dataclasses.asdict(checkpoint.identification),
             "ignores_custom_code": checkpoint.ignores_custom_code,
             "calibration": summary.describe_calibration(),
-            "compared_on": {
-                "text": eval_examples.source.to_json(),
-                "kind": eval_examples.kind,
-                "num_tokens": eval_examples.num_positions,
-                "examples": eval_examples.num_examples,
-                "is_per_example": bool(
-                    variation and not predicts_per_token(eval_examples, variation)
-                ),
-                "weak_evidence": weak_evidence or None,
-            },
+            "compared_on": describe_compared_data(eval_examples, comparison, weak_evidence),
             **METRIC_DEFINITIONS,
             **({"bytes": "size of the initializers of the graph"} if summary.onnx else {}),
         },
@@ -175,10 +170,25 @@ def build_result(
             "float_compute": list(summary.float_compute),
             "speed": speed,
             "onnx": summary.onnx,
-            "scheme_choice": summary.scheme_choice,
+            "scheme_choice": _list_quantized_choice(summary),
             "suggests_onnx": summary.onnx is None and is_worth_suggesting(checkpoint, num_weights),
         },
     )
+
+
+def describe_compared_data(
+    examples: CalibrationData, comparison: Comparison, weak_evidence: str
+) -> dict[str, Any]:
+    """Return `protocol.compared_on`."""
+    variation = comparison.variation
+    return {
+        "text": examples.source.to_json(),
+        "kind": examples.kind,
+        "num_tokens": examples.num_positions,
+        "examples": examples.num_examples,
+        "is_per_example": bool(variation and not predicts_per_token(examples, variation)),
+        "weak_evidence": weak_evidence or None,
+    }
 
 
 def add_task_result(result: Result, table: TaskTable, degradation: list[str]) -> Result:
@@ -197,11 +207,32 @@ def add_task_result(result: Result, table: TaskTable, degradation: list[str]) ->
 
 def build_error_metrics(row: Mapping[str, Any] | None, num_examples: int) -> dict[str, Metric]:
     """Convert the values of an `OutputMetrics` row that apply to the model to result metrics."""
-    return {
-        name: Metric(row[name], unit, num_examples)
-        for name, unit in ERROR_METRIC_UNITS.items()
-        if row is not None and row[name] is not None
+    metrics = {}
+    for name, unit in ERROR_METRIC_UNITS.items():
+        if row is not None and (value := row[name]) is not None:
+            value = MAX_SQNR_DB if name == "hidden_sqnr_db" and value == math.inf else value
+            metrics[name] = Metric(value, name_worst_output(unit, row, name), num_examples)
+    return metrics
+
+
+def name_worst_output(unit: str, row: Mapping[str, Any], metric: str) -> str:
+    """Add the output from which a metric is taken to its unit, if the model has several."""
+    worst = find_worst_output(row.get("outputs", ()), metric)
+    return unit if worst is None else f"{unit}, for {worst['name']}".removeprefix(", ")
+
+
+def _list_quantized_choice(summary: QuantizationSummary) -> SchemeChoiceTable | None:
+    """Return the choice of scheme with exactly the layers of the `layers` table that have w8."""
+    if (choice := summary.scheme_choice) is None:
+        return None
+    quantized = {layer.name for layer in summary.replaced}
+    groups = {
+        reason: [name for name in names if name in quantized]
+        for reason, names in choice["weight_only"].items()
     }
+    if summary.onnx is None:  # a module's other weights are only stored in int8
+        groups["no integer kernel"] = [x for x in summary.schemes if summary.schemes[x] == W8.name]
+    return {**choice, "weight_only": {reason: names for reason, names in groups.items() if names}}
 
 
 def _describe_module(checkpoint: Checkpoint) -> str | None:

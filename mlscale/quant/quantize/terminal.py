@@ -12,6 +12,7 @@ from mlscale.core.report.summary import Document, StyledText, SummaryBlock, to_p
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.choice_wording import summarize_scheme_choice
+from mlscale.quant.quantize.output_wording import summarize_outputs
 from mlscale.quant.quantize.rows import OnnxTable, SpeedTable, TaskTable, VerificationTable
 from mlscale.quant.quantize.tasks import wording
 from mlscale.quant.quantize.tasks.metrics import list_styled_rows
@@ -46,9 +47,7 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     for line in summarize_experts(tables.get("experts")):
         if not any(note.startswith(str(line)) for note in document.get("notes", ())):
             yield line
-    yield from _summarize_output_error(document, is_answered=has_answer and not tables.get("task"))
-    yield from _summarize_task(tables.get("task"), is_answered=has_answer)
-    yield from summarize_speed(tables.get("speed"), is_answered=has_answer)
+    yield from summarize_evaluation(document)
     if document["artifacts"]:
         yield ""
         yield from summarize_export(protocol, tables)
@@ -63,7 +62,20 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
             "bold red",
         )
     if findings := tables.get("severe_degradation"):
-        yield from _summarize_degradation(findings, protocol["format"])
+        yield from summarize_degradation(findings)
+        remedy = (
+            "other calibration data" if protocol["format"] == "onnx" else "more bits, --target-kl"
+        )
+        yield f"Try {remedy}, or --keep with the advice of `mlscale quant probe`."
+
+
+def summarize_evaluation(document: Document) -> Iterator[SummaryBlock]:
+    """Yield the error, the task's metrics and the latencies, except for what the answer states."""
+    tables = document["tables"]
+    has_answer = bool(document.get("answer"))
+    yield from _summarize_output_error(document, is_answered=has_answer and not tables.get("task"))
+    yield from _summarize_task(tables.get("task"), is_answered=has_answer)
+    yield from summarize_speed(tables.get("speed"), is_answered=has_answer)
 
 
 def _summarize_layers(
@@ -262,15 +274,12 @@ def _summarize_vllm(tables: Mapping[str, Any]) -> Iterator[SummaryBlock]:
         yield "on Blackwell GPUs (B200, RTX 50), vLLM needs --scheme fp8 instead of int8"
 
 
-def _summarize_degradation(findings: list[str], export_format: str) -> Iterator[SummaryBlock]:
+def summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
+    """Yield the warning about severe degradation."""
     yield ""
     yield StyledText("WARNING: severe degradation compared with the original model", "bold red")
     for finding in findings:
         yield StyledText(f"  {finding}", "red")
-    if export_format == "onnx":
-        yield "Try other calibration data, or --keep with the advice of `mlscale quant probe`."
-        return
-    yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 
 
 def _summarize_output_error(document: Document, *, is_answered: bool) -> Iterator[SummaryBlock]:
@@ -280,8 +289,10 @@ def _summarize_output_error(document: Document, *, is_answered: bool) -> Iterato
         return
     examples = describe_compared_examples(protocol["compared_on"])
     if error := describe_output_error(row, is_answered=is_answered):
-        yield f"compared with float32 on {examples}:"
+        worst = ", worst of all outputs" if len(row.get("outputs", ())) > 1 else ""
+        yield f"compared with float32 on {examples}{worst}:"
         yield f"  {error}"
+    yield from summarize_outputs(row.get("outputs"))
     if baseline := document["tables"].get("nearest"):
         yield "round-to-nearest instead of GPTQ:"
         yield f"  {describe_output_error(baseline)}"

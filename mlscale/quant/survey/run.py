@@ -7,8 +7,11 @@ record. A resumed run skips the models that it has measured.
 from __future__ import annotations
 
 import gc
+import re
+from dataclasses import fields
 from pathlib import Path
 
+from mlscale.core.config.fields import get_display_name
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.recorder import track_inputs
 from mlscale.core.resources.allocator import return_freed_memory
@@ -44,7 +47,11 @@ def run(config: SurveyConfig, run: Run) -> Result:
     pending = [ckpt for ckpt in config.ckpts if ckpt.as_posix() not in measured]
     for index, ckpt in enumerate(pending):  # find or download all models before measuring any
         run.reporter.progress(index, len(pending), f"locating {ckpt}")
-        locate_checkpoint(ckpt, run)
+        try:
+            locate_checkpoint(ckpt, run)
+        except UserError as error:
+            hint = error.hint and adapt_advice(error.hint)
+            raise UserError(adapt_advice(error.message), hint) from error
     for index, ckpt in enumerate(pending):
         probe_config = config.make_probe_config(ckpt)
         reporter = _ModelReporter(run.reporter, str(ckpt), index, len(pending))
@@ -52,7 +59,8 @@ def run(config: SurveyConfig, run: Run) -> Result:
         try:
             row = _measure_model(probe_config, model_run, reporter, run.path)
         except UserError as error:
-            raise UserError(f"{ckpt}: {error.message}", error.hint) from error
+            hint = error.hint and adapt_advice(error.hint)
+            raise UserError(f"{ckpt}: {adapt_advice(error.message)}", hint) from error
         run.device = model_run.device
         run.log(row)
         gc.collect()  # models have reference cycles; hold only one at a time
@@ -63,6 +71,16 @@ def run(config: SurveyConfig, run: Run) -> Result:
 
         write_report(run, result)
     return result
+
+
+def adapt_advice(text: str) -> str:
+    """Replace the clauses of a probe's message that recommend flags which the survey lacks."""
+    own, probe = ({get_display_name(x) for x in fields(cls)} for cls in (SurveyConfig, ProbeConfig))
+    clauses = re.split(r"(?=[;:] )", re.sub(r"--ckpt\b", "--ckpts", text))
+    kept = [x for x in clauses if (probe - own).isdisjoint(re.findall(r"--[a-z][a-z-]*", x))]
+    if len(kept) < len(clauses):
+        kept.append("; `mlscale quant probe` has more options for such a checkpoint")
+    return "".join(kept).lstrip(";: ")
 
 
 def _measure_model(
@@ -110,7 +128,7 @@ def _measure_model(
         "kl_low": kl_low,
         "kl_high": kl_high,
         "perplexity_change": change["value"] if change else None,
-        "warning": "; ".join(reporter.warnings),
+        "warning": "; ".join(map(adapt_advice, reporter.warnings)),
     }
 
 

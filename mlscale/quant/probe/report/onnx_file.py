@@ -14,7 +14,13 @@ from mlscale.core.resources.allocations import format_bytes
 from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.probe.report.layers import NUM_MOST_SENSITIVE_LAYERS
-from mlscale.quant.probe.report.schemes import ERROR_METRIC_LABELS
+from mlscale.quant.probe.report.schemes import ERROR_METRIC_LABELS, WORST_OUTPUT_CAPTION
+from mlscale.quant.quantize.output_wording import (
+    PLAIN_INT8_LABEL,
+    build_output_table,
+    describe_effects,
+    summarize_outputs,
+)
 from mlscale.quant.terminal import MIN_PREDICTIONS
 
 COMMAND_CAPTION = "write the better model"
@@ -36,17 +42,42 @@ def answer_onnx_probe(tables: Mapping[str, Any], protocol: Mapping[str, Any]) ->
         f"int8 {subjects.get(output, 'has a KL divergence of')} {_format_error(plain, output)} on "
         f"{format_count(count, 'example')}"
     )
-    if count < MIN_PREDICTIONS and plain["top1"] is not None:
+    if "outputs" in plain:
+        first = f"With int8 on {format_count(count, 'example')}, {describe_effects(plain)}"
+    elif count < MIN_PREDICTIONS and plain["top1"] is not None:
         first += ", which are few"
     second = f"The most sensitive layer is {sanitize_for_display(tables['layers'][0]['name'], 160)}"
+    second += _explain_omission(tables)
     for kept in others:
         layers = format_count(len(tables["advice"]["keep"]), "layer")
         effect = "does not lower the error"
         if kept["quantization_error"] < plain["quantization_error"]:
             extra = format_bytes(max(0, kept["bytes"] - plain["bytes"]))
             effect = f"lowers the error to {_format_error(kept, output)} and adds {extra}"
+            if "outputs" in plain:  # the error is converted from that of the worst output
+                gain = 1 - kept["quantization_error"] / plain["quantization_error"]
+                effect = f"removes {format_percent(gain, 2)} of the error and adds {extra}"
         second += f"; keeping {layers} in float32 {effect}"
     return first, second
+
+
+def _explain_omission(tables: Mapping[str, Any]) -> str:
+    """Say why the most sensitive layer is not in `keep.json`, or return "" if it is."""
+    top, *others = tables["layers"]
+    budget = tables["advice"].get("budget_bytes")
+    if top["keep"] or budget is None:
+        return ""
+    reason = "other layers remove more of the error for their size"
+    if top["rank_score"] == 0:
+        reason = "it causes no measurable error"
+    elif all(row["keep"] for row in others):
+        reason = "at least one layer stays in int8"
+    elif top["extra_bytes"] > budget:
+        reason = (
+            f"it would add {format_bytes(top['extra_bytes'])}, and --keep-budget allows "
+            f"{format_bytes(budget)}"
+        )
+    return f", which is not kept because {reason}"
 
 
 def summarize_onnx_probe(
@@ -56,6 +87,8 @@ def summarize_onnx_probe(
     worst = tables["layers"][:NUM_MOST_SENSITIVE_LAYERS]
     for table in (_build_model_table(tables, protocol), _build_layer_table(worst, protocol)):
         yield from (replace(short_table(table), max_width=MAX_TABLE_WIDTH), table.caption, "")
+    if blocks := list(summarize_outputs(tables["model"][0].get("outputs"), PLAIN_INT8_LABEL)):
+        yield from (*blocks[1:], "")
     if command := protocol["quantize_command"]:
         yield f"{COMMAND_CAPTION}:"
         yield StyledText(escape_control_chars(command), wrap=False)
@@ -67,6 +100,9 @@ def build_onnx_sections(tables: Mapping[str, Any], protocol: Mapping[str, Any]) 
     snippet = CodeSnippet(caption=f"To {COMMAND_CAPTION}", text=command) if command else None
     return [
         Section("Exports", [_build_model_table(tables, protocol), snippet]),
+        Section(
+            "Outputs", [build_output_table(tables["model"][0].get("outputs"), PLAIN_INT8_LABEL)]
+        ),
         Section("Layer sensitivity", [_build_layer_table(tables["layers"], protocol)]),
     ]
 
@@ -99,6 +135,8 @@ def _build_model_table(tables: Mapping[str, Any], protocol: Mapping[str, Any]) -
         f"{format_count(examples['model'], 'example')}, after calibration on "
         f"{examples['calibration']:,} more."
     )
+    if len(tables["model"][0].get("outputs", ())) > 1:
+        caption += WORST_OUTPUT_CAPTION
     return build_table(caption, tables["model"], fields, omit_empty_columns=True)
 
 

@@ -19,10 +19,15 @@ from mlscale.core.report.tables import Field, build_table, make_interval_field
 from mlscale.core.resources.allocations import format_bytes
 from mlscale.quant.analysis.rows import LayerRow, RecommendationTable
 from mlscale.quant.formatting import format_name_list
-from mlscale.quant.probe.report.schemes import MIN_WHOLE_MODEL_FRACTION, has_predicted_ranking
+from mlscale.quant.probe.report.schemes import MIN_WHOLE_MODEL_FRACTION, WORST_OUTPUT_CAPTION
+from mlscale.quant.quantize.output_wording import PLAIN_INT8_LABEL, build_output_table
 from mlscale.quant.schemes.declarations import PRIMARY_SCHEME, REMEDY_SCHEMES, W8
 
-ERROR_HEADERS = {"scores": "mean squared error", "hidden states": "relative squared error"}
+ERROR_HEADERS = {
+    "scores": "mean squared error",
+    "hidden states": "relative squared error",
+    "labels": "squared fraction changed",
+}
 MIN_NON_EMBEDDING_FRACTION = 0.1
 """If fewer of all weights are measured, the unquantized embeddings count as left out too."""
 DOMINANT_ERROR_FRACTION = 0.25
@@ -43,8 +48,13 @@ def describe_recommendation(
             f"use plain int8 or keep.json, because the {table['best']} model is in the mlscale "
             "format"
         )
-    if not is_sufficient and tables["advice"]["target"] is None and has_predicted_ranking(protocol):
-        facts |= _describe_dominant_layer(tables["layers"], {*table["keep"], *table["unsupported"]})
+    ranks_by_error = "SQNR" not in protocol["ranking"]
+    if not is_sufficient and tables["advice"]["target"] is None and ranks_by_error:
+        facts |= _describe_dominant_layer(
+            tables["layers"],
+            {*table["keep"], *table["unsupported"]},
+            has_threshold=bool(protocol.get("selects_by_sqnr")),
+        )
     return facts | _describe_omissions(tables, protocol)
 
 
@@ -120,16 +130,23 @@ def _is_simulated(row: Mapping[str, Any], weight_only: set[str]) -> bool:
     return weight_only.issuperset(row["names"])
 
 
-def _describe_dominant_layer(rows: Sequence[LayerRow], kept: Container[str]) -> dict[str, str]:
+def _describe_dominant_layer(
+    rows: Sequence[LayerRow], kept: Container[str], *, has_threshold: bool
+) -> dict[str, str]:
     """Name a layer that causes much of the error, but whose fused group was not selected."""
     top = min(rows, key=lambda row: row["rank"])
     fraction = (top["rank_score"] or 0) / (sum(row["rank_score"] or 0 for row in rows) or 1)
     if top["name"] in kept or fraction < DOMINANT_ERROR_FRACTION:
         return {}
+    reason = "it does not fit in the size budget; try a larger --keep-budget"
+    if has_threshold:
+        reason = "it meets --min-sqnr-db"
+    elif all(row["name"] in kept for row in rows if row is not top):
+        reason = "at least one layer stays in int8"
     return {
         "not kept": (
             f"{format_name_list([top['name']])}, which causes {fraction:.0%} of the predicted "
-            "error; try a larger --keep-budget"
+            f"error, because {reason}"
         )
     }
 
@@ -192,6 +209,8 @@ def build_recommendation_table(
         f"Measured on {format_count(table['examples'], 'example')}{role}. The figures "
         f"describe the {' or '.join(formats)} format; ONNX and GGUF exports round differently."
     )
+    if len(table.get("outputs", ())) > 1:
+        caption += WORST_OUTPUT_CAPTION
     return build_table(caption, rows, fields)
 
 
@@ -207,6 +226,8 @@ def build_recommendation_section(
         KeyValueList({label: text.replace("`", "") for label, text in facts.items()}),
         build_recommendation_table(table, protocol),
     ]
+    if outputs := build_output_table(table.get("outputs"), PLAIN_INT8_LABEL):
+        blocks.append(outputs)
     if command := protocol["quantize_command"]:
         blocks.append(
             CodeSnippet(caption=describe_export_command(table).capitalize(), text=command)

@@ -52,7 +52,11 @@ ERROR_METRIC_LABELS = {
     "classes": "KL, nats",
     "scores": "mean squared error of scores",
     "hidden states": "relative squared error of hidden states",
+    "labels": "squared fraction of changed values",
 }
+WORST_OUTPUT_CAPTION = (
+    " It is the error of the worst output, converted to the metric of the main one."
+)
 
 
 def list_measured_schemes(rows: Sequence[Mapping[str, Any]], key: str = "sqnr_db") -> list[str]:
@@ -200,6 +204,8 @@ def build_end_to_end_table(tables: Mapping[str, Any]) -> SortableTable:
         caption += (
             f" Perplexity of the unquantized model: {format_magnitude(baseline_perplexity, 4)}."
         )
+    if len(rows[0].get("outputs", ())) > 1:
+        caption += " Each metric is that of its worst output."
     spread = rows[0].get("score_spread")
     if spread is not None:
         caption += f" Standard deviation of the unquantized scores: {format_magnitude(spread)}."

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import torch
@@ -11,13 +13,16 @@ from torch import nn
 from mlscale.core.config.fields import format_flag
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.run import Run
-from mlscale.quant.calibration.examples import CalibrationData
+from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.model_error import ModelComparison
+from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
 from mlscale.quant.custom.forward import inspect_module_output
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.consumers import ExportLoader
+from mlscale.quant.quantize.fallback import Unit, select_module_fallback
 from mlscale.quant.quantize.formats.base import (
     ExportPlan,
     ExportSize,
@@ -32,6 +37,7 @@ from mlscale.quant.quantize.layers import QuantizedLayers
 from mlscale.quant.quantize.module_plan import ModulePlan, WeightOnlyParameter
 from mlscale.quant.quantize.plan import apply_plan
 from mlscale.quant.quantize.results import compute_stored_bytes, measure_output_bytes
+from mlscale.quant.quantize.simulation import simulate_export
 from mlscale.quant.quantize.unfuse import FusedExperts
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
 from mlscale.quant.runtime.module_files import Int8Tensor, check_storable, save_module
@@ -73,10 +79,11 @@ class ModuleFormat(MlscaleFormat):
         return {}
 
     def quantize(self, job: QuantizationJob) -> QuantizationSummary:
-        """Quantize all layers except those of `--keep`."""
+        """Quantize all layers except those of `--keep`, and a few that would degrade the model."""
         module_plan = ModulePlan(job.prober)
         coverage = job.prober.coverage
         kept = resolve_kept_layers(self.config.keep, module_plan.layer_names, coverage.routers)
+        kept += self._select_fallback(job, module_plan, kept)
         layers, schemes, self._weight_only, small = assign_schemes(
             self.config.scheme, *module_plan.select(kept)
         )
@@ -103,6 +110,28 @@ class ModuleFormat(MlscaleFormat):
             heads=(),
             float_compute=[*summary.float_compute, *names],
         )
+
+    def _select_fallback(
+        self, job: QuantizationJob, plan: ModulePlan, kept: Collection[str]
+    ) -> list[str]:
+        default = assign_schemes(None, *plan.select(kept))
+        units: list[Unit] = [(layer.name,) for layer in default.layers]
+        units += (weight.layers for weight in default.weight_only)
+
+        def evaluate(
+            names: Collection[str],
+            batches: Sequence[CalibrationBatch],
+            references: Sequence[ForwardOutput],
+            comparison: ModelComparison,
+        ) -> None:
+            selected = default._replace(
+                layers=[layer for layer in default.layers if layer.name in names],
+                weight_only=[weight for weight in default.weight_only if weight.layers[0] in names],
+            )
+            with simulate_export(self.model, selected, None, max_bytes=sys.maxsize):
+                job.prober.accumulate_error(comparison, batches, references)
+
+        return select_module_fallback(self, job, units, evaluate)
 
     def quantize_layers(self, job: QuantizationJob, plan: QuantizationPlan) -> QuantizedLayers:
         """Replace the planned layers, and round the weights of the others in place."""

@@ -22,7 +22,7 @@ from torch import Tensor
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import detect_cpu_features
 from mlscale.core.resources.float32_kernels import ONEDNN_KERNELS, get_float32_kernels
-from mlscale.quant.analysis.output_error import make_error_accumulator
+from mlscale.quant.analysis.model_error import make_error_accumulator
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY, CalibrationBatch, to_truncated_batch
 from mlscale.quant.planning.workload import FLOAT32_BYTES

@@ -9,7 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.analysis.output_error import make_error_accumulator
+from mlscale.quant.analysis.model_error import make_error_accumulator
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.quantize.allocation import SizeErrorFrontier
 from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationSummary

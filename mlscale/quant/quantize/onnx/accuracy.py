@@ -17,10 +17,10 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Literal, NamedTuple
 
 import onnx_ir as ir
-import torch
-from torch import Tensor
-from torch.nn import functional as F
 
+from mlscale.quant.analysis.model_error import ModelComparison, mask_nonfinite
+from mlscale.quant.calibration.examples import CalibrationBatch
+from mlscale.quant.custom.outputs import OutputReader, find_encoding
 from mlscale.quant.quantize.onnx.calibration import Calibrator
 from mlscale.quant.quantize.onnx.cost import LayerCosts
 from mlscale.quant.quantize.onnx.graph import GraphLayer
@@ -31,9 +31,11 @@ MAX_KL = 0.008
 MAX_RELATIVE_ERROR = 0.1
 MAX_TOKEN_MODEL_ERROR = 0.25
 """The outputs for single tokens deviate much more than the pooled ones that most users read."""
+MAX_CHANGED = 0.05
+"""The fraction of the values of an integer output, such as the actions of a policy."""
 NUM_PARTS = 8
 
-ErrorMetric = Literal["KL divergence", "relative error"]
+ErrorMetric = Literal["KL divergence", "relative error", "changed fraction"]
 
 
 class OutputError(NamedTuple):
@@ -74,42 +76,40 @@ class ErrorMeter:
         takes_tokens: bool,
     ) -> None:
         self._calibrator = calibrator
-        self._logits = () if takes_tokens else logits
         self._limit = MAX_TOKEN_MODEL_ERROR if takes_tokens else MAX_RELATIVE_ERROR
         self._expected = [
-            {name: x for name, x in values.items() if name in outputs and x.is_floating_point()}
+            {name: x for name, x in values.items() if name in outputs}
             for values in calibrator.iter_values()
         ]
+        encodings = {x: find_encoding(self._expected, x) for x in logits if not takes_tokens}
+        self._reader = OutputReader(
+            main="", kind="hidden states", encodings=encodings, takes_tokens=takes_tokens
+        )
 
     def measure(self, model: ir.Model) -> OutputError:
         """Run a graph on the calibration batches, and return its largest error."""
         self._calibrator.on_progress("measuring the error of integer activations")
         session = Session.from_graph(model)
-        sums: dict[str, Tensor] = {}
+        comparisons: dict[str, ModelComparison] = {}
         for feeds, references in zip(self._calibrator.batches, self._expected, strict=True):
             outputs = session.run(feeds)
             for name, expected in references.items():
-                if outputs[name].shape == expected.shape:  # the number of detections may differ
-                    sums[name] = sums.get(name, 0) + self._compare(name, outputs[name], expected)
+                # The number of detections may differ.
+                if outputs[name].shape == expected.shape and expected.numel():
+                    p, q = (self._reader.read_one(name, x) for x in (expected, outputs[name]))
+                    comparison = comparisons.setdefault(name, ModelComparison(p.kind))
+                    comparison.add(CalibrationBatch((0,), {}), *mask_nonfinite(p, q))
         # If the shapes always differ, as those of generated speech do, nothing shows the accuracy.
-        errors = [OutputError("relative error", 0.0 if sums else math.inf, self._limit)]
-        for name, (error, total) in sums.items():
-            mean = float(error / total) if total else 0.0
-            if name in self._logits:
-                errors.append(OutputError("KL divergence", max(mean, 0.0), MAX_KL))
+        errors = [OutputError("relative error", 0.0 if comparisons else math.inf, self._limit)]
+        for row in (row for comparison in comparisons.values() for row in comparison.list_rows()):
+            error = row["quantization_error"] or 0.0
+            if row["kind"] == "classes":
+                errors.append(OutputError("KL divergence", error, MAX_KL))
+            elif row["kind"] == "labels":
+                errors.append(OutputError("changed fraction", math.sqrt(error), MAX_CHANGED))
             else:
-                errors.append(OutputError("relative error", math.sqrt(mean), self._limit))
+                errors.append(OutputError("relative error", math.sqrt(error), self._limit))
         return max(reversed(errors), key=lambda error: error.usage)
-
-    def _compare(self, name: str, actual: Tensor, expected: Tensor) -> Tensor:
-        """Return the summed error of an output, and the sum by which it is divided."""
-        is_finite = expected.isfinite()  # e.g. not the logits of masked classes
-        if name in self._logits:
-            log_p, log_q = (x.double().log_softmax(dim=-1) for x in (expected, actual))
-            terms = F.kl_div(log_q, log_p, reduction="none", log_target=True)
-            return torch.stack([terms[is_finite].sum(), log_p.exp().sum()])
-        expected = expected[is_finite].double()
-        return torch.stack([(actual[is_finite] - expected).square().sum(), expected.square().sum()])
 
 
 def select_accurate_layers(

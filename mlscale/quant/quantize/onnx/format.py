@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,6 +22,7 @@ from mlscale.core.system.files import translate_write_errors, write_atomic
 from mlscale.core.system.shell import format_install_command
 from mlscale.core.system.signatures import read_signature
 from mlscale.quant.analysis.forward import ForwardOutput, OutputKind, run_on_device
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.calibration.examples import (
     INPUT_IDS_KEY,
     CalibrationData,
@@ -56,6 +57,7 @@ from mlscale.quant.quantize.unfuse import FusedExperts
 from mlscale.quant.runtime.module_files import STANDALONE_FILE
 
 if TYPE_CHECKING:
+    from mlscale.quant.quantize.onnx.convert import QuantizedGraph
     from mlscale.quant.quantize.onnx.session import Feeds, Session
 
 REQUIRED_PACKAGES = ("onnx", "onnxruntime", "onnxscript")
@@ -159,21 +161,41 @@ class OnnxFormat(ExportFormat):
     def quantize(self, job: QuantizationJob) -> QuantizationSummary:
         """Quantize the graph, and open the very bytes that will be written."""
         from mlscale.quant.quantize.onnx.convert import quantize_graph
+        from mlscale.quant.quantize.onnx.fallback import quantize_with_fallback
         from mlscale.quant.quantize.onnx.session import Session
         from mlscale.quant.quantize.onnx.usage import build_usage_files
 
         examples = job.prober.examples
         self.run.note(examples.source.format_summary())
-        self._quantized = quantized = quantize_graph(
-            self._traced.graph,
-            [part for feeds in self._batches for part in self._split(feeds)],
-            scheme=self.config.scheme,
-            has_own_data=not is_default_data(self.config),
-            logits=self._list_logits(job.prober.kind),
-            kept=self._kept,
-            routers=job.prober.coverage.routers,
-            num_read_positions=count_read_positions(self.checkpoint.sentence_model),
-            on_progress=self.run.reporter.progress,
+        batches = [part for feeds in self._batches for part in self._split(feeds)]
+
+        def quantize(kept: Collection[str]) -> QuantizedGraph:
+            return quantize_graph(
+                self._traced.graph,
+                batches,
+                scheme=self.config.scheme,
+                has_own_data=not is_default_data(self.config),
+                logits=self._list_logits(job.prober.kind),
+                kept={*self._kept, *kept},
+                routers=job.prober.coverage.routers,
+                num_read_positions=count_read_positions(self.checkpoint.sentence_model),
+                on_progress=self.run.reporter.progress,
+            )
+
+        compared, references = job.compared
+        if job.prober.kind == "words":
+            compared = []
+
+        def compare(session: Session, count: int) -> ModelComparison:
+            forward = self._describe_exported(session).forward
+            comparison = ModelComparison(job.prober.kind)
+            with torch.inference_mode():
+                for index, batch in enumerate(compared[:count]):
+                    comparison.add(batch, references[index], forward(batch.inputs))
+            return comparison
+
+        self._quantized = quantized = quantize_with_fallback(
+            self, self._traced.graph, quantize, compare, compared
         )
         if quantized.has_static_scales and is_default_data(self.config):
             self.run.note(
@@ -267,7 +289,14 @@ class OnnxFormat(ExportFormat):
     def _list_logits(self, kind: OutputKind) -> list[str]:
         """Return the outputs that hold a classifier's logits, and not e.g. its features or maps."""
         outputs = self._traced.graph.model.graph.outputs
-        names = [str(value.name) for value in outputs if len(value.shape or ()) in (2, 3)]
+        names = [
+            str(value.name)
+            for value in outputs
+            if len(value.shape or ()) in (2, 3)
+            and value.dtype is not None
+            and value.dtype.is_floating_point()
+            and "box" not in str(value.name)
+        ]
         if kind not in ("classes", "words"):
             return []
         return [name for name in names if name.endswith("logits")] or names[:1]

@@ -17,6 +17,7 @@ from mlscale.core.data.labeled.lines import read_class_directories, read_labeled
 from mlscale.core.data.labeled.records import SplitTable, iter_table_examples
 from mlscale.core.data.labeled.registry import detect_file_format
 from mlscale.core.errors import UserError
+from mlscale.quant.calibration.classifier_columns import check_pair
 from mlscale.quant.calibration.columns import join_words
 from mlscale.quant.calibration.dataset_reader import DatasetReader
 
@@ -38,7 +39,7 @@ class LabeledText(NamedTuple):
 
 
 def iter_labeled_texts(
-    reader: DatasetReader, config: Any, *, is_tagging: bool
+    reader: DatasetReader, config: Any, *, is_tagging: bool, takes_pairs: bool = False
 ) -> Iterator[LabeledText]:
     """Yield the examples that have a text and a label, and count the others in `reader`.
 
@@ -46,6 +47,7 @@ def iter_labeled_texts(
         reader: Has the files, and receives the notes.
         config: The config of the classifier.
         is_tagging: Whether the model has one label per word.
+        takes_pairs: Whether it may take pairs, so that a second text column must not be omitted.
 
     Raises:
         UserError: A file is unreadable, or has no labels of the kind that the model predicts.
@@ -53,7 +55,9 @@ def iter_labeled_texts(
     is_multilabel = config.problem_type == "multi_label_classification"
     markers = MISSING_MARKERS - {str(name).lower() for name in config.id2label.values()}
     for shard in reader.shards:
-        for example in _iter_shard(shard, reader, config, is_tagging=is_tagging):
+        for example in _iter_shard(
+            shard, reader, config, is_tagging=is_tagging, takes_pairs=takes_pairs
+        ):
             label = example.label
             # A multi-label model takes an empty cell for an empty set.
             is_missing = isinstance(label, str) and (not label or label.lower() in markers)
@@ -75,7 +79,7 @@ def read_line_examples(shard: Path, reader: DatasetReader, file_format: str) -> 
 
 
 def _iter_shard(
-    shard: Path, reader: DatasetReader, config: Any, *, is_tagging: bool
+    shard: Path, reader: DatasetReader, config: Any, *, is_tagging: bool, takes_pairs: bool
 ) -> Iterator[LabeledText]:
     if reader.has_class_directories:
         splits, notes = read_class_directories(shard, {"train": shard})
@@ -86,7 +90,9 @@ def _iter_shard(
         is_table = not shard.is_file() or (reader.columns.text and not reader.columns.is_optional)
         file_format = "table" if is_table else detect_file_format(shard)
         if file_format == "table" or (file_format == "words" and not is_tagging):
-            yield from _iter_table(shard, reader, config, is_tagging=is_tagging)
+            yield from _iter_table(
+                shard, reader, config, is_tagging=is_tagging, takes_pairs=takes_pairs
+            )
             return
         rows = read_line_examples(shard, reader, file_format)
     for row in rows:
@@ -94,7 +100,7 @@ def _iter_shard(
 
 
 def _iter_table(
-    shard: Path, reader: DatasetReader, config: Any, *, is_tagging: bool
+    shard: Path, reader: DatasetReader, config: Any, *, is_tagging: bool, takes_pairs: bool
 ) -> Iterator[LabeledText]:
     with reader.open(shard, reads_all=True) as opened:
         table = opened.table
@@ -104,6 +110,8 @@ def _iter_table(
                 "the table has one tag per word, but the model has one label per text",
                 "choose other columns with --text-column and --label-column",
             )
+        if takes_pairs:
+            check_pair(opened, columns.texts, reader.columns)
         reader.record_columns(table, columns.get_roles(table.names))
         reader.add_notes(columns.notes)
         declared = read_class_names(shard).get(columns.labels[0], ())

@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.quant.analysis.forward import ForwardOutput
-from mlscale.quant.analysis.output_error import compute_example_nll, make_output_comparison
+from mlscale.quant.analysis.model_error import ModelComparison
+from mlscale.quant.analysis.output_error import compute_example_nll
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.quantize.rows import TaskKind, TaskTable
 from mlscale.quant.quantize.tasks import changes
@@ -96,7 +97,7 @@ class PredictionTask(EvalTask[ExampleScores]):
         """Return the change of the metric and, except for a language model, the outputs' error."""
         references = iter(before.outputs)
         first = next(iter(before.outputs), None)
-        comparison = make_output_comparison(first[0]) if first else None
+        comparison = ModelComparison(first[0]) if first else None
 
         def compare_output(batch: CalibrationBatch, output: ForwardOutput) -> None:
             if comparison is not None:

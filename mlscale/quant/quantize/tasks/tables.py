@@ -13,6 +13,7 @@ import torch
 
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.errors import UserError
+from mlscale.quant.calibration.classifier_columns import may_take_pairs
 from mlscale.quant.calibration.dataset_reader import DatasetReader
 from mlscale.quant.calibration.decoder_targets import is_encoder_decoder, shift_decoder_targets
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, INPUT_IDS_KEY
@@ -159,7 +160,10 @@ def _iter_classified(
     """Yield texts or sentence pairs, with their labels."""
     config = get_label_config(checkpoint)
     scores: set[float] = set()
-    for texts, value, where, _ in iter_labeled_texts(reader, config, is_tagging=False):
+    rows = iter_labeled_texts(
+        reader, config, is_tagging=False, takes_pairs=may_take_pairs(checkpoint)
+    )
+    for texts, value, where, _ in rows:
         label: Any
         with locate_errors(where):
             if config.problem_type == "multi_label_classification":

@@ -17,7 +17,8 @@ from torch import Tensor, nn
 from mlscale.core.statistics.comparison import spearman_correlation
 from mlscale.quant.analysis.forward import ForwardOutput, make_forward
 from mlscale.quant.analysis.intercept import intercept_matmuls
-from mlscale.quant.analysis.output_error import OUTPUT_METRIC_NAMES, make_output_comparison
+from mlscale.quant.analysis.model_error import ModelComparison
+from mlscale.quant.analysis.output_error import OUTPUT_METRIC_NAMES
 from mlscale.quant.analysis.outputs import QuantizingHandler
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import (
@@ -53,7 +54,7 @@ EXPECTED_KL = [
 
 
 def test_logits_comparison_computes_next_token_metrics() -> None:
-    comparison = make_output_comparison("words")
+    comparison = ModelComparison("words")
     comparison.add(make_batch([[0, 1, 0]]), REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
     row = comparison.row()
     assert tuple(row) == OUTPUT_METRIC_NAMES
@@ -69,7 +70,7 @@ def test_logits_comparison_computes_next_token_metrics() -> None:
 
 
 def test_logits_comparison_uses_masked_targets_for_perplexity() -> None:
-    comparison = make_output_comparison("words")
+    comparison = ModelComparison("words")
     targets = [[IGNORE_INDEX, 1, IGNORE_INDEX]]
     comparison.add(make_batch([[0, 0, 0]], targets), REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
     row = comparison.row()
@@ -78,7 +79,7 @@ def test_logits_comparison_uses_masked_targets_for_perplexity() -> None:
 
 
 def test_logits_comparison_has_no_perplexity_without_targets() -> None:
-    comparison = make_output_comparison("words")
+    comparison = ModelComparison("words")
     comparison.add(
         make_batch([[0, 0, 0]], [[IGNORE_INDEX] * 3]), REFERENCE_OUTPUT, QUANTIZED_OUTPUT
     )
@@ -88,7 +89,7 @@ def test_logits_comparison_has_no_perplexity_without_targets() -> None:
 
 
 def test_logits_comparison_averages_class_kl_per_example() -> None:
-    comparison = make_output_comparison("classes")
+    comparison = ModelComparison("classes")
     reference, quantized = (
         ForwardOutput("classes", output.values[0, :2])
         for output in (REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
@@ -100,7 +101,7 @@ def test_logits_comparison_averages_class_kl_per_example() -> None:
 
 
 def test_hidden_state_comparison_computes_sqnr_and_cosine() -> None:
-    comparison = make_output_comparison("hidden states")
+    comparison = ModelComparison("hidden states")
     reference = ForwardOutput("hidden states", torch.tensor([[[3.0, 4.0], [1.0, 0.0]]]))
     quantized = ForwardOutput("hidden states", torch.tensor([[[3.0, 4.0], [0.0, 1.0]]]))
     comparison.add(make_batch([[0, 0]]), reference, quantized)
@@ -112,7 +113,7 @@ def test_hidden_state_comparison_computes_sqnr_and_cosine() -> None:
 
 
 def test_score_comparison_computes_rmse_in_score_units() -> None:
-    comparison = make_output_comparison("scores")
+    comparison = ModelComparison("scores")
     for reference, quantized in ((1.0, 4.0), (3.0, -1.0)):  # off by 3 and by 4
         outputs = (
             ForwardOutput("scores", torch.tensor([[score]])) for score in (reference, quantized)
@@ -126,7 +127,7 @@ def test_score_comparison_computes_rmse_in_score_units() -> None:
 
 
 def test_logits_comparison_is_independent_of_batching() -> None:
-    at_once, by_one = make_output_comparison("words"), make_output_comparison("words")
+    at_once, by_one = ModelComparison("words"), ModelComparison("words")
     both = make_logits_output([[0.5, 0.5], [0.2, 0.8]], [[0.9, 0.1], [0.6, 0.4]])
     other = make_logits_output([[0.4, 0.6], [0.3, 0.7]], [[0.8, 0.2], [0.5, 0.5]])
     ids = [[0, 1], [1, 1]]
@@ -309,7 +310,7 @@ def test_box_error_counts_only_detected_objects() -> None:
         "classes", logits_BQV, torch.tensor([[[0.5, 0.5, 0.2, 0.2], [0.1] * 4]])
     )
     moved = torch.tensor([[[0.6, 0.5, 0.2, 0.1], [0.9] * 4]])
-    comparison = make_output_comparison("classes")
+    comparison = ModelComparison("classes")
     comparison.add(
         CalibrationBatch((0,), {}), reference, ForwardOutput("classes", logits_BQV, moved)
     )

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from mlscale.core.config.base import SeededConfig
 from mlscale.core.runs.run import Run
 from mlscale.core.statistics.comparison import spearman_correlation
-from mlscale.quant.analysis.output_error import make_output_comparison
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sweep import SweepRunner, run_sensitivity_sweep
 from mlscale.quant.calibration.examples import CalibrationData
@@ -21,7 +21,7 @@ MakeSequences = Callable[..., CalibrationData]
 
 
 def measure_layer_error(runner: SweepRunner, prober: Prober, name: str, handler: Any) -> float:
-    comparison = make_output_comparison(prober.kind)
+    comparison = ModelComparison(prober.kind)
     runner.accumulate_error(comparison, [prober.linears[name]], handler)
     return comparison.quantization_error
 

@@ -30,7 +30,9 @@ def checkpoint(tmp_path, monkeypatch):
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 1}
     config = BertConfig(vocab_size=len(WORDS), num_hidden_layers=1, initializer_range=0.5, **sizes)
     model = BertForSequenceClassification(config).eval()
-    return SimpleNamespace(model=model, tokenizer=TOKENIZER, config=config.to_dict(), module=None)
+    return SimpleNamespace(
+        sentence_model=None, model=model, tokenizer=TOKENIZER, config=config.to_dict(), module=None
+    )
 
 
 def load(checkpoint, text="test.csv", **options):

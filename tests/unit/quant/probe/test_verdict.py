@@ -88,7 +88,7 @@ def test_verdict_is_withheld_for_few_or_similar_examples():
     status, statement = probe(model, x[:8])
     assert status == "withheld"
     assert "only 8 examples" in statement
-    status, statement = probe(model, x[z[:, 0] > z[:, 1:].amax(1) + 1][:64])
+    status, statement = probe(model, x[z[:, 0] > z[:, 1:].amax(1) + 1][:64], model_output="logits")
     assert status == "withheld"
     assert "the same class for all 64 examples" in statement
 

@@ -6,13 +6,14 @@ input           array             batches
 [2, batch, 8]   (2, 100, 8)       100 of (2, 1, 8), because the axis has "batch" in its name
 [nodes, 8]      (100, 30, 8)      100 of (30, 8), because the array has one more axis
 [3]             (3,)              one, which all batches share
+[2, ?, 8]       (2, 100, 8)       an error next to 100 examples, since either reading is possible
 """
 
 from __future__ import annotations
 
 import zipfile
 import zlib
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -87,7 +88,35 @@ def read_arrays(path: Path, inputs: Sequence[ir.Value]) -> dict[str, Sequence[ND
             "give each array the same number, or one value that all examples share",
         )
     count = max(counts.values(), default=1)
+    totals = {
+        size for name in counts for size in (count, *_count_examples(arrays[name], batches[name]))
+    }
+    for name, value in zip(names, inputs, strict=True):
+        if name not in counts:
+            _check_shared(arrays[name], value, totals, path)
     return {name: x if name in counts else [x[0]] * count for name, x in batches.items()}
+
+
+def _count_examples(array: NDArray[Any], parts: Sequence[NDArray[Any]]) -> list[int]:
+    """Return the size of the axis along which an array was split."""
+    pairs = zip(array.shape, parts[0].shape, strict=False)
+    is_stacked = array.ndim > parts[0].ndim
+    return [len(array)] if is_stacked else [whole for whole, part in pairs if whole != part]
+
+
+def _check_shared(array: NDArray[Any], value: ir.Value, totals: Container[int], path: Path) -> None:
+    """Reject an array that all batches would share, although it may have one slice for each."""
+    sizes = get_sizes(value) if value.shape is not None else [None] * array.ndim
+    if array.ndim != len(sizes):  # a new first axis of size 1 says that it is shared
+        return
+    for axis, (size, actual) in enumerate(zip(sizes, array.shape, strict=True)):
+        if size is None and actual in totals:
+            raise UserError(
+                f"the axis of the examples in the array {value.name} of {path} is ambiguous: its "
+                f"shape is {list(array.shape)}, and the graph takes {describe_input(value)}",
+                f"if axis {axis} has the examples, stack the array of each batch along a new first "
+                "axis; if all batches share the array, add a first axis of size 1",
+            )
 
 
 def _load(path: Path) -> dict[str, NDArray[Any]]:

@@ -45,7 +45,7 @@ from mlscale.quant.quantize.onnx.source.arrays import (
     get_sizes,
     read_arrays,
 )
-from mlscale.quant.quantize.onnx.source.read import OnnxFile
+from mlscale.quant.quantize.onnx.source.read import OnnxModel
 from mlscale.quant.terminal import MIN_PREDICTIONS
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def list_feeds(examples: UserBatches) -> list[Feeds]:
 
 
 def load_examples(
-    config: QuantizeConfig, checkpoint: Checkpoint, file: OnnxFile, run: Run, num_extra: int
+    config: QuantizeConfig, checkpoint: Checkpoint, file: OnnxModel, run: Run, num_extra: int
 ) -> Examples:
     """Load the user's examples, if there are any. The first ones calibrate.
 
@@ -99,11 +99,7 @@ def load_examples(
     Raises:
         UserError: The data is invalid, or does not fit the graph.
     """
-    num_held_out = config.num_eval_sequences
-    if num_held_out is None:
-        num_held_out = DEFAULT_NUM_EVAL_SEQUENCES if config.text else MIN_PREDICTIONS
-        num_held_out = MAX_EVAL_EXAMPLES if file.is_per_example else num_held_out
-    num_held_out += num_extra
+    num_held_out = _count_evaluated(config, file) + num_extra
     num_calibration = config.num_sequences or DEFAULT_NUM_SEQUENCES
     # The rows of a table can be short, and 16 of them would have too few tokens.
     counts_tokens = bool(config.text) and file.is_per_example and config.num_sequences is None
@@ -122,12 +118,7 @@ def load_examples(
         available = max(len(feeds) - num_held_out, (len(feeds) + 1) // 2)
         num_calibration = min(num_calibration, available)
     indices = range(len(feeds))
-    if config.eval_offset not in indices:
-        raise UserError(
-            f"--eval-offset {config.eval_offset} is beyond the data, which has "
-            f"{format_count(len(feeds), 'batch', 'batches')}",
-            "lower --eval-offset, or provide more data",
-        )
+    _check_offset(config, len(feeds))
     held_out = indices[config.eval_offset or num_calibration :][:num_held_out]
     calibration = [index for index in indices if index not in held_out][:num_calibration]
     hashes = [hash_arrays(x.numpy() for x in batch.values()) for batch in feeds]
@@ -138,6 +129,36 @@ def load_examples(
     chosen = examples.select(calibration)
     run.note(f"calibration uses {format_count(chosen.num_examples, 'example')}")
     return Examples(chosen, examples.select(unseen))
+
+
+def load_evaluation_examples(
+    config: QuantizeConfig, checkpoint: Checkpoint, file: OnnxModel, run: Run
+) -> UserBatches:
+    """Like `load_examples`, but nothing is calibrated, so the first examples are evaluated too."""
+    count = config.eval_offset + _count_evaluated(config, file)
+    examples = _load(config, checkpoint, file.inputs, count, run)
+    if not examples.inputs:
+        return examples
+    run.note(examples.source.format_summary())
+    _check_offset(config, len(examples.inputs))
+    return examples.select(range(len(examples.inputs))[config.eval_offset : count])
+
+
+def _count_evaluated(config: QuantizeConfig, file: OnnxModel) -> int:
+    if config.num_eval_sequences is not None:
+        return config.num_eval_sequences
+    if file.is_per_example:
+        return MAX_EVAL_EXAMPLES
+    return DEFAULT_NUM_EVAL_SEQUENCES if config.text else MIN_PREDICTIONS
+
+
+def _check_offset(config: QuantizeConfig, num_batches: int) -> None:
+    if config.eval_offset >= num_batches:
+        raise UserError(
+            f"--eval-offset {config.eval_offset} is beyond the data, which has "
+            f"{format_count(num_batches, 'batch', 'batches')}",
+            "lower --eval-offset, or provide more data",
+        )
 
 
 def _load(

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from pathlib import Path
 
 from mlscale.core.runs.run import Run
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.formatting import format_name_list
-from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.formats.base import ExportedModel, ExportFormat, QuantizationSummary
 from mlscale.quant.quantize.keep import resolve_kept_layers
 from mlscale.quant.quantize.onnx.convert import QuantizedGraph, quantize_graph
+from mlscale.quant.quantize.onnx.fallback import quantize_with_fallback
 from mlscale.quant.quantize.onnx.format import OnnxFormat
 from mlscale.quant.quantize.onnx.session import Session
 from mlscale.quant.quantize.onnx.source.examples import list_feeds, load_examples
-from mlscale.quant.quantize.onnx.source.options import ONNX_CHECKPOINT_KIND
 from mlscale.quant.quantize.onnx.source.read import OnnxFile
-from mlscale.quant.quantize.onnx.source.reference import OnnxGraph, Reference, check_conversion
+from mlscale.quant.quantize.onnx.source.reference import (
+    OnnxGraph,
+    Reference,
+    check_conversion,
+    wrap_as_checkpoint,
+)
 from mlscale.quant.quantize.resources import DiskSpace
 
 
@@ -43,20 +49,7 @@ class OnnxFileFormat(OnnxFormat):
     def __init__(
         self, config: QuantizeConfig, file: OnnxFile, run: Run, num_extra: int = 0
     ) -> None:
-        model = OnnxGraph(file.session)
-        model.is_sequence_classifier = file.is_per_example
-        checkpoint = Checkpoint(
-            path=file.path,
-            kind=ONNX_CHECKPOINT_KIND,
-            family=None,
-            model=model,
-            state={},
-            config=None,
-            tokenizer=None,
-            why_no_model="",
-            weights_note="",
-            notes=(),
-        )
+        checkpoint = wrap_as_checkpoint(file)
         ExportFormat.__init__(self, config, checkpoint, run)
         self.file = file
         # ONNX Runtime's `nodes_to_exclude` may also list nodes without weights.
@@ -81,22 +74,30 @@ class OnnxFileFormat(OnnxFormat):
         size = self.file.size
         return DiskSpace(0, max(size.num_weights, size.num_float32_bytes - 3 * num_quantized))
 
-    def quantize_file(self, kept: set[str]) -> QuantizedGraph:
+    def quantize_file(self, kept: Collection[str]) -> QuantizedGraph:
         """Quantize the graph, except for some layers in addition to those of `--keep`."""
         logits = [] if self.reference.obstacle else self._list_logits(self.reference.kind)
-        if logits:  # probabilities are compared as logits too, but need no softmax
-            outputs = self.file.session.run(self._batches[0])
-            logits = [name for name in logits if name in outputs and (outputs[name] < 0).any()]
         quantized = quantize_graph(
             self.file.graph,
             self._batches,
             scheme=self.config.scheme,
             has_own_data=bool(self._batches),
             logits=logits,
-            kept=self._kept | kept,
+            kept={*self._kept, *kept},
             on_progress=self.run.reporter.progress,
         )
         return quantized._replace(content=self.file.restore_types(quantized.content))
+
+    def quantize_safely(self) -> QuantizedGraph:
+        """Quantize the graph, except for a few layers if they would severely degrade it."""
+        calibration, held_out = self.examples
+        examples = held_out if held_out.inputs else calibration
+
+        def compare(session: Session, count: int) -> ModelComparison:
+            return self.reference.compare(session, examples.select(range(count)))
+
+        batches = [] if self.reference.obstacle else list(examples.batches(1))
+        return quantize_with_fallback(self, self.file.graph, self.quantize_file, compare, batches)
 
     def select(self, quantized: QuantizedGraph) -> tuple[QuantizationSummary, Session]:
         """Make a quantized graph the one that is evaluated and written."""

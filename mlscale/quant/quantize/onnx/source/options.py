@@ -38,24 +38,34 @@ def find_onnx_file(config: Any, run: Run) -> Path | None:
         UserError: The file is corrupt, the extra is missing, or an option does not apply.
     """
     path = Path(qualify_model_name(config.ckpt, config.revision, config.subfolder))
-    if path.is_file():
-        try:
-            with path.open("rb") as file:
-                is_graph = is_onnx(file, path.stat().st_size)
-        except OSError as error:
-            raise make_read_error(path, error) from None
-        if is_graph:
-            _check_options(config, run)
-            OnnxFormat.check_installed(f"reading {path}")
-            return path
-        if path.suffix.lower() == ".onnx":
-            _reject_corrupt_file(path)
+    if is_onnx_file(path):
+        _check_options(config, run)
+        OnnxFormat.check_installed(f"reading {path}")
+        return path
     if config.inputs:
         raise UserError(
             f"--inputs requires an ONNX file as --ckpt, but {config.ckpt} is not one",
             "use --text, --images, --audio or --model-factory for a PyTorch model",
         )
     return None
+
+
+def is_onnx_file(path: Path) -> bool:
+    """Return whether a path is an ONNX file.
+
+    Raises:
+        UserError: The file is unreadable, or it is named like an ONNX file but corrupt.
+    """
+    if not path.is_file():
+        return False
+    try:
+        with path.open("rb") as file:
+            is_graph = is_onnx(file, path.stat().st_size)
+    except OSError as error:
+        raise make_read_error(path, error) from None
+    if not is_graph and path.suffix.lower() == ".onnx":
+        _reject_corrupt_file(path)
+    return is_graph
 
 
 def _reject_corrupt_file(path: Path) -> None:
@@ -83,7 +93,7 @@ def _check_options(config: Any, run: Run) -> None:
         rejected.append(f"--device {config.device}")
     if rejected:
         hint = "use --inputs FILE.npz" if rejected[0] == "--audio" else "remove it"
-        raise UserError(f"{rejected[0]} does not apply to an ONNX file as --ckpt", hint)
+        raise UserError(f"{rejected[0]} does not apply to an ONNX file", hint)
     sources = [
         flags[name] for name in ("text", "images", "inputs", "weights_only") if name in flags
     ]

@@ -7,7 +7,7 @@ such as those of ONNX Runtime's optimizer, which has operators of its own in the
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -35,22 +35,20 @@ NUM_WEIGHT_COPIES = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OnnxFile:
-    """An ONNX file that can be quantized.
+class OnnxModel:
+    """An ONNX file that ONNX Runtime runs.
 
     Args:
         files: The file, followed by its external data.
         session: The unchanged file in ONNX Runtime.
-        graph: The graph for the quantizer, with the same inputs, outputs and metadata.
-        aliases: The layers of `graph` that each node or weight of the file belongs to, if any.
+        model: Its graph, or an equivalent one.
         size: The sizes of the file and of its weights.
-        map_types: The serialized types that the outputs of `graph` lack, by their index.
+        map_types: The serialized types that the outputs of `model` lack, by their index.
     """
 
     files: list[Path]
     session: Session
-    graph: FloatGraph
-    aliases: dict[str, list[str]]
+    model: ir.Model
     size: InputSize
     map_types: dict[int, bytes]
 
@@ -62,12 +60,25 @@ class OnnxFile:
     @property
     def inputs(self) -> list[ir.Value]:
         """The inputs without a default."""
-        return [value for value in self.graph.model.graph.inputs if not value.is_initializer()]
+        return [value for value in self.model.graph.inputs if not value.is_initializer()]
 
     @property
     def is_per_example(self) -> bool:
         """Whether the graph makes one prediction for each example, as a classifier does."""
         return all(len(output.shape) <= 2 for output in self.session.runtime.get_outputs())
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OnnxFile(OnnxModel):
+    """An ONNX file that can be quantized.
+
+    Args:
+        graph: The graph for the quantizer, with the same inputs, outputs and metadata.
+        aliases: The layers of `graph` that each node or weight of the file belongs to, if any.
+    """
+
+    graph: FloatGraph
+    aliases: dict[str, list[str]]
 
     def restore_types(self, content: bytes) -> bytes:
         """Give the outputs of a serialized copy of `graph` the types that it lacks."""
@@ -85,6 +96,36 @@ def read_onnx_file(path: Path, run: Run) -> OnnxFile:
     Raises:
         UserError: The file is invalid, quantized or too large, or has no float32 layer.
     """
+    file = open_onnx_file(path, run, check=_check_contents)
+    tensors = list(_iter_tensors(file.model))
+    try:
+        with silence_exporter():
+            graph, aliases = normalize_graph(file.model)
+    except Exception as error:  # noqa: BLE001 - the converter has many error types
+        hint = "export the model again with a newer opset"
+        raise _make_error(f"cannot convert the graph of {path}", error, hint) from None
+    _check_layers(path, graph, tensors)
+    return OnnxFile(
+        files=file.files,
+        session=file.session,
+        model=graph.model,
+        size=file.size,
+        map_types=file.map_types,
+        graph=graph,
+        aliases=aliases,
+    )
+
+
+def open_onnx_file(
+    path: Path,
+    run: Run,
+    check: Callable[[Path, ir.Model, list[ir.TensorProtocol]], None] | None = None,
+) -> OnnxModel:
+    """Open any file in ONNX Runtime, after `check` has seen its graph without external data.
+
+    Raises:
+        UserError: The file is invalid, or does not fit in memory.
+    """
     run.reporter.progress(0, None, f"reading {path.name}")
     onnxruntime.set_seed(0)  # random operators would otherwise make calibration irreproducible
     with silence_exporter():
@@ -96,7 +137,8 @@ def read_onnx_file(path: Path, run: Run) -> OnnxFile:
             num_bytes = sum(tensor.nbytes for tensor in tensors)
         except Exception as error:  # noqa: BLE001 - protobuf and onnx_ir have many error types
             raise _make_error(f"{path} is not a valid ONNX file", error) from None
-        _check_contents(path, model, tensors)
+        if check is not None:
+            check(path, model, tensors)
         allocation = Allocation(f"the weights of {path}", NUM_WEIGHT_COPIES * num_bytes, ())
         check_sizes(run.config, lambda _: [allocation])
         locations = (x.location for x in tensors if isinstance(x, ir.ExternalTensor))
@@ -105,18 +147,10 @@ def read_onnx_file(path: Path, run: Run) -> OnnxFile:
             model = _load_external_data(path, proto)
         track_inputs(files)
         session = _open_original(path, model)
-        try:
-            graph, aliases = normalize_graph(model)
-        except Exception as error:  # noqa: BLE001 - so do the converter and the optimizer
-            hint = "export the model again with a newer opset"
-            raise _make_error(f"cannot convert the graph of {path}", error, hint) from None
-    _check_layers(path, graph, tensors)
     num_weights = sum(tensor.size for tensor in tensors if tensor.dtype.is_floating_point())
     num_file_bytes = sum(file.stat().st_size for file in files)
     size = InputSize(num_weights, num_bytes, num_file_bytes, num_file_bytes)
-    return OnnxFile(
-        files=files, session=session, graph=graph, aliases=aliases, size=size, map_types=map_types
-    )
+    return OnnxModel(files=files, session=session, model=model, size=size, map_types=map_types)
 
 
 def _make_error(problem: str, error: BaseException, hint: str | None = None) -> UserError:
@@ -161,7 +195,7 @@ def _check_contents(path: Path, model: ir.Model, tensors: list[ir.TensorProtocol
     if evidence:
         raise UserError(
             f"{path} is already quantized: it has {sanitize_for_display(evidence[0])}",
-            "pass the float32 file",
+            "pass the float32 file, or measure this one with `mlscale quant diff ORIGINAL FILE`",
         )
     num_bytes = sum(x.size if len(x.shape) > 1 else x.nbytes for x in tensors)
     if num_bytes > MAX_FILE_BYTES:

@@ -13,15 +13,17 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.runs.run import Run
-from mlscale.quant.analysis.output_error import OutputComparison, make_output_comparison
+from mlscale.quant.analysis.model_error import ModelComparison
 from mlscale.quant.calibration.examples import BATCH_INDEX_KEY, ModelInputs
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.forward import inspect_module_output
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
+from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.options import ModelOutput
 from mlscale.quant.quantize.onnx.session import Session, SessionError
 from mlscale.quant.quantize.onnx.source.arrays import get_sizes, is_numeric
-from mlscale.quant.quantize.onnx.source.read import OnnxFile
+from mlscale.quant.quantize.onnx.source.options import ONNX_CHECKPOINT_KIND
+from mlscale.quant.quantize.onnx.source.read import OnnxFile, OnnxModel
 from mlscale.quant.quantize.onnx.trace import (
     MAX_CAUSE_LENGTH,
     MAX_CHECKED_BATCHES,
@@ -123,9 +125,9 @@ class Reference:
     """
 
     def __init__(
-        self, file: OnnxFile, examples: UserBatches, model_output: ModelOutput, run: Run
+        self, file: OnnxModel, examples: UserBatches, model_output: ModelOutput, run: Run
     ) -> None:
-        self._unstable = list_unstable_outputs(file.graph.model.graph)
+        self._unstable = list_unstable_outputs(file.model.graph)
         self._file = file
         self._outputs: dict[int, ForwardOutput] = {}
         self.obstacle = ""
@@ -136,12 +138,13 @@ class Reference:
         forward = inspect_module_output(
             original, examples, model_output, run, allows_detections=True
         )
+        numeric = file.session.run(examples.get_call(examples.inputs[0]).kwargs)
+        if others := [name for name in file.session.output_names if name not in numeric]:
+            run.note(f"strings and sequences are not compared: {format_name_list(others)}")
         self._bind = forward.bind
         self.kind = forward.bind(original)(examples.inputs[0]).kind
         if not forward.is_comparable:
-            problem = (
-                "are random or sorted by score" if self._unstable else "are not floating point"
-            )
+            problem = "are random or sorted by score" if self._unstable else "are not numbers"
             self.obstacle = f"the outputs {problem}; --task FILE.py:FUNCTION can score them"
 
     def bind(self, session: Session) -> Callable[[ModelInputs], ForwardOutput]:
@@ -149,21 +152,48 @@ class Reference:
         graph = Graph(session, self._unstable)
         return lambda inputs: self._bind(graph)(inputs)
 
-    def compare(self, session: Session, examples: UserBatches) -> OutputComparison:
+    def compare(self, session: Session, examples: UserBatches) -> ModelComparison:
         """Compare a graph with the original on one or more batches.
 
         Raises:
             OutputShapeError: Their outputs have different shapes.
         """
         original, other = map(self.bind, (self._file.session, session))
-        comparison = make_output_comparison(self.kind)
+        comparison = ModelComparison(self.kind)
         for batch in examples.batches(1):
             key = int(batch.inputs[BATCH_INDEX_KEY])
             expected = self._outputs.get(key) or original(batch.inputs)
-            if expected.values.nbytes <= MAX_CACHED_OUTPUT_BYTES:
+            if expected.num_bytes <= MAX_CACHED_OUTPUT_BYTES:
                 self._outputs[key] = expected
             comparison.add(batch, expected, other(batch.inputs))
         return comparison
+
+
+def wrap_as_checkpoint(file: OnnxModel) -> Checkpoint:
+    """Return a file in the form that the loaders of examples and tasks take."""
+    model = OnnxGraph(file.session)
+    model.is_sequence_classifier = file.is_per_example
+    return Checkpoint(
+        path=file.path,
+        kind=ONNX_CHECKPOINT_KIND,
+        family=None,
+        model=model,
+        state={},
+        config=None,
+        tokenizer=None,
+        why_no_model="",
+        weights_note="",
+        notes=(),
+    )
+
+
+def note_unstable_outputs(file: OnnxModel, run: Run) -> None:
+    """Name the outputs that cannot be compared value by value."""
+    if unstable := list_unstable_outputs(file.model.graph):
+        run.note(
+            "these outputs are random or sorted by score, so their values are not compared with "
+            f"the original's: {format_name_list(unstable)}"
+        )
 
 
 def list_unstable_outputs(graph: ir.Graph) -> list[str]:
@@ -208,11 +238,8 @@ def check_conversion(file: OnnxFile, examples: Sequence[Feeds], run: Run) -> Tra
             f"the graph that was converted from {file.path} does not reproduce it: {reason}",
             "export the model again with a newer opset",
         ) from None
-    if cases and unstable:
-        run.note(
-            "these outputs are random or sorted by score, so their values are not compared with "
-            f"the original's: {format_name_list(unstable)}"
-        )
+    if cases:
+        note_unstable_outputs(file, run)
     checked = [(x, {n: bool(y.isfinite().all()) for n, y in ys.items()}) for x, ys in cases]
     return TracedModel(file.graph, checked, max(errors))
 

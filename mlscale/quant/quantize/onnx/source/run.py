@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import replace
 from pathlib import Path
+
+import torch
 
 from mlscale.core.resources.devices import describe_compute_setup, describe_device
 from mlscale.core.runs.ownership import check_replaceable
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
-from mlscale.quant.analysis.forward import OutputShapeError
+from mlscale.quant.analysis.forward import ForwardOutput, OutputShapeError
+from mlscale.quant.calibration.examples import ModelInputs
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.degradation import find_severe_degradation
@@ -49,11 +53,11 @@ def quantize_onnx_file(config: QuantizeConfig, path: Path, run: Run) -> Result:
     task = load_task(config, export_format.checkpoint, run)
     task_run = task and TaskRun(task, export_format, reference.bind(file.session))
 
-    summary, session = export_format.select(export_format.quantize_file(set()))
-    comparison = _compare(reference, session, held_out, run)
+    summary, session = export_format.select(export_format.quantize_safely())
+    comparison = compare_with_original(reference, session, held_out, run)
     speed = None
     if config.measure_speed and calibration.inputs:
-        speed = _measure_speed(export_format, session)
+        speed = measure_speed(file.session, session, calibration)
     result = build_result(
         run,
         config,
@@ -77,7 +81,10 @@ def _check_destination(file: OnnxFile, run: Run) -> None:
         run.directory.check_writable([f"{MODEL_SUBDIR}/{ONNX_FILE}"])
 
 
-def _compare(reference: Reference, session: Session, held_out: UserBatches, run: Run) -> Comparison:
+def compare_with_original(
+    reference: Reference, session: Session, held_out: UserBatches, run: Run
+) -> Comparison:
+    """Measure the error of a graph, or note why that is not possible."""
     if reference.obstacle:
         run.note(f"the error is not measured, because {reference.obstacle}")
     if reference.obstacle or not held_out.inputs:
@@ -92,12 +99,19 @@ def _compare(reference: Reference, session: Session, held_out: UserBatches, run:
     return Comparison(row, find_severe_degradation(row, None), comparison.variation.summarize())
 
 
-def _measure_speed(export_format: OnnxFileFormat, session: Session) -> SpeedTable:
-    batch = next(export_format.examples.calibration.batches(1))
-    original, quantized = map(export_format.reference.bind, (export_format.file.session, session))
+def measure_speed(original: Session, quantized: Session, examples: UserBatches) -> SpeedTable:
+    """Time two graphs on the first batch."""
+    batch = next(examples.batches(1))
+    feeds = examples.get_call(batch.inputs).kwargs
+    unread = ForwardOutput("scores", torch.zeros(1))  # reading the outputs is not the model's time
+
+    def run_graph(session: Session, _: ModelInputs) -> ForwardOutput:
+        session.run(feeds)
+        return unread
+
     return {
-        "original": measure_latency(original, batch),
-        "quantized": measure_latency(quantized, batch),
+        "original": measure_latency(functools.partial(run_graph, original), batch),
+        "quantized": measure_latency(functools.partial(run_graph, quantized), batch),
         "examples": len(batch.numbers),
         "setup": describe_compute_setup("float32", "cpu"),
         "runtime": "ONNX Runtime",

@@ -2,7 +2,7 @@
 
 Fake quantization is not close enough for that. A difference in the last bit of a sum changes how
 some activations of the next layer round, and the export also stores its other weights in 16 bits.
-The probe therefore runs the layers that `quant quantize` builds.
+A measurement therefore runs the layers that `quant quantize` builds.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def unfuse_layers(model: nn.Module, names: Collection[str]) -> Iterator[list[Lin
 def simulate_export(
     model: nn.Module,
     assigned: LayerSchemes,
-    calibration: CalibrationStats,
+    calibration: CalibrationStats | None,
     *,
     max_bytes: int,
 ) -> Iterator[None]:
@@ -85,8 +85,8 @@ def simulate_export(
             assigned.schemes[linear.name],
             load_unless_chunked(linear.weight).contiguous(),
             None if bias is None else bias.detach(),
-            maxima_I=calibration.inputs.by_name[linear.name].maxima_I,
-            divisor_I=calibration.scales[linear.name],
+            maxima_I=calibration.inputs.by_name[linear.name].maxima_I if calibration else None,
+            divisor_I=calibration.scales[linear.name] if calibration else None,
         )
         return make_replacement(module, layer)
 
