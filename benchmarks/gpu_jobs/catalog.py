@@ -47,10 +47,9 @@ def make_rl_jobs() -> dict[str, Job]:
     robots, batch_size, num_envs = (4, 2, 2) if IS_TINY else (4_096, 4_096, 128)
     walk = f"walk train --preset paper --num-envs {robots} --device cuda --samples"
     search = f"qd run --batch-size {batch_size} --device cuda"
-    # Epsilon starts at its final value, as in most of a long run.
     atari = (
         "atari train --game pong --learner parallel --network nature_norm --device cuda"
-        f" --explore.linear-steps 1 --num-envs {num_envs} --frames"
+        f" --config final_epsilon.json --num-envs {num_envs} --frames"
     )
 
     def run(arguments: str, unit: int, count: int) -> Callable[[], list[float]]:
@@ -79,7 +78,7 @@ def make_rl_jobs() -> dict[str, Job]:
         ),
         "atari": Job(
             "frames/s",
-            (),
+            ("final_epsilon.json",),
             run(atari, 4 * 32 * num_envs, 16),
             Program("emulator alone", partial(peers.step_emulator, num_envs)),
         ),

@@ -109,7 +109,13 @@ def write_cifar10(path: Path) -> None:
         records.tofile(path / f"{name}.bin")
 
 
+def write_final_epsilon(path: Path) -> None:
+    """Write an Atari config in which epsilon has its final value, as in most of a long run."""
+    path.write_text(json.dumps({"explore": {"linear_steps": 1}}))
+
+
 WRITERS = {
+    "final_epsilon.json": write_final_epsilon,
     "ids.npy": write_token_ids,
     "chats.jsonl": write_chats,
     "held_out.jsonl": write_chats,

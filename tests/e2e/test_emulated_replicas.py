@@ -1,6 +1,7 @@
 """Simulated replicas of image models on an emulated GPU: the cost of a step, and its results."""
 
 import json
+import shutil
 
 import numpy as np
 import pytest
@@ -128,3 +129,17 @@ def test_bench_records_that_its_jobs_replay_their_steps(folder):
     )
     (run,) = run_on_emulated_gpu({"run": Command(bench)}, folder).values()
     assert run.result["environment"]["cuda_graphs"] == {STEP_NAME: True}, run.stderr
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("optimizer", ["sgd", "adam"])
+def test_resumed_simulation_equals_the_uninterrupted_one(optimizer, folder):
+    options = f"--task cifar10-cnn --optimizer {optimizer} --lr 0.001"
+    command = Command(train(options, 3, 3).replace("--epochs 1", "--epochs 2"))
+    (whole,) = run_on_emulated_gpu({"whole": command}, folder).values()
+    shutil.copytree(whole.path, folder / "resumed")
+    shutil.rmtree(folder / "resumed" / "checkpoints" / "2")
+    (resumed,) = run_on_emulated_gpu({"resumed": command}, folder).values()
+    assert resumed.counts["matmuls"] < whole.counts["matmuls"]
+    tensors, expected = (run.load_last_checkpoint()[0] for run in (resumed, whole))
+    torch.testing.assert_close(tensors, expected, rtol=0, atol=0)
