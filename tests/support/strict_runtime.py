@@ -188,6 +188,20 @@ def _patch_device_comparisons() -> None:
     }
 
 
+def _patch_wrapper_subclasses() -> None:
+    """Label a tensor subclass without values, whose creation the torch modes do not see."""
+    make_wrapper = torch.Tensor._make_wrapper_subclass
+
+    def make_labeled_wrapper(*args, device=None, **kwargs):
+        label = "cpu" if device is None else strict_state.parse_label(device)
+        tensor = make_wrapper(*args, device="meta" if label == "meta" else "cpu", **kwargs)
+        if label.startswith(DEVICE_TYPE):
+            strict_state.get_storage(tensor).label = label
+        return tensor
+
+    torch.Tensor._make_wrapper_subclass = staticmethod(make_labeled_wrapper)
+
+
 def _enter_modes_everywhere() -> None:
     """Activate the torch modes, which are thread-local, in all threads and in backward passes."""
     run_backward = torch.autograd._engine_run_backward
@@ -222,6 +236,7 @@ def install() -> None:
     os.register_at_fork(after_in_child=strict_state.handle_fork)
     torch.Generator = strict_state.Generator
     _patch_device_comparisons()
+    _patch_wrapper_subclasses()
     _replace_device_modules()
     strict_nccl.install()
     _enter_modes_everywhere()

@@ -245,6 +245,8 @@ def _convert(tensor: torch.Tensor, *args, copy: bool = False, **kwargs) -> torch
     else:
         target = source if device is None else parse_label(device)
     options = {"dtype": dtype, "copy": copy, "memory_format": memory_format}
+    if target != source and hasattr(tensor, "lazy_storage"):  # mlscale's tensors stay on disk
+        return call_with_labels(tensor.to, (), options | {"copy": True}, target, target)
     converted = call_with_labels(tensor.to, (), options, source)
     return converted if target == source else _Transfer.apply(converted, target, non_blocking)
 
@@ -335,6 +337,4 @@ class DeviceArguments(TorchFunctionMode):
         result = _call_with_autocast(func, args, kwargs, target or source, target)
         if name == "__deepcopy__":
             get_storage(result).label = source
-        if name == "_make_wrapper_subclass" and target:
-            get_storage(result).label = target
         return result

@@ -37,6 +37,8 @@ class _StoredTensor(Protocol):
 
     def identify_values(self) -> Hashable: ...
 
+    def get_held_values(self) -> Tensor | None: ...
+
     def iter_rows(self, ranges: Sequence[slice]) -> Iterator[Tensor]: ...
 
 
@@ -139,6 +141,8 @@ def _multiply_add(
 
 def _look_up(table_VI: Tensor, ids: Tensor, *_: Any) -> Tensor:
     """Look up embeddings, reading only the rows of the tokens that occur."""
+    if isinstance(table_VI, _StoredTensor) and (held_VI := table_VI.get_held_values()) is not None:
+        return torch.embedding(held_VI, ids).to(table_VI.dtype)
     unique_ids, index = torch.unique(ids, return_inverse=True)
     if not len(unique_ids):
         return torch.empty(*ids.shape, table_VI.shape[1], dtype=table_VI.dtype, device=ids.device)

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from mlscale.core.streaming.sources import (
-    ComputedSource,
     ConcatenatedSource,
+    OperatorSource,
     RowwiseSource,
     TensorSource,
     compute_span,
@@ -30,8 +30,6 @@ ROWWISE_OPERATORS = (aten.add.Tensor, aten.sub.Tensor, aten.mul.Tensor, aten.div
 """Deferred operators that are computed only for the rows read, e.g. to dequantize a weight. Their
 rounding does not depend on the position of a value, as that of vectorized `exp` does."""
 
-_CPU = torch.device("cpu")
-
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
@@ -42,7 +40,7 @@ class Snapshot:
     strides: tuple[int, ...]
     offset: int
 
-    def read(self, device: torch.device = _CPU) -> Tensor:
+    def read(self, device: torch.device) -> Tensor:
         """Return the values as an ordinary tensor."""
         if not math.prod(self.shape):
             return torch.empty(self.shape, dtype=self.source.dtype, device=device)
@@ -62,9 +60,9 @@ class Snapshot:
         return replace(self, shape=(stop - start, *self.shape[1:]), offset=offset)
 
 
-def read_snapshots(arguments: Any) -> Any:
-    """Replace each snapshot in nested arguments with its values, on the CPU."""
-    return map_instances(Snapshot, Snapshot.read, arguments)
+def read_snapshots(arguments: Any, device: torch.device) -> Any:
+    """Replace each snapshot in nested arguments with its values."""
+    return map_instances(Snapshot, lambda snapshot: snapshot.read(device), arguments)
 
 
 def make_operator_source(
@@ -82,11 +80,11 @@ def make_operator_source(
     if is_rowwise and (source := _make_rowwise_source(func, args, layout)):
         return source
 
-    def compute() -> Tensor:
-        result: Tensor = func(*read_snapshots(args), **read_snapshots(kwargs))
+    def compute(device: torch.device) -> Tensor:
+        result: Tensor = func(*read_snapshots(args, device), **read_snapshots(kwargs, device))
         return result
 
-    return ComputedSource(compute, layout.dtype)
+    return OperatorSource(compute, layout.dtype)
 
 
 def _make_rowwise_source(func: Any, args: tuple[Any, ...], layout: Tensor) -> TensorSource | None:
@@ -99,9 +97,9 @@ def _make_rowwise_source(func: Any, args: tuple[Any, ...], layout: Tensor) -> Te
     if not all(operand.has_seekable_rows for operand in filter(has_rows, args)):
         return None
 
-    def compute(start: int, stop: int) -> Tensor:
+    def compute(start: int, stop: int, device: torch.device) -> Tensor:
         operands = [arg.select_rows(start, stop) if has_rows(arg) else arg for arg in args]
-        result: Tensor = func(*read_snapshots(operands))
+        result: Tensor = func(*read_snapshots(operands, device))
         return result
 
     return RowwiseSource(compute, layout.shape[1], layout.dtype)
@@ -148,12 +146,12 @@ def make_edited_source(
     start, length = (view.offset, math.prod(view.shape)) if is_compact else (0, source_numel)
     stop = start + length
 
-    def compute() -> Tensor:
-        values = view.source.read(start, stop, _CPU)
+    def compute(device: torch.device) -> Tensor:
+        values = view.source.read(start, stop, device)
         edit(values.as_strided(view.shape, view.strides, view.offset - start))
         return values
 
-    edited: TensorSource = ComputedSource(compute, view.source.dtype)
+    edited: TensorSource = OperatorSource(compute, view.source.dtype)
     if length >= source_numel:
         return edited
     ranges = [

@@ -37,7 +37,7 @@ SAFETENSORS_DTYPES = {
     "BOOL": torch.bool,
 }
 READ_CHUNK_NUMEL = 1 << 20
-GPU_READ_CHUNK_NUMEL = 1 << 22
+GPU_READ_CHUNK_NUMEL = 1 << 24
 HEADER_LENGTH_BYTES = 8
 MAX_HEADER_BYTES = 100_000_000
 """The limit of the safetensors format."""

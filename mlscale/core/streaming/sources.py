@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bisect
+import functools
 import itertools
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
@@ -14,12 +15,18 @@ from torch import Tensor
 CPU_CONVERSION_CHUNK_NUMEL = 1 << 20
 """Values converted at a time on a CPU, so that the stored values stay in its cache."""
 GPU_CONVERSION_CHUNK_NUMEL = 1 << 25
+MAX_PINNED_BYTES = 1 << 24
 E4M3_NAN_BITS = 0x7F
 
 
 def compute_span(shape: Sequence[int], strides: Sequence[int]) -> int:
     """Return the number of values from the first to the last element of a non-empty view."""
     return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
+
+
+def select_compute_device(device: torch.device) -> torch.device:
+    """Return where to compute stored values for a device. MPS lacks FP8 and float64."""
+    return device if device.type == "cuda" else torch.device("cpu")
 
 
 def convert_values(values: Tensor, dtype: torch.dtype) -> Tensor:
@@ -83,9 +90,21 @@ class FileSource:
 
     def read(self, start: int, stop: int, device: torch.device) -> Tensor:
         """Read the values in [start, stop) and move them to the device."""
-        data = torch.empty((stop - start) * self.dtype.itemsize, dtype=torch.uint8)
-        self.file.read_into(data.numpy().data, self.offset + start * self.dtype.itemsize)
-        return data.view(self.dtype).to(device)
+        offset = self.offset + start * self.dtype.itemsize
+        num_bytes = (stop - start) * self.dtype.itemsize
+        if device.type != "cuda":
+            return self._read_bytes(offset, num_bytes).view(self.dtype).to(device)
+        # Pinned buffers are reused without page faults, and are copied during the next read.
+        data = torch.empty(num_bytes, dtype=torch.uint8, device=device)
+        for first in range(0, num_bytes, MAX_PINNED_BYTES):
+            part = data[first : first + MAX_PINNED_BYTES]
+            part.copy_(self._read_bytes(offset + first, len(part), pin=True), non_blocking=True)
+        return data.view(self.dtype)
+
+    def _read_bytes(self, offset: int, num_bytes: int, *, pin: bool = False) -> Tensor:
+        data = torch.empty(num_bytes, dtype=torch.uint8, pin_memory=pin)
+        self.file.read_into(data.numpy().data, offset)
+        return data
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -210,10 +229,24 @@ class ComputedSource:
 
 
 @dataclass(frozen=True, slots=True)
-class RowwiseSource:
-    """A matrix whose rows a function computes on the CPU, given the first and the end row."""
+class OperatorSource:
+    """Like `ComputedSource`, for a function that takes the device on which to compute."""
 
-    compute: Callable[[int, int], Tensor]
+    compute: Callable[[torch.device], Tensor]
+    dtype: torch.dtype
+    is_seekable = False
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Compute all values and return those in [start, stop)."""
+        compute = functools.partial(self.compute, select_compute_device(device))
+        return ComputedSource(compute, self.dtype).read(start, stop, device)
+
+
+@dataclass(frozen=True, slots=True)
+class RowwiseSource:
+    """A matrix whose rows a function computes, given the first row, the end row and a device."""
+
+    compute: Callable[[int, int, torch.device], Tensor]
     num_columns: int
     dtype: torch.dtype
     is_seekable = True
@@ -221,5 +254,7 @@ class RowwiseSource:
     def read(self, start: int, stop: int, device: torch.device) -> Tensor:
         """Compute the rows that contain the values in [start, stop), and return those values."""
         first_row, skip = divmod(start, self.num_columns)
-        values = self.compute(first_row, -(-stop // self.num_columns)).contiguous().view(-1)
+        end_row = -(-stop // self.num_columns)
+        values = self.compute(first_row, end_row, select_compute_device(device))
+        values = values.contiguous().view(-1)
         return values[skip : skip + stop - start].to(device, copy=stop - start < len(values))

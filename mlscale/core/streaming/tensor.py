@@ -39,10 +39,10 @@ from mlscale.core.streaming.deferral import (
 from mlscale.core.streaming.mode import get_mode, override_mode
 from mlscale.core.streaming.read_cache import is_caching_reads, read_cached
 from mlscale.core.streaming.sources import (
-    ComputedSource,
     ConvertedSource,
     FileSource,
     MemorySource,
+    OperatorSource,
     TensorSource,
     compute_span,
     iter_ranges,
@@ -133,6 +133,18 @@ class LazyTensor(Tensor):
     def identify_values(self) -> Hashable:
         """Return a key that is equal for two tensors only if their values are."""
         return _take_snapshot(self)
+
+    def get_held_values(self) -> Tensor | None:
+        """Return a view of the values in their stored dtype, if the device's memory holds them."""
+        source = self.lazy_storage.source
+        source = source.source if isinstance(source, ConvertedSource) else source
+        if not isinstance(source, MemorySource) or source.values.device != self.device:
+            return None
+        offset = source.values.storage_offset() + self.storage_offset()
+        values = source.values
+        return (
+            values.as_strided(self.shape, self.stride(), offset) if values.is_contiguous() else None
+        )
 
     def iter_rows(self, ranges: Sequence[slice]) -> Iterator[Tensor]:
         """Yield each range of rows as an ordinary tensor, which the next one may overwrite."""
@@ -340,7 +352,7 @@ def _convert(tensor: LazyTensor, **options: Any) -> Tensor:
     if _is_repacked(options):
         copy_layout = copy_layout.contiguous()
     if copy_layout.stride() != layout.stride():
-        source = ComputedSource(snapshot.read, tensor.dtype)
+        source = OperatorSource(snapshot.read, tensor.dtype)
         layout = copy_layout.contiguous()
         numel = tensor.numel()
     is_round_trip = dtype in (torch.bfloat16, torch.float16) and dtype == get_stored_dtype(tensor)
@@ -416,7 +428,7 @@ def _run_mutation(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> A
     captured = _capture((args[1:], kwargs))
 
     def edit(values: Tensor) -> None:
-        others, options = read_snapshots(captured)
+        others, options = read_snapshots(captured, values.device)
         func(values, *others, **options)
 
     _record_edit(target, edit)

@@ -58,6 +58,11 @@ class ReplayableStack(NamedTuple):
             yield
 
 
+def is_replayed(block: nn.Module) -> bool:
+    """Return whether a call of a block now returns a record instead of computing."""
+    return getattr(block.forward, "func", None) is _replay
+
+
 def _replay(record: BlockRecord, /, *args: Any, **kwargs: Any) -> Any:
     for key, mapping in _find_mappings(args, kwargs).items():
         mapping.update(record.shared_state.get(key, {}))

@@ -90,12 +90,14 @@ def _generate_greedy(model: Any, batch: CalibrationBatch) -> Iterator[Tensor]:
     has_ended_B = torch.zeros(size, dtype=torch.bool)
     try:
         with torch.inference_mode(), quiet_transformers():
-            encoded = model.get_encoder()(**batch.inputs)
+            encoded = model.get_encoder()(
+                **{key: x.to(model.device) for key, x in batch.inputs.items()}
+            )
             cache = None
             while len(tokens) < MAX_TARGET_TOKENS and not bool(has_ended_B.all()):
                 result = model(
                     encoder_outputs=encoded,
-                    **{DECODER_INPUT_IDS_KEY: next_B1},
+                    **{DECODER_INPUT_IDS_KEY: next_B1.to(model.device)},
                     past_key_values=cache,
                     use_cache=True,
                 )
@@ -103,7 +105,7 @@ def _generate_greedy(model: Any, batch: CalibrationBatch) -> Iterator[Tensor]:
                 logits_B1V = result.logits[:, -1:]
                 if len(tokens) < MIN_TARGET_TOKENS:
                     logits_B1V[..., eos_ids] = -torch.inf
-                next_B1 = logits_B1V.argmax(dim=2)
+                next_B1 = logits_B1V.argmax(dim=2).cpu()
                 tokens.append(next_B1)
                 has_ended_B |= torch.isin(next_B1[:, 0], eos_ids)
     except (AttributeError, IndexError, RuntimeError, TypeError, ValueError) as error:

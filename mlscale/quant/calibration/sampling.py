@@ -158,10 +158,14 @@ def _generate(
     """Extend prompts to sequences (B, N) by sampling up to `num_tokens` tokens."""
     prompt_BN = inputs[INPUT_IDS_KEY]
 
-    def report_progress(ids_BN: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
+    def process_logits(ids_BN: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
         num_sampled = ids_BN.shape[1] - prompt_BN.shape[1] + 1
         (reporter or SilentReporter()).progress(num_sampled, num_tokens, "sampling tokens")
-        return logits
+        if logits.is_cpu:
+            return logits
+        # The CPU's generator gives the same tokens on every device.
+        token_B1 = torch.multinomial(logits.cpu().softmax(-1), 1).to(logits.device)
+        return torch.full_like(logits, -torch.inf).scatter_(1, token_B1, 0.0)
 
     placeholders = [getattr(model.config, key, None) for key in PLACEHOLDER_TOKEN_KEYS]
     inputs = {**inputs, "attention_mask": torch.ones_like(prompt_BN)}
@@ -172,7 +176,7 @@ def _generate(
         max_new_tokens=num_tokens,
         use_cache=True,
         suppress_tokens=[token for token in placeholders if token is not None] or None,
-        logits_processor=[report_progress],
+        logits_processor=[process_logits],
         **options,
     )
     return ids_BN.cpu()

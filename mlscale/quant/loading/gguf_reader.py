@@ -15,6 +15,8 @@ from typing import Any
 
 import numpy as np
 
+from mlscale.quant.loading.gguf_tensors import dequantize_in_threads
+
 
 @contextlib.contextmanager
 def share_gguf_readers() -> Iterator[None]:
@@ -22,6 +24,7 @@ def share_gguf_readers() -> Iterator[None]:
     gguf: Any = importlib.import_module("gguf")
     original = gguf.GGUFReader
     get_tensor_name_map = gguf.get_tensor_name_map
+    dequantize = gguf.dequantize
 
     class Reader(original):  # type: ignore[misc, valid-type]
         def _get(self, offset: int, dtype: Any, count: int = 1, override_order: Any = None) -> Any:
@@ -31,9 +34,11 @@ def share_gguf_readers() -> Iterator[None]:
 
     gguf.GGUFReader = open_reader = functools.cache(Reader)
     gguf.get_tensor_name_map = functools.cache(get_tensor_name_map)
+    gguf.dequantize = dequantize_in_threads
     try:
         yield
     finally:
         gguf.GGUFReader = original
         gguf.get_tensor_name_map = get_tensor_name_map
+        gguf.dequantize = dequantize
         open_reader.cache_clear()  # Windows cannot move a file that is mapped.

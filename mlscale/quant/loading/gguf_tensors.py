@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from mlscale.core.streaming.files import WeightsReader
 from mlscale.core.streaming.sources import (
     CPU_CONVERSION_CHUNK_NUMEL,
+    GPU_CONVERSION_CHUNK_NUMEL,
     ComputedSource,
     FileSource,
     TensorSource,
@@ -36,16 +39,37 @@ class GgufSource:
         import gguf
 
         block_numel, block_bytes = gguf.GGML_QUANT_SIZES[self.tensor_type]
-        values = torch.empty(stop - start)
-        for first in range(start, stop, CPU_CONVERSION_CHUNK_NUMEL):
-            count = min(stop - first, CPU_CONVERSION_CHUNK_NUMEL)
+        values = torch.empty(stop - start, device=device)
+        step = CPU_CONVERSION_CHUNK_NUMEL if device.type == "cpu" else GPU_CONVERSION_CHUNK_NUMEL
+        for first in range(start, stop, step):
+            count = min(stop - first, step)
             first_block, skip = divmod(first, block_numel)
             num_blocks = math.ceil((skip + count) / block_numel)
             first_byte = first_block * block_bytes
             data = self.data.read(first_byte, first_byte + num_blocks * block_bytes, CPU).numpy()
-            chunk = torch.from_numpy(gguf.quants.dequantize(data, self.tensor_type))
+            chunk = torch.from_numpy(dequantize_in_threads(data, self.tensor_type))
             values[first - start : first - start + count] = chunk[skip : skip + count]
-        return values.to(device)
+        return values
+
+
+def dequantize_in_threads(data: np.ndarray, tensor_type: Any) -> np.ndarray:
+    """Like `gguf.dequantize`, which uses one core, with a thread for each chunk of the array."""
+    import gguf
+
+    block_numel, block_bytes = gguf.GGML_QUANT_SIZES[tensor_type]
+    step = CPU_CONVERSION_CHUNK_NUMEL // block_numel
+    if data.dtype != np.uint8 or data.size < 2 * step * block_bytes:
+        return gguf.quants.dequantize(data, tensor_type)
+    blocks = data.reshape(-1, block_bytes)
+    values = np.empty((len(blocks), block_numel), np.float32)
+
+    def dequantize(first: int) -> None:
+        chunk = blocks[first : first + step].reshape(-1)
+        values[first : first + step].reshape(-1)[:] = gguf.quants.dequantize(chunk, tensor_type)
+
+    with ThreadPoolExecutor(torch.get_num_threads()) as pool:
+        list(pool.map(dequantize, range(0, len(blocks), step)))
+    return values.reshape(*data.shape[:-1], -1)
 
 
 def read_gguf_tensors_lazily(

@@ -126,13 +126,15 @@ def describe_unsupported_input(module: str) -> str:
 
 
 @disable_hub_kernels()
-def load_sentence_modules(class_name: str, directory: Path, *, trust: bool, **options: Any) -> Any:
-    """Load a directory with a model class of sentence-transformers, on the CPU and offline."""
+def load_sentence_modules(
+    class_name: str, directory: Path, *, trust: bool, device: str = "cpu", **options: Any
+) -> Any:
+    """Load a directory with a model class of sentence-transformers, offline."""
     with quiet_sentence_transformers():
         import sentence_transformers
 
         model = getattr(sentence_transformers, class_name)(
-            str(directory), device="cpu", trust_remote_code=trust, local_files_only=True, **options
+            str(directory), device=device, trust_remote_code=trust, local_files_only=True, **options
         )
     return model.eval()
 

@@ -28,13 +28,14 @@ from mlscale.core.resources.devices import (
 from mlscale.core.resources.float32_kernels import prepare_float32_kernels
 from mlscale.core.resources.limits import count_usable_cpus, get_available_memory
 from mlscale.core.resources.size_checks import are_size_checks_enabled
-from mlscale.core.runs.reporter import WarningNote
+from mlscale.core.runs.reporter import InfoNote, WarningNote
 from mlscale.core.runs.run import Run
-from mlscale.core.streaming.tensor import has_lazy_tensors, materialize
+from mlscale.core.streaming.tensor import has_lazy_tensors, materialize, to_lazy
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.quant.options import ModelExecutionConfig, parse_memory_size
 from mlscale.quant.planning.float32 import use_full_float32
 from mlscale.quant.planning.workload import FLOAT32_BYTES, ModelSize, Workload
+from mlscale.quant.runtime.weight import defer_packing
 from mlscale.quant.streaming.offload import SpareMemory
 
 RESERVED_BYTES = 350 * 10**6
@@ -50,6 +51,8 @@ ACTIVATION_MEMORY_FRACTION = 0.5
 """Fraction of the spare host memory that activations may take. Further ones are written to disk."""
 MAX_CACHE_FRACTION = 0.75
 """Fraction of the memory for activations that a cache may take instead."""
+GPU_MEMORY_FRACTION = 0.9
+"""Fraction of a GPU's free memory that streaming may fill. The rest covers fragmentation."""
 EAGER_LOADING_FACTOR = 16
 """A checkpoint this many times smaller than the available memory is loaded without an estimate."""
 
@@ -62,7 +65,7 @@ class Placement:
 
     Attributes:
         device: The device to run on.
-        is_streaming: Whether the weights stay on disk.
+        is_streaming: Whether the weights are lazy: on disk, or on a GPU in their stored dtype.
         max_eager_bytes: Size above which a checkpoint must be read lazily.
         memory: What remains for activations and streamed weights, once the model is on its device.
 
@@ -79,6 +82,7 @@ class Placement:
         if torch.get_num_threads() > count_usable_cpus():  # PyTorch ignores a cgroup's CPU quota
             set_torch_threads(count_usable_cpus())
         run.reporter.note(describe_compute_setup(config.dtype, self.device))
+        self._is_cuda = self.device.startswith("cuda")
         self.is_streaming = False
         self.memory = SpareMemory(scratch_dir=run.path)
         self._settings = contextlib.ExitStack()
@@ -110,6 +114,8 @@ class Placement:
     def load_if_fits(self, model: nn.Module, workload: Workload) -> None:
         """Load the lazy weights of a model if they fit, or else prepare to stream them.
 
+        On CUDA, the model also moves to the device, so that the host never holds its weights.
+
         Args:
             model: Model on the CPU.
             workload: An upper bound on the work, as far as it is known before the data is loaded.
@@ -122,8 +128,11 @@ class Placement:
         size = ModelSize.from_model(model)
         self._check_fits(size, workload.without_data())
         resident = size.estimate_resident_bytes(workload)
-        needed = resident + size.estimate_working_bytes(workload)
-        fits = needed <= self._get_free_bytes(self.device) and resident <= self._get_free_bytes()
+        needed = resident + self._estimate_device_bytes(size, workload)
+        fits_host = self._is_cuda or resident <= self._get_free_bytes()
+        fits = fits_host and needed <= self._get_free_bytes(self.device)
+        if self._is_cuda:
+            move_model(model, self.device)
         self.is_streaming = self._mode == "always" or (self._mode == "auto" and not fits)
         if self.is_streaming:
             model.requires_grad_(False)  # autocast would cache a copy of each trainable weight
@@ -144,6 +153,7 @@ class Placement:
             UserError: A batch does not fit.
         """
         self._settings.enter_context(use_full_float32())  # a model factory may have enabled TF32
+        self._settings.enter_context(defer_packing(keeps_codes=workload.exports))
         prepare_float32_kernels(model)
         size = ModelSize.from_model(model)
         self._check_fits(size, workload)
@@ -155,11 +165,14 @@ class Placement:
                 self._settings.enter_context(reuse_large_allocations())
         self._size = size
         self._workload = workload
-        self._divide_spare_memory()
+        self._model = model
         move_model(model, self.device)
+        self._divide_spare_memory()
 
     def reserve_logits(self, *, is_compact: bool) -> None:
         """Set aside memory for all logits of a batch, unless the model's outputs are compact.
+
+        A GPU then holds as many of the streamed weights as the rest of its memory allows.
 
         Raises:
             UserError: The logits do not fit.
@@ -167,7 +180,11 @@ class Placement:
         if not is_compact:
             self._workload = replace(self._workload, logit_tokens=self._workload.batch_tokens)
             self._check_fits(self._size, self._workload)
-            self._divide_spare_memory()
+        if self.is_streaming and self._is_cuda and self._mode == "auto":
+            self._hold_weights()
+        elif is_compact:
+            return
+        self._divide_spare_memory()
 
     def reserve_cache(self, max_bytes: int) -> int:
         """Take up to `max_bytes` of host memory from the activations, and return the amount."""
@@ -177,6 +194,20 @@ class Placement:
             self._resident_limit += num_bytes
             self._settings.enter_context(limit_freed_memory(self._resident_limit))
         return num_bytes
+
+    def _hold_weights(self) -> None:
+        reserved = self._estimate_device_bytes(self._size, self._workload)
+        reserved += FLOAT32_BYTES * self._size.block_weights  # the cache of one block
+        free = int(GPU_MEMORY_FRACTION * self._get_free_bytes(self.device))
+        budget = self.memory.held_bytes = max(0, free - reserved)
+        self.memory.hold_weights(self._model)
+        if held := budget - self.memory.held_bytes:
+            self._run.note(InfoNote(f"the GPU holds {format_bytes(held)} of the stored weights"))
+
+    def _estimate_device_bytes(self, size: ModelSize, workload: Workload) -> int:
+        """Estimate the working memory, in which a GPU's GPTQ takes several layers at once."""
+        joint_bytes = size.estimate_joint_gptq_bytes() if workload.uses_hessians else 0
+        return size.estimate_working_bytes(workload) + (joint_bytes if self.device != "cpu" else 0)
 
     def _divide_spare_memory(self) -> None:
         """Give the streamed weights of one block priority over the activations."""
@@ -189,11 +220,11 @@ class Placement:
         wanted = FLOAT32_BYTES * (size.block_weights + 2 * size.vocab_size * size.hidden_size)
         free = self._get_free_bytes(self.device) - resident - forward
         weights = self.memory.weight_bytes = max(0, min(wanted + WEIGHT_CACHE_MARGIN_BYTES, free))
-        if self.device.startswith("cuda"):
+        if self._is_cuda:
             used = size.estimate_working_bytes(workload.without_data())
         else:
-            used = max(peak, forward + weights)
-        spare = self._get_free_bytes() - resident - used
+            used = resident + max(peak, forward + weights)
+        spare = self._get_free_bytes() - used
         self.memory.activation_bytes = max(0, int(ACTIVATION_MEMORY_FRACTION * spare))
 
     def _get_free_bytes(self, device: str = "cpu") -> int:
@@ -214,8 +245,8 @@ class Placement:
         for subject, work, hint in stages:
             needed = size.estimate_working_bytes(work)
             self._check_machine(subject, needed, hint)
-            # With a GPU, the host only reads, writes and verifies one layer at a time.
-            if not hint or not self.device.startswith("cuda"):
+            # With a GPU, the host only reads and writes one layer at a time.
+            if not hint or not self._is_cuda:
                 self._check_budget(subject, needed, hint)
 
     def _check_machine(self, subject: str, needed: int, hint: str) -> None:
@@ -243,6 +274,12 @@ def move_model(model: nn.Module, device: str) -> None:
     target = torch.empty(0, device=device).device
     if any(tensor.device != target for tensor in (*model.parameters(), *model.buffers())):
         _transform_tensors(model, lambda tensor: tensor.to(device))
+
+
+def stream_to_device(model: nn.Module, device: torch.device) -> None:
+    """Make a model on the host run on a device, which gets each matrix only while it is used."""
+    if device.type != "cpu":
+        _transform_tensors(model, lambda x: (to_lazy(x) if x.dim() > 1 else x).to(device))
 
 
 def _transform_tensors(model: nn.Module, transform: Callable[[Tensor], Tensor]) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 from mlscale.core.streaming.chunked import MAX_UNCHUNKED_NUMEL
 from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN, NUM_SAVED_ACTIVATION_COPIES
 from mlscale.quant.calibration.examples import CalibrationData, estimate_num_tokens
-from mlscale.quant.schemes.gptq import MAX_HESSIAN_VALUES, choose_section_width
+from mlscale.quant.schemes.gptq import MAX_HESSIAN_VALUES, MAX_JOINT_NUMEL, choose_section_width
 from mlscale.quant.structure.linears import find_linears
 
 FLOAT32_BYTES = 4
@@ -150,6 +150,13 @@ class ModelSize:
         # No batch runs while GPTQ processes a layer.
         gptq = NUM_WEIGHT_COPIES * self.largest_layer + NUM_HESSIAN_COPIES * self.largest_hessian
         return max(forward_bytes, FLOAT32_BYTES * gptq + self._estimate_part_bytes(workload))
+
+    def estimate_joint_gptq_bytes(self) -> int:
+        """Estimate the memory that GPTQ needs in addition if it rounds layers together."""
+        joint_numel = min(MAX_JOINT_NUMEL, self.block_weights + self.block_hessians)
+        # The largest Hessian is not factored at the same time.
+        counted = NUM_WEIGHT_COPIES * self.largest_layer + self.largest_hessian
+        return FLOAT32_BYTES * max(0, NUM_WEIGHT_COPIES * joint_numel - counted)
 
     def estimate_forward_bytes(self, workload: Workload) -> int:
         """Estimate the peak memory while a batch runs."""

@@ -1,10 +1,16 @@
-"""Downstream loaders used to verify an export, and vLLM compatibility checks."""
+"""Downstream loaders used to verify an export, and vLLM compatibility checks.
+
+For a model that is streamed or on a GPU, the loaders get lazy tensors of the written files. Their
+own code then decompresses each layer when it is used, on the model's device.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import io
+import itertools
 import json
 import sys
 import tempfile
@@ -14,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import safe_open
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
@@ -26,6 +33,7 @@ from mlscale.core.streaming.sources import ZeroSource
 from mlscale.core.streaming.tensor import LazyTensor, defer_operations, has_lazy_tensors
 from mlscale.core.system.hub_kernels import disable_hub_kernels
 from mlscale.core.system.shell import format_install_command
+from mlscale.quant.planning.placement import move_model, stream_to_device
 from mlscale.quant.runtime.gpt2 import GPT2_TO_OPT_CLASSES, can_export_as_opt
 from mlscale.quant.runtime.restore import (
     load_quantized,
@@ -33,6 +41,7 @@ from mlscale.quant.runtime.restore import (
     restore_quantized_model,
 )
 from mlscale.quant.runtime.save import find_auto_classes, iter_quantized_layers
+from mlscale.quant.runtime.standalone import load_generation_config
 from mlscale.quant.structure.experts import has_fused_experts
 
 VLLM_ARCHITECTURES = frozenset(
@@ -72,11 +81,17 @@ class ExportLoader:
     unavailable: str = ""
 
 
+def find_device(model: nn.Module) -> torch.device:
+    """Return the device of a model, which may have only the buffers of quantized layers."""
+    return next(itertools.chain(model.parameters(), model.buffers())).device
+
+
 def get_compressed_loaders(model: nn.Module) -> list[ExportLoader]:
-    """Return the loaders of a compressed-tensors export, which stream if the model is streamed."""
+    """Return the loaders of a compressed-tensors export."""
     missing = f"compressed-tensors is not installed ({format_install_command('compressed')})"
     unavailable = "" if _has_compressed_tensors() else missing
-    load = _stream_compressed if has_lazy_tensors(model) else _load_compressed
+    stream = functools.partial(_stream_compressed, device=find_device(model))
+    load = stream if _is_reloaded_lazily(model) else _load_compressed
     return [ExportLoader("transformers", load, unavailable), _get_own_loader(model)]
 
 
@@ -87,14 +102,19 @@ def get_mlscale_loaders(model: nn.Module) -> list[ExportLoader]:
         unavailable = f"no AutoModel class loads {type(model).__name__}"
     elif has_lazy_tensors(model):
         unavailable = "it would load the whole model into memory"
-    remote_code = ExportLoader("transformers (remote code)", _load_remote_code, unavailable)
+    load = functools.partial(_load_remote_code, device=find_device(model))
+    remote_code = ExportLoader("transformers (remote code)", load, unavailable)
     return [remote_code, _get_own_loader(model)]
 
 
 def _get_own_loader(model: nn.Module) -> ExportLoader:
     """Return `load_quantized`. It makes the allocator keep freed memory, so it goes last."""
-    load = _stream_quantized if has_lazy_tensors(model) else load_quantized
-    return ExportLoader("load_quantized", load)
+    stream = functools.partial(_stream_quantized, device=find_device(model))
+    return ExportLoader("load_quantized", stream if _is_reloaded_lazily(model) else load_quantized)
+
+
+def _is_reloaded_lazily(model: nn.Module) -> bool:
+    return has_lazy_tensors(model) or find_device(model).type != "cpu"
 
 
 def find_vllm_incompatibility(model: nn.Module) -> str:
@@ -180,10 +200,13 @@ class _LazyExpertBuffers(TorchFunctionMode):
 
 
 @disable_hub_kernels()
-def _stream_compressed(directory: Path) -> nn.Module:
+def _stream_compressed(directory: Path, device: torch.device) -> nn.Module:
     """Load an export with Transformers from lazy tensors, which decompress on every use."""
     import transformers
 
+    for path in directory.glob("*.safetensors"):
+        with safe_open(path, "numpy"):  # the consumers' parser must accept the header too
+            pass
     config = transformers.AutoConfig.from_pretrained(directory, trust_remote_code=False)
     with defer_operations(), _LazyExpertBuffers():
         model: Any = getattr(transformers, config.architectures[0]).from_pretrained(
@@ -192,28 +215,44 @@ def _stream_compressed(directory: Path) -> nn.Module:
             state_dict=read_stored_tensors(directory, lazy=True),
             dtype=torch.float32,
         )
-        if quantizer := getattr(model, "hf_quantizer", None):  # None if it dequantized on loading
-            quantizer.compressor.decompress_model(model)
         _upcast_experts(model)
+    if quantizer := getattr(model, "hf_quantizer", None):  # None if it dequantized on loading
+        # A hook calls this method when the model first runs.
+        compressor = quantizer.compressor
+        compressor.decompress_model = defer_operations()(compressor.decompress_model)
+    move_model(model, str(device))
+    load_generation_config(model, directory)
     select_eager_experts(model)
     reloaded: nn.Module = model
     return reloaded
 
 
-def _stream_quantized(directory: Path) -> nn.Module:
+def _stream_quantized(directory: Path, device: torch.device) -> nn.Module:
     model = restore_quantized_model(directory, lazy=True)
+    move_model(model, str(device))
     select_eager_experts(model)
     return model
 
 
 @disable_hub_kernels()
-def _load_remote_code(directory: Path) -> nn.Module:
+def _load_remote_code(directory: Path, device: torch.device) -> nn.Module:
     """Load an export with `trust_remote_code`; the code is the copy that mlscale just wrote."""
     with temporary_module_cache():
         model: nn.Module = _get_loading_class(directory).from_pretrained(
             str(directory), local_files_only=True, trust_remote_code=True
         )
+    stream_to_device(model, device)
     return model
+
+
+def load_parameters_onto(device: torch.device) -> contextlib.AbstractContextManager[Any]:
+    """Return a context in which each parameter moves to a device as soon as a loader sets it."""
+
+    def move(module: nn.Module, name: str, param: nn.Parameter) -> None:
+        if not param.is_meta:
+            param.data = param.data.to(device)
+
+    return nn.modules.module.register_module_parameter_registration_hook(move)
 
 
 @contextlib.contextmanager

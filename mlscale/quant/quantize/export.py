@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 from mlscale.core.config.serialization import to_dict
@@ -22,11 +21,12 @@ from mlscale.quant.quantize.publish import (
     remove_directory,
 )
 from mlscale.quant.quantize.rows import VerificationTable
+from mlscale.quant.quantize.stages import Stages
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
 
 
 def export_model(
-    summary: QuantizationSummary, inputs: ModelInputs, on_progress: Callable[[str], None]
+    summary: QuantizationSummary, inputs: ModelInputs, stages: Stages
 ) -> VerificationTable | None:
     """Save and verify the quantized model, and return the verification record.
 
@@ -35,7 +35,7 @@ def export_model(
     Args:
         summary: Summary of the quantization, with its format.
         inputs: A batch for comparing the reloaded model with the in-memory model.
-        on_progress: Progress callback.
+        stages: Receives the progress.
 
     Raises:
         WorkFailed: The disk is full or verification failed. An earlier model is unchanged.
@@ -47,14 +47,17 @@ def export_model(
         return None
     staging = run.path / EXPORT_STAGING_DIR
     remove_directory(staging)
+    stages.begin(stages.shares.writing)
+    stages.progress.report_status("writing the export")
     try:
         export_format.write(staging, summary)
     except BaseException:
         remove_directory(staging)
         raise
+    stages.begin(stages.shares.verification)
     try:
         with allow_small_chunks():
-            verification = export_format.verify(staging, inputs, on_progress)
+            verification = export_format.verify(staging, inputs, stages.progress)
     except WorkFailed as error:
         raise _make_verification_failure(error, run, run.path, export_format) from error
     export_format.finish(staging)

@@ -42,7 +42,7 @@ def make_first_call(reloaded: Any, model: Any, inputs: ModelInputs) -> str:
     if has_lazy_tensors(model) or not hasattr(model, "main_input_name"):
         return "forward"
     arguments = {
-        name: tensor
+        name: tensor.to(model.device)
         for name, tensor in inputs.items()
         if name not in (DECODER_INPUT_IDS_KEY, SCORED_MASK_KEY)
     }
@@ -63,7 +63,8 @@ def make_first_call(reloaded: Any, model: Any, inputs: ModelInputs) -> str:
             instance.forward(**arguments)
         return "forward"
 
-    with torch.no_grad(), torch.random.fork_rng(devices=[]):
+    gpus = [model.device] if model.device.type == "cuda" else []
+    with torch.no_grad(), torch.random.fork_rng(devices=gpus):
         try:
             return call(reloaded)
         except Exception:

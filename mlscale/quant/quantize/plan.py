@@ -43,9 +43,6 @@ from mlscale.quant.structure.experts import build_experts_table
 from mlscale.quant.structure.fused import split_into_fused_units
 from mlscale.quant.structure.linears import LinearRef
 
-NUM_VERIFICATION_STEPS = 2
-"""Progress steps of the export verification, one per loader."""
-
 
 class LayerwiseFormat(ExportFormat):
     """A format whose layers are selected first, and then quantized one at a time."""
@@ -119,7 +116,7 @@ def apply_plan(plan: QuantizationPlan, job: QuantizationJob) -> QuantizationSumm
     export_format = plan.export.export_format
     run = export_format.run
     prober = job.prober
-    job.progress.total += len(plan.layers) + NUM_VERIFICATION_STEPS
+    job.progress.total += len(plan.layers)
     if any(scheme in MAXIMA_SCHEMES for scheme in plan.schemes.values()):
         job.progress.total += prober.num_batches()
     quantized = export_format.quantize_layers(job, plan)

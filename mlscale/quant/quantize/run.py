@@ -18,7 +18,6 @@ from mlscale.core.system.files import DISK_FULL_ERRNOS
 from mlscale.core.user_code.trust import format_resume_command
 from mlscale.quant.analysis.forward import OutputShapeError
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.analysis.progress import ProgressCounter
 from mlscale.quant.calibration.examples import (
     CalibrationData,
     ShortfallNote,
@@ -37,7 +36,7 @@ from mlscale.quant.quantize.blocks import BlockStore, fingerprint_inputs
 from mlscale.quant.quantize.config import DEFAULT_NUM_SEQUENCES, QuantizeConfig
 from mlscale.quant.quantize.evaluation import Comparison, Evaluator
 from mlscale.quant.quantize.export import export_model
-from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationJob
+from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationJob, QuantizationSummary
 from mlscale.quant.quantize.formats.module import ModuleFormat
 from mlscale.quant.quantize.formats.registry import get_format_class
 from mlscale.quant.quantize.held_out import (
@@ -53,8 +52,10 @@ from mlscale.quant.quantize.resources import (
     describe_workload,
 )
 from mlscale.quant.quantize.results import build_result, measure_input_size
+from mlscale.quant.quantize.rows import VerificationTable
 from mlscale.quant.quantize.sentence_export import attach_sentence_model
 from mlscale.quant.quantize.speed import SpeedComparison
+from mlscale.quant.quantize.stages import Stages
 from mlscale.quant.quantize.task_run import TaskRun, limit_kernel_cache
 from mlscale.quant.quantize.tasks.load import load_task
 from mlscale.quant.schemes.declarations import MAXIMA_SCHEMES
@@ -115,7 +116,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     check_disk_space(export_format.estimate_disk_space, run)
     store, fingerprint = _open_block_store(export_format, calibration, run, placement)
     export_format.check_outputs()
-    progress = ProgressCounter(run)
+    progress = export_format.progress
     input_size = measure_input_size(checkpoint)
     unfused = export_format.prepare(calibration)
     prober = Prober(
@@ -132,7 +133,8 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     # Evaluate, quantize and evaluate again
     task_run = task and TaskRun(task, export_format, prober.forward, str(prober.device))
     held_out, compared = select_held_out_examples(export_format, prober, loaded, held_out)
-    with progress.track_blocks(model, prober.wiring.blocks):
+    stages = Stages(config, progress, prober, held_out)
+    with stages.run_pass(stages.shares.original):
         evaluator = Evaluator(prober, held_out, compared, config.batch_tokens)
     timer = _start_timer(config, prober, evaluator.sample, placement, run)
     job = QuantizationJob(
@@ -145,8 +147,10 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
         store=store,
         fingerprint=fingerprint,
     )
+    stages.begin(stages.shares.quantization, len(prober.linears))
     summary = export_format.quantize(job)
-    with progress.track_blocks(model, prober.wiring.blocks):
+    placement.memory.hold_weights(model)  # the quantized weights take the place of the others
+    with stages.run_pass(stages.shares.comparison):
         comparison = _compare_outputs(evaluator, export_format, has_task=task is not None)
     _note_missed_target(config, comparison, run)
     eval_examples = compared or held_out.select([])
@@ -154,11 +158,7 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     speed = timer.finish(export_format.exported) if timer else None
 
     # Save the model, reload it as its consumers will, and compare
-    move_model(model, "cpu")
-    return_freed_memory()
-    inputs = to_truncated_batch(evaluator.sample.inputs[0], MAX_VERIFICATION_TOKENS)
-    with placement.memory.cache_products():
-        verification = export_model(summary, inputs, progress)
+    verification = _export(summary, evaluator.sample, placement, stages)
     result = build_result(
         run,
         config,
@@ -176,6 +176,17 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     if store is not None:
         run.clean_up(store.clear)
     return result
+
+
+def _export(
+    summary: QuantizationSummary, sample: CalibrationData, placement: Placement, stages: Stages
+) -> VerificationTable | None:
+    if placement.device.startswith("mps"):  # it lacks FP8, and shares the memory of the host
+        move_model(summary.export_format.model, "cpu")
+    return_freed_memory()
+    inputs = to_truncated_batch(sample.inputs[0], MAX_VERIFICATION_TOKENS)
+    with placement.memory.cache_products():
+        return export_model(summary, inputs, stages)
 
 
 def _load_model(

@@ -24,7 +24,11 @@ from mlscale.quant.loading.sentence_modules import (
     read_module_list,
 )
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
-from mlscale.quant.quantize.consumers import ExportLoader, temporary_module_cache
+from mlscale.quant.quantize.consumers import (
+    ExportLoader,
+    load_parameters_onto,
+    temporary_module_cache,
+)
 from mlscale.quant.quantize.rows import LoaderVerificationRow
 from mlscale.quant.quantize.verify import verify_export
 from mlscale.quant.runtime.save import SENTENCE_MODULES_ATTRIBUTE, find_auto_classes
@@ -136,11 +140,13 @@ def verify_sentence_export(
 
     def load(directory: Path) -> nn.Module:
         remote = {"trust_remote_code": has_remote_code}  # not for the modules or the tokenizer
-        with temporary_module_cache():
+        device = model.backbone.device
+        with temporary_module_cache(), load_parameters_onto(device):
             modules = load_sentence_modules(
                 model.class_name,
                 directory,
                 trust=trust,
+                device=str(device),
                 model_kwargs={"dtype": torch.float32, **remote},
             )
         reloaded = SentenceModel(modules)  # this makes the first call, as a user does

@@ -12,6 +12,7 @@ import torch
 from mlscale.core.runs.results import Metric
 from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
 from mlscale.quant.quantize.rows import LatencyRow, SpeedTable
+from mlscale.quant.runtime.weight import defer_packing
 
 if TYPE_CHECKING:
     from mlscale.quant.analysis.forward import ForwardOutput
@@ -28,7 +29,8 @@ def measure_latency(
     forward: Callable[[ModelInputs], ForwardOutput], batch: CalibrationBatch
 ) -> LatencyRow:
     """Time the model in its current state on one batch. The first call, which packs, is omitted."""
-    forward(batch.inputs)
+    with defer_packing(keeps_codes=True, min_tokens=0):
+        forward(batch.inputs)
     times_ms: list[float] = []
     deadline = time.perf_counter() + MIN_DURATION_S
     while len(times_ms) < (MAX_REPEATS if time.perf_counter() < deadline else MIN_REPEATS):

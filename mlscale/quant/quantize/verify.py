@@ -15,8 +15,9 @@ Transformers fuses and dequantizes experts on loading, so part 2 does not apply 
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,10 +27,10 @@ from torch import Tensor, nn
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.streaming.tensor import has_lazy_tensors
-from mlscale.quant.analysis.forward import make_forward
+from mlscale.quant.analysis.forward import make_forward, run_on_device
 from mlscale.quant.calibration.examples import ModelInputs
 from mlscale.quant.formatting import sanitize_for_display
-from mlscale.quant.quantize.consumers import ExportLoader, silence_loaders
+from mlscale.quant.quantize.consumers import ExportLoader, find_device, silence_loaders
 from mlscale.quant.quantize.first_call import make_first_call
 from mlscale.quant.quantize.rows import LoaderVerificationRow
 from mlscale.quant.quantize.transforms import compute_output_error, is_output_finite
@@ -67,9 +68,9 @@ def verify_export(
     Args:
         directory: Directory of the exported model.
         model: The quantized model that was saved.
-        loaders: The loaders of its format.
+        loaders: The loaders of its format, whose models must be on the same device.
         inputs: A batch to run the models on.
-        on_progress: Progress callback, called after each loader.
+        on_progress: Progress callback, called once for each layer of each model.
         bind_forward: Returns the function that runs either model.
 
     Returns:
@@ -80,10 +81,11 @@ def verify_export(
     """
 
     def run_model(instance: nn.Module) -> ForwardOutput:
-        return bind_forward(instance)(inputs)
+        return run_on_device(bind_forward(instance), find_device(model))(inputs)
 
     layers = _find_quantized_layers(model)
-    expected = _run_unrounded(model, layers, run_model)
+    with _report_first_calls(model, layers, on_progress, "the quantized model"):
+        expected = _run_unrounded(model, layers, run_model)
     if not is_output_finite(expected):
         raise WorkFailed("the output of the quantized model is NaN or infinite")
     num_weights = sum(tensor.numel() for tensor in model.parameters()) + sum(
@@ -106,7 +108,8 @@ def verify_export(
             with silence_loaders():
                 reloaded = loader.load(directory)
                 first_call = make_first_call(reloaded, model, inputs)
-                error = _compare_reloaded_model(reloaded, model, layers, run_model, expected)
+                with _report_first_calls(reloaded, layers, on_progress, loader.name):
+                    error = _compare_reloaded_model(reloaded, model, layers, run_model, expected)
                 del reloaded
         except ExportMismatchError as mismatch:
             raise WorkFailed(
@@ -124,8 +127,28 @@ def verify_export(
         if num_weights >= MIN_WEIGHTS_FOR_GC and not has_lazy_tensors(model):
             gc.collect()  # models have reference cycles; hold only one reloaded model at a time
             return_freed_memory()
-        on_progress(f"verified with {loader.name}")
     return rows
+
+
+@contextlib.contextmanager
+def _report_first_calls(
+    model: nn.Module, names: Collection[str], on_progress: Callable[[str], None], subject: str
+) -> Iterator[None]:
+    """Report one step per name: when its module has run, or else at the end of the context."""
+    pending = set(names)
+
+    def report(name: str, *_: object) -> None:
+        if name in pending:
+            pending.remove(name)
+            on_progress(f"verifying {subject}")
+
+    with contextlib.ExitStack() as hooks:
+        for name, module in model.named_modules():
+            if name in pending:
+                hooks.enter_context(module.register_forward_hook(functools.partial(report, name)))
+        yield
+    for name in list(pending):
+        report(name)
 
 
 def _compare_reloaded_model(

@@ -186,7 +186,7 @@ class LayerCheck:
         if actual.shape != expected.shape:
             return False
         if self._sample is not None:  # the norms then estimate those of all tokens
-            factor_S1 = self._sample.weight_S.sqrt()[:, None]
+            factor_S1 = self._sample.weight_S.sqrt()[:, None].to(x.device)
             x, actual, expected = factor_S1 * x, factor_S1 * actual, factor_S1 * expected
         excess = l2_norm(actual - expected) - EQUIVALENCE_TOLERANCE * l2_norm(expected)
         return excess <= 0 or excess <= _bound_rounding_error(x, expected, self._reference)

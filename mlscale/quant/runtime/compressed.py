@@ -147,7 +147,8 @@ def from_compressed_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def view_bytes_as_int32(pairs_OP: Tensor) -> Tensor:
     """Repack values from uint8 (O, P) to int32 (O, W), padding each row."""
     missing = -pairs_OP.shape[1] % (INT4_VALUES_PER_WORD // 2)
-    return F.pad(pairs_OP, (0, missing)).contiguous().view(torch.int32)
+    padded_OP = F.pad(pairs_OP, (0, missing)) if missing else pairs_OP
+    return padded_OP.contiguous().view(torch.int32)
 
 
 def view_int32_as_bytes(words_OW: Tensor) -> Tensor:

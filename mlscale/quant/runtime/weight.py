@@ -2,15 +2,16 @@
 
 The weight is packed on the first CPU matmul, and the packed form replaces the plain tensor. It is
 unpacked when the module is saved, loaded, copied or moved, and packed again on the next matmul. A
-lazy weight is never packed.
+lazy weight is never packed. A command, which runs few tokens, changes this with `defer_packing`.
 
 Shape letters: T tokens; I input and O output features; K selected input features.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -27,6 +28,34 @@ from mlscale.quant.runtime.kernels import (
 from mlscale.quant.runtime.packing import PackedWeight, gather_packed_columns, select_cpu_backend
 from mlscale.quant.runtime.split_matmul import multiply_split, prefers_split_matmul
 
+MIN_PACKING_TOKENS = 1536
+"""Packing a weight takes about as long as it saves on this many tokens."""
+TOKENS_PER_CALL = 40
+"""A call without packing also converts or reorders the weight, which costs this many tokens."""
+
+
+class _PackingPolicy(NamedTuple):
+    min_tokens: int
+    keeps_codes: bool
+
+
+_policies = [_PackingPolicy(0, keeps_codes=False)]
+
+
+@contextlib.contextmanager
+def defer_packing(*, keeps_codes: bool, min_tokens: int = MIN_PACKING_TOKENS) -> Iterator[None]:
+    """Pack a weight only once it has received enough tokens. The outputs are the same.
+
+    Args:
+        keeps_codes: Whether the plain tensor stays as well, so that saving need not unpack it.
+        min_tokens: The number of tokens.
+    """
+    _policies.append(_PackingPolicy(min_tokens, keeps_codes))
+    try:
+        yield
+    finally:
+        _policies.pop()
+
 
 class Int8WeightModule(nn.Module):
     """Base class of the int8 linear layers: stores the weight and runs the matmul.
@@ -38,6 +67,7 @@ class Int8WeightModule(nn.Module):
 
     codes: Tensor | None
     scale: Tensor
+    _num_tokens = 0
 
     def __init__(self, codes: Tensor, scale: Tensor) -> None:
         super().__init__()
@@ -49,7 +79,8 @@ class Int8WeightModule(nn.Module):
 
     def get_int8_weight(self) -> Tensor:
         """Return the int8 weight (O, I) as a plain tensor, unpacking it if necessary."""
-        weight = self._get_stored_weight()
+        codes = self.codes
+        weight = self._get_stored_weight() if codes is None else codes
         return materialize(weight) if isinstance(weight, Tensor) else weight.unpack()
 
     def matmul(self, x_TI: Tensor, bias_O: Tensor | None) -> Tensor:
@@ -84,11 +115,15 @@ class Int8WeightModule(nn.Module):
             return load_unless_chunked(weight)
         if not isinstance(weight, Tensor):
             return weight
-        backend = select_cpu_backend() if other.device.type == "cpu" and weight.numel() else None
-        if backend is None:
+        if not other.is_cpu or not weight.numel():
+            return weight
+        policy = _policies[-1]
+        self._num_tokens += len(other) + TOKENS_PER_CALL
+        if self._num_tokens < policy.min_tokens or (backend := select_cpu_backend()) is None:
             return weight
         packed = self._packed = backend(weight)
-        self.codes = None
+        if not policy.keeps_codes:
+            self.codes = None
         return packed
 
     def _get_stored_weight(self) -> Tensor | PackedWeight:
@@ -96,15 +131,16 @@ class Int8WeightModule(nn.Module):
         codes, packed = self.codes, self._packed  # this read order is thread-safe
         if packed is not None:
             return packed
-        assert codes is not None  # noqa: S101 - exactly one of the two is set
+        assert codes is not None  # noqa: S101 - at least one of the two is set
         return codes
 
     def _unpack(self) -> None:
         """Restore the `codes` buffer before PyTorch saves, loads, copies or moves the module."""
-        if self._packed is not None:
+        if self._packed is not None and self.codes is None:
             with torch.inference_mode(mode=False):  # inference tensors cannot be modified later
                 self.codes = pad_row_stride(self._packed.unpack())
-                self._packed = None
+        self._packed = None
+        self._num_tokens = 0
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Any:
         self._unpack()

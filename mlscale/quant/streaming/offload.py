@@ -11,14 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from mlscale.core.resources.allocator import get_resident_memory, return_freed_memory
 from mlscale.core.resources.limits import get_available_memory
 from mlscale.core.streaming.files import ScratchFile
 from mlscale.core.streaming.product_cache import cache_products
 from mlscale.core.streaming.read_cache import cache_reads
-from mlscale.core.streaming.tensor import materialize
+from mlscale.core.streaming.sources import ConvertedSource, MemorySource
+from mlscale.core.streaming.tensor import LazyTensor, materialize
 from mlscale.core.trees import map_instances
 
 MAX_PRODUCT_CACHE_BYTES = 2**29
@@ -37,14 +38,40 @@ class SpareMemory:
 
     Args:
         weight_bytes: Device memory for keeping streamed weights between batches.
+        held_bytes: Device memory that is still free for `hold_weights`.
         activation_bytes: Host memory that is still free for activations.
         scratch_dir: Directory for temporary files. Default: the system's.
     """
 
     weight_bytes: int = 0
+    held_bytes: int = 0
     activation_bytes: int = sys.maxsize
     scratch_dir: Path | None = None
     _trimmed_bytes: int = field(default=0, init=False)
+
+    def hold_weights(self, model: nn.Module) -> None:
+        """Copy the streamed weights that fit to their device, in the dtype of their file.
+
+        They stay lazy, and are converted to float32 on each use. The largest come first, because
+        every batch reads the embedding and the head. A weight that is replaced frees its share.
+        """
+        tensors = (*model.parameters(), *model.buffers())
+        for tensor in sorted(tensors, key=Tensor.numel, reverse=True):
+            if not isinstance(tensor, LazyTensor) or tensor.get_held_values() is not None:
+                continue
+            storage = tensor.lazy_storage
+            source = storage.source
+            stored = source.source if isinstance(source, ConvertedSource) else source
+            if not 0 < storage.numel * stored.dtype.itemsize <= self.held_bytes:
+                continue
+            values = stored.read(0, storage.numel, tensor.device)
+            held = MemorySource(values)
+            storage.source = held if stored is source else ConvertedSource(held, source.dtype)
+            self.held_bytes -= values.nbytes
+            weakref.finalize(values, self._release_held, values.nbytes)
+
+    def _release_held(self, num_bytes: int) -> None:
+        self.held_bytes += num_bytes
 
     def cache_weights(self, batches: Sized) -> AbstractContextManager[None]:
         """Return a context in which several batches share the streamed weights that fit."""

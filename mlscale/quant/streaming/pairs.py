@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.streaming.chunked import split_rows
-from mlscale.core.streaming.files import READ_CHUNK_NUMEL
+from mlscale.core.streaming.files import GPU_READ_CHUNK_NUMEL, READ_CHUNK_NUMEL
 from mlscale.core.streaming.tensor import LazyTensor, materialize
 
 
@@ -40,10 +40,11 @@ def _read_whole(tensor: Tensor) -> Tensor:
 
 
 def _iter_rows(tensor: Tensor, device: str) -> Iterator[Tensor]:
+    chunk_numel = READ_CHUNK_NUMEL if device == "cpu" else GPU_READ_CHUNK_NUMEL
     # Slicing a lazy tensor takes longer than reading a small one.
-    if _must_read_whole(tensor) or tensor.numel() <= READ_CHUNK_NUMEL:
+    if _must_read_whole(tensor) or tensor.numel() <= chunk_numel:
         tensor = _read_whole(tensor)
-    for rows in split_rows(tensor.detach(), READ_CHUNK_NUMEL):
+    for rows in split_rows(tensor.detach(), chunk_numel):
         if rows.dim() > 2 and len(rows) == 1:  # e.g. one expert of a fused weight
             yield from _iter_rows(rows[0], device)
         else:

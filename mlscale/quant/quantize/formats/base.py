@@ -178,6 +178,7 @@ class ExportFormat(ABC):
         name: The format in the result.
         verification_hint: What to try if the written files fail verification.
         stores_blocks: Whether a resumed run reuses the layers that are already quantized.
+        progress: Counts the steps of the export.
         exported: Set by `quantize` if it leaves `model` unchanged, and all evaluations use this.
         bind_forward: Returns the function that runs the model, or a reloaded export.
         has_comparable_outputs: Whether the outputs of two models can be paired value by value.
@@ -199,6 +200,7 @@ class ExportFormat(ABC):
         self.checkpoint = checkpoint
         self.model: Any = checkpoint.model
         self.run = run
+        self.progress = ProgressCounter(run)
         self.bind_forward: ForwardBinder = make_forward
         self.has_comparable_outputs = True
         self.exported: ExportedModel | None = None

@@ -156,6 +156,6 @@ class CompressedTensorsFormat(SafetensorsFormat):
         if self._is_required:
             raise UserError(finding, "use --format mlscale and load it with load_quantized()")
         self.run.note(f"using the mlscale format because {finding}")
-        return ExportPlan(
-            MlscaleFormat(self.config, self.checkpoint, self.run), self.config.main_scheme
-        )
+        fallback = MlscaleFormat(self.config, self.checkpoint, self.run)
+        fallback.progress = self.progress
+        return ExportPlan(fallback, self.config.main_scheme)

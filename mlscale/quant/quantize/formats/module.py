@@ -20,8 +20,9 @@ from mlscale.quant.custom.forward import inspect_module_output
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.metrics.outputs import sqnr_db
+from mlscale.quant.planning.placement import move_model
 from mlscale.quant.quantize.config import QuantizeConfig
-from mlscale.quant.quantize.consumers import ExportLoader
+from mlscale.quant.quantize.consumers import ExportLoader, find_device
 from mlscale.quant.quantize.fallback import Unit, select_module_fallback
 from mlscale.quant.quantize.formats.base import (
     ExportPlan,
@@ -175,6 +176,7 @@ class ModuleFormat(MlscaleFormat):
             if instance is self.model:
                 raise WorkFailed("the module can neither be copied nor built a second time")
             load_quantized(directory, instance)
+            move_model(instance, str(find_device(self.model)))
             return instance
 
         return [ExportLoader("load_quantized", load)]

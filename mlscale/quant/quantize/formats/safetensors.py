@@ -44,7 +44,7 @@ from mlscale.quant.quantize.sentence_export import check_remote_code, verify_sen
 from mlscale.quant.quantize.verify import OUTPUT_TOLERANCE, verify_export
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights
-from mlscale.quant.runtime.save import save_quantized, write_weights
+from mlscale.quant.runtime.save import iter_quantized_layers, save_quantized, write_weights
 from mlscale.quant.schemes.declarations import EXPORT_SCHEMES
 from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
 from mlscale.quant.structure.linears import find_linears
@@ -139,6 +139,10 @@ class SafetensorsFormat(LayerwiseFormat):
     ) -> VerificationTable:
         """Compare the weights and outputs of each loader's model."""
         loaders = self.get_loaders()
+        # Each layer is a step in the model itself, and in each reloaded one.
+        num_models = 1 + sum(not loader.unavailable for loader in loaders)
+        num_models += 0 if self.checkpoint.sentence_model is None else 2
+        self.progress.total += num_models * sum(1 for _ in iter_quantized_layers(self.model))
         rows = verify_export(directory, self.model, loaders, inputs, on_progress, self.bind_forward)
         if self.checkpoint.sentence_model is not None:
             too_large = "it would load the whole model into memory"

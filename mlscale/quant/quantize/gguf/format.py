@@ -197,13 +197,13 @@ class GgufFormat(LayerwiseFormat):
             [layer.name for layer in summary.replaced],
             metadata=add_provenance(metadata, checkpoint, self.run),
             matrices=self._matrices,
-            on_progress=self.run.reporter.progress,
+            on_progress=self.progress.report_part,
         )
 
     def _verify_file(self, directory: Path) -> GgufVerification:
         tokenizer = self.checkpoint.tokenizer
         return verify_gguf(
-            directory, self.model, tokenizer, self.run.reporter.progress, self._embedder
+            directory, self.model, tokenizer, self.progress.report_part, self._embedder
         )
 
 
@@ -269,7 +269,7 @@ class TypedGgufFormat(GgufFormat):
         if self.config.has_target:
             num_bytes = count_file_bytes(contents.metadata, tensors)
             label = self.config.gguf_size or get_size_label(8 * num_bytes / contents.num_weights)
-        write_tensors(directory, contents.metadata, tensors, label, self.run.reporter.progress)
+        write_tensors(directory, contents.metadata, tensors, label, self.progress.report_part)
 
 
 def _select_calibration_size(config: QuantizeConfig, num_tokens: int) -> QuantizeConfig:

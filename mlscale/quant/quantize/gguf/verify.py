@@ -8,6 +8,7 @@ Shape letters: T tokens, V vocabulary.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable
@@ -17,13 +18,15 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
 
 from mlscale.core.errors import UserError
-from mlscale.core.streaming.tensor import has_lazy_tensors
+from mlscale.core.streaming.tensor import LazyTensor, defer_operations, has_lazy_tensors, to_lazy
 from mlscale.quant.formatting import format_name_list
-from mlscale.quant.loading.gguf import GGUF_REQUIRED_PACKAGES, read_gguf
+from mlscale.quant.loading.gguf import GGUF_REQUIRED_PACKAGES, GgufModel, read_gguf
 from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.loading.gguf_vocabulary import read_vocabulary
+from mlscale.quant.planning.placement import move_model
 from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.architecture import (
     get_context_length,
@@ -136,7 +139,7 @@ def verify_gguf(
         notes.append(f"not verified in {loader}: {format_name_list(missing)} is not installed")
     else:
         try:
-            reloaded = read_gguf(path, max_eager_bytes=0 if is_streamed else None)
+            reloaded = _reload(path, model.device, is_streamed=is_streamed)
         except UserError as error:
             raise make_verification_error(error.message) from None
         is_backbone = is_decoder_backbone(model)
@@ -163,6 +166,40 @@ def verify_gguf(
         relative_error=relative_error,
         notes=tuple(notes),
     )
+
+
+class _StoreOnDevice(TorchFunctionMode):
+    """Takes each matrix that Transformers has dequantized off the host, where it keeps them all."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__()
+        self._device = device
+
+    def __torch_function__(
+        self,
+        func: Any,
+        types: Any,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        """Run a PyTorch call. A matrix that is converted to float32 becomes a lazy CPU tensor."""
+        result = func(*args, **(kwargs or {}))
+        is_conversion = func is Tensor.to and args[-1] is torch.float32
+        if is_conversion and type(result) is Tensor and result.is_cpu and result.dim() > 1:
+            stored = to_lazy(result.to(self._device)).lazy_storage.source
+            return LazyTensor.from_source(stored, result.shape)
+        return result
+
+
+def _reload(path: Path, device: torch.device, *, is_streamed: bool) -> GgufModel:
+    """Load a file onto a device: with mlscale's lazy reader if streamed, or else Transformers'."""
+    with contextlib.ExitStack() as stack:
+        if device.type != "cpu" and not is_streamed:
+            stack.enter_context(defer_operations())
+            stack.enter_context(_StoreOnDevice(device))
+        reloaded = read_gguf(path, max_eager_bytes=0 if is_streamed else None)
+    move_model(reloaded.model, str(device))
+    return reloaded
 
 
 def _verify_tokenizer_and_llama_cpp(
@@ -270,7 +307,7 @@ def compare_stored_values(name: str, stored: Tensor | None, expected: Tensor) ->
     """
     if stored is None or stored.shape != expected.shape:
         raise make_verification_error(f"{name} is missing or has another shape")
-    for pair in iter_chunk_pairs(stored, expected, "cpu"):
+    for pair in iter_chunk_pairs(stored, expected, str(expected.device)):
         if not (
             torch.equal(*pair)
             or torch.allclose(*pair, FLOAT16_RELATIVE_ERROR, FLOAT16_ABSOLUTE_ERROR)

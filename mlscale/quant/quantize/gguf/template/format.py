@@ -114,7 +114,7 @@ class TemplateGgufFormat(TypedGgufFormat):
         )
 
     def _verify_file(self, directory: Path) -> GgufVerification:
-        return self._verifier.verify(directory / GGUF_FILE_NAME, self.run.reporter.progress)
+        return self._verifier.verify(directory / GGUF_FILE_NAME, self.progress.report_part)
 
 
 def _list_matrix_owners(model: Any) -> list[str]:
