@@ -16,15 +16,16 @@ def assume_padding(device: str | torch.device) -> Iterator[None]:
     if torch.device(device).type == "cpu":
         yield
         return
-    build_mask = ALL_MASK_ATTENTION_FUNCTIONS["sdpa"]
+    builders: Any = ALL_MASK_ATTENTION_FUNCTIONS
+    build_mask = builders["sdpa"]
 
     def build_mask_always(*args: Any, **kwargs: Any) -> Any:
         if kwargs.get("attention_mask") is not None:
             kwargs |= {"allow_is_causal_skip": False, "allow_is_bidirectional_skip": False}
         return build_mask(*args, **kwargs)
 
-    ALL_MASK_ATTENTION_FUNCTIONS["sdpa"] = build_mask_always
+    builders["sdpa"] = build_mask_always
     try:
         yield
     finally:
-        del ALL_MASK_ATTENTION_FUNCTIONS["sdpa"]  # this removes only the override
+        del builders["sdpa"]  # this removes only the override

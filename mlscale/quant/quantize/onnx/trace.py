@@ -156,7 +156,7 @@ def _select_example(interface: ModuleInterface, batches: Sequence[Feeds]) -> Fee
 def _list_state_inputs(interface: ModuleInterface, example: Feeds) -> list[str]:
     """Return the inputs that are states of an LSTM or a GRU, whose size the exporter must know."""
     sizes = {x.hidden_size for x in interface.modules() if isinstance(x, torch.nn.RNNBase)}
-    names = []
+    names: list[str] = []
     for size in sizes:
         axes = {name: {2} for name, x in example.items() if x.shape[2:] == (size,)}
         if axes and _try_module(interface, _resize(example, axes, size + 1)) is None:

@@ -116,7 +116,7 @@ def describe_image_preprocessing(checkpoint: Checkpoint) -> dict[str, Any] | Non
     _, height, width = black.shape
     low_C, high_C = (x[:, height // 2, width // 2].double() for x in (black, white))
     std_C = 1 / (high_C - low_C)
-    measured = {
+    measured: dict[str, Any] = {
         "mode": "RGB" if len(black) == 3 else "L",
         "mean": (-low_C * std_C).round(decimals=6).tolist(),
         "std": std_C.round(decimals=6).tolist(),
