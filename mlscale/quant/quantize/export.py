@@ -12,6 +12,7 @@ from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
 from mlscale.core.streaming.chunked import allow_small_chunks
 from mlscale.core.user_code.trust import format_resume_command
+from mlscale.quant.analysis.progress import ProgressCounter
 from mlscale.quant.calibration.examples import ModelInputs
 from mlscale.quant.quantize.formats.base import ExportFormat, QuantizationSummary
 from mlscale.quant.quantize.publish import (
@@ -26,7 +27,7 @@ from mlscale.quant.runtime.restore import MODEL_SUBDIR
 
 
 def export_model(
-    summary: QuantizationSummary, inputs: ModelInputs, stages: Stages
+    summary: QuantizationSummary, inputs: ModelInputs, stages: Stages | None = None
 ) -> VerificationTable | None:
     """Save and verify the quantized model, and return the verification record.
 
@@ -35,7 +36,7 @@ def export_model(
     Args:
         summary: Summary of the quantization, with its format.
         inputs: A batch for comparing the reloaded model with the in-memory model.
-        stages: Receives the progress.
+        stages: Receives the progress; None for an ONNX file, whose format reports its own.
 
     Raises:
         WorkFailed: The disk is full or verification failed. An earlier model is unchanged.
@@ -47,17 +48,20 @@ def export_model(
         return None
     staging = run.path / EXPORT_STAGING_DIR
     remove_directory(staging)
-    stages.begin(stages.shares.writing)
-    stages.progress.report_status("writing the export")
+    progress = stages.progress if stages else ProgressCounter(run)
+    if stages:
+        stages.begin(stages.shares.writing)
+    progress.report_status("writing the export")
     try:
         export_format.write(staging, summary)
     except BaseException:
         remove_directory(staging)
         raise
-    stages.begin(stages.shares.verification)
+    if stages:
+        stages.begin(stages.shares.verification)
     try:
         with allow_small_chunks():
-            verification = export_format.verify(staging, inputs, stages.progress)
+            verification = export_format.verify(staging, inputs, progress)
     except WorkFailed as error:
         raise _make_verification_failure(error, run, run.path, export_format) from error
     export_format.finish(staging)

@@ -67,7 +67,7 @@ def quantize_onnx_file(config: QuantizeConfig, path: Path, run: Run) -> Result:
         eval_examples=held_out,
         comparison=comparison,
         weak_evidence=note_weak_evidence(config, held_out, comparison, run),
-        verification=export_model(summary, {}, lambda description: None),
+        verification=export_model(summary, {}),
         speed=speed,
     )
     result = replace(result, protocol={**result.protocol, "model": path.name})
