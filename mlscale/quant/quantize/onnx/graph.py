@@ -16,7 +16,11 @@ import onnx_ir as ir
 import torch
 from numpy.typing import NDArray
 from onnx.reference import ReferenceEvaluator
-from onnx_ir.passes.common import ClearMetadataAndDocStringPass, RemoveUnusedNodesPass
+from onnx_ir.passes.common import (
+    ClearMetadataAndDocStringPass,
+    RemoveUnusedNodesPass,
+    ShapeInferencePass,
+)
 from onnxscript import optimizer
 from torch import Tensor, nn
 
@@ -214,6 +218,7 @@ def isolate_weights(model: ir.Model, name_layer: LayerNamer) -> dict[str, tuple[
     """
     if any(node.op_type in RECURRENT_OPERATORS for node in model.graph.all_nodes()):
         # torch.onnx.export slices the gates by the shape of the state, which depends on the batch.
+        ShapeInferencePass(check_type=False, strict_mode=False, data_prop=True)(model)
         optimizer.fold_constants(model, onnx_shape_inference=True, should_fold=_fold_only_shapes)
     editor = GraphEditor(model)
     folder = _WeightFolder(editor, name_layer)

@@ -62,6 +62,23 @@ def test_power_near_two_is_no_layer_norm():
         assert (simplified.graph[0].op_type == "LayerNormalization") == (power == 2)
 
 
+def test_weights_that_are_sliced_by_the_shape_of_the_state_are_layers():
+    text = """(float[5, batch, 8] x) => (float[5, 1, batch, 8] y) {
+        count = Shape <start = 1, end = 2> (x)
+        sizes = Concat <axis = 0> (one, count, eight)
+        state = Expand(zero, sizes)
+        width = Shape <start = 2> (state)
+        end = Mul(width, three)
+        gates = Slice(w, start, end, one)
+        [gru] y = GRU <hidden_size = 8> (x, gates, gates, , , state)
+    }"""
+    integers = {"start": [0], "one": [1], "three": [3], "eight": [8]}
+    weights = {name: np.int64(value) for name, value in integers.items()}
+    model = make_model(text, weights | {"zero": np.float32(0), "w": (1, 32, 8)})
+    graph, _ = normalize_graph(ir.from_proto(model))
+    assert [(layer.names, layer.shape) for layer in graph.find_layers()] == [(("gru",), (1, 24, 8))]
+
+
 class Forecaster(nn.Module):
     def __init__(self, recurrent):
         super().__init__()
