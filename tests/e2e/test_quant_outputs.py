@@ -138,11 +138,11 @@ def assert_matches_numpy(result, expected):
 
     def measure_multiple_of_limit(name):
         row = expected[name]
-        if "kl" in row:
-            return row["kl"] / 0.005
-        if "hidden_sqnr_db" in row:
-            return 10 ** ((30 - row["hidden_sqnr_db"]) / 10)
-        return ((1 - row["top1"]) / 0.02) ** 2
+        return max(
+            row.get("kl", 0) / 0.005,
+            10 ** ((30 - row.get("hidden_sqnr_db", np.inf)) / 10),
+            ((1 - row.get("top1", 1)) / 0.02) ** 2,
+        )
 
     assert f"worst output is {max(expected, key=measure_multiple_of_limit)}:" in result["answer"]
 

@@ -28,7 +28,13 @@ from mlscale.quant.analysis.output_error import (
     OutputComparison,
     compare_in_tiles,
 )
-from mlscale.quant.analysis.rows import WORST_METRICS, OutputMetrics, OutputRow, find_worst_output
+from mlscale.quant.analysis.rows import (
+    MAX_CHANGED_DECISIONS,
+    WORST_METRICS,
+    OutputMetrics,
+    OutputRow,
+    find_worst_output,
+)
 from mlscale.quant.calibration.examples import CalibrationBatch
 from mlscale.quant.metrics.outputs import power_ratio_db
 
@@ -116,13 +122,15 @@ class ModelComparison:
         """Return a row for each output and each group of channels, starting with the worst."""
         parts = [(self._name, self._kind, self.main)]
         parts += ((name, self._kinds[name], part) for name, part in self.others.items())
-        ranked = [
-            (
-                part.quantization_error / (part.negligible_error or NEGLIGIBLE_RELATIVE_ERROR),
-                cast("OutputRow", {"name": name, "kind": kind, **part.row()}),
+        ranked = []
+        for name, kind, part in parts:
+            row = cast("OutputRow", {"name": name, "kind": kind, **part.row()})
+            multiple = part.quantization_error / (
+                part.negligible_error or NEGLIGIBLE_RELATIVE_ERROR
             )
-            for name, kind, part in parts
-        ]
+            if kind != "labels" and row["top1"] is not None:  # small logits flip at a low KL
+                multiple = max(multiple, ((1 - row["top1"]) / MAX_CHANGED_DECISIONS) ** 2)
+            ranked.append((multiple, row))
         ranked += self._list_group_rows()
         ranked.sort(key=lambda item: -_rank_nan_first(item[0]))
         return [row for _, row in ranked]

@@ -91,7 +91,7 @@ def _describe_model(result: Result) -> dict[str, str]:
     if tables["speed"]:
         heading, *lines = summarize_speed(tables["speed"])
         facts["Speed"] = f"{heading} {'; '.join(line.strip() for line in lines)}"
-    facts["Export"] = "; ".join(summarize_export(protocol, tables))
+    facts["Export"] = "; ".join(summarize_export(protocol, tables)).replace(":; ", ":")
     return facts
 
 

@@ -55,7 +55,7 @@ ERROR_METRIC_LABELS = {
     "labels": "squared fraction of changed values",
 }
 WORST_OUTPUT_CAPTION = (
-    " It is the error of the worst output, converted to the metric of the main one."
+    " The error is that of the worst output, converted to the metric of the main one."
 )
 
 
