@@ -6,8 +6,9 @@ than the others, their weights or their inputs round to zero.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+import heapq
+import itertools
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from mlscale.core.runs.run import Run
@@ -22,8 +23,9 @@ from mlscale.quant.terminal import MIN_PREDICTIONS
 
 MAX_SEVERITY = 0.5
 """Half of a severe error, because other examples can give twice the error of a few."""
-MIN_KEPT_LIMIT = 3
-MAX_KEPT_FRACTION = 0.1
+MAX_KEPT_UNITS = 4
+MIN_ERROR_FRACTION = 0.3
+"""A layer with a smaller part of the error's amplitude has under a tenth of its energy."""
 NUM_RANKING_EXAMPLES = 2 * MIN_PREDICTIONS
 
 type Unit = tuple[str, ...]
@@ -38,6 +40,8 @@ def select_fallback_layers(
     measure_without: Callable[[Collection[str]], Mapping[str, Any]],
     measure_alone: Callable[[Unit], Mapping[str, Any]],
     run: Run,
+    *,
+    can_combine: bool = False,
 ) -> list[str]:
     """Return the layers to leave unquantized, and note them. Usually there are none.
 
@@ -46,6 +50,7 @@ def select_fallback_layers(
         measure_without: Returns the `OutputMetrics` of the export without some layers.
         measure_alone: Returns those of the model in which only one unit is quantized.
         run: Receives the note.
+        can_combine: Whether `measure_alone` also takes the layers of several units.
     """
     if len(units) < 2:
         return []
@@ -53,11 +58,20 @@ def select_fallback_layers(
         severity = measure_severity(measure_without(()))
         if severity <= MAX_SEVERITY:
             return []
-        alone = {}
-        for index, unit in enumerate(units):
-            run.reporter.progress(index, len(units), f"the error is large; measuring {unit[0]}")
-            alone[unit] = measure_severity(measure_alone(unit))
-        kept = _search(alone, severity, lambda names: measure_severity(measure_without(names)))
+        counter = itertools.count(1)
+
+        def measure_group(group: Sequence[Unit]) -> float:
+            text = f"the error is large, so its cause is searched: pass {next(counter)}"
+            run.reporter.progress(0, None, text)
+            return measure_severity(measure_alone(tuple(itertools.chain(*group))))
+
+        ranked = _iter_worst_units(units, measure_group, severity, is_bisected=can_combine)
+        count = min(MAX_KEPT_UNITS, len(units) - 1)
+        kept = _search(
+            itertools.islice(ranked, count),
+            severity,
+            lambda names: measure_severity(measure_without(names)),
+        )
     except OutputShapeError:  # the evaluation of the export reports it
         return []
     if kept:
@@ -69,15 +83,43 @@ def select_fallback_layers(
     return kept
 
 
+def _iter_worst_units(
+    units: Sequence[Unit],
+    measure: Callable[[Sequence[Unit]], float],
+    severity: float,
+    *,
+    is_bisected: bool,
+) -> Iterator[Unit]:
+    """Yield the units that cause much of the error, starting with the worst.
+
+    A group has at least the error of each member, so only the worst group is ever split. That
+    takes about 2 log2(n) passes for one bad layer of n, and few if the error is spread evenly.
+    """
+    heap: list[tuple[float, Sequence[Unit]]] = []
+    groups = _halve(units) if is_bisected else [[unit] for unit in units]
+    while True:
+        for group in groups:
+            heapq.heappush(heap, (-measure(group), group))
+        if not heap or -heap[0][0] < MIN_ERROR_FRACTION * min(severity, 2):
+            return
+        _, group = heapq.heappop(heap)
+        groups = _halve(group) if len(group) > 1 else []
+        if len(group) == 1:
+            yield group[0]
+
+
+def _halve(units: Sequence[Unit]) -> list[Sequence[Unit]]:
+    return [units[: len(units) // 2], units[len(units) // 2 :]]
+
+
 def _search(
-    alone: Mapping[Unit, float], severity: float, measure: Callable[[list[str]], float]
+    ranked: Iterable[Unit], severity: float, measure: Callable[[list[str]], float]
 ) -> list[str]:
     """Return the fewest of the worst units that remove most of the error, or at least enough."""
-    ranked = sorted(alone, key=lambda unit: -alone[unit])
-    limit = max(MIN_KEPT_LIMIT, math.ceil(MAX_KEPT_FRACTION * len(ranked)))
     sufficient: list[str] = []
-    for count in range(1, min(limit, len(ranked) - 1) + 1):
-        kept = [name for unit in ranked[:count] for name in unit]
+    kept: list[str] = []
+    for unit in ranked:
+        kept = [*kept, *unit]
         remaining = measure(kept)
         if remaining <= min(MAX_SEVERITY, severity / 2):
             return kept
@@ -127,4 +169,5 @@ def select_module_fallback(
         lambda kept: measure(names.difference(kept), len(batches)),
         lambda unit: measure(unit, count_ranking_batches(batches)),
         export_format.run,
+        can_combine=True,
     )
