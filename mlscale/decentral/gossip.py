@@ -13,36 +13,33 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.hooks import RemovableHandle
+from torch.distributed.algorithms.join import Joinable, JoinHook
 
 from mlscale.core.errors import UserError
 from mlscale.core.training.sharding import Sharding, find_sharding
-from mlscale.decentral.algorithms.base import Algorithm, overrides_hook
+from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.algorithms.registry import (
     find_algorithm,
     get_algorithm_name,
-    is_custom_algorithm,
     may_combine_elements,
 )
 from mlscale.decentral.algorithms.shard_guard import DECLARATION_HINT, describe_sharding
 from mlscale.decentral.algorithms.sync_options import SyncDtype, SyncOptions
-from mlscale.decentral.exchange.group import broadcast_from_source_rank
 from mlscale.decentral.exchange.mixer import TrafficStats
 from mlscale.decentral.exchange.replicas import resolve_gossip_group
 from mlscale.decentral.exchange.sharded import check_sharding_supported
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
-from mlscale.decentral.user_loop.attached_step import replace_step
+from mlscale.decentral.user_loop.attached_step import TrainerAttachment
 from mlscale.decentral.user_loop.checks import (
     check_model_supported,
-    check_optimizer_covered,
     check_optimizer_supported,
     check_process_group,
     check_samples,
@@ -57,16 +54,10 @@ from mlscale.decentral.user_loop.consensus import (
     measure_disagreement,
     use_mean_model,
 )
-from mlscale.decentral.user_loop.ddp_guard import DdpGuard
-from mlscale.decentral.user_loop.gradient_trackers import GradientModificationTracker
-from mlscale.decentral.user_loop.join import UnevenInputsJoinable
-from mlscale.decentral.user_loop.optimizers import (
-    OptimizerTurns,
-    list_optimizers,
-    warn_if_resumed_alone,
-)
+from mlscale.decentral.user_loop.join import ShadowJoinHook, UnevenInputs
+from mlscale.decentral.user_loop.optimizers import list_optimizers
 from mlscale.decentral.user_loop.parts import assemble_parts
-from mlscale.decentral.user_loop.step_guard import StepGuard
+from mlscale.decentral.user_loop.steps import LoopSteps
 from mlscale.decentral.user_loop.topology import LoopTopology
 
 if TYPE_CHECKING:
@@ -77,7 +68,7 @@ if TYPE_CHECKING:
 _WRAPPED_MODULES: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 
-class Gossip(UnevenInputsJoinable):
+class Gossip(Joinable):
     """Steps an optimizer and averages the model with those of neighboring ranks.
 
     All ranks must construct it with the same arguments and call `step` together. Rank 0's
@@ -170,10 +161,10 @@ class Gossip(UnevenInputsJoinable):
         name = get_algorithm_name(algorithm_class)
         check_sync_options(sync, name, inner_steps, is_sharded=sharding is not None)
         _check_model(model, algorithm_class, sharding)
-        self._optimizers = list_optimizers(optimizer)
-        if len(self._optimizers) > 1:
+        optimizers = list_optimizers(optimizer)
+        if len(optimizers) > 1:
             check_several_optimizers(name, algorithm_class)
-        for item in self._optimizers:
+        for item in optimizers:
             check_optimizer_supported(item, model, name, algorithm_class)
         gossip_group = resolve_gossip_group(group, model, sharding)
         topology = LoopTopology(
@@ -206,30 +197,15 @@ class Gossip(UnevenInputsJoinable):
                 "outer_momentum": outer_momentum,
             },
         )
-        self._calls = self._parts.calls
         self.monitor = self._parts.mixer.monitor
-        self._is_released = self._is_shadow = self._is_attached = False
-        self._attachment = ExitStack()
-        self._step_guard = StepGuard(self._optimizers, self._parts.flat.parameters)
-        self._turns = OptimizerTurns(self._optimizers)
-        self._may_be_resumed_alone = name == "diloco"
-        self._sends_early = is_custom_algorithm(algorithm_class) or overrides_hook(
-            algorithm_class, "before_forward"
-        )
-        self._ddp_guard = DdpGuard(model, self._parts.flat.parameters, gossip_group)
-        self._register_hooks(dist.get_world_size(gossip_group))
+        self._uneven = UnevenInputs(self, self._parts)
+        self._steps = LoopSteps(self._parts, optimizers, self._uneven)
+        self._attachment = TrainerAttachment(self._steps)
+        self._register_hooks()
         _WRAPPED_MODULES.update(model.modules())
 
-    def _register_hooks(self, num_ranks: int) -> None:
-        """Guard the optimizer, and register the forward and backward hooks of the algorithm."""
-        self._step_guard.enable()
-        self._hooks: list[RemovableHandle] = []
-        self._modification_tracker: GradientModificationTracker | None = None
-        if self._parts.algorithm_class.averages_gradients and num_ranks > 1:
-            self._modification_tracker = GradientModificationTracker(self._parts.flat.parameters)
-            self._hooks += self._modification_tracker.hooks
-        if overrides_hook(self._parts.algorithm_class, "before_forward"):
-            self._hooks.append(_register_begin_step_hook(self))
+    def _register_hooks(self) -> None:
+        self._steps.register_hooks()
 
     @property
     def traffic(self) -> TrafficStats:
@@ -261,30 +237,23 @@ class Gossip(UnevenInputsJoinable):
                 has made a different call.
             MissingRankError: A rank exited or timed out.
         """
-        if self._is_attached:
+        if self._attachment.is_active:
             raise UserError(
                 "gossip.step() was called after gossip.attach(), so each step would be taken twice",
                 "remove gossip.step(), because optimizer.step() now averages the replicas",
             )
-        self._prepare_step(closure, is_scaled=scaler is not None)
+        self._steps.prepare(closure, is_scaled=scaler is not None, method="step")
         if samples is not None:
             samples = check_samples(samples, self._parts.name)
-            self._has_samples = True
+            self._uneven.has_samples = True
         if scaler is not None and max_grad_norm is not None:
-            for optimizer in self._optimizers:
+            for optimizer in self._steps.optimizers:
                 scaler.unscale_(optimizer)
-        self._step_and_mix(partial(self._update, scaler), max_grad_norm, samples)
-
-    def _update(self, scaler: torch.amp.GradScaler | None = None) -> None:
-        for optimizer in self._optimizers:
-            if scaler is None:
-                optimizer.step()
-            else:
-                scaler.step(optimizer)
+        self._steps.take(partial(self._steps.update, scaler), max_grad_norm, samples)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients with each optimizer's `zero_grad`."""
-        for optimizer in self._optimizers:
+        for optimizer in self._steps.optimizers:
             optimizer.zero_grad(set_to_none=set_to_none)
 
     def attach(self, *, max_grad_norm: float | None = None) -> Self:
@@ -303,66 +272,16 @@ class Gossip(UnevenInputsJoinable):
         Raises:
             UserError: The model was released, or rounds are timed.
         """
-        if self._is_released:
+        if self._steps.is_released:
             raise UserError("cannot attach a Gossip whose model was released")
         if self._parts.sync.round_seconds is not None:
             raise UserError(
                 "attach() does not support round_seconds: a trainer's ranks step together",
                 "use inner_steps",
             )
-        self._attachment.close()
-        is_single = len(self._optimizers) == 1
-        # A framework's wrapper may skip the step, e.g. to accumulate gradients.
-        for optimizer in map(unwrap_optimizer, self._optimizers):
-            step = partial(self._step_for_trainer, optimizer, max_grad_norm=max_grad_norm)
-            self._attachment.enter_context(replace_step(optimizer, step, accepts_closure=is_single))
-        self._is_attached = True
-        self._calls.step_name = "optimizer.step()"
-        self._step_guard.hint = "pass Gossip the optimizer whose step() the trainer calls"
+        self._attachment.attach(max_grad_norm)
+        self._parts.calls.step_name = "optimizer.step()"
         return self
-
-    def _step_for_trainer(
-        self,
-        optimizer: torch.optim.Optimizer,
-        update: Callable[[], object],
-        *,
-        is_scaled: bool,
-        max_grad_norm: float | None,
-    ) -> None:
-        if is_scaled and max_grad_norm is not None and len(self._optimizers) > 1:
-            raise UserError(
-                "attach(max_grad_norm=...) cannot unscale the gradients of several optimizers",
-                "call scaler.unscale_() for each optimizer, and clip the gradients yourself",
-            )
-        is_first = self._turns.is_first(optimizer)
-        if is_first:
-            self._prepare_step(None, is_scaled=is_scaled)
-        with torch.no_grad(), self._step_guard.allow_step():
-            if is_first:
-                self._prepare_update(max_grad_norm)
-            update()
-            if self._turns.end_turn(optimizer):
-                self._parts.stepper.after_optimizer_step(self._optimizers[0])
-
-    def _prepare_step(self, closure: Any, *, is_scaled: bool) -> None:
-        """Check that the algorithm can step on the current gradients."""
-        self._check_can_step(closure)
-        self._parts.mean.statistics.record_step()
-        if self._may_be_resumed_alone:
-            self._may_be_resumed_alone = False
-            warn_if_resumed_alone(self._optimizers)
-        if is_scaled and overrides_hook(self._parts.algorithm_class, "transform_gradient"):
-            raise UserError(
-                f"{self._parts.name} modifies gradients and does not support GradScaler",
-                "train in bfloat16, which needs no scaler, or use atc, awc, sgp or choco",
-            )
-        if self._modification_tracker and self._modification_tracker.check_and_reset():
-            warnings.warn(
-                "gradients were modified locally after backward(); to clip the averaged "
-                "gradient, as with DistributedDataParallel, call "
-                f"gossip.{'attach' if self._is_attached else 'step'}(max_grad_norm=...)",
-                stacklevel=3,
-            )
 
     def finish(self) -> None:
         """End training, and leave the mean of the replicas in the model. All ranks must call this.
@@ -381,7 +300,7 @@ class Gossip(UnevenInputsJoinable):
         Raises:
             UserError: This is called inside `join` or after `attach`, or rounds are timed.
         """
-        if self._is_attached:
+        if self._attachment.is_active:
             raise UserError("Batching takes the steps itself", "remove gossip.attach()")
         if self._parts.sync.round_seconds is not None:
             raise UserError("Batching does not support round_seconds: its ranks step together")
@@ -393,29 +312,34 @@ class Gossip(UnevenInputsJoinable):
 
     def step_accumulated(self, max_grad_norm: float | None) -> None:
         """Like `step`, for gradients that `Batching` accumulated and wrote to `.grad`."""
-        if self._modification_tracker:
-            # these gradients are expected to differ from backward()'s
-            self._modification_tracker.check_and_reset()
+        self._steps.accept_modified_gradients()
         self.step(max_grad_norm=max_grad_norm)
 
     def mean_scalars(self, values: Sequence[float]) -> list[float]:
         """Return the mean of each value across replicas. All ranks must call this together."""
         return compute_mean_scalars(self._parts, values)
 
-    def _step_and_mix(
-        self,
-        step: Callable[[], object],
-        max_grad_norm: float | None = None,
-        samples: float | None = None,
-    ) -> None:
-        with torch.no_grad(), self._step_guard.allow_step():
-            self._prepare_update(max_grad_norm)
-            step()
-            self._parts.stepper.after_optimizer_step(self._optimizers[0], samples)
+    @contextmanager
+    def join(self) -> Iterator[None]:
+        """Allow ranks to take different numbers of steps in the block (uneven inputs).
 
-    def _prepare_update(self, max_grad_norm: float | None) -> None:
-        self._enter_step()
-        self._parts.stepper.prepare_update(max_grad_norm)
+        A rank that leaves the block keeps taking part in the other ranks' exchanges until all have
+        left. To combine this with other joinables, use PyTorch's `Join([gossip, ...])`.
+
+        Raises:
+            MissingRankError: A rank exited or timed out.
+        """
+        with self._uneven.join(self.join_hook()):
+            yield
+
+    def join_hook(self, **kwargs: Any) -> JoinHook:
+        """Return the hook that PyTorch's `Join` runs on a rank that is out of data."""
+        return ShadowJoinHook(self.shadow, self.settle)
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this is inside `join`, or inside PyTorch's `Join` if torch exposes that."""
+        return self._uneven.is_joining
 
     @property
     def join_device(self) -> torch.device:
@@ -432,30 +356,25 @@ class Gossip(UnevenInputsJoinable):
 
         With allreduce, this rank applies the averaged gradient, so that it stays in sync.
         """
-        self._is_shadow = True
-        try:
+        steps = self._steps
+        with self._uneven.as_shadow():
             for parameter in self._parts.flat.parameters:
                 parameter.grad = None
             if not self._parts.algorithm_class.averages_gradients:
-                self._step_and_mix(lambda: None, samples=0 if self._has_samples else None)
-            elif self._is_attached:
-                for optimizer in self._optimizers:
+                steps.take(lambda: None, samples=0 if self._uneven.has_samples else None)
+            elif self._attachment.is_active:
+                for optimizer in steps.optimizers:
                     unwrap_optimizer(optimizer).step()
             else:
-                self._step_and_mix(self._update)
-        finally:
-            self._is_shadow = False
+                steps.take(steps.update)
+
+    def announce(self) -> None:
+        """Notify ranks without data that a step starts. This does nothing outside a join."""
+        self._uneven.announce()
 
     def settle(self, *, is_last: bool) -> None:
         """Finalize a `join` block. With allreduce, broadcast the last active rank's model."""
-        if (
-            self._parts.algorithm_class.averages_gradients
-        ):  # the learning rate may have changed meanwhile
-            self._parts.flat.read_parameters()
-            broadcast_from_source_rank(
-                self._parts.flat.x, self._parts.mixer.group, is_source=is_last
-            )
-            self._parts.flat.write_parameters()
+        self._uneven.settle(is_last=is_last)
 
     def mean_state(self, batches: Iterable[Any] | None = None) -> dict[str, Any]:
         """Return the state dict of the model averaged over all replicas. All ranks must call this.
@@ -506,7 +425,7 @@ class Gossip(UnevenInputsJoinable):
                 in progress.
         """
         self._parts.checkpointer.load_state_dict(state)
-        self._may_be_resumed_alone = False
+        self._steps.may_be_resumed_alone = False
 
     def release(self) -> None:
         """Detach the model, to train it locally or wrap it in a new `Gossip`.
@@ -519,78 +438,13 @@ class Gossip(UnevenInputsJoinable):
                 "cannot release the model while a step is in progress",
                 "call release() directly after step()",
             )
-        for hook in self._hooks:
-            hook.remove()
         if self._parts.mean.statistics.inputs is not None:
             self._parts.mean.statistics.inputs.release()
-        self._calls.release()
-        self._ddp_guard.release()
-        self._step_guard.release()
-        self._attachment.close()
-        self._is_attached = False
-        self._is_released = True
+        self._parts.calls.release()
+        self._steps.release()
+        self._attachment.release()
         for module in self.model.modules():
             _WRAPPED_MODULES.discard(module)
-
-    def _check_can_step(self, closure: Any) -> None:
-        """Raise `UserError` if the model was released or moved, or if a closure was passed."""
-        if self._is_released:
-            raise UserError(
-                "cannot step a Gossip whose model was released",
-                "call step() on the Gossip that now wraps the model",
-            )
-        self._step_guard.check_not_stepping()
-        if self._parts.mean.is_swapped_in:
-            raise UserError("cannot step inside use_mean()", "leave the block before training")
-        if closure is not None:
-            raise UserError(
-                "Gossip.step() does not support a closure",
-                "call loss.backward() and then gossip.step()",
-            )
-        if self._parts.sync.round_seconds is not None and self.is_joining:
-            raise UserError(
-                "join() does not support round_seconds", "call finish() after the last step instead"
-            )
-        if self._parts.stepper.algorithm is None:
-            self._parts.stepper.check_sharding_unchanged()
-        self._ddp_guard.check_replicated_modules()
-        self._parts.flat.check_unchanged()
-        for optimizer in self._optimizers:
-            check_optimizer_covered(optimizer, self._parts.flat.parameters)
-
-    def _enter_step(self) -> None:
-        """Count the step before its first exchange, and announce it to ranks without data."""
-        self._parts.stepper.buffers.is_source = not self._is_shadow if self.is_joining else None
-        if self._parts.sync.round_seconds is not None:  # Only the ends of rounds are counted.
-            return
-        if self._calls.enter_step() and not self._is_shadow:
-            self.announce()
-
-    def _begin_step(self) -> Algorithm:
-        """Begin a step before its forward pass. One that sends nothing yet need not be taken."""
-        if self._sends_early:
-            self._enter_step()
-        return self._parts.stepper.begin_step()
-
-
-def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
-    """Begin each step in a forward pre-hook, so that early sends overlap with the computation.
-
-    The hook uses weak references, so the model can still be copied and garbage-collected. It
-    communicates, so `torch.compile` must not trace it.
-    """
-    gossip_ref = weakref.ref(gossip)
-    model = weakref.ref(gossip.model)
-
-    def begin(module: nn.Module, inputs: Any) -> None:
-        instance = gossip_ref()
-        is_training = module is model() and module.training and torch.is_grad_enabled()
-        if instance and is_training and not instance._parts.mean.is_swapped_in:
-            with torch.no_grad():
-                instance._begin_step()
-
-    hook = torch.compiler.disable(begin)  # type: ignore[no-untyped-call]
-    return gossip.model.register_forward_pre_hook(hook)
 
 
 def _check_model(

@@ -126,7 +126,7 @@ class OverlappedGossip(Gossip):
             broadcast=broadcast,
             group=group,
         )
-        self._step_guard.hint = (
+        self._steps.guard.hint = (
             "call gossip.step() instead; if a trainer calls optimizer.step(), use Gossip and its "
             "attach()"
         )
@@ -144,10 +144,10 @@ class OverlappedGossip(Gossip):
         self._accumulates = self._defers = False
         self._stale_tracker = StaleGradientTracker(flat.parameters)
         self._reset()
-        self._hooks.append(_register_defer_hook(self))
+        self._steps.hooks.append(_register_defer_hook(self))
         for tensor_index, parameter in enumerate(flat.parameters):
             hook = _GradientReadyHook(self, tensor_index)
-            self._hooks.append(
+            self._steps.hooks.append(
                 parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
             )
 
@@ -202,7 +202,7 @@ class OverlappedGossip(Gossip):
             )
         if samples is not None:
             check_samples(samples, OVERLAPPED_ALGORITHM)
-        self._check_can_step(closure)
+        self._steps.check_can_step(closure)
         self._parts.mean.statistics.record_step()
         self._check_gradients()
         with torch.no_grad():
@@ -227,22 +227,19 @@ class OverlappedGossip(Gossip):
 
     def shadow(self) -> None:
         """Take part in a step after running out of data: the model is averaged but not trained."""
-        self._is_shadow = True
-        try:
+        with self._uneven.as_shadow():
             self._stepped = [True] * len(self._buckets)
             self._finish()
-        finally:
-            self._is_shadow = False
 
     def _finish(self) -> None:
         """Send the remaining buckets, and wait for all exchanges."""
         with torch.no_grad():
             self._send_ready()
             self._parts.stepper.topology.check_ranks_agree()
-            self._parts.stepper.topology.measure_dispersion(self._begin_step().step)
+            self._parts.stepper.topology.measure_dispersion(self._steps.begin().step)
             for part, wait in zip(self._bucket_views, self._waits, strict=True):
                 wait(into=part)
-            self._begin_step().step += 1
+            self._steps.begin().step += 1
             self._parts.stepper.end_step()
         self._defers = False
         self._stale_tracker.mark_used()
@@ -290,7 +287,7 @@ class OverlappedGossip(Gossip):
         ]
         try:
             self.optimizer.param_groups = [group for group in bucket_groups if group["params"]]
-            with self._step_guard.allow_step():
+            with self._steps.guard.allow_step():
                 self.optimizer.step()
         finally:
             self.optimizer.param_groups = groups
@@ -301,8 +298,8 @@ class OverlappedGossip(Gossip):
 
     def _send_ready(self) -> None:
         """Start the exchanges of stepped buckets, in the same order on all ranks."""
-        self._enter_step()
-        step = self._begin_step().step
+        self._steps.enter()
+        step = self._steps.begin().step
         while len(self._waits) < len(self._buckets) and self._stepped[len(self._waits)]:
             self._waits.append(self._parts.mixer.start(self._bucket_views[len(self._waits)], step))
 

@@ -17,7 +17,6 @@ import torch
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.system.overrides import override_attribute
 from mlscale.core.training.sharding import find_sharding
 from mlscale.decentral.algorithms.base import overrides_hook
 from mlscale.decentral.algorithms.dsgd import AllReduce
@@ -61,8 +60,8 @@ class Replica(Gossip):
     ) -> None:
         _check_supported(model, optimizer)
         super().__init__(model, optimizer, **options)
-        self._calls.step_name = "the optimizer's step"
-        self._calls.hint = hint
+        self._parts.calls.step_name = "the optimizer's step"
+        self._parts.calls.hint = hint
         self._parts.mean.counts_traffic = True
         self._parts.mean.statistics.advice = STATISTICS_ADVICE
         self._are_gradients_reduced = self._has_reduced_in_step = False
@@ -80,16 +79,13 @@ class Replica(Gossip):
                 "train in bfloat16, or use atc, awc, sgp, choco, pga, local, diloco or allreduce",
             )
 
-    def _register_hooks(self, num_ranks: int) -> None:
+    def _register_hooks(self) -> None:
         """Reject only other optimizers. The framework steps, and the integration begins steps."""
-        self._step_guard.hint = None
-        self._step_guard.other_hint = (
+        self._steps.guard.hint = None
+        self._steps.guard.other_hint = (
             "pass both optimizers to GossipAccelerator.prepare, or to Gossip in a plain loop; the "
             "Trainer classes of Transformers and Lightning support only one"
         )
-        self._step_guard.enable()
-        self._hooks = []
-        self._modification_tracker = None
 
     @show_hints()
     def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
@@ -102,25 +98,25 @@ class Replica(Gossip):
         _check_supported(self.model, optimizer)
         check_several_optimizers(parts.name, parts.algorithm_class)
         check_optimizer_supported(optimizer, self.model, parts.name, parts.algorithm_class)
-        self._optimizers.append(optimizer)
+        self._steps.optimizers.append(optimizer)
 
     def step_in_turn(self, optimizer: torch.optim.Optimizer, update: Callable[[], object]) -> None:
         """Update with one of the optimizers. The hooks run before the first and after the last."""
-        if self._turns.is_first(optimizer):
+        if self._steps.turns.is_first(optimizer):
             self.before_optimizer_step()
         update()
-        if self._turns.end_turn(optimizer):
+        if self._steps.turns.end_turn(optimizer):
             self.after_optimizer_step()
 
     @property
     def calls(self) -> RankCalls:
         """Lets the ranks meet."""
-        return self._calls
+        return self._parts.calls
 
     @property
     def is_released(self) -> bool:
         """Whether training has ended."""
-        return self._is_released
+        return self._steps.is_released
 
     @property
     def averages_gradients(self) -> bool:
@@ -133,7 +129,7 @@ class Replica(Gossip):
         """Return to this rank's replica, and begin a step unless one is in progress."""
         self.mean.swap_out()
         self._are_gradients_reduced = False
-        self._begin_step()
+        self._steps.begin()
 
     @torch.no_grad()
     def reduce_gradients(self) -> None:
@@ -142,8 +138,8 @@ class Replica(Gossip):
             return
         if self.is_joining and self._has_reduced_in_step:
             # A rank without data takes part in one all-reduce per step.
-            self._parts.stepper.after_optimizer_step(self._optimizers[0])
-        self._enter_step()
+            self._steps.after_update()
+        self._steps.enter()
         self._parts.stepper.transform_gradients()
         self._are_gradients_reduced = self._has_reduced_in_step = True
 
@@ -152,12 +148,12 @@ class Replica(Gossip):
     def before_optimizer_step(self) -> None:
         """Run the algorithm's hooks that precede the update."""
         self.mean.swap_out()
-        self._check_can_step(None)
+        self._steps.check_can_step()
         self._parts.mean.statistics.record_step()
         if self.averages_gradients:
             self.reduce_gradients()
         else:
-            self._enter_step()
+            self._steps.enter()
             self._parts.stepper.transform_gradients()
         self._parts.stepper.before_optimizer_step()
 
@@ -165,14 +161,14 @@ class Replica(Gossip):
     @torch.no_grad()
     def after_optimizer_step(self) -> None:
         """Mix the parameters, and end the step."""
-        self._parts.stepper.after_optimizer_step(self._optimizers[0])
+        self._steps.after_update()
         self._are_gradients_reduced = self._has_reduced_in_step = False
         self._parts.mean.consensus_distance = None
         self.mean.set_diverged(True)
 
     def shadow(self) -> None:
         """Take part in a step after running out of data. As with DDP, nothing is trained."""
-        with override_attribute(self, "_is_shadow", True), torch.no_grad():
+        with self._uneven.as_shadow(), torch.no_grad():
             self.begin_step()
             self.zero_grad()
             if not self._has_reduced_in_step:  # The loop may have ended after a backward pass.
@@ -192,7 +188,7 @@ class Replica(Gossip):
 
     def release(self) -> None:
         """Detach the model without communicating, even within a step that has failed."""
-        if self._is_released:
+        if self._steps.is_released:
             return
         self._parts.stepper.is_in_step = False
         self.mean.release()

@@ -18,7 +18,63 @@ from torch.optim import Optimizer
 
 from mlscale.core.errors import UserError
 from mlscale.core.system.overrides import add_attribute, override_attribute
+from mlscale.decentral.user_loop.checks import unwrap_optimizer
 from mlscale.decentral.user_loop.hints import show_hints
+from mlscale.decentral.user_loop.steps import LoopSteps
+
+
+class TrainerAttachment:
+    """Lets a trainer take a replica's steps by calling `step` of its optimizers.
+
+    Attributes:
+        is_active: Whether the optimizers' `step` is replaced.
+    """
+
+    def __init__(self, steps: LoopSteps) -> None:
+        self._steps = steps
+        self._replacements = ExitStack()
+        self.is_active = False
+
+    def attach(self, max_grad_norm: float | None) -> None:
+        """Replace `step` of each optimizer, undoing an earlier replacement."""
+        self.release()
+        is_single = len(self._steps.optimizers) == 1
+        # A framework's wrapper may skip the step, e.g. to accumulate gradients.
+        for optimizer in map(unwrap_optimizer, self._steps.optimizers):
+            step = functools.partial(self._step, optimizer, max_grad_norm=max_grad_norm)
+            replacement = _replace_step(optimizer, step, accepts_closure=is_single)
+            self._replacements.enter_context(replacement)
+        self.is_active = True
+        self._steps.guard.hint = "pass Gossip the optimizer whose step() the trainer calls"
+
+    def release(self) -> None:
+        """Restore `step` of each optimizer."""
+        self._replacements.close()
+        self.is_active = False
+
+    def _step(
+        self,
+        optimizer: Optimizer,
+        update: Callable[[], object],
+        *,
+        is_scaled: bool,
+        max_grad_norm: float | None,
+    ) -> None:
+        steps = self._steps
+        if is_scaled and max_grad_norm is not None and len(steps.optimizers) > 1:
+            raise UserError(
+                "attach(max_grad_norm=...) cannot unscale the gradients of several optimizers",
+                "call scaler.unscale_() for each optimizer, and clip the gradients yourself",
+            )
+        is_first = steps.turns.is_first(optimizer)
+        if is_first:
+            steps.prepare(None, is_scaled=is_scaled, method="attach")
+        with torch.no_grad(), steps.guard.allow_step():
+            if is_first:
+                steps.before_update(max_grad_norm)
+            update()
+            if steps.turns.end_turn(optimizer):
+                steps.after_update()
 
 
 class StepAndMix(Protocol):
@@ -29,7 +85,7 @@ class StepAndMix(Protocol):
 
 
 @contextmanager
-def replace_step(
+def _replace_step(
     optimizer: Optimizer, step_and_mix: StepAndMix, *, accepts_closure: bool
 ) -> Iterator[None]:
     """Make `optimizer.step` go through `step_and_mix` inside the block."""
