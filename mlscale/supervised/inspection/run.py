@@ -153,7 +153,7 @@ def _inspect_records(config: InspectConfig) -> DatasetSummary:
 
 def _inspect_labeled(config: InspectConfig) -> DatasetSummary:
     name = f"./{config.path}" if config.path in BUILTIN_TASK_NAMES else config.path
-    dataset = load_labeled_dataset(name, None, _select_columns(config))
+    dataset = load_labeled_dataset(name, None, _select_columns(config), is_preview=True)
     train = dataset.source_splits["train"]
     separator = " " if dataset.kind == "tags" else MULTILABEL_SEPARATOR
     labels: Counter[str] = Counter()

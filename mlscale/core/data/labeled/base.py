@@ -10,6 +10,7 @@ from typing import Any, Literal
 from mlscale.core.data.copies import leaves_out_copies, select_without_copies
 from mlscale.core.data.holdout import (
     MIN_DISTINCT_INPUTS,
+    SPLIT_TITLES,
     SplitAssignment,
     SplitKeys,
     assign_splits,
@@ -29,6 +30,7 @@ VALIDATION_FRACTION, TEST_FRACTION = 0.1, 0.2
 """Fractions of examples (or example groups) held out if the source defines no splits."""
 MIN_EXAMPLES = 3
 MAX_TOY_TEXTS = 5
+NUM_SAMPLED_EXAMPLES = 5_000
 DEFAULT_PRIMARY_METRICS: dict[TaskType, str] = {
     "classes": "macro_f1",
     "number": "spearman",
@@ -222,6 +224,27 @@ def make_labeled_dataset(
         split_notes=(*split_notes, *_note_leakage(train, (*dev, *test))),
         source_splits=splits,
     )
+
+
+def sample_training_split(
+    splits: dict[SplitName, Sequence[Example]], kind: TaskType
+) -> dict[SplitName, Sequence[Example]]:
+    """Reduce the training examples to a sample, if that changes no note or error about the splits.
+
+    Examples without a group are assigned independently. So if a sample fills every split and trains
+    every label, none of the whole dataset is moved, and only a given split can have copies.
+    """
+    train, dev, test = get_given_splits(splits)
+    sample = train[:: max(1, len(train) // NUM_SAMPLED_EXAMPLES)]
+    if len(sample) == len(train) or any(example.group for example in train):
+        return splits
+    positions = _list_positions(sample)
+    assignment = assign_splits(positions, test=TEST_FRACTION, validation=VALIDATION_FRACTION)
+    trained = _collect_labels(assignment.select(sample, "train"), kind, ())
+    fills_splits = not assignment.notes and len(set(assignment.splits)) == len(SPLIT_TITLES)
+    is_enough = fills_splits and trained == _collect_labels(train, kind, ())
+    has_copies = bool((dev or test) and _note_leakage(train, (*dev, *test)))
+    return {**splits, "train": sample} if is_enough and not has_copies else splits
 
 
 def get_given_splits(

@@ -14,6 +14,7 @@ from mlscale.core.data.labeled.base import (
     TaskType,
     make_labeled_dataset,
     normalize_split_tags,
+    sample_training_split,
 )
 from mlscale.core.data.labeled.cells import (
     MISSING_MARKERS,
@@ -72,6 +73,7 @@ class DatasetOptions(NamedTuple):
         kind: The task type. Default: inferred from the labels.
         version: Version of the source.
         notes: Messages about assumptions made while reading the data.
+        is_preview: See `load_labeled_dataset`.
     """
 
     name: str
@@ -80,6 +82,7 @@ class DatasetOptions(NamedTuple):
     kind: TaskType | None = None
     version: str = ""
     notes: tuple[str, ...] = ()
+    is_preview: bool = False
 
 
 def build_task_from_tables(
@@ -133,7 +136,7 @@ def build_task_from_tables(
         notes.append(f"columns not used: {', '.join(unused)}")
     dataset = make_labeled_dataset(
         options.name,
-        parts,
+        sample_training_split(parts, resolved.kind) if options.is_preview else parts,
         origin=options.origin,
         kind=resolved.kind,
         classes=() if resolved.kind == "tags" else classes,
@@ -142,7 +145,7 @@ def build_task_from_tables(
         notes=(*dict.fromkeys(notes), *resolved.notes),
     )
     num_skipped = sum(map(len, rows.values())) - sum(map(len, parts.values()))
-    return replace(dataset, columns=roles, num_skipped=num_skipped)
+    return replace(dataset, source_splits=parts, columns=roles, num_skipped=num_skipped)
 
 
 def iter_table_examples(table: SplitTable, columns: ResolvedColumns) -> Iterator[RawExample]:
@@ -170,11 +173,11 @@ def _clear_missing_cells(
 
     def rows() -> Iterator[tuple[int, Sequence[Any]]]:
         for line, cells in table.rows():
-            cleared = list(cells)
+            cleared = cells
             for index, is_marked in used_columns:
                 cell = cells[index]
                 if (is_marked or isinstance(cell, float)) and is_missing_cell(cell, markers):
-                    cleared[index] = None
+                    cleared = [*cleared[:index], None, *cleared[index + 1 :]]
             yield line, cleared
 
     return replace(table, rows=rows)
@@ -228,8 +231,13 @@ def _iter_raw_examples(table: SplitTable, columns: ResolvedColumns) -> Iterator[
         if len(labels) > 1
         else _make_label_parser(table, columns.labels[0])
     )
+    is_plain = not columns.has_word_lists and pair is None and table.decimal == "."
     for line, cells in table.rows():
-        value = parse_label(select_label(cells))
+        label = select_label(cells)
+        if is_plain and isinstance(cells[text], str) and isinstance(label, str):  # most rows
+            yield RawExample(cells[text].strip(), label.strip(), None, "", line)
+            continue
+        value = parse_label(label)
         is_serialized = columns.has_word_lists and isinstance(cells[text], str)
         if is_serialized:
             value = parse_label(parse_list_cell(cells[labels[0]]) or None)

@@ -156,6 +156,7 @@ def load_labeled_dataset(
     kind: str | None = None,
     *,
     held_out: bool = False,
+    is_preview: bool = False,
 ) -> LabeledDataset:
     """Load a fine-tuning task from a built-in name, a path or the Hugging Face Hub.
 
@@ -165,6 +166,8 @@ def load_labeled_dataset(
         columns: Column names given by the user.
         kind: A value of `--kind`. Default: inferred from the labels.
         held_out: Read the validation or test split of a directory or Hub dataset as "train".
+        is_preview: Whether the dataset is only described. Its `train`, `dev`, `test` and hash may
+            then come from a sample, but `source_splits`, the notes and the errors are the same.
 
     Raises:
         UserError: The task was not found, or its format is not supported.
@@ -195,7 +198,7 @@ def load_labeled_dataset(
     else:
         files = resolve_dataset(path, held_out=held_out)
         track_dataset(files)
-        dataset = _load_files(path, files, columns, task_type)
+        dataset = _load_files(path, files, columns, task_type, is_preview=is_preview)
     counts = {str(split): len(examples) for split, examples in dataset.source_splits.items()}
     usage = describe_usage(files, dataset.columns, {**counts, "skipped": dataset.num_skipped})
     return replace(
@@ -207,7 +210,12 @@ def load_labeled_dataset(
 
 
 def _load_files(
-    path: Path, files: DatasetFiles, columns: ColumnSelection, task_type: TaskType | None
+    path: Path,
+    files: DatasetFiles,
+    columns: ColumnSelection,
+    task_type: TaskType | None,
+    *,
+    is_preview: bool,
 ) -> LabeledDataset:
     file_format = detect_file_format(files.shards["train"][0])
     if file_format in ("fasttext", "label first"):
@@ -216,7 +224,7 @@ def _load_files(
     if file_format == "words" and task_type in (None, "tags"):
         dataset = load_conll(path, files, label=columns.label)
         return _note_unused_flags(dataset, replace(columns, label=None))
-    return load_table_task(path, files, columns, kind=task_type)
+    return load_table_task(path, files, columns, kind=task_type, is_preview=is_preview)
 
 
 def _note_unused_flags(dataset: LabeledDataset, columns: ColumnSelection) -> LabeledDataset:

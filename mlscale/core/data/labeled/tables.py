@@ -36,6 +36,7 @@ def load_table_task(
     header: Sequence[str] | None = None,
     labeled_splits: Collection[SplitName] = ("train", "dev", "test"),
     quotes: bool = True,
+    is_preview: bool = False,
 ) -> LabeledDataset:
     """Load a task from the tables of its splits.
 
@@ -49,6 +50,7 @@ def load_table_task(
         header: Column names for tables without a header.
         labeled_splits: The splits to read.
         quotes: False if quotes around cells are literal text, as in GLUE files.
+        is_preview: See `load_labeled_dataset`.
 
     Raises:
         UserError: A file is not a supported table.
@@ -83,6 +85,7 @@ def load_table_task(
             primary_metric=primary_metric,
             kind=kind,
             notes=notes,
+            is_preview=is_preview,
         )
         return build_task_from_tables(tables, columns, options)
 
