@@ -1,6 +1,8 @@
 """Run a `quant` command on a model of Llama 3 8B's shapes, with fake tensors on a GPU of 24 GB.
 
-Usage: python large_model_run.py NUM_BLOCKS ARGUMENTS. The last line has the measurements as JSON.
+Usage: HF_HUB_OFFLINE=1 python large_model_run.py NUM_BLOCKS ARGUMENTS
+
+The last line of the output has the measurements as JSON.
 """
 
 import io
@@ -88,7 +90,6 @@ def skip_large_files(bytes_read):
 
 
 def main():
-    os.environ["HF_HUB_OFFLINE"] = "1"
     stored_bytes = write_model(Path("llama"), int(sys.argv[1]))
     np.save("ids.npy", np.random.default_rng(0).integers(0, 128256, 65536))
     bytes_read = []

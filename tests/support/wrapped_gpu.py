@@ -108,6 +108,11 @@ class WrappedGpu(TorchDispatchMode):
         inner_args, inner_kwargs = tree_map_only(GpuTensor, lambda x: x.inner, (args, kwargs))
         if self.is_fake and name == "_local_scalar_dense":
             return _make_up_values(args[0], args[0].dtype).item()
+        if self.is_fake and name in ("equal", "allclose"):  # activations must have one source
+            first, second = args[:2]
+            return first.shape == second.shape and (
+                first.dim() != 3 or first.origin == second.origin
+            )
         run = _run_fake if self.is_fake else lambda func, *args, **kwargs: func(*args, **kwargs)
         result = run(func, *inner_args, **inner_kwargs)
         if func._schema.is_mutable:
@@ -150,8 +155,6 @@ def _make_up_values(tensor, dtype):
 def _run_fake(func, *args, **kwargs):
     """Run an operator on shapes. A result whose shape depends on values has one element."""
     name = func.overloadpacket.__name__
-    if name in ("equal", "allclose"):
-        return True
     if name == "nonzero":
         return args[0].new_empty(1, args[0].dim(), dtype=torch.int64)
     if name == "_unique2":
@@ -171,7 +174,21 @@ def _run_fake(func, *args, **kwargs):
         args = (args[0], indices, *args[2:])
     if func._schema.is_mutable and torch.Tag.inplace_view not in func.tags:
         return None
-    return func(*args, **kwargs)
+    if func.is_view or torch.Tag.pointwise not in func.tags:
+        return func(*args, **kwargs)
+    # These shapes are computed in Python, which would take most of the time.
+    key = func, str(tree_map_only(Tensor, _get_layout, (args, kwargs)))
+    if key not in _layouts:
+        _layouts[key] = _get_layout(func(*args, **kwargs))
+    shape, strides, dtype = _layouts[key]
+    return torch.empty_strided(shape, strides, dtype=dtype, device="meta")
+
+
+_layouts = {}
+
+
+def _get_layout(tensor):
+    return tensor.shape, tensor.stride(), tensor.dtype
 
 
 def _attend(query, key, value, attn_mask=None, **options):

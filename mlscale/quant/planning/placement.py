@@ -165,14 +165,13 @@ class Placement:
                 self._settings.enter_context(reuse_large_allocations())
         self._size = size
         self._workload = workload
-        self._model = model
         move_model(model, self.device)
+        if self.is_streaming and self._is_cuda and self._mode == "auto":
+            self._hold_weights(model)
         self._divide_spare_memory()
 
     def reserve_logits(self, *, is_compact: bool) -> None:
         """Set aside memory for all logits of a batch, unless the model's outputs are compact.
-
-        A GPU then holds as many of the streamed weights as the rest of its memory allows.
 
         Raises:
             UserError: The logits do not fit.
@@ -180,11 +179,7 @@ class Placement:
         if not is_compact:
             self._workload = replace(self._workload, logit_tokens=self._workload.batch_tokens)
             self._check_fits(self._size, self._workload)
-        if self.is_streaming and self._is_cuda and self._mode == "auto":
-            self._hold_weights()
-        elif is_compact:
-            return
-        self._divide_spare_memory()
+            self._divide_spare_memory()
 
     def reserve_cache(self, max_bytes: int) -> int:
         """Take up to `max_bytes` of host memory from the activations, and return the amount."""
@@ -195,12 +190,14 @@ class Placement:
             self._settings.enter_context(limit_freed_memory(self._resident_limit))
         return num_bytes
 
-    def _hold_weights(self) -> None:
-        reserved = self._estimate_device_bytes(self._size, self._workload)
+    def _hold_weights(self, model: nn.Module) -> None:
+        """Fill the GPU with stored weights, leaving room for the work and for a batch's logits."""
+        workload = replace(self._workload, logit_tokens=self._workload.batch_tokens)
+        reserved = self._estimate_device_bytes(self._size, workload)
         reserved += FLOAT32_BYTES * self._size.block_weights  # the cache of one block
         free = int(GPU_MEMORY_FRACTION * self._get_free_bytes(self.device))
         budget = self.memory.held_bytes = max(0, free - reserved)
-        self.memory.hold_weights(self._model)
+        self.memory.hold_weights(model)
         if held := budget - self.memory.held_bytes:
             self._run.note(InfoNote(f"the GPU holds {format_bytes(held)} of the stored weights"))
 
