@@ -61,4 +61,5 @@ def test_8b_model_fits_24_gb_gpu_and_32_gb_host(command, tmp_path, monkeypatch):
     script = DIRECTORY / "large_model_run.py"
     completed = run_python(script, 32, *command.split(), cwd=tmp_path, fresh=True)
     assert completed.returncode == 0, completed.stderr  # the GPU rejects more than its memory
+    assert "ranked by output SQNR" not in completed.stdout  # the backward pass has run
     assert json.loads(completed.stdout.splitlines()[-1])["host_gb"] < 16

@@ -204,9 +204,17 @@ def _register_hook(tensor, hook):
 
 
 @torch.no_grad()
-def _backpropagate(output, gradient):
+def _backpropagate(outputs, output_gradients):
     """Call the hooks of a backward pass without autograd's engine, which queries the driver."""
-    pending = {output.grad_fn: {output.output_nr: gradient}}
+    pending = {}
+
+    def add_gradient(node, index, gradient):
+        sums = pending.setdefault(node, {})
+        gradient = gradient.sum_to_size(node._input_metadata[index].shape)
+        sums[index] = sums[index] + gradient if index in sums else gradient
+
+    for output, gradient in zip(outputs, output_gradients, strict=True):
+        add_gradient(output.grad_fn, output.output_nr, gradient)
     while pending:
         node = max(pending, key=lambda node: node._sequence_nr())
         gradients = pending.pop(node)
@@ -220,9 +228,7 @@ def _backpropagate(output, gradient):
         results = results if isinstance(results, tuple) else (results,)
         for (parent, index), result in zip(node.next_functions, results, strict=False):
             if parent is not None and result is not None:
-                total = result.sum_to_size(parent._input_metadata[index].shape)
-                sums = pending.setdefault(parent, {})
-                sums[index] = sums[index] + total if index in sums else total
+                add_gradient(parent, index, result)
 
 
 def install(total_bytes, *, is_fake=False):
@@ -247,7 +253,8 @@ def install(total_bytes, *, is_fake=False):
     )
     torch._C._ensureCUDADeviceGuardSet()
     torch._C._set_only_lift_cpu_tensors(True)
-    Tensor.backward, Tensor.register_hook = _backpropagate, _register_hook
+    torch.autograd.backward = _backpropagate
+    Tensor.register_hook = _register_hook
     F.scaled_dot_product_attention = _attend
     # GPTQ's loop allocates nothing.
     GraphedStep.__call__ = lambda step: None if is_fake else step._function()
