@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Self
@@ -83,6 +84,7 @@ class Placement:
             set_torch_threads(count_usable_cpus())
         run.reporter.note(describe_compute_setup(config.dtype, self.device))
         self._is_cuda = self.device.startswith("cuda")
+        self._max_cache_bytes = sys.maxsize
         self.is_streaming = False
         self.memory = SpareMemory(scratch_dir=run.path)
         self._settings = contextlib.ExitStack()
@@ -194,11 +196,12 @@ class Placement:
         """Fill the GPU with stored weights, leaving room for the work and for a batch's logits."""
         workload = replace(self._workload, logit_tokens=self._workload.batch_tokens)
         reserved = self._estimate_device_bytes(self._size, workload)
-        reserved += FLOAT32_BYTES * self._size.block_weights  # the cache of one block
+        block_bytes = FLOAT32_BYTES * self._size.block_weights + WEIGHT_CACHE_MARGIN_BYTES
         free = int(GPU_MEMORY_FRACTION * self._get_free_bytes(self.device))
-        budget = self.memory.held_bytes = max(0, free - reserved)
+        budget = self.memory.held_bytes = max(0, free - reserved - block_bytes)
         self.memory.hold_weights(model)
         if held := budget - self.memory.held_bytes:
+            self._max_cache_bytes = block_bytes + self.memory.held_bytes  # the margin stays free
             self._run.note(InfoNote(f"the GPU holds {format_bytes(held)} of the stored weights"))
 
     def _estimate_device_bytes(self, size: ModelSize, workload: Workload) -> int:
@@ -215,7 +218,7 @@ class Placement:
         resident = 0 if self.is_streaming else size.estimate_resident_bytes(workload)
         # The first pass reads the embedding as well as a block, and the last one two LM heads.
         wanted = FLOAT32_BYTES * (size.block_weights + 2 * size.vocab_size * size.hidden_size)
-        free = self._get_free_bytes(self.device) - resident - forward
+        free = min(self._max_cache_bytes, self._get_free_bytes(self.device) - resident - forward)
         weights = self.memory.weight_bytes = max(0, min(wanted + WEIGHT_CACHE_MARGIN_BYTES, free))
         if self._is_cuda:
             used = size.estimate_working_bytes(workload.without_data())
