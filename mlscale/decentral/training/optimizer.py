@@ -119,7 +119,7 @@ class FlatOptimizer(ReplicaOptimizer):
 
     def collect_state(self) -> dict[str, Tensor]:
         """Return the state of each parameter. They share scalars, such as the step count."""
-        tensors = {}
+        tensors: dict[str, Tensor] = {}
         for key, value in super().collect_state().items():
             parts = self._layout.views(value) if value.ndim else [value] * len(self._layout.names)
             name = key.removesuffix("/0")
