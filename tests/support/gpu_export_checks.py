@@ -13,8 +13,8 @@ import transformers
 import wrapped_gpu
 
 import mlscale
+from mlscale.quant.calibration import sampling
 from mlscale.quant.calibration.decoder_targets import add_generated_targets
-from mlscale.quant.calibration.sampling import sample_sequences
 from mlscale.quant.planning.placement import move_model
 from mlscale.quant.planning.workload import ModelSize
 from mlscale.quant.runtime import save
@@ -93,11 +93,13 @@ def check_generated_data():
     t5 = transformers.T5ForConditionalGeneration(config).eval()
 
     def generate():
-        examples = add_generated_targets(sample_sequences(llama, 2, 6, seed=0), t5)
+        examples = add_generated_targets(sampling.sample_sequences(llama, 2, 6, seed=0), t5)
         return [{key: ids.tolist() for key, ids in item.items()} for item in examples.inputs]
 
     expected = generate()
     wrapped_gpu.install(10**10)
+    seed_rngs = sampling.seed_torch_rngs
+    sampling.seed_torch_rngs = lambda seed, _: seed_rngs(seed)  # this GPU has no generator
     move_model(llama, "cuda")
     move_model(t5, "cuda")
     torch.multinomial = lambda p, *args, draw=torch.multinomial, **kwargs: (
