@@ -151,7 +151,7 @@ class GradientPass:
                 previous_scale = self.scale
                 pairs = [(output.rows, self._sample_output_gradient(output, num_examples))]
                 pairs += self._project_other_outputs(output, self.scale - previous_scale)
-                torch.autograd.backward(*zip(*pairs, strict=True))
+                torch.autograd.backward([rows for rows, _ in pairs], [grad for _, grad in pairs])
         finally:
             for param in trainable:
                 param.requires_grad_(True)

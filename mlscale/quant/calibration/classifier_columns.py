@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from mlscale.core.data.labeled.cells import are_nested, count_text_chars, resemble_texts
 from mlscale.core.data.labeled.column_names import (
@@ -36,7 +37,7 @@ def may_take_pairs(checkpoint: Checkpoint) -> bool:
     """Return whether a classifier is a reranker, has one score, or has the classes of pairs."""
     config = getattr(checkpoint.model, "config", None)  # an ONNX file has only a config.json
     labels = getattr(config, "id2label", None) or (checkpoint.config or {}).get("id2label") or {}
-    outputs = getattr(checkpoint.model, "get_outputs", list)()
+    outputs: list[Any] = getattr(checkpoint.model, "get_outputs", list)()
     return (
         any(output.shape[1:] == [1] for output in outputs[:1])
         or bool(checkpoint.sentence_model and checkpoint.sentence_model.is_reranker)

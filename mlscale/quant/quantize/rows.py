@@ -76,7 +76,7 @@ WeightOnlyReason = Literal["not faster", "too inaccurate", "needs own data", "no
 class CalibrationErrorRow(TypedDict):
     """The error of a graph's worst output on the calibration data, and the limit for it."""
 
-    metric: Literal["KL divergence", "relative error"]
+    metric: Literal["KL divergence", "relative error", "changed fraction"]
     value: float
     limit: float
 
