@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import PurePath
-from typing import Any, TextIO
+from typing import Any
 
 from mlscale.core.data.text_files import TextFile
 from mlscale.core.errors import UserError
@@ -30,6 +30,9 @@ CSV_DELIMITERS = "\t;,|"
 """Candidate delimiters, in order of preference for breaking ties."""
 DIALECT_SAMPLE_CHARS = 1 << 16
 MAX_TITLE_ROWS = 30
+CSV_BATCH_ROWS = 1_024
+FIRST_CSV_BATCH_ROWS = 32
+"""Enough for the callers that only look for the header."""
 MAX_CELL_CHARS = 1 << 24
 """Cell size limit. Without it, an unclosed quote would read the whole file into memory."""
 _QUOTING_HINT = (
@@ -202,44 +205,46 @@ def iter_delimited_rows(
     with file.open(on_progress) as stream:
         for _ in range(dialect.skipped_lines):
             stream.readline()
-        rows = _parse_lines(stream, dialect, file.name)
-        if dialect.delimiter != "|" and not dialect.leading_bar:
-            yield from rows
-            return
-        for line, cells in rows:
-            if dialect.delimiter != "|" or not _MARKDOWN_RULE.fullmatch("".join(cells)):
-                has_bar = dialect.leading_bar and len(cells) > 1 and not cells[0].strip()
-                yield line, cells[1:] if has_bar else cells
+        reader = csv.reader(
+            stream,
+            **_get_reader_options(dialect.delimiter, dialect.quotes),
+            skipinitialspace=dialect.spaces,
+            strict=True,
+        )
+        error: csv.Error | None = None
+        max_rows = FIRST_CSV_BATCH_ROWS
+        while error is None:
+            rows, line, error = _next_rows(reader, max_rows)
+            max_rows = CSV_BATCH_ROWS
+            for start, cells in rows:
+                if dialect.delimiter != "|" or not _MARKDOWN_RULE.fullmatch("".join(cells)):
+                    has_bar = dialect.leading_bar and len(cells) > 1 and not cells[0].strip()
+                    yield start + dialect.skipped_lines, cells[1:] if has_bar else cells
+            if error is not None:
+                location = f"{file.name}, line {line + dialect.skipped_lines:,}"
+                raise UserError(f"{location}: {_describe_csv_error(error)}", _QUOTING_HINT)
+            if not rows:
+                return
 
 
-def _parse_lines(stream: TextIO, dialect: CsvDialect, name: str) -> Iterator[DelimitedRow]:
-    """Yield the nonempty rows. Splitting a line without quotes is much faster than `csv`."""
-    first_line: list[str] = []
-    reader = csv.reader(
-        iter(lambda: first_line.pop() if first_line else stream.readline(), ""),
-        **_get_reader_options(dialect.delimiter, dialect.quotes),
-        skipinitialspace=dialect.spaces,
-        strict=True,
-    )
-    num_other_lines = dialect.skipped_lines  # those that the reader has not seen
-    for text in stream:
-        line = num_other_lines + reader.line_num + 1
-        if not (dialect.spaces or (dialect.quotes and '"' in text) or len(text) > MAX_CELL_CHARS):
-            num_other_lines += 1
-            if text := text.rstrip("\r\n"):
-                yield line, text.split(dialect.delimiter)
-            continue
-        first_line.append(text)
-        previous_limit = csv.field_size_limit(MAX_CELL_CHARS)
-        try:
-            cells = next(reader)
-        except csv.Error as error:
-            message = f"{name}, line {line:,}: {_describe_csv_error(error)}"
-            raise UserError(message, _QUOTING_HINT) from None
-        finally:
-            csv.field_size_limit(previous_limit)  # The limit is global to the process.
-        if cells:
-            yield line, cells
+def _next_rows(reader: Any, max_rows: int) -> tuple[list[DelimitedRow], int, csv.Error | None]:
+    """Read the next batch of rows, and return it with the last line number and any parse error."""
+    rows: list[DelimitedRow] = []
+    line = 0
+    previous_limit = csv.field_size_limit(MAX_CELL_CHARS)
+    try:
+        while len(rows) < max_rows:
+            line = reader.line_num + 1
+            cells = next(reader, None)
+            if cells is None:
+                break
+            if cells:
+                rows.append((line, cells))
+    except csv.Error as error:
+        return rows, line, error
+    finally:
+        csv.field_size_limit(previous_limit)  # The limit is global to the process.
+    return rows, line, None
 
 
 def _describe_csv_error(error: csv.Error) -> str:

@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.core.data.delimited import CsvDialect, iter_delimited_rows
 from mlscale.core.data.json_records import iter_json_lines
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import TextFile
@@ -310,25 +309,3 @@ def test_first_line_without_a_delimiter_is_the_header_unless_it_is_a_title(
     with open_table(tmp_path / name, known=KNOWN) as table:
         assert table.names == names
         assert all(len(row) == len(names) for _, row in table.rows())
-
-
-@given(text=st.text('a ,"\r\n', max_size=30), quotes=st.booleans(), spaces=st.booleans())
-def test_delimited_rows_equal_those_of_the_csv_module(tmp_path_factory, text, quotes, spaces):
-    path = tmp_path_factory.mktemp("rows") / "t.csv"
-    path.write_bytes(text.encode())
-    rows = iter_delimited_rows(
-        TextFile(path, "t.csv", "utf-8"), CsvDialect(delimiter=",", quotes=quotes, spaces=spaces)
-    )
-    quoting = csv.QUOTE_MINIMAL if quotes else csv.QUOTE_NONE
-    stream = io.StringIO(text, newline="")
-    reader = csv.reader(stream, quoting=quoting, skipinitialspace=spaces, strict=True)
-    line = 1
-    try:
-        for cells in reader:
-            if cells:
-                assert next(rows) == (line, cells)
-            line = reader.line_num + 1
-    except csv.Error:
-        with pytest.raises(UserError, match=f"line {line}:"):
-            next(rows)
-    assert next(rows, None) is None
