@@ -38,7 +38,7 @@ KERNELS = {
     f"batch train {DIGITS} --batch-size 32 --micro-batch-size 16": ["fused"],
     f"batch train {DIGITS} --batch-size 32 --micro-batch-size 16 --device cpu": ["unfused"],
     f"interlock train {DIGITS} --stages 2 --batch-size 32 --engine one --device cuda:1": ["fused"],
-    f"decentral train {DIGITS} --gpus 4": ["unfused"],  # the views of stacked replicas
+    f"decentral train {DIGITS} --gpus 4": ["fused"],  # one matrix of all replicas
     f"decentral train {CHAT} --epochs 1 --gpus 2 --engine simulate --batch-size 16": [
         "attention",
         "fused",

@@ -13,7 +13,7 @@ from typing import Any
 from mlscale.core.errors import UserError, format_truncated_list, make_unknown_name_error
 from mlscale.core.report.numbers import format_count, format_headline, format_magnitude
 from mlscale.core.report.summary import to_plain_text
-from mlscale.core.runs.results import GateOutcome, is_finite_number
+from mlscale.core.runs.results import GateOutcome, get_metric_source, is_finite_number
 from mlscale.core.system.shell import quote_argument
 
 OPERATORS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
@@ -109,6 +109,8 @@ def evaluate_gate(gate: Gate, metrics: Mapping[str, Any], status: str) -> GateOu
     elif not OPERATORS[gate.operator](value, gate.threshold):
         shown, required = format_distinct(value, gate.threshold)
         reason = f"{shown} is not {gate.operator} {required}"
+        if source := get_metric_source(metric.get("unit", "")):
+            reason += f" for {source}"
     else:
         reason = ""
     return {

@@ -158,6 +158,16 @@ def _metric_to_json(metric: Metric) -> dict[str, Any]:
     return cleaned
 
 
+def add_metric_source(unit: str, source: str) -> str:
+    """Extend a unit by the part that a worst value comes from, such as one of several outputs."""
+    return f"{unit}, for {source}".removeprefix(", ")
+
+
+def get_metric_source(unit: str) -> str:
+    """Return the part that `add_metric_source` has named in a unit, or ""."""
+    return f", {unit}".partition(", for ")[2]
+
+
 def is_finite_number(value: Any) -> bool:
     """Return whether a JSON value is a number that converts to a finite float."""
     try:

@@ -96,11 +96,18 @@ class GraphedStep:
     def _step_and_capture(self) -> str | None:
         """Take an eager step, and keep a graph that repeats it. Otherwise, return the reason."""
         tensors = self._list_state()
-        before = self._save(tensors)
+        try:
+            before = self._save(tensors)
+            expected = self._save(tensors)
+        except torch.OutOfMemoryError:
+            self._function()
+            return "there is no memory to check one"
         # Libraries set up each stream on first use, which they cannot do during a capture.
         with _use_side_stream() as stream:
             self._function()
-        expected = self._save(tensors)
+        for saved, tensor in zip(expected.tensors, tensors, strict=True):
+            saved.copy_(tensor)
+        expected = expected._replace(rng_states=self._get_rng_states())
         self._restore(tensors, before)
         try:
             graph = self._capture(stream)
@@ -119,7 +126,7 @@ class GraphedStep:
         # The newest versions of torch find the generators themselves, and warn about this call.
         with warnings.catch_warnings(action="ignore"):
             for generator in self._generators:
-                graph.register_generator_state(generator)  # type: ignore[attr-defined]
+                graph.register_generator_state(generator)
         with (
             pause_garbage_collection(),  # Freeing another graph would invalidate the capture.
             _mark_capturable(self._optimizers),

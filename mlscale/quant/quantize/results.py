@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from mlscale.core.runs.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result, add_metric_source
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.rows import find_worst_output
 from mlscale.quant.calibration.examples import CalibrationData
@@ -218,7 +218,7 @@ def build_error_metrics(row: Mapping[str, Any] | None, num_examples: int) -> dic
 def name_worst_output(unit: str, row: Mapping[str, Any], metric: str) -> str:
     """Add the output from which a metric is taken to its unit, if the model has several."""
     worst = find_worst_output(row.get("outputs", ()), metric)
-    return unit if worst is None else f"{unit}, for {worst['name']}".removeprefix(", ")
+    return unit if worst is None else add_metric_source(unit, worst["name"])
 
 
 def _list_quantized_choice(summary: QuantizationSummary) -> SchemeChoiceTable | None:

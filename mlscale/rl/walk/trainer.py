@@ -263,5 +263,5 @@ class PpoTrainer:
 def _copy_to_host(tensors: dict[str, Tensor]) -> dict[str, Floats]:
     """Return the flattened values of several tensors, and wait for the device only once."""
     values = torch.cat([tensor.flatten() for tensor in tensors.values()]).cpu().double()
-    parts = values.split([tensor.numel() for tensor in tensors.values()])
+    parts = torch.split(values, [tensor.numel() for tensor in tensors.values()])
     return {name: part.numpy() for name, part in zip(tensors, parts, strict=True)}

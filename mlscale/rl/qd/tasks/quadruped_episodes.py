@@ -154,7 +154,7 @@ def unpack_controller_layers(genomes_BD: Tensor) -> list[tuple[Tensor, Tensor]]:
     for num_in, num_out in CONTROLLER_LAYER_SHAPES:
         middle = start + num_in * num_out
         end = start + (num_in + 1) * num_out
-        weights_BIO = genomes_BD[:, start:middle].unflatten(1, (num_in, num_out))
+        weights_BIO = genomes_BD[:, start:middle].view(-1, num_in, num_out)
         layers.append((weights_BIO, genomes_BD[:, None, middle:end]))
         start = end
     return layers
